@@ -1,9 +1,9 @@
-//! Config sync against rsync, and for small files against etcd with watchers, on hosts of their own: three members that
+//! Config sync against rsync, and for small files against etcd with confd, on hosts of their own: three members that
 //! vote, of which one publishes.
 //!
 //! Must stay true: both move the same bytes between the same hosts in the same run, in turn; what came is compared with
 //! what was sent after each step; neither pays for what the other one does after it is done. Bytes are those that the
-//! members' network cards counted, replication to voters and reports included, until a while after the last byte; less
+//! hosts' network cards counted, replication to voters and reports included, until a while after the last byte; less
 //! what the same cards count in such a time when nothing is done. The time ends when every member shows the version.
 //! Each member has a disk of its own, newly made (`LEASEWARD_DISK=shared`: the machine's, where what was removed before slows both
 //! down: ext4 without a journal looks at every inode that was freed within minutes before it gives one).
@@ -13,6 +13,7 @@
 //! Between two steps it ends if it is asked to: the steps themselves block their thread.
 //! Left out: slow links.
 
+mod confd;
 mod etcd;
 mod workload;
 
@@ -29,7 +30,7 @@ use serde_json::{Map, Value, json};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use self::etcd::Etcd;
+use self::etcd::{Etcd, Writer};
 use self::workload::{EDITS, Site};
 use crate::figures::at_share;
 use crate::floor;
@@ -55,7 +56,7 @@ const IDLE: Duration = Duration::from_secs(5);
 /// Edits that etcd takes part in: those of small files.
 const ETCD_EDITS: [&str; 2] = ["one", "edit1"];
 
-/// One way from the source to the members: how long it took, in milliseconds, and the bytes of the members' cards.
+/// One way from the source to the members: how long it took, in milliseconds, and the bytes of the hosts' cards.
 #[derive(Debug, Clone, Copy, Default)]
 struct Cost {
     ms: f64,
@@ -66,7 +67,7 @@ struct Cost {
 struct Race {
     hosts: Hosts,
     daemons: Vec<Child>,
-    /// Bytes of the members' cards in a second in which nothing is done.
+    /// Bytes of the hosts' cards in a second in which nothing is done.
     idle: f64,
 }
 
@@ -93,6 +94,10 @@ fn publisher() -> &'static str {
     if std::env::var("LEASEWARD_FROM").is_ok_and(|from| from == CLIENT) { CLIENT } else { HOSTS[0] }
 }
 
+fn is_installed(program: &str) -> bool {
+    Command::new(program).arg("--version").stdout(Stdio::null()).status().is_ok()
+}
+
 fn rsync_options() -> String {
     std::env::var("LEASEWARD_RSYNC").unwrap_or_else(|_| "-az".to_owned())
 }
@@ -105,7 +110,7 @@ pub(crate) async fn sync() -> Value {
     let disk_bytes = (std::env::var("LEASEWARD_DISK").as_deref() != Ok("shared")).then(|| disk_bytes(mb));
     let setup = Setup { timing, disk_bytes, ..Setup::default() };
     let Some(hosts) = Hosts::set_up(setup).await else { return json!({ "left_out": "needs root" }) };
-    if Command::new("rsync").arg("--version").stdout(Stdio::null()).status().is_err() {
+    if !is_installed("rsync") {
         return json!({ "left_out": "needs rsync" });
     }
     let mut race = Race { hosts, daemons: Vec::new(), idle: 0.0 };
@@ -146,7 +151,9 @@ pub(crate) async fn sync() -> Value {
         }
     }
     line.insert("key".into(), race.key(trials.max(10)));
-    line.insert("etcd".into(), race.beside_etcd(trials, files, mb).await);
+    for writer in [Writer::Watcher, Writer::Confd] {
+        line.insert(writer.name().into(), race.beside_etcd(writer, trials, files, mb).await);
+    }
     Value::Object(line)
 }
 
@@ -185,6 +192,7 @@ impl Race {
             for copy in [self.tree(host, set), self.hosts.dir().join(host).join(THEIRS).join(set)] {
                 let same = Command::new("diff").arg("-r").args([source, &copy]).stdout(Stdio::null()).status();
                 assert!(same.is_ok_and(|status| status.success()), "{} differs", copy.display());
+                assert!(site.has_modes_of(&copy), "modes differ in {}", copy.display());
             }
         }
         // What is written back late shall not be in the other one's time.
@@ -258,10 +266,16 @@ impl Race {
     }
 
     /// Publishes small edits both with us and with etcd, in turn; etcd's nodes run only now.
-    async fn beside_etcd(&mut self, trials: usize, files: usize, mb: usize) -> Value {
-        let Some(mut etcd) = Etcd::start(&self.hosts) else { return json!({ "left_out": "needs etcd" }) };
-        let source = self.hosts.dir().join("source-etcd");
-        let mut site = Site::make(&source, 77, files, mb << 20);
+    async fn beside_etcd(&mut self, writer: Writer, trials: usize, files: usize, mb: usize) -> Value {
+        if let Some(program) = writer.lacks() {
+            return json!({ "left_out": format!("needs {program}") });
+        }
+        let set = writer.name();
+        let source = self.hosts.dir().join(format!("source-{set}"));
+        // Something that no voter has yet.
+        let mut site = Site::make(&source, 77 + writer as u64, files, mb << 20);
+        site.mark("");
+        let mut etcd = Etcd::start(&self.hosts, writer, &source);
         self.idle = self.bytes_at_rest();
         let mut figures = Map::new();
         for edit in ["first"].into_iter().chain(ETCD_EDITS) {
@@ -272,7 +286,7 @@ impl Race {
                 }
                 let mark = format!("{edit} {trial} {:?}\n", Instant::now());
                 site.mark(&mark);
-                let ours = self.ours("etcd", &source, &mark);
+                let ours = self.ours(set, &source, &mark);
                 rustix::fs::sync();
                 let before = self.bytes();
                 let (began, left_out) = etcd.publish(&self.hosts, publisher(), &source, &mark);
@@ -289,19 +303,19 @@ impl Race {
                 }
                 line.insert("files_that_etcd_refuses".into(), json!(refused));
             }
-            eprintln!("beside etcd, {edit}: {line}");
+            eprintln!("beside {set}, {edit}: {line}");
             figures.insert(edit.into(), line);
         }
         Value::Object(figures)
     }
 
-    /// Returns the bytes that the members' cards sent and received so far.
+    /// Returns the bytes that all cards sent and received so far: each byte counts twice, whoever sent it.
     fn bytes(&self) -> f64 {
         let of = |host: &&str| {
             let (received, sent) = self.hosts.network().carried(host);
             (received + sent) as f64
         };
-        HOSTS.iter().map(of).sum()
+        HOSTS.iter().chain([&CLIENT]).map(of).sum()
     }
 
     /// Publishes a set of one small file again and again, by a client that runs and by a command, in turn with what the disks and links

@@ -1,13 +1,12 @@
-//! etcd with a watcher on each member that writes what it hears to files: what etcd and confd do together.
+//! etcd, and on each member something that writes what it hears to files: confd, or a watcher that does no more than it must.
 //!
-//! Must stay true: it is served better than confd serves it. The watcher writes exactly the files that changed, at once and
-//! without syncing them; whoever puts is told which files those are and need not look, and starts no process. Files that
-//! etcd does not take (1.5 MB in a request) are left out, and said to be.
+//! Must stay true: it is served as well as can be. Nobody syncs a file; whoever puts is told which files changed and need not look,
+//! and starts no process. Files that etcd does not take (1.5 MB in a request) are left out, and said to be.
 
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -19,7 +18,7 @@ use leaseward_tests::hosts::{HOSTS, Hosts};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::LOOKED_EACH;
+use super::{LOOKED_EACH, confd, is_installed};
 
 const CLIENTS: u16 = 2379;
 const PEERS: u16 = 2380;
@@ -36,6 +35,29 @@ const BROUGHT_WITHIN: Duration = Duration::from_mins(15);
 /// The file that says which version this is. Put last.
 pub(crate) const MARK: &str = "VERSION";
 
+/// Who makes files of keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Writer {
+    /// One watch of all keys, which writes exactly what it hears.
+    Watcher,
+    Confd,
+}
+
+impl Writer {
+    /// Returns what its figures are called.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Watcher => "etcd",
+            Self::Confd => "confd",
+        }
+    }
+
+    /// Returns a program that it needs and this machine lacks.
+    pub(crate) fn lacks(self) -> Option<&'static str> {
+        ["etcd", self.name()].into_iter().find(|program| !is_installed(program))
+    }
+}
+
 /// Three etcd nodes beside the agents.
 pub(crate) struct Etcd {
     servers: Vec<Child>,
@@ -46,7 +68,7 @@ pub(crate) struct Etcd {
 
 impl Drop for Etcd {
     fn drop(&mut self) {
-        for server in &mut self.servers {
+        for server in self.servers.iter_mut().rev() {
             server.kill().ok();
             server.wait().ok();
         }
@@ -62,10 +84,9 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 impl Etcd {
-    /// Starts the nodes and a watcher on each host; `None` if there is no etcd on this machine.
-    pub(crate) fn start(hosts: &Hosts) -> Option<Self> {
-        Command::new("etcd").arg("--version").stdout(Stdio::null()).status().ok()?;
-        let dir = hosts.dir().join("etcd");
+    /// Starts the nodes, and on each host a writer for the files of `source`.
+    pub(crate) fn start(hosts: &Hosts, writer: Writer, source: &Path) -> Self {
+        let dir = hosts.dir().join(writer.name());
         let all: Vec<String> =
             HOSTS.iter().enumerate().map(|(i, host)| format!("{host}={}", url(hosts, i, PEERS))).collect();
         let mut etcd = Self { servers: Vec::new(), dir, known: HashMap::new() };
@@ -81,13 +102,17 @@ impl Etcd {
         }
         for (i, host) in HOSTS.iter().enumerate() {
             let (own, to) = (url(hosts, i, CLIENTS), etcd.dir.join(host));
-            hosts.network().within(host, || {
-                runtime().block_on(until_healthy(&own));
-                // A thread is born into the network of the one that makes it.
-                std::thread::spawn(move || runtime().block_on(watch(&own, &to)));
-            });
+            hosts.network().within(host, || runtime().block_on(until_healthy(&own)));
+            match writer {
+                Writer::Watcher => drop(hosts.network().spawn(host, move || runtime().block_on(watch(&own, &to)))),
+                Writer::Confd => {
+                    let paths = files_below(source);
+                    etcd.servers.push(confd::start(hosts, host, &own, &to, &paths));
+                    until_written(&to, paths.iter().map(|path| (path.as_str(), &[][..])));
+                }
+            }
         }
-        Some(etcd)
+        etcd
     }
 
     /// Puts the files that are not as they were put last, and waits until every member has written them. Returns how long it
@@ -109,12 +134,22 @@ impl Etcd {
         let began = Instant::now();
         let to = url(hosts, 0, CLIENTS);
         hosts.network().within(from, || runtime().block_on(put(&to, &requests)));
-        let marks: Vec<PathBuf> = HOSTS.iter().map(|host| self.dir.join(host).join(MARK)).collect();
-        while !marks.iter().all(|path| fs::read_to_string(path).is_ok_and(|found| found == mark)) {
-            assert!(began.elapsed() < BROUGHT_WITHIN, "etcd does not bring it");
-            std::thread::sleep(LOOKED_EACH);
+        for host in HOSTS {
+            // confd writes them in no order.
+            until_written(&self.dir.join(host), changed.iter().map(|(path, bytes)| (path.as_str(), bytes.as_slice())));
         }
         (began, refused)
+    }
+}
+
+/// Waits until each of these files holds these bytes.
+fn until_written<'a>(dir: &Path, files: impl Iterator<Item = (&'a str, &'a [u8])>) {
+    let began = Instant::now();
+    for (path, bytes) in files {
+        while !fs::read(dir.join(path)).is_ok_and(|found| found == bytes) {
+            assert!(began.elapsed() < BROUGHT_WITHIN, "etcd does not bring {path}");
+            std::thread::sleep(LOOKED_EACH);
+        }
     }
 }
 
@@ -136,7 +171,8 @@ fn requests(files: &[(String, Vec<u8>)]) -> Vec<String> {
             (operations, bytes) = (Vec::new(), 0);
         }
         bytes += content.len();
-        operations.push(json!({ "requestPut": { "key": STANDARD.encode(path), "value": STANDARD.encode(content) } }));
+        let key = STANDARD.encode(format!("/{path}"));
+        operations.push(json!({ "requestPut": { "key": key, "value": STANDARD.encode(content) } }));
     }
     requests.push(body(&operations));
     requests
@@ -186,7 +222,7 @@ async fn watch(url: &str, to: &Path) {
 
 fn write(to: &Path, kv: &Value) {
     let text = |name: &str| STANDARD.decode(kv[name].as_str().unwrap_or_default()).expect("base64");
-    let path = to.join(String::from_utf8(text("key")).expect("a path"));
+    let path = to.join(String::from_utf8(text("key")).expect("a path").trim_start_matches('/'));
     fs::create_dir_all(path.parent().expect("it has one")).expect("a directory");
     let new = path.with_added_extension("new");
     fs::write(&new, text("value")).expect("written");

@@ -3,11 +3,14 @@
 //! Must stay true: the same seed makes the same bytes. Texts are of a small vocabulary, so that they compress as such
 //! files do (about one to three).
 
-use std::fs;
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// What is done to a directory between two versions.
-pub(crate) const EDITS: [&str; 6] = ["one", "edit1", "inserthead", "append", "rename", "dbswap"];
+pub(crate) const EDITS: [&str; 10] =
+    ["one", "edit1", "edit10", "inserthead", "append", "rename", "churn", "chmod", "dbswap", "touch"];
 
 /// Bytes of a record of the database.
 const RECORD: usize = 64;
@@ -67,7 +70,8 @@ pub(crate) struct Site {
     root: PathBuf,
     dice: Dice,
     files: Vec<PathBuf>,
-    renamed: usize,
+    /// So many new names were given.
+    named: usize,
 }
 
 impl Site {
@@ -96,7 +100,7 @@ impl Site {
             database.extend_from_slice(&record);
         }
         fs::write(root.join("records.db"), database).expect("written");
-        Self { root: root.to_owned(), dice, files: paths, renamed: 0 }
+        Self { root: root.to_owned(), dice, files: paths, named: 0 }
     }
 
     /// Writes which version this is, where everybody sees it.
@@ -110,6 +114,24 @@ impl Site {
         match edit {
             "one" => self.change(1, overwrite),
             "edit1" => self.change(hundredth, overwrite),
+            "edit10" => self.change(10 * hundredth, overwrite),
+            "churn" => {
+                self.change(5 * hundredth, overwrite);
+                self.replace(5 * hundredth);
+            }
+            "chmod" => {
+                for _ in 0..5 * hundredth {
+                    let path = &self.files[self.dice.roll(self.files.len())];
+                    fs::set_permissions(path, Permissions::from_mode(mode(path) ^ 0o004)).expect("it is ours");
+                }
+            }
+            "touch" => {
+                for path in &self.files {
+                    let file = File::open(path).expect("it is there");
+                    let modified = file.metadata().and_then(|found| found.modified()).expect("it has a time");
+                    file.set_modified(modified - Duration::from_secs(60)).expect("it is ours");
+                }
+            }
             "inserthead" => self.change(hundredth, |dice, bytes| {
                 let head = dice.text(80);
                 bytes.splice(0..0, head).for_each(drop);
@@ -123,8 +145,8 @@ impl Site {
                 let first = self.dice.roll(dirs.len());
                 for i in 0..(dirs.len() / 10).max(1) {
                     let from = &dirs[(first + i) % dirs.len()];
-                    self.renamed += 1;
-                    let to = self.root.join(format!("moved{:05}", self.renamed));
+                    self.named += 1;
+                    let to = self.root.join(format!("moved{:05}", self.named));
                     fs::rename(from, &to).expect("renamed");
                     for path in &mut self.files {
                         if let Ok(rest) = path.strip_prefix(from) {
@@ -154,6 +176,25 @@ impl Site {
         }
     }
 
+    /// Returns whether each file has the same mode in a copy of the directory.
+    pub(crate) fn has_modes_of(&self, copy: &Path) -> bool {
+        let there = |path: &Path| copy.join(path.strip_prefix(&self.root).expect("it is below"));
+        self.files.iter().all(|path| mode(path) == mode(&there(path)))
+    }
+
+    /// Removes so many files, and makes as many new ones of their sizes.
+    fn replace(&mut self, count: usize) {
+        for _ in 0..count {
+            let at = self.dice.roll(self.files.len());
+            let path = &mut self.files[at];
+            let size = fs::metadata(&path).expect("it is there").len();
+            fs::remove_file(&path).expect("removed");
+            self.named += 1;
+            path.set_file_name(format!("new-{:05}.conf", self.named));
+            fs::write(path, self.dice.text(size as usize)).expect("written");
+        }
+    }
+
     fn change(&mut self, count: usize, how: impl Fn(&mut Dice, &mut Vec<u8>)) {
         for _ in 0..count {
             let path = &self.files[self.dice.roll(self.files.len())];
@@ -162,6 +203,10 @@ impl Site {
             fs::write(path, bytes).expect("written");
         }
     }
+}
+
+fn mode(path: &Path) -> u32 {
+    fs::metadata(path).expect("it is there").permissions().mode()
 }
 
 fn overwrite(dice: &mut Dice, bytes: &mut Vec<u8>) {
