@@ -81,6 +81,7 @@ pub(crate) struct Global {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum Command {
     /// Starts a cluster of processes on this machine, and shows a failover.
     #[command(after_help = "Examples:\n  leaseward dev\n  leaseward dev --exit-after-demo")]
@@ -335,6 +336,7 @@ pub(crate) struct RunArguments {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum LeaseCommand {
     /// Lists leases.
     #[command(after_help = "Examples:\n  leaseward lease ls\n  leaseward lease ls batch/ -w")]
@@ -395,6 +397,7 @@ pub(crate) enum LeaseCommand {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum NodeCommand {
     /// Lists nodes.
     #[command(after_help = "Examples:\n  leaseward node ls\n  leaseward node ls -o wide")]
@@ -452,6 +455,7 @@ pub(crate) enum NodeCommand {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum ContextCommand {
     /// Lists contexts.
     #[command(after_help = "Examples:\n  leaseward context ls\n  leaseward context ls -o json")]

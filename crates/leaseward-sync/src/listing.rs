@@ -64,8 +64,8 @@ fn list_at_most(most: usize, root: &Dir, is_part: &IsPart<'_>) -> Result<Vec<Fou
     if let Some((_, error)) = failed {
         return Err(error);
     }
-    // Ascending whole paths: `a-b` stands between `a` and `a/b`.
-    found.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+    // Ascending whole paths: `a-b` stands between `a` and `a/b`. Each directory is in order already, which this sort makes use of.
+    found.sort_by(|(one, _), (other, _)| one.cmp(other));
     Ok(found)
 }
 
@@ -92,6 +92,7 @@ impl Listing<'_> {
             let mut shared = self.shared();
             shared.busy -= 1;
             shared.found.append(&mut found);
+            let wakes = !below.is_empty() || shared.busy == 0;
             match done {
                 _ if shared.found.len() > self.most => shared.waiting.clear(),
                 // Also after a failure: there may be one in a smaller directory, or too much.
@@ -102,7 +103,9 @@ impl Listing<'_> {
                 Err(_) => {}
             }
             drop(shared);
-            self.changed.notify_all();
+            if wakes {
+                self.changed.notify_all();
+            }
         }
     }
 }
@@ -119,7 +122,7 @@ fn look(
     let dir = opened.as_ref().unwrap_or(root);
     for name in dir.names()? {
         let part = name.to_str().ok_or_else(|| Error::illegal(dir.path().join(&name), "its name is not UTF-8"))?;
-        let path = if above.is_empty() { part.to_owned() } else { format!("{above}/{part}") };
+        let path = if above.is_empty() { part.to_owned() } else { [above, part].join("/") };
         let stat = dir.stat(&name)?.ok_or_else(|| Error::Changed { path: dir.path().join(&name) })?;
         if kind(&stat) == Kind::Directory {
             if depth + 1 >= DEPTH_MAX {

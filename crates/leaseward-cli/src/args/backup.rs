@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum BackupCommand {
     /// Writes the state and the content of the cluster into one file, which only its owner can read. Verify it: a backup
     /// that nobody read is a hope.

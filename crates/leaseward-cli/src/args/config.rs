@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum ConfigCommand {
     /// Lists config sets.
     #[command(after_help = "Examples:\n  leaseward config ls\n  leaseward config ls -o wide")]

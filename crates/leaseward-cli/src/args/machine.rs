@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum MachineCommand {
     /// Lists machines.
     #[command(after_help = "Examples:\n  leaseward machine ls\n  leaseward machine ls -o wide")]
@@ -58,7 +59,7 @@ pub(crate) enum MachineCommand {
     },
 }
 
-/// A machine that is to get nothing new.
+// No doc comment: it would take the place of the help of both commands that use it.
 #[derive(Debug, Args)]
 pub(crate) struct CordonArguments {
     /// The machine.
@@ -72,6 +73,7 @@ pub(crate) struct CordonArguments {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum MaintenanceCommand {
     /// Nothing is moved or restarted until it ends. Leases and fences go on.
     #[command(
@@ -91,6 +93,7 @@ pub(crate) enum MaintenanceCommand {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum PolicyCommand {
     /// Shows how carefully the master acts.
     #[command(after_help = "Examples:\n  leaseward policy get\n  leaseward policy get -o yaml")]

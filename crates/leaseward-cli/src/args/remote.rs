@@ -7,6 +7,7 @@ use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum RemoteCommand {
     /// Keeps machines in the cluster by ssh, until it is interrupted. It runs where the voters can be reached.
     #[command(

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum ServerCommand {
     /// Lists servers.
     #[command(after_help = "Examples:\n  leaseward server ls\n  leaseward server ls -o wide")]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum TokenCommand {
     /// Makes a token and shows it, once. The first one is an administrator's: from then on nobody is answered without one.
     #[command(
