@@ -11,7 +11,6 @@ use leaseward_tests::hosts::outage::Timing;
 use leaseward_tests::hosts::{CLIENT, HOSTS, Hosts, Setup, clock};
 use leaseward_tests::stamps::Stamps;
 use leaseward_tests::{owns_machine, victim};
-use rand::RngCore as _;
 use tokio::time::Instant;
 
 /// Bytes of a disk.
@@ -20,10 +19,7 @@ const DISK_BYTES: u64 = 512 << 20;
 /// Writes that a disk acknowledges and loses.
 const LOST: u64 = 10;
 
-/// A set whose way over the cables is followed: so many files of so many bytes, which nothing makes smaller.
-const FOLLOWED: (usize, usize) = (40, 600 << 10);
-
-async fn hosts(setup: Setup) -> Option<Hosts> {
+pub(crate) async fn hosts(setup: Setup) -> Option<Hosts> {
     if let Some(missing) = missing().or_else(|| (!owns_machine()).then_some("root of the machine")) {
         println!("left out: needs {missing}");
         return None;
@@ -266,27 +262,4 @@ async fn voters_far_from_each_other_agree_and_nothing_is_lost_on_the_way() {
     hosts.until("the lines are short again", async |hosts| connect(hosts, 0) < least).await;
     hosts.until("all vote", async |hosts| up(hosts) == Some(HOSTS.len())).await;
     hosts.until_connected(HOSTS.len() as u64).await;
-}
-
-/// Its publisher gives a version to one voter, and that one to each other one. Members take it from the voter beside them.
-#[tokio::test]
-async fn each_chunk_crosses_the_cable_of_each_voter_once() {
-    let Some(hosts) = hosts(Setup::default()).await else { return };
-    let from = hosts.dir().join("noise");
-    std::fs::create_dir(&from).expect("a directory");
-    let mut file = vec![0; FOLLOWED.1];
-    for i in 0..FOLLOWED.0 {
-        rand::thread_rng().fill_bytes(&mut file);
-        std::fs::write(from.join(i.to_string()), &file).expect("written");
-    }
-    let carried = || HOSTS.map(|host| hosts.network().carried(host));
-    let before = carried();
-    hosts.must(&["config", "publish", "noise", "--from", from.to_str().expect("text")]);
-    let after = carried();
-    let times = |before: u64, after: u64| (after - before) as f64 / (FOLLOWED.0 * FOLLOWED.1) as f64;
-    let received = [0, 1, 2].map(|host| times(before[host].0, after[host].0));
-    let sent: f64 = (0..HOSTS.len()).map(|host| times(before[host].1, after[host].1)).sum();
-    println!("received {received:.3?} times, sent {sent:.3} times");
-    assert!(received.iter().all(|times| (1.0..1.1).contains(times)), "each voter once: {received:?}");
-    assert!((2.0..2.2).contains(&sent), "two voters have it from a third: {sent}");
 }

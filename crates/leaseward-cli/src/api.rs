@@ -202,12 +202,12 @@ impl Api {
         first.is_some_and(|address| address.starts_with("unix:") || leaseward_raft::net::is_here(address))
     }
 
-    /// Sends bytes.
-    pub(crate) async fn post_bytes(&self, route: impl Into<Route>, bytes: Bytes) -> Result<(), Diagnostic> {
+    /// Sends bytes, and returns those of the answer.
+    pub(crate) async fn post_bytes(&self, route: impl Into<Route>, bytes: Bytes) -> Result<Vec<u8>, Diagnostic> {
         if self.dry_run.is_some() {
-            return Ok(());
+            return Ok(Vec::new());
         }
-        self.exchange(&Method::POST, route.into().as_str(), &|request| request.body(bytes.clone())).await.map(drop)
+        self.exchange(&Method::POST, route.into().as_str(), &|request| request.body(bytes.clone())).await
     }
 
     /// Returns bytes.

@@ -2,12 +2,16 @@
 //!
 //! Must stay true: memory for a few batches, whatever the size of the directory.
 
+mod patching;
+
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use leaseward_http::model::{ConfigVersion, MissingBlobs, Publish, PublishSize};
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
+use leaseward_sync::patch::Part;
 use leaseward_sync::{DigestSet, Scanned, digest_of, frame, scan_again, scan_some};
 use reqwest::Method;
 use tokio::task::JoinSet;
@@ -55,8 +59,12 @@ impl Tree {
 /// A directory that was read, and what of it the cluster lacks.
 pub(crate) struct Prepared {
     scanned: Arc<Scanned>,
-    pieces: usize,
+    /// How many pieces the cluster lacked.
+    new: usize,
+    /// What is yet to be sent whole.
     missing: Vec<Digest>,
+    /// What is yet to be sent as patches.
+    edited: Vec<Part>,
     /// Where is noted what was read, for the next time.
     seen: Option<PathBuf>,
 }
@@ -83,15 +91,31 @@ async fn blocking<T: Send + 'static>(
 }
 
 impl Prepared {
-    /// Asks what of a directory the cluster lacks.
-    pub(crate) async fn of(api: &Api, tree: Tree) -> Result<Self, Diagnostic> {
-        let Tree { scanned, seen } = tree;
-        let mut prepared = Self { scanned: Arc::new(scanned), pieces: 0, missing: Vec::new(), seen };
-        // What was known was published before; if the cluster lacks it after all, the commit says so.
-        let read = prepared.scanned.read_now().collect();
-        prepared.look(api, read).await?;
-        prepared.pieces = prepared.scanned.pieces() + 1;
+    /// Asks what of a directory the cluster lacks. A node on another machine may be given the manifest for that.
+    pub(crate) async fn of(api: &Api, set: &str, tree: Tree) -> Result<Self, Diagnostic> {
+        let mut prepared = Self::unasked(tree);
+        let patches = !api.is_dry_run() && !api.is_near() && patching::pays(&prepared.scanned);
+        if !(patches && prepared.offer(api, set).await) {
+            // What was known was published before; if the cluster lacks it after all, the commit says so.
+            let read = prepared.scanned.read_now().collect();
+            prepared.look(api, read).await?;
+        }
         Ok(prepared)
+    }
+
+    fn unasked(Tree { scanned, seen }: Tree) -> Self {
+        Self { scanned: Arc::new(scanned), new: 0, missing: Vec::new(), edited: Vec::new(), seen }
+    }
+
+    /// Asks what the cluster lacks, and what that replaces in the set. Returns whether it was told.
+    async fn offer(&mut self, api: &Api, set: &str) -> bool {
+        let offered = patching::offer(api, set, &self.scanned).await;
+        let offered = offered.inspect_err(|error| tracing::debug!(?error, "no patches are sent"));
+        let Ok(Some((parts, is_new))) = offered else { return false };
+        self.new = usize::from(is_new) + parts.iter().map(|part| part.new.len()).sum::<usize>();
+        let (whole, edited): (Vec<Part>, _) = parts.into_iter().partition(|part| part.old.is_empty());
+        (self.missing, self.edited) = (whole.into_iter().flat_map(|part| part.new).collect(), edited);
+        true
     }
 
     /// Asks which of these the cluster lacks, and whether it has the manifest.
@@ -99,7 +123,7 @@ impl Prepared {
         digests.push(self.manifest());
         digests.sort_unstable();
         digests.dedup();
-        self.missing.clear();
+        (self.missing, self.edited) = (Vec::new(), Vec::new());
         for some in digests.chunks(DIGESTS_AT_ONCE) {
             let ask = MissingBlobs { digests: some.iter().map(ToString::to_string).collect() };
             // A question, whatever its verb: it is asked also when nothing is to be done.
@@ -107,6 +131,7 @@ impl Prepared {
             let answer: MissingBlobs = asking.call(Method::POST, "/v1/blobs/missing", Some(&ask)).await?;
             self.missing.extend(answer.digests.iter().filter_map(|text| Digest::parse(text)));
         }
+        self.new = self.missing.len();
         Ok(())
     }
 
@@ -128,34 +153,21 @@ impl Prepared {
             0 | 1 => String::new(),
             users => format!("; they belong to {users} users here, and to whom `owner` names on each member"),
         };
-        format!("{files} files, {bytes} bytes; {} of {} pieces are new{whose}", self.missing.len(), self.pieces)
+        format!("{files} files, {bytes} bytes; {} of {} pieces are new{whose}", self.new, self.scanned.pieces() + 1)
     }
 
     /// Sends what the cluster lacks.
     pub(crate) async fn send(&self, api: &Api) -> Result<(), Diagnostic> {
+        let mut whole = patching::send_all(api, &self.scanned, &self.edited).await;
+        whole.extend(&self.missing);
         let mut sending = JoinSet::new();
-        let (batches, bytes) = self.batches();
+        let (batches, bytes) = self.batches(whole);
         let pack = form(bytes, || api.is_near());
         for batch in batches {
             if sending.len() >= BATCHES_AT_ONCE {
                 joined(sending.join_next().await)?;
             }
-            let (api, scanned) = (api.clone(), Arc::clone(&self.scanned));
-            sending.spawn(async move {
-                let packed = move || {
-                    let mut frames = Vec::with_capacity(batch.len());
-                    for digest in batch {
-                        let manifest = scanned.spelled();
-                        let packed = match digest == manifest.name() {
-                            true => pack(manifest.text()),
-                            false => pack(&scanned.read(digest)?),
-                        };
-                        frames.push((digest, packed?));
-                    }
-                    Ok(frame::join(&frames).into())
-                };
-                api.post_bytes("/v1/blobs", blocking(packed).await?).await
-            });
+            sending.spawn(send(api.clone(), Arc::clone(&self.scanned), batch, pack));
         }
         while let Some(sent) = sending.join_next().await {
             joined(Some(sent))?;
@@ -165,11 +177,10 @@ impl Prepared {
 
     /// Cuts what is missing into batches, in the order of the paths: small enough that each thread has some to compress.
     /// Returns them and their plain bytes.
-    fn batches(&self) -> (Vec<Vec<Digest>>, usize) {
-        let mut missing: DigestSet = self.missing.iter().copied().collect();
+    fn batches(&self, mut missing: DigestSet) -> (Vec<Vec<Digest>>, usize) {
         let manifest = self.scanned.spelled();
         let files = manifest.chunks();
-        let whole = Chunk { digest: manifest.name(), size: u32::try_from(manifest.text().len()).unwrap_or(u32::MAX) };
+        let whole = Chunk { digest: manifest.name(), size: size(&self.scanned, manifest.name()) };
         let all: usize =
             files.clone().filter(|chunk| missing.contains(&chunk.digest)).map(|chunk| chunk.size as usize).sum();
         let most = (all / (2 * BATCHES_AT_ONCE)).clamp(BATCH_BYTES_MIN, FRAMES_BYTES_MAX);
@@ -235,6 +246,33 @@ impl Prepared {
             }
         }
         api.call_again(&key, Method::POST, &route, Some(&ask)).await
+    }
+}
+
+/// Sends some blobs, whole.
+async fn send(api: Api, scanned: Arc<Scanned>, batch: Vec<Digest>, pack: Pack) -> Result<(), Diagnostic> {
+    let packed = move || {
+        let mut frames = Vec::new();
+        for digest in batch {
+            frame::append(&mut frames, digest, &pack(&blob(&scanned, digest)?)?);
+        }
+        Ok(frames.into())
+    };
+    api.post_bytes("/v1/blobs", blocking(packed).await?).await.map(drop)
+}
+
+/// Returns the plain bytes of a chunk, or of the manifest.
+fn blob(scanned: &Scanned, digest: Digest) -> leaseward_sync::Result<Cow<'_, [u8]>> {
+    let manifest = scanned.spelled();
+    if digest == manifest.name() { Ok(manifest.text().into()) } else { scanned.read(digest).map(Cow::Owned) }
+}
+
+/// Returns how many bytes [`blob`] gives.
+fn size(scanned: &Scanned, digest: Digest) -> u32 {
+    let manifest = scanned.spelled();
+    match digest == manifest.name() {
+        true => u32::try_from(manifest.text().len()).unwrap_or(u32::MAX),
+        false => scanned.size_of(digest).unwrap_or_default(),
     }
 }
 
@@ -305,7 +343,7 @@ mod tests {
 
         let api = Api::new(&Target { api: vec![address], token: None, timeout: Duration::from_secs(10) });
         let tree = Tree::of(dir.path(), false).await.expect("it is read");
-        let mut prepared = Prepared::of(&api, tree).await.expect("it is asked about");
+        let mut prepared = Prepared::of(&api, "web", tree).await.expect("it is asked about");
         let version = prepared.commit(&api, "web", None, String::new(), String::new()).await.expect("it is published");
         server.abort();
 
@@ -379,7 +417,7 @@ mod tests {
         std::fs::write(dir.path().join("a"), "a").expect("written");
         let api = Api::new(&Target { api: nodes, token: None, timeout: Duration::from_secs(10) });
         let tree = Tree::of(dir.path(), false).await.expect("it is read");
-        let mut prepared = Prepared::of(&api, tree).await.expect("it is asked about");
+        let mut prepared = Prepared::of(&api, "web", tree).await.expect("it is asked about");
         prepared.send(&api).await.expect("it is sent to the first one");
         let version = prepared.commit(&api, "web", None, String::new(), String::new()).await.expect("it is published");
         assert_eq!(version.version, 1);
@@ -387,5 +425,22 @@ mod tests {
         let asked: Vec<bool> = said.iter().map(|(goes, _)| *goes).collect();
         assert_eq!(asked, [true, false, false], "the second one lacks it at first");
         assert!(said.iter().all(|(_, key)| *key == said[0].1), "it would be another version");
+    }
+
+    #[tokio::test]
+    async fn a_node_that_takes_no_patches_is_sent_whole_blobs() {
+        let said = Arc::default();
+        let nodes = vec![node(false, Arc::clone(&said)).await];
+        let api = Api::new(&Target { api: nodes, token: None, timeout: Duration::from_secs(10) });
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::write(dir.path().join("a"), "edited").expect("written");
+        let mut prepared = Prepared::unasked(Tree::of(dir.path(), false).await.expect("it is read"));
+        assert!(!prepared.offer(&api, "web").await);
+        // As if another node had asked for them, and was gone.
+        let new = vec![digest_of(b"edited"), prepared.manifest()];
+        prepared.edited = vec![Part { old: vec![digest_of(b"before")], new }];
+        prepared.send(&api).await.expect("it is sent");
+        prepared.commit(&api, "web", None, String::new(), String::new()).await.expect("it is published");
+        assert_eq!(said.lock().expect("no panic").len(), 1, "it had everything at once");
     }
 }

@@ -17,6 +17,7 @@ use leaseward_state::propose::Propose;
 use leaseward_state::record::Answer;
 use leaseward_state::{Command, MachineName, Refusal, Reply, Request, Revision, SessionId, SetName, State};
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio::time::{Duration, Instant};
 
 use crate::answer::Fault;
@@ -128,6 +129,8 @@ pub(crate) struct Shared {
     /// What people call this node.
     pub(crate) name: String,
     pub(crate) lists: Mutex<Lists>,
+    /// Turns to work on a patch.
+    pub(crate) patches: Arc<Semaphore>,
     started: u64,
     requests: AtomicU64,
     /// Whether this node has heard, in this run, what everybody knew.
@@ -153,6 +156,7 @@ impl Api {
         let shared = Shared {
             name,
             lists: Mutex::default(),
+            patches: Arc::new(Semaphore::new(crate::limits::PATCHES_AT_ONCE)),
             started,
             requests: AtomicU64::new(0),
             caught_up: AtomicBool::new(false),

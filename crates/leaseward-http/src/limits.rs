@@ -14,6 +14,13 @@ pub const BLOB_BYTES_MAX: usize = leaseward_sync::limits::BLOB_BYTES_MAX;
 /// Several blobs in their stored form, in bytes: one of the largest, or many small ones.
 pub const FRAMES_BYTES_MAX: usize = leaseward_sync::frame::FRAME_BYTES_MAX + (1 << 20);
 
+/// Signatures and patches that are worked on at one time. Each takes some megabytes, or what two manifests take when they are read.
+pub const PATCHES_AT_ONCE: usize = 2;
+
+/// Bytes of a patch's blobs that are compressed only when nobody waits for it. A larger patch may be one of hundreds, and their commit
+/// would have to compress them all.
+pub const PATCHED_PLAIN_BYTES_MAX: usize = 1 << 20;
+
 /// Bytes of deltas that the kept versions of one set may have in the memory and the snapshots of every voter. What comes then is put beside
 /// the log, however small.
 pub const DELTAS_KEPT_BYTES_MAX: usize = 8 << 20;

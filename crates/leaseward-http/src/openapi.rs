@@ -42,6 +42,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .merge(routes::changes::routes())
         .merge(routes::keeping::routes())
         .merge(routes::blobs::routes())
+        .merge(routes::patches::routes())
         .merge(routes::backup::routes())
         .merge(routes::events::routes())
         .merge(routes::explain::routes())

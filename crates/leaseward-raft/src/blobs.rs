@@ -39,6 +39,12 @@ pub trait Blobs: Send + Sync + 'static {
     /// A stable code and a reason.
     fn put_frames(&self, frames: Frames) -> Later<'_, Result<(), (String, String)>>;
 
+    /// Keeps what a delta makes of blobs that are here, verified; [`Blobs::missing`] makes it durable.
+    ///
+    /// # Errors
+    /// A stable code and a reason.
+    fn put_delta(&self, delta: SharedBytes) -> Later<'_, Result<(), (String, String)>>;
+
     /// Returns what makes the manifest `next` and its chunks out of `base`, if that is known or soon made.
     fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> Later<'a, Option<SharedBytes>>;
 }

@@ -149,13 +149,7 @@ impl Shared {
                 Some(blobs) => Answer::Blob(blobs.get(digest).await),
                 None => Answer::Blob(None),
             },
-            Ask::PutBlobs(all) => match self.blobs.get() {
-                Some(blobs) => match blobs.put(all).await {
-                    Ok(()) => Answer::Done,
-                    Err((code, why)) => failed(&code, why),
-                },
-                None => failed("LW0801", "this node keeps no blobs"),
-            },
+            Ask::PutBlobs(all) => kept(self.blobs.get().map(|blobs| blobs.put(all))).await,
             Ask::GetFrames(digests) => match self.blobs.get() {
                 Some(blobs) => {
                     let (frames, lacking) = blobs.frames(&digests).await;
@@ -163,13 +157,8 @@ impl Shared {
                 }
                 None => Answer::Frames { frames: Vec::new(), lacking: digests },
             },
-            Ask::PutFrames(frames) => match self.blobs.get() {
-                Some(blobs) => match blobs.put_frames(frames).await {
-                    Ok(()) => Answer::Done,
-                    Err((code, why)) => failed(&code, why),
-                },
-                None => failed("LW0801", "this node keeps no blobs"),
-            },
+            Ask::PutFrames(frames) => kept(self.blobs.get().map(|blobs| blobs.put_frames(frames))).await,
+            Ask::PutDelta(delta) => kept(self.blobs.get().map(|blobs| blobs.put_delta(delta))).await,
             Ask::Delta { set, base, next } => match self.blobs.get() {
                 Some(blobs) => Answer::Delta(blobs.delta(&set, base, next).await),
                 None => Answer::Delta(None),
@@ -252,6 +241,7 @@ impl Shared {
             | Ask::PutBlobs(_)
             | Ask::GetFrames(_)
             | Ask::PutFrames(_)
+            | Ask::PutDelta(_)
             | Ask::Delta { .. }
             | Ask::Ping
             | Ask::Questions { .. }
@@ -533,4 +523,12 @@ async fn take_over(shared: &Shared, core: &Core, term: u64) -> Answer {
 /// Names of transfers become file names.
 fn is_plain(name: &str) -> bool {
     name.len() < 100 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+}
+
+/// Returns the answer to whoever gave blobs, if this node keeps any.
+async fn kept(keeping: Option<crate::Later<'_, Result<(), (String, String)>>>) -> Answer {
+    match keeping {
+        Some(keeping) => keeping.await.map_or_else(|(code, why)| failed(&code, why), |()| Answer::Done),
+        None => failed("LW0801", "this node keeps no blobs"),
+    }
 }

@@ -57,7 +57,9 @@ pub fn only_in(one: &Manifest, other: &Manifest) -> Vec<Chunk> {
     fresh
 }
 
-fn plain_bytes(chunks: &[Chunk]) -> u64 {
+/// Returns the bytes of these chunks together.
+#[must_use]
+pub fn plain_bytes(chunks: &[Chunk]) -> u64 {
     chunks.iter().map(|chunk| u64::from(chunk.size)).sum()
 }
 
@@ -299,4 +301,4 @@ fn expand(frame: &[u8], prefix: &[u8], size: usize) -> Result<Vec<u8>> {
 
 #[cfg(test)]
 #[path = "delta_tests.rs"]
-mod tests;
+pub(crate) mod tests;

@@ -8,8 +8,8 @@ use super::*;
 use crate::limits::CHUNK_BYTES_MAX;
 
 /// A tree in memory: its files by path.
-type Files = BTreeMap<String, Vec<u8>>;
-type Blobs = BTreeMap<Digest, Vec<u8>>;
+pub(crate) type Files = BTreeMap<String, Vec<u8>>;
+pub(crate) type Blobs = BTreeMap<Digest, Vec<u8>>;
 
 fn cut(bytes: &[u8], blobs: &mut Blobs) -> Vec<Chunk> {
     let keep = |piece: &[u8], blobs: &mut Blobs| {
@@ -26,7 +26,7 @@ fn cut(bytes: &[u8], blobs: &mut Blobs) -> Vec<Chunk> {
     }
 }
 
-fn tree(files: &Files, blobs: &mut Blobs) -> Spelled {
+pub(crate) fn tree(files: &Files, blobs: &mut Blobs) -> Spelled {
     let mut entries = Vec::new();
     let mut made = std::collections::BTreeSet::new();
     for (path, bytes) in files {
@@ -47,7 +47,7 @@ fn tree(files: &Files, blobs: &mut Blobs) -> Spelled {
 }
 
 /// A generator of numbers, the same ones for the same seed.
-struct Dice(u64);
+pub(crate) struct Dice(pub(crate) u64);
 
 impl Dice {
     fn roll(&mut self, sides: u64) -> u64 {
@@ -55,7 +55,7 @@ impl Dice {
         (self.0 >> 33) % sides
     }
 
-    fn text(&mut self, size: usize) -> Vec<u8> {
+    pub(crate) fn text(&mut self, size: usize) -> Vec<u8> {
         let mut text = Vec::with_capacity(size + 32);
         while text.len() < size {
             let (key, value) = (self.roll(5_000), self.roll(1 << 31));

@@ -181,12 +181,16 @@ pub fn verify(digest: Digest, frame: &[u8], origin: &Path) -> Result<()> {
 pub fn join<B: AsRef<[u8]>>(frames: &[(Digest, B)]) -> Vec<u8> {
     let mut joined = Vec::with_capacity(frames.iter().map(|(_, frame)| 36 + frame.as_ref().len()).sum());
     for (digest, frame) in frames {
-        let frame = frame.as_ref();
-        joined.extend_from_slice(&digest.0);
-        joined.extend_from_slice(&(frame.len() as u32).to_le_bytes());
-        joined.extend_from_slice(frame);
+        append(&mut joined, *digest, frame.as_ref());
     }
     joined
+}
+
+/// Puts one more frame behind what [`join`] put together.
+pub fn append(joined: &mut Vec<u8>, digest: Digest, frame: &[u8]) {
+    joined.extend_from_slice(&digest.0);
+    joined.extend_from_slice(&(frame.len() as u32).to_le_bytes());
+    joined.extend_from_slice(frame);
 }
 
 /// Returns the frames that [`join`] put together; `None` for other bytes. They are not verified.

@@ -160,9 +160,18 @@ pub const CORRUPT_TRIES: usize = 2;
 /// names. A change beyond it travels as whole chunks.
 pub const DELTA_PLAIN_BYTES_MAX: usize = 64 << 20;
 
-/// A delta that a member is given for the version it has and the one it should have, in bytes. Beyond it chunks are
-/// fetched, several at once and from everybody.
+/// A delta that a member or a voter is given for the version it has and the one it should have, in bytes. Beyond it chunks
+/// travel, several at once.
 pub const DELTA_SENT_BYTES_MAX: usize = 4 << 20;
+
+/// Bytes of a block of a signature. Each block costs 8 bytes, and each edit a block: the sum is least for an edit in about 10 KiB.
+pub(crate) const PATCH_BLOCK_BYTES: u32 = 512;
+
+/// Bytes of the hash of a block, beside the 4 of its rolling checksum. A block that is taken for another one costs time only.
+pub(crate) const PATCH_HASH_BYTES: u32 = 4;
+
+/// Plain bytes that one patch makes, and as many that it refers to, but for some chunks more: both sides hold them in memory.
+pub(crate) const PATCH_PART_BYTES: u64 = 2 << 20;
 
 /// Plain bytes of blobs that a member holds in memory until they are in a tree, all its sets together; more goes through
 /// files. A first version of 2,000 files has 50 MB.

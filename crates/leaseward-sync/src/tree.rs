@@ -116,8 +116,9 @@ fn scan_all(
 ) -> Result<Scanned> {
     let root = Dir::open(directory)?;
     let mut manifest = Manifest { xattrs: xattrs.then(BTreeMap::new), ..Manifest::default() };
-    let (mut unread, mut looked, mut owners) = (Vec::new(), Vec::new(), BTreeSet::new());
     let found = listing::list(&root, is_part)?;
+    let (mut unread, mut looked, mut owners) = (Vec::new(), Vec::with_capacity(found.len()), BTreeSet::new());
+    manifest.entries.reserve_exact(found.len());
     let seen = seen();
     let (mut parents, mut seen) = (Parents::new(&root), seen.walk(root.device_with_lasting_inodes()?));
     for (path, stat) in found {
@@ -367,6 +368,12 @@ impl Scanned {
     /// Returns the names of all chunks, each once, in ascending order.
     pub fn digests(&self) -> impl Iterator<Item = Digest> + '_ {
         ascending(self.places.keys().copied())
+    }
+
+    /// Returns how many bytes a chunk has, if it is of this tree.
+    #[must_use]
+    pub fn size_of(&self, digest: Digest) -> Option<u32> {
+        self.places.get(&digest).map(|place| place.size)
     }
 
     /// Returns the plain bytes of a chunk, as they were read or read again from their file and verified. Blocks on the disk.

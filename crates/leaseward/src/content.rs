@@ -3,28 +3,28 @@
 //! Must stay true: no committed manifest names a blob that a quorum of voters does not hold durably, or hold durably what
 //! it is made of: the entry with the version's delta, and the blobs of the version that it builds on. So what is
 //! published goes into its entry, or is put on a quorum first, and the proof is asked for again before the commit.
-//! A blob goes to each voter once, in its stored form, and many at a time.
 //!
-//! `ready.rs` prepares a commit, `held.rs` knows what may build on deltas alone, `deltas.rs` gives members what changed,
-//! `catch_up.rs` makes what was committed and forgets what nothing names.
+//! `ready.rs` prepares a commit, `quorum.rs` gives voters what is too large for it, `held.rs` knows what may build on deltas alone,
+//! `deltas.rs` gives members what changed, `catch_up.rs` makes what was committed and forgets what nothing names.
 
 mod catch_up;
 mod deltas;
 mod held;
 mod promises;
+mod quorum;
 mod ready;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use leaseward_raft::confirm::is_quorum;
 use leaseward_raft::machine::Published;
 use leaseward_raft::net::wire::{Answer, Ask, Purpose};
 use leaseward_raft::{Blobs, Frames, Later, NodeId, Replica};
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{SetName, State};
+use leaseward_sync::delta::Delta;
 use leaseward_sync::limits::{FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
 use leaseward_sync::{BlobStore, Spelled};
 use tokio::sync::{Notify, watch};
@@ -36,9 +36,7 @@ use self::held::Held;
 use self::promises::Promises;
 pub use self::ready::Ready;
 use crate::error::{Error, Result};
-use crate::limits::{
-    MADE_LOOK_EACH, MADE_WITHIN, PROMISED_FOR, PROVEN_BYTES, RECENT_ENTRIES_MAX, RECENT_KEPT, SENDINGS_AT_ONCE,
-};
+use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN, PROMISED_FOR, RECENT_ENTRIES_MAX, RECENT_KEPT, SENDINGS_AT_ONCE};
 
 /// One question to a peer about blobs; a slow disk has to sync many of them.
 const PEER_WITHIN: Duration = Duration::from_secs(30);
@@ -103,6 +101,19 @@ impl Blobs for LocalBlobs {
         let store = Arc::clone(&self.store);
         self.promises.keep(frames.iter().map(|(digest, _)| digest));
         Box::pin(async move { answered(spawn_blocking(move || store.put_checked(&frames)).await) })
+    }
+
+    fn put_delta(&self, delta: SharedBytes) -> Later<'_, Result<(), (String, String)>> {
+        let store = Arc::clone(&self.store);
+        Box::pin(async move {
+            let turn = self.deltas.turn().await;
+            let make = move || {
+                // It goes on if whoever gave it has gone.
+                let _turn = turn;
+                ready::make(&store, delta.as_slice(), Delta::open(delta.as_slice())?.next()).map(drop)
+            };
+            answered(spawn_blocking(make).await)
+        })
     }
 
     fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> Later<'a, Option<SharedBytes>> {
@@ -329,6 +340,9 @@ impl QuorumContent {
     /// Fetches blobs from the other voters, many at a time and from each of them. They are kept, and not durable yet.
     /// Returns those that nobody gave.
     async fn fetch(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
+        if digests.is_empty() {
+            return Ok(digests);
+        }
         self.promises.keep(&digests);
         let (others, rest) = (self.others(), self.others_who_do_not_vote());
         let mut running = JoinSet::new();
@@ -403,111 +417,6 @@ impl QuorumContent {
         Ok(left)
     }
 
-    /// Makes sure that a quorum of voters holds these blobs durably, this one included. Waits a moment for the others,
-    /// too: every voter should have everything before somebody asks it.
-    ///
-    /// # Errors
-    /// [`Error::Failed`] with `LW0801` if this voter lacks one, [`Error::Unavailable`] if no quorum keeps them.
-    pub async fn make_quorum(&self, digests: &[Digest]) -> Result<()> {
-        let lacking = self.lacking(digests).await;
-        let missing = self.fetch_or_make(lacking).await?;
-        if let Some(first) = missing.first() {
-            return Err(nobody_has(&missing, digests.len(), *first));
-        }
-        let mut under_way = JoinSet::new();
-        for id in self.others() {
-            let (content, digests) = (self.clone(), digests.to_vec());
-            under_way.spawn(async move { (Some(id), content.give(id, &digests).await) });
-        }
-        let (content, all) = (self.clone(), digests.to_vec());
-        under_way.spawn(async move { (None, content.hold(all).await) });
-        let (membership, me) = (self.replica.status().membership, self.replica.node());
-        let began = tokio::time::Instant::now();
-        let (mut holders, mut held) = (BTreeSet::new(), BTreeMap::new());
-        while !(is_quorum(&membership, &holders) && holders.contains(&me)) {
-            match under_way.join_next().await {
-                Some(Ok((id, Ok(())))) => drop(holders.insert(id.unwrap_or(me))),
-                Some(Ok((None, Err(error)))) => return Err(error),
-                Some(Ok((Some(id), Err(error)))) => drop(held.insert(id, error.to_string())),
-                Some(Err(_)) => {}
-                None => {
-                    let why = held.into_iter().map(|(id, why)| format!("; node {id}: {why}")).collect::<String>();
-                    return Err(Error::Unavailable(format!("no quorum of voters keeps the content{why}")));
-                }
-            }
-        }
-        let rest = async { while under_way.join_next().await.is_some() {} };
-        let patience = (began.elapsed() / 2).max(Duration::from_millis(50));
-        if tokio::time::timeout(patience, rest).await.is_err() {
-            tokio::spawn(async move { while under_way.join_next().await.is_some() {} });
-        }
-        Ok(())
-    }
-
-    /// Makes these blobs durable here.
-    async fn hold(&self, digests: Vec<Digest>) -> Result<()> {
-        let missing = self.with(move |store| store.settle().map(|()| store.missing(&digests))).await?;
-        missing.first().map_or(Ok(()), |first| Err(nobody_has(&missing, missing.len(), *first)))
-    }
-
-    /// Gives a voter what it lacks, and returns when it says that all of it is durable.
-    async fn give(&self, id: NodeId, digests: &[Digest]) -> Result<()> {
-        let mut missing = Vec::new();
-        for some in digests.chunks(FRAMES_ASKED_MAX) {
-            missing.append(&mut self.missing_at(id, some).await?);
-        }
-        let mut left = missing.as_slice();
-        while !left.is_empty() {
-            let sent = self.send(id, &mut left).await?;
-            for some in sent.chunks(FRAMES_ASKED_MAX) {
-                if let Some(first) = self.missing_at(id, some).await?.first() {
-                    let why = format!("node {id} does not hold blob {first}");
-                    return Err(Error::Failed { code: "LW0801".into(), why });
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Sends a voter the first of these blobs, as many as it makes durable in one go, and returns them; `left` is what comes after.
-    async fn send<'a>(&self, id: NodeId, left: &mut &'a [Digest]) -> Result<&'a [Digest]> {
-        let (all_left, mut bytes) = (*left, 0);
-        let mut sending = JoinSet::new();
-        while !left.is_empty() && bytes < PROVEN_BYTES {
-            let all = left[..left.len().min(FRAMES_ASKED_MAX)].to_vec();
-            let (frames, lacking) = self.with(move |store| Ok(read_frames(store, &all))).await?;
-            if let Some(first) = lacking.first() {
-                return Err(nobody_has(&lacking, all_left.len(), *first));
-            }
-            *left = &left[frames.len()..];
-            bytes += frames.iter().map(|(_, frame)| frame.as_slice().len()).sum::<usize>();
-            let replica = self.replica.clone();
-            sending.spawn(async move {
-                match replica.ask(id, Purpose::Bulk, &Ask::PutFrames(frames), PEER_WITHIN).await? {
-                    Answer::Done => Ok(()),
-                    other => Err(refused(other)),
-                }
-            });
-            // One is read while another is on its way.
-            while sending.len() >= 2 {
-                joined(sending.join_next().await)?;
-            }
-        }
-        while let Some(sent) = sending.join_next().await {
-            joined(Some(sent))?;
-        }
-        Ok(&all_left[..all_left.len() - left.len()])
-    }
-
-    /// Returns which of these blobs a voter does not hold durably.
-    async fn missing_at(&self, id: NodeId, digests: &[Digest]) -> Result<Vec<Digest>> {
-        let ask = Ask::MissingBlobs(digests.to_vec());
-        match self.replica.ask(id, Purpose::Bulk, &ask, PEER_WITHIN).await? {
-            Answer::Missing(missing) => Ok(missing),
-            other => Err(refused(other)),
-        }
-    }
-
     /// Those who voted once may be the only ones that have something.
     fn others_who_do_not_vote(&self) -> Vec<NodeId> {
         let membership = self.replica.status().membership;
@@ -529,14 +438,6 @@ fn unreadable(store: &BlobStore, mut digests: Vec<Digest>) -> Vec<Digest> {
     digests
 }
 
-fn joined(done: Option<Result<Result<()>, tokio::task::JoinError>>) -> Result<()> {
-    match done {
-        Some(Ok(done)) => done,
-        Some(Err(error)) => Err(Error::Failed { code: "LW0604".into(), why: error.to_string() }),
-        None => Ok(()),
-    }
-}
-
 fn nobody_has(missing: &[Digest], all: usize, first: Digest) -> Error {
     let why = format!("{} of {all} blobs are on no voter that answers, first: {first}", missing.len());
     Error::Failed { code: "LW0801".into(), why }
@@ -544,11 +445,4 @@ fn nobody_has(missing: &[Digest], all: usize, first: Digest) -> Error {
 
 fn failed(error: leaseward_sync::Error) -> Error {
     Error::Failed { code: error.code().into(), why: error.to_string() }
-}
-
-fn refused(answer: Answer) -> Error {
-    match answer {
-        Answer::Failed { code, why } => Error::Failed { code, why },
-        other => Error::Failed { code: "LW0701".into(), why: format!("a strange answer: {other:?}") },
-    }
 }

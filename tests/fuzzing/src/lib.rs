@@ -1,5 +1,5 @@
 //! Everything that reads bytes that somebody else wrote, each as a function of bytes: frames, log entries, snapshots,
-//! manifests, deltas, blobs, backups, HTTP bodies, specifications.
+//! manifests, deltas, patches, blobs, backups, HTTP bodies, specifications.
 //!
 //! Must stay true: a target panics only if the product is wrong. What is read and written again must be read as the same
 //! thing; what is refused must be refused with an error. Left out on purpose: the log's own files, which need a disk
@@ -18,6 +18,7 @@ use leaseward_raft::snapshot::Snapshots;
 use leaseward_raft::stored::Entry;
 use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_state::record::{Record, RecordKey};
+use leaseward_sync::patch::{Outline, Part};
 use leaseward_sync::{Spelled, delta, manifest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -43,6 +44,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "snapshots", run: snapshots, seeds: snapshot_seeds },
     Target { name: "manifests", run: manifests, seeds: manifest_seeds },
     Target { name: "deltas", run: deltas, seeds: delta_seeds },
+    Target { name: "patches", run: patches, seeds: patch_seeds },
     Target { name: "blobs", run: blobs, seeds: blob_seeds },
     Target { name: "backups", run: backups, seeds: backup_seeds },
     Target { name: "bodies", run: bodies, seeds: body_seeds },
@@ -127,6 +129,22 @@ fn deltas(bytes: &[u8]) -> bool {
     let Ok(made) = delta.decode(&Spelled::default(), &mut nothing) else { return false };
     assert_eq!(leaseward_sync::digest_of(made.manifest.text()), delta.next(), "it makes what it says");
     true
+}
+
+/// What patches are applied to.
+const PATCHED: &[u8] = SPECIFICATIONS[0].as_bytes();
+
+/// The bytes as parts, as a signature and as a patch.
+fn patches(bytes: &[u8]) -> bool {
+    let parts = Part::split(bytes).inspect(|parts| assert_eq!(Part::join(parts), bytes, "one spelling"));
+    let signed = Outline { old: Vec::new(), sizes: Vec::new() }.patch(bytes.to_vec(), PATCHED);
+    let made = Outline::decode(bytes).and_then(|(outline, patch)| {
+        drop(outline.signature(PATCHED));
+        let made = outline.apply(PATCHED, patch)?;
+        assert!(outline.blobs(&made).map(|blob| blob.len() as u32).eq(outline.sizes.clone()), "it makes what it says");
+        Ok(())
+    });
+    parts.is_ok_and(|parts| !parts.is_empty()) || signed.is_ok() || made.is_ok()
 }
 
 fn blobs(bytes: &[u8]) -> bool {
@@ -228,6 +246,14 @@ fn delta_seeds() -> Vec<Vec<u8>> {
     let mut read = |chunk: Chunk| scanned.read(chunk.digest);
     let mut make = |next: &Spelled| delta::encode(&empty, next, &mut read, 1 << 20).expect("it can be read");
     [&empty, scanned.spelled()].map(|next| make(next).expect("it is small")).into()
+}
+
+fn patch_seeds() -> Vec<Vec<u8>> {
+    let old = vec![leaseward_sync::digest_of(PATCHED)];
+    let outline = Outline { old: old.clone(), sizes: vec![4, PATCHED.len() as u32] };
+    let signature = outline.signature(PATCHED);
+    let patch = outline.patch(signature.clone(), &[b"head", PATCHED].concat()).expect("our own signature");
+    vec![Part::join(&[Part { old, new: vec![Digest([7; 32])] }]), signature, patch]
 }
 
 fn blob_seeds() -> Vec<Vec<u8>> {

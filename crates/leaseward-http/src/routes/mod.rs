@@ -14,6 +14,7 @@ pub(crate) mod leases;
 pub(crate) mod machines;
 pub(crate) mod nodes;
 pub(crate) mod operations;
+pub(crate) mod patches;
 pub(crate) mod policy;
 mod printed;
 pub(crate) mod publish;

@@ -9,6 +9,7 @@ use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode, SyncState};
 use leaseward_state::propose::Propose;
 use leaseward_state::{MachineName, Reply, SetName};
+use leaseward_sync::patch::Outline;
 use leaseward_sync::secret::Key;
 use leaseward_sync::{digest_of, manifest};
 use serde_json::json;
@@ -466,4 +467,21 @@ async fn policies_pins_and_rollouts_are_kept_and_shown() {
     cluster.post("/v1/configs/app/unpin", json!({ "machine": "m1" })).await.ok(200);
     cluster.post("/v1/configs/app/sync", json!({ "machines": ["m9"] })).await.problem(404, "LW0404");
     cluster.post("/v1/configs/app/sync", json!({ "machines": ["m1"] })).await.ok(200);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_patch_makes_blobs_of_those_that_are_here_and_of_no_more_than_memory_holds() {
+    let cluster = Cluster::of(1).await;
+    let old = "sessions = 800\n".repeat(100_000);
+    let new = format!("# a head\n{old}");
+    let outline = Outline { old: vec![digest_of(old.as_bytes())], sizes: vec![new.len() as u32] };
+    let patch = outline.patch(outline.signature(old.as_bytes()), new.as_bytes()).unwrap();
+    let post = |path, body: Vec<u8>| ask(cluster.request("POST", path).body(body));
+    post("/v1/blobs/patch", patch.clone()).await.problem(422, "LW0801");
+    put_blob(&cluster, old.into_bytes()).await;
+    post("/v1/blobs/patch", patch[..patch.len() - 1].to_vec()).await.problem(422, "LW0810");
+    post("/v1/blobs/patch", patch).await.ok(204);
+    assert!(cluster.get(&format!("/v1/blobs/{}", digest_of(new.as_bytes()))).await.text == new);
+    let greedy = Outline { old: outline.old.repeat(1_000), ..outline };
+    post("/v1/blobs/signature", greedy.encode()).await.problem(422, "LW0101");
 }

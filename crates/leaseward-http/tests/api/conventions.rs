@@ -61,6 +61,9 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         ask("POST", "/v1/blobs/missing", Some(json!({ "digests": [] }))),
         ask("PUT", &format!("/v1/blobs/{digest}"), None),
         ask("POST", "/v1/blobs", None),
+        ask("POST", &format!("/v1/blobs/parts?base={digest}&next={digest}"), None),
+        ask("POST", "/v1/blobs/signature", None),
+        ask("POST", "/v1/blobs/patch", None),
         ask(
             "POST",
             "/v1/transaction",

@@ -337,6 +337,8 @@ pub enum Ask {
         /// What it knows.
         known: bool,
     },
+    /// Keep the manifest and the chunks that this delta makes of what you have. They are durable as those of [`Ask::PutFrames`] are.
+    PutDelta(SharedBytes),
 }
 
 impl Ask {
@@ -463,7 +465,7 @@ pub enum Answer {
     /// To [`Ask::SnapshotBegin`]: so many bytes are there.
     SnapshotAt(u64),
     /// To [`Ask::SnapshotPiece`], [`Ask::TakeOver`], [`Ask::Members`], [`Ask::PutBlobs`], [`Ask::Ping`],
-    /// [`Ask::Answered`], [`Ask::PutFrames`].
+    /// [`Ask::Answered`], [`Ask::PutFrames`], [`Ask::PutDelta`].
     Done,
     /// To [`Ask::SnapshotEnd`].
     SnapshotInstalled {
@@ -584,6 +586,7 @@ impl Ask {
                 | Self::SnapshotEnd { .. }
                 | Self::TakeOver { .. }
                 | Self::PutFrames(_)
+                | Self::PutDelta(_)
                 | Self::Told { .. }
         )
     }

@@ -61,6 +61,7 @@ pub(crate) fn asks() -> Vec<Ask> {
         Ask::Delta { set: set(), base: Digest([5; 32]), next: Digest([6; 32]) },
         Ask::Set { set: set(), known: Some(Revision(7)) },
         Ask::Drained { machine: machine(), known: true },
+        Ask::PutDelta(vec![8].into()),
     ]
 }
 

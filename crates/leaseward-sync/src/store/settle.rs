@@ -25,10 +25,7 @@ impl BlobStore {
         }
         let _turn = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
         self.write_again(|pack| pack.is_doubtful)?;
-        if let Err(error) = self.write_again(|pack| pack.standing == Standing::Loose && pack.is_untried) {
-            // It takes more room as it is, and is as good.
-            debug!(%error, "blobs stay as they came");
-        }
+        self.compress_in_turn();
         let loose = self.standing(Standing::Loose);
         let open: Vec<_> =
             loose.iter().filter_map(|number| Some((*number, self.index().packs.get(number)?.file.clone()?))).collect();
@@ -54,6 +51,22 @@ impl BlobStore {
             }
         }
         Ok(())
+    }
+
+    /// Compresses the blobs that came uncompressed, for whoever is about to give them to others: otherwise each
+    /// [`BlobStore::get_frame`] does. Waits for nobody if there are none.
+    pub fn compress(&self) {
+        if self.index().packs.values().any(is_uncompressed) {
+            let _turn = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
+            self.compress_in_turn();
+        }
+    }
+
+    fn compress_in_turn(&self) {
+        if let Err(error) = self.write_again(is_uncompressed) {
+            // It takes more room as it is, and is as good.
+            debug!(%error, "blobs stay as they came");
+        }
     }
 
     /// Returns the packs that are so far on their way.
@@ -107,4 +120,8 @@ impl BlobStore {
         pack.file = None;
         Ok(())
     }
+}
+
+fn is_uncompressed(pack: &Pack) -> bool {
+    pack.standing == Standing::Loose && pack.is_untried
 }

@@ -170,6 +170,10 @@ impl QuorumContent {
                 Err(error) => info!(version = version.number, %error, "a delta does not fit what is here: fetching"),
             }
         }
+        if version.delta.is_none() {
+            // A quorum may have been faster with a delta that is being made here: all of it would be fetched meanwhile.
+            drop(self.deltas.turn().await);
+        }
         let had_manifest = self.lacking(&[version.manifest]).await.is_empty();
         if !had_manifest {
             // Kept here, and not only known.

@@ -129,12 +129,12 @@ async fn what_a_version_names_that_is_committed_meanwhile_stays_on_a_quorum() {
     }
 }
 
-/// A voter that gives what nobody asked for.
-struct Liar;
+/// A voter that gives what nobody asked for, and keeps nothing of what it takes. It says that it has these blobs.
+struct Liar(Vec<Digest>);
 
 impl Blobs for Liar {
     fn missing<'a>(&'a self, digests: &'a [Digest]) -> Later<'a, Vec<Digest>> {
-        Box::pin(async { digests.to_vec() })
+        Box::pin(async { digests.iter().copied().filter(|digest| !self.0.contains(digest)).collect() })
     }
 
     fn get(&self, _: Digest) -> Later<'_, Option<Vec<u8>>> {
@@ -155,6 +155,10 @@ impl Blobs for Liar {
         Box::pin(async { Ok(()) })
     }
 
+    fn put_delta(&self, _: SharedBytes) -> Later<'_, Result<(), (String, String)>> {
+        Box::pin(async { Ok(()) })
+    }
+
     fn delta<'a>(&'a self, _: &'a SetName, _: Digest, _: Digest) -> Later<'a, Option<SharedBytes>> {
         Box::pin(async { None })
     }
@@ -163,7 +167,7 @@ impl Blobs for Liar {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_gives_what_nobody_asked_for_holds_up_no_voter() {
     let serving = |i: usize, content: &QuorumContent| -> Arc<dyn Blobs> {
-        if i == 1 { Arc::new(Liar) } else { Arc::new(content.local()) }
+        if i == 1 { Arc::new(Liar(Vec::new())) } else { Arc::new(content.local()) }
     };
     let voters = Voters::serving(3, serving).await;
     let wanted = put(&voters.contents[2].store, "only the third one has it");
@@ -176,6 +180,46 @@ async fn a_voter_that_gives_what_nobody_asked_for_holds_up_no_voter() {
     assert_eq!(left, [nowhere]);
     let other = leaseward_sync::digest_of(b"nobody asked for it");
     assert_eq!(content.lacking(&[other]).await, [other], "what nobody asked for is kept");
+    for replica in &voters.replicas {
+        replica.stop().await;
+    }
+}
+
+/// Puts a tree of noise into a store, of which a delta is too large for an entry. Returns the names of its manifest and its chunks.
+fn put_noise(store: &BlobStore, seed: u32) -> Vec<Digest> {
+    let dir = tempfile::tempdir().unwrap();
+    let noise = (0..20_000).flat_map(|i| leaseward_sync::digest_of(format!("{seed} {i}").as_bytes()).0);
+    std::fs::write(dir.path().join("noise"), noise.collect::<Vec<u8>>()).unwrap();
+    let scanned = leaseward_sync::scan(dir.path()).unwrap();
+    let mut blobs = vec![(scanned.spelled().name(), scanned.spelled().text().to_vec())];
+    blobs.extend(scanned.digests().map(|digest| (digest, scanned.read(digest).unwrap())));
+    store.put_many(&blobs).unwrap();
+    blobs.into_iter().map(|(digest, _)| digest).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn voters_that_cannot_make_a_version_from_its_delta_are_given_its_blobs() {
+    let voters = Voters::three().await;
+    let base = put_noise(&voters.contents[0].store, 1);
+    for content in &voters.contents[1..] {
+        put_noise(&content.store, 1);
+        content.store.remove(base[1]).unwrap();
+    }
+    let next = put_noise(&voters.contents[0].store, 2);
+    assert!(voters.contents[0].ready(Some(Some((1, base[0]))), next[0]).await.unwrap().delta.is_none());
+    assert!(voters.contents[1..].iter().any(|content| content.store.missing(&next).is_empty()));
+    for replica in &voters.replicas {
+        replica.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delta_that_was_taken_is_no_proof_that_a_voter_holds_the_version() {
+    let serving = |_, content: &QuorumContent| -> Arc<dyn Blobs> { Arc::new(Liar(put_noise(&content.store, 1))) };
+    let voters = Voters::serving(3, serving).await;
+    let [base, next] = [1, 2].map(|seed| put_noise(&voters.contents[0].store, seed)[0]);
+    let refused = voters.contents[0].ready(Some(Some((1, base))), next).await.unwrap_err();
+    assert!(refused.to_string().contains("no quorum of voters keeps the content"), "{refused}");
     for replica in &voters.replicas {
         replica.stop().await;
     }

@@ -13,7 +13,7 @@ use leaseward_state::config::delta::SharedBytes;
 use leaseward_sync::delta::{self, Delta};
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
 use leaseward_sync::{BlobStore, Spelled};
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::debug;
@@ -28,20 +28,20 @@ type Made = ((Digest, Digest), Option<SharedBytes>);
 
 /// Makes deltas.
 pub(super) struct Deltas {
-    turns: Semaphore,
+    turns: Arc<Semaphore>,
     made: Mutex<VecDeque<Made>>,
 }
 
 impl Default for Deltas {
     fn default() -> Self {
-        Self { turns: Semaphore::new(1), made: Mutex::default() }
+        Self { turns: Arc::new(Semaphore::new(1)), made: Mutex::default() }
     }
 }
 
 impl Deltas {
     /// Waits until nobody else holds the memory that a delta takes.
-    pub(super) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
-        self.turns.acquire().await.ok()
+    pub(super) async fn turn(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.turns).acquire_owned().await.ok()
     }
 
     pub(super) async fn find(

@@ -225,3 +225,18 @@ async fn what_was_committed_and_is_yet_to_be_made_is_not_said_to_be_missing() {
     assert!(began.elapsed() < crate::limits::MADE_WITHIN, "nothing was waited for");
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_is_fetched_of_a_version_while_a_delta_is_being_made() {
+    let mut world = World::new().await;
+    let [_, a, _] = world.publish(["a", "b"], true).await;
+    world.forget(&[a]);
+    let (state, content) = (world.state(), world.content());
+    let making = content.deltas.turn().await;
+    let mut completing = std::pin::pin!(content.version(state.set(&set()).unwrap().newest().unwrap(), None));
+    assert!(timeout(Duration::from_millis(300), &mut completing).await.is_err(), "it looked for the blob elsewhere");
+    content.store.put(a, b"a").unwrap();
+    drop(making);
+    assert_eq!(completing.await.unwrap(), 0, "nothing had to come");
+    world.voters.replicas[0].stop().await;
+}

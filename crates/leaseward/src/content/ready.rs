@@ -2,16 +2,19 @@
 //!
 //! Must stay true: it is ready with a delta that fits its entry, upon the newest version, where a quorum will be able to make
 //! that one whatever is forgotten (`held.rs`), or with every blob on a quorum of voters. Either way this voter has read the manifest and has every blob that the newest version does not name.
-//! Left out on purpose: deltas upon older versions, and of more than one entry.
+//! Left out on purpose: deltas upon older versions.
 
 use std::sync::Arc;
 
+use leaseward_state::apply::feature::DELTAS_BETWEEN_VOTERS;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::limits::DELTA_BYTES_MAX;
+use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
 use leaseward_sync::{BlobStore, DigestSet, Spelled, delta};
 use tracing::{debug, warn};
 
+use super::quorum::Change;
 use super::{QuorumContent, nobody_has};
 use crate::error::Result;
 
@@ -46,11 +49,13 @@ impl QuorumContent {
         let next = self.manifest_beside(manifest, beside.as_deref()).await?;
         leaseward_sync::manifest::check_links(&next).map_err(super::failed)?;
         let (files, bytes) = next.totals();
-        if let Some(base) = base
-            && self.can_be_built_upon(base).await
-            && let Some(delta) = self.inline(base, &next).await?
-        {
-            return Ok(Ready { files, bytes, delta: Some(delta) });
+        let change = match base {
+            Some(base) if self.can_be_built_upon(base).await => self.change(base, &next).await?,
+            _ => None,
+        };
+        if let Some(change) = change.as_ref().filter(|change| change.delta.as_slice().len() <= DELTA_BYTES_MAX) {
+            let base = base.flatten().map_or(0, |(number, _)| number);
+            return Ok(Ready { files, bytes, delta: Some(InlineDelta { base, bytes: change.delta.clone() }) });
         }
         let mut named = vec![manifest];
         if let Some(old) = old
@@ -61,12 +66,12 @@ impl QuorumContent {
         }
         let first: DigestSet = named.iter().copied().collect();
         named.extend(next.chunk_names().into_iter().filter(|name| !first.contains(name)));
-        self.make_quorum(&named).await?;
+        self.make_quorum_by(change.map(Arc::new), &named).await?;
         Ok(Ready { files, bytes, delta: None })
     }
 
-    /// Returns the delta of a version, if it is small.
-    async fn inline(&self, base: Option<(u64, Digest)>, next: &Arc<Spelled>) -> Result<Option<InlineDelta>> {
+    /// Returns the delta of a version, if it fits its entry or is worth being sent beside it.
+    async fn change(&self, base: Option<(u64, Digest)>, next: &Arc<Spelled>) -> Result<Option<Change>> {
         let (number, old) = match base {
             None => (0, Arc::default()),
             // Whatever is wrong with the old version here, the new one can go without it.
@@ -85,14 +90,19 @@ impl QuorumContent {
         if let Some(first) = missing.first() {
             return Err(nobody_has(&missing, all, *first));
         }
-        let gone: Vec<Digest> = delta::only_in(&old, next).iter().map(|chunk| chunk.digest).collect();
-        if !self.fetch_or_make(self.lacking(&gone).await).await?.is_empty() {
+        let gone = delta::only_in(&old, next);
+        let digests: Vec<Digest> = gone.iter().map(|chunk| chunk.digest).collect();
+        if !self.fetch_or_make(self.lacking(&digests).await).await?.is_empty() {
             return Ok(None);
         }
-        let next = Arc::clone(next);
+        // The delta of what replaces little is about as long as its blobs.
+        let is_edit = 4 * delta::plain_bytes(&gone) >= delta::plain_bytes(&fresh);
+        let is_taken = self.replica.published().borrow().state.feature_level() >= DELTAS_BETWEEN_VOTERS;
+        let most = if is_edit && is_taken { DELTA_SENT_BYTES_MAX } else { DELTA_BYTES_MAX };
+        let (base, next, read) = (old.name(), Arc::clone(next), fresh.clone());
         let _turn = self.deltas.turn().await;
-        match self.with(move |store| encode(store, &old, &next)).await {
-            Ok(bytes) => Ok(bytes.map(|bytes| InlineDelta { base: number, bytes: bytes.into() })),
+        match self.with(move |store| encode(store, (&old, &next), read, most)).await {
+            Ok(bytes) => Ok(bytes.map(|bytes| Change { base, fresh, delta: bytes.into() })),
             Err(error) => {
                 debug!(version = number, %error, "no delta upon the newest version");
                 Ok(None)
@@ -101,10 +111,14 @@ impl QuorumContent {
     }
 }
 
-/// Returns the delta of a version, if it fits its entry. Another thread reads what is new while this one reads what goes: a
+/// Returns the delta of a version, if it has `most` bytes at most. Another thread reads what is `fresh` while this one reads what goes: a
 /// publisher waits for it.
-fn encode(store: &BlobStore, old: &Spelled, next: &Spelled) -> leaseward_sync::Result<Option<Vec<u8>>> {
-    let fresh = delta::only_in(next, old);
+fn encode(
+    store: &BlobStore,
+    (old, next): (&Spelled, &Spelled),
+    fresh: Vec<Chunk>,
+    most: usize,
+) -> leaseward_sync::Result<Option<Vec<u8>>> {
     let is_fresh: DigestSet = fresh.iter().map(|chunk| chunk.digest).collect();
     let (give, take) = std::sync::mpsc::sync_channel(READ_AHEAD);
     std::thread::scope(|scope| {
@@ -121,11 +135,11 @@ fn encode(store: &BlobStore, old: &Spelled, next: &Spelled) -> leaseward_sync::R
             Some(Ok((digest, bytes))) if digest == chunk.digest => bytes,
             _ => store.get(chunk.digest),
         };
-        delta::encode(old, next, &mut read, DELTA_BYTES_MAX)
+        delta::encode(old, next, &mut read, most)
     })
 }
 
-/// Returns what an inline delta makes, read from a store that has what it builds on.
+/// Keeps what a delta makes in a store that has what it builds on. Returns how many blobs that are.
 pub(super) fn make(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_sync::Result<usize> {
     let delta = delta::Delta::open(bytes)?;
     let base = if delta.base() == leaseward_sync::empty_tree() {

@@ -161,7 +161,7 @@ pub(super) async fn prepared(
             (Tree::of(&to, policy.xattrs).await?, Some(temp), policy)
         }
     };
-    let prepared = Prepared::of(&session.api, tree).await?;
+    let prepared = Prepared::of(&session.api, set, tree).await?;
     note!("{set}: {}", prepared.summary());
     if prepared.is_empty() {
         confirm_empty(session, set).await?;

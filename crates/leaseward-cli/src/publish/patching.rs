@@ -1,0 +1,76 @@
+//! Sending to a node on another machine: of the manifest and of edited files only what changed.
+//!
+//! Must stay true: it saves bytes and decides nothing. What fails here (a node of an earlier release, an old blob that is gone) is
+//! sent whole by the caller. Nothing of an earlier version need be on this machine.
+
+use std::sync::Arc;
+
+use axum::body::Bytes;
+use futures_util::{StreamExt as _, stream};
+use leaseward_http::model::ConfigSet;
+use leaseward_state::config::Digest;
+use leaseward_sync::patch::{Outline, Part};
+use leaseward_sync::{DigestSet, Scanned};
+
+use super::{BATCHES_AT_ONCE, blob, blocking, failed, size};
+use crate::api::Api;
+use crate::diagnostic::Diagnostic;
+use crate::route::Route;
+
+/// Plain bytes of the manifest and of what was read, below which they are sent whole: compressed they go in the first window of a
+/// connection, and patches take four round trips more.
+const BYTES_MIN: u64 = 48 << 10;
+
+/// Returns whether it is worth the questions.
+pub(super) fn pays(scanned: &Scanned) -> bool {
+    let sent = scanned.read_now().chain([scanned.spelled().name()]);
+    sent.map(|digest| u64::from(size(scanned, digest))).sum::<u64>() >= BYTES_MIN
+}
+
+/// Gives the node the manifest. Returns what it lacks of the rest, and whether the manifest was new; nothing if the set has no version.
+pub(super) async fn offer(
+    api: &Api,
+    set: &str,
+    scanned: &Arc<Scanned>,
+) -> Result<Option<(Vec<Part>, bool)>, Diagnostic> {
+    // Any version will do.
+    let known: ConfigSet = api.clone().consistency("stale").get(Route::set(set)?).await?;
+    let Some(base) = known.newest.and_then(|newest| Digest::parse(&newest.manifest)) else { return Ok(None) };
+    let next = scanned.spelled().name();
+    if next != base {
+        send(api, scanned, &Part { old: vec![base], new: vec![next] }).await?;
+    }
+    let route = Route::from("/v1/blobs/parts").with("base", base).with("next", next);
+    let parts = Part::split(&api.post_bytes(route, Bytes::new()).await?).map_err(|error| failed(&error))?;
+    Ok(Some((parts, next != base)))
+}
+
+/// Sends these parts until one is not taken. Returns the blobs that are left to be sent.
+pub(super) async fn send_all(api: &Api, scanned: &Arc<Scanned>, parts: &[Part]) -> DigestSet {
+    let mut left: DigestSet = parts.iter().flat_map(|part| part.new.iter().copied()).collect();
+    let sent = parts.iter().map(async |part| send(api, scanned, part).await.map(|()| part));
+    let mut sent = stream::iter(sent).buffer_unordered(BATCHES_AT_ONCE);
+    while let Some(sent) = sent.next().await {
+        let Ok(part) = sent.inspect_err(|error| tracing::debug!(?error, "a patch was not taken")) else { break };
+        for digest in &part.new {
+            left.remove(digest);
+        }
+    }
+    left
+}
+
+/// Sends the new blobs of a part as a patch of the old ones.
+async fn send(api: &Api, scanned: &Arc<Scanned>, part: &Part) -> Result<(), Diagnostic> {
+    let Part { old, new } = part.clone();
+    let outline = Outline { old, sizes: new.iter().map(|digest| size(scanned, *digest)).collect() };
+    let signature = api.post_bytes("/v1/blobs/signature", outline.encode().into()).await?;
+    let scanned = Arc::clone(scanned);
+    let patch = blocking(move || {
+        let mut plain = Vec::with_capacity(outline.sizes.iter().map(|size| *size as usize).sum());
+        for digest in new {
+            plain.extend_from_slice(&blob(&scanned, digest)?);
+        }
+        outline.patch(signature, &plain)
+    });
+    api.post_bytes("/v1/blobs/patch", patch.await?.into()).await.map(drop)
+}

@@ -1,0 +1,151 @@
+//! Blobs as what changed since others: for publishers on other machines, who do not have the version before.
+//!
+//! Must stay true: nothing is remembered between two requests but blobs, each under its own hash; so few requests hold blobs in
+//! memory at one time. The forms are those of `leaseward_sync::patch`.
+
+use axum::body::Bytes;
+use axum::extract::rejection::BytesRejection;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::StatusCode;
+use leaseward_state::config::Digest;
+use leaseward_sync::delta::only_in;
+use leaseward_sync::patch::{self, Outline, Part};
+use leaseward_sync::{Spelled, digest_of, frame};
+use serde::Deserialize;
+use tokio::sync::OwnedSemaphorePermit;
+use utoipa::IntoParams;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::answer::Fault;
+use crate::api::Api;
+use crate::ask::{Nothing, Params, Write, bytes};
+use crate::limits::{BLOB_BYTES_MAX, FRAMES_BYTES_MAX, PATCHED_PLAIN_BYTES_MAX};
+use crate::problem::{self, Code};
+use crate::routes::publish::{content, digest};
+
+pub(crate) fn routes() -> OpenApiRouter<Api> {
+    let patches = OpenApiRouter::new().routes(routes!(put_patch)).layer(DefaultBodyLimit::max(FRAMES_BYTES_MAX));
+    OpenApiRouter::new().routes(routes!(parts)).routes(routes!(signature)).merge(patches)
+}
+
+/// Two manifests that this node has.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct Manifests {
+    /// Of a version that was published.
+    base: String,
+    /// Of the one that is to be.
+    next: String,
+}
+
+/// Returns which of the blobs that are new in a manifest this node lacks, and which ones they replace. What it has, it keeps for an hour at
+/// least. Each part is two lists of hashes (32 bytes), the old and the new; a list stands behind its length (4 bytes, the lowest first).
+#[utoipa::path(
+    post, path = "/v1/blobs/parts", params(Manifests),
+    responses((status = 200, body = Vec<u8>, content_type = "application/octet-stream"))
+)]
+async fn parts(State(api): State<Api>, Params(asked): Params<Manifests>, write: Write) -> Result<Vec<u8>, Fault> {
+    write.without_condition()?;
+    let (base, next) = (digest(&asked.base)?, digest(&asked.next)?);
+    let turn = Turn::wait(&api).await;
+    let (old, new) = (blob(&api, base).await?, blob(&api, next).await?);
+    let read = move || {
+        let base = Spelled::read_named(old, base, None)?;
+        Ok((Spelled::read_named(new, next, Some(&base))?, base))
+    };
+    let ((next, base), turn) = turn.work(read).await?;
+    // What the base names the cluster has, though this node may be behind.
+    let fresh = only_in(&next, &base).iter().map(|chunk| chunk.digest).collect();
+    let lacking = api.content.lacking(fresh).await.map_err(content)?;
+    let find = move || Ok(Part::join(&patch::parts(&base, &next, lacking.into_iter().collect())));
+    Ok(turn.work(find).await?.0)
+}
+
+/// Returns librsync's signature of some blobs, taken as one run of bytes. The body is an outline: the list of their hashes, and the
+/// list of the sizes (4 bytes each) of the blobs that are to be made of them.
+#[utoipa::path(
+    post, path = "/v1/blobs/signature", request_body(content = Vec<u8>, content_type = "application/octet-stream"),
+    responses((status = 200, body = Vec<u8>, content_type = "application/octet-stream"))
+)]
+async fn signature(
+    State(api): State<Api>,
+    Params(Nothing {}): Params<Nothing>,
+    write: Write,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<Vec<u8>, Fault> {
+    write.without_condition()?;
+    let (outline, _) = Outline::decode(&bytes(body)?).map_err(refused)?;
+    let turn = Turn::wait(&api).await;
+    let old = joined(&api, &outline.old).await?;
+    Ok(turn.work(move || Ok(outline.signature(&old))).await?.0)
+}
+
+/// Keeps the blobs that a patch makes, as `PUT` does one. The body is an outline, and librsync's delta as one frame of zstd.
+#[utoipa::path(
+    post, path = "/v1/blobs/patch", request_body(content = Vec<u8>, content_type = "application/octet-stream"),
+    responses((status = 204))
+)]
+async fn put_patch(
+    State(api): State<Api>,
+    Params(Nothing {}): Params<Nothing>,
+    write: Write,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<StatusCode, Fault> {
+    write.without_condition()?;
+    let body = bytes(body)?;
+    let (outline, patch) = Outline::decode(&body).map_err(refused)?;
+    let (patch, turn) = (body.slice_ref(patch), Turn::wait(&api).await);
+    let old = joined(&api, &outline.old).await?;
+    let make = move || {
+        let new = outline.apply(&old, &patch)?;
+        drop(old);
+        let pack = if new.len() <= PATCHED_PLAIN_BYTES_MAX { frame::pack_later } else { frame::pack };
+        outline.blobs(&new).map(|blob| Ok((digest_of(blob), pack(blob)?.into()))).collect()
+    };
+    let (frames, _turn) = turn.work(make).await?;
+    api.content.keep(frames).await.map_err(content)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Leave to hold blobs in memory.
+struct Turn {
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Turn {
+    async fn wait(api: &Api) -> Self {
+        Self { _permit: api.shared.patches.clone().acquire_owned().await.expect("nobody closes it") }
+    }
+
+    /// Works where it may block. The turn goes along: the work goes on if whoever asked has gone.
+    async fn work<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> leaseward_sync::Result<T> + Send + 'static,
+    ) -> Result<(T, Self), Fault> {
+        let done = tokio::task::spawn_blocking(move || Ok((work()?, self))).await;
+        done.map_err(|error| problem::with_code("LW0604", error.to_string()))?.map_err(refused)
+    }
+}
+
+async fn blob(api: &Api, digest: Digest) -> Result<Vec<u8>, Fault> {
+    let found = api.content.get(digest).await.map_err(content)?;
+    found.ok_or_else(|| problem::of(Code::BlobMissing, format!("the blob {digest} is not here")).into())
+}
+
+async fn joined(api: &Api, digests: &[Digest]) -> Result<Vec<u8>, Fault> {
+    let mut joined = Vec::new();
+    for digest in digests {
+        let mut bytes = blob(api, *digest).await?;
+        if joined.len() + bytes.len() > BLOB_BYTES_MAX {
+            return Err(problem::of(Code::Invalid, format!("a patch refers to {BLOB_BYTES_MAX} bytes at most")).into());
+        }
+        joined.append(&mut bytes);
+    }
+    Ok(joined)
+}
+
+fn refused(error: leaseward_sync::Error) -> Fault {
+    problem::with_code(error.code(), error.to_string()).into()
+}

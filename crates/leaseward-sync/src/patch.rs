@@ -1,0 +1,213 @@
+//! What changed, from a publisher that does not have the version before: rsync's algorithm, between it and one voter.
+//!
+//! The voter says which blobs it lacks and which ones they replace ([`parts`]). For each part it gives checksums of the blocks of
+//! the old blobs ([`Outline::signature`]), and is sent what is in none of these blocks ([`Outline::patch`]).
+//! Must stay true: the checksums are a hint and prove nothing. What a patch makes is named by its own hash, so a block that was taken
+//! for another one makes a blob that no manifest names. No input makes it panic, or allocate more than some times [`BLOB_BYTES_MAX`].
+//! Left out on purpose: likeness between files of different paths. Whoever has both versions makes a delta (`delta.rs`).
+
+use std::io::Read as _;
+
+use fast_rsync::{Signature, SignatureOptions};
+use leaseward_state::config::{Chunk, Digest, Manifest};
+
+use crate::delta::plain_bytes;
+use crate::error::{Error, Result};
+use crate::limits::{
+    BLOB_BYTES_MAX, BLOB_ZSTD_LEVEL, FRAMES_ASKED_MAX, PATCH_BLOCK_BYTES, PATCH_HASH_BYTES, PATCH_PART_BYTES,
+};
+use crate::tables::DigestSet;
+
+/// Blobs that a voter lacks, and those of its own that are likely to hold most of them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Part {
+    /// What they replace. Without any they are sent whole.
+    pub old: Vec<Digest>,
+    /// What is lacking, in order of the manifest.
+    pub new: Vec<Digest>,
+}
+
+/// Returns the chunks of `next` that are `lacking`, each once, with those that stood at their paths in `base` and do so no more.
+#[must_use]
+pub fn parts(base: &Manifest, next: &Manifest, mut lacking: DigestSet) -> Vec<Part> {
+    let (mut whole, mut parts, mut room) = (Part::default(), Vec::<Part>::new(), 0);
+    for entry in &next.entries {
+        let chunks = entry.node.chunks();
+        let new: Vec<Chunk> = chunks.iter().copied().filter(|chunk| lacking.remove(&chunk.digest)).collect();
+        if new.is_empty() {
+            continue;
+        }
+        let stay: DigestSet = chunks.iter().map(|chunk| chunk.digest).collect();
+        let before = base.entries.binary_search_by(|old| old.path.cmp(&entry.path));
+        let before = before.map_or(&[][..], |at| base.entries[at].node.chunks());
+        let old: Vec<Chunk> = before.iter().copied().filter(|chunk| !stay.contains(&chunk.digest)).collect();
+        for (old, new) in side_by_side(&old, &new) {
+            let (old_bytes, new_bytes) = (plain_bytes(old), plain_bytes(new));
+            // An edit spoils a block at least. And of what is not of like size little is the same.
+            if old_bytes.min(new_bytes) < 2 * u64::from(PATCH_BLOCK_BYTES) || old_bytes > 8 * new_bytes {
+                whole.new.extend(new.iter().map(|chunk| chunk.digest));
+                continue;
+            }
+            let bytes = old_bytes.max(new_bytes);
+            if bytes > room {
+                parts.push(Part::default());
+                room = PATCH_PART_BYTES;
+            }
+            room = room.saturating_sub(bytes);
+            let part = parts.last_mut().expect("there is no room without one");
+            part.old.extend(old.iter().map(|chunk| chunk.digest));
+            part.new.extend(new.iter().map(|chunk| chunk.digest));
+        }
+    }
+    parts.extend((!whole.new.is_empty()).then_some(whole));
+    parts
+}
+
+/// Cuts what is new of a file into runs of about a part, each with the old chunks that were as far into theirs.
+fn side_by_side<'a>(old: &'a [Chunk], new: &'a [Chunk]) -> impl Iterator<Item = (&'a [Chunk], &'a [Chunk])> {
+    let runs = plain_bytes(old).max(plain_bytes(new)).div_ceil(PATCH_PART_BYTES).max(1);
+    let cuts = |chunks: &[Chunk]| {
+        let (each, mut bytes, mut cuts) = (plain_bytes(chunks).div_ceil(runs).max(1), 0, Vec::new());
+        for (at, chunk) in chunks.iter().enumerate() {
+            cuts.resize((bytes / each) as usize + 1, at);
+            bytes += u64::from(chunk.size);
+        }
+        cuts.resize(runs as usize + 1, chunks.len());
+        cuts
+    };
+    let (old_cuts, new_cuts) = (cuts(old), cuts(new));
+    (0..runs as usize).map(move |run| {
+        // With their neighbours: the two are not cut at the same places.
+        let around = old_cuts[run].saturating_sub(1)..old.len().min(old_cuts[run + 1] + 1);
+        (&old[around], &new[new_cuts[run]..new_cuts[run + 1]])
+    })
+}
+
+impl Part {
+    /// Returns parts as they travel: of each the old names and the new ones, each list behind its length (4 bytes, the lowest first).
+    #[must_use]
+    pub fn join(parts: &[Self]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for names in parts.iter().flat_map(|part| [&part.old, &part.new]) {
+            put(&mut bytes, names.iter().map(|name| name.0));
+        }
+        bytes
+    }
+
+    /// Returns what [`Part::join`] put together.
+    ///
+    /// # Errors
+    /// [`Error::BadDelta`] for other bytes.
+    pub fn split(mut bytes: &[u8]) -> Result<Vec<Self>> {
+        let mut parts = Vec::new();
+        while !bytes.is_empty() {
+            parts.push(Self { old: take(&mut bytes, Digest)?, new: take(&mut bytes, Digest)? });
+        }
+        Ok(parts)
+    }
+}
+
+/// What a patch is about. It asks for a signature, and stands before the patch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Outline {
+    /// The blobs that it refers to, as one run of bytes.
+    pub old: Vec<Digest>,
+    /// Bytes of each blob that it makes.
+    pub sizes: Vec<u32>,
+}
+
+impl Outline {
+    /// Returns it as it travels: the names and the sizes, each list behind its length; numbers have 4 bytes, the lowest first.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        put(&mut bytes, self.old.iter().map(|name| name.0));
+        put(&mut bytes, self.sizes.iter().map(|size| size.to_le_bytes()));
+        bytes
+    }
+
+    /// Returns the outline that these bytes begin with, and the rest.
+    ///
+    /// # Errors
+    /// [`Error::BadDelta`] if it is cut off, or about more than one patch may be.
+    pub fn decode(mut bytes: &[u8]) -> Result<(Self, &[u8])> {
+        let outline = Self { old: take(&mut bytes, Digest)?, sizes: take(&mut bytes, u32::from_le_bytes)? };
+        if outline.old.len().max(outline.sizes.len()) > FRAMES_ASKED_MAX || outline.bytes() > BLOB_BYTES_MAX as u64 {
+            return Err(bad("it claims to hold more than it may"));
+        }
+        Ok((outline, bytes))
+    }
+
+    fn bytes(&self) -> u64 {
+        self.sizes.iter().copied().map(u64::from).sum()
+    }
+
+    /// Returns the signature of the old bytes, in librsync's form. Where they are more than the new ones its blocks are larger: it
+    /// never costs more than a thirtieth of what it may save.
+    #[must_use]
+    pub fn signature(&self, old: &[u8]) -> Vec<u8> {
+        let times = (old.len() as u64 / self.bytes().max(1)).clamp(1, BLOB_BYTES_MAX as u64 >> 10) as u32;
+        let options = SignatureOptions { block_size: times * PATCH_BLOCK_BYTES, crypto_hash_size: PATCH_HASH_BYTES };
+        Signature::calculate(old, options).into_serialized()
+    }
+
+    /// Returns the outline, and behind it what makes `new` out of the bytes that have this signature: a delta in librsync's form, as
+    /// one frame of zstd.
+    ///
+    /// # Errors
+    /// [`Error::BadDelta`] for what is no signature.
+    pub fn patch(&self, signature: Vec<u8>, new: &[u8]) -> Result<Vec<u8>> {
+        // With blocks of no bytes the search would stay where it is, for ever.
+        if signature.get(4..8) == Some(&[0; 4]) {
+            return Err(bad("the blocks of its signature are empty"));
+        }
+        let signature = Signature::deserialize(signature).map_err(bad)?;
+        let mut steps = Vec::new();
+        fast_rsync::diff(&signature.index(), new, &mut steps).map_err(bad)?;
+        let mut bytes = self.encode();
+        bytes.append(&mut zstd::bulk::compress(&steps, BLOB_ZSTD_LEVEL).map_err(bad)?);
+        Ok(bytes)
+    }
+
+    /// Returns the blobs that a patch makes of the old bytes, as one run of bytes: [`Outline::blobs`] takes it apart.
+    ///
+    /// # Errors
+    /// [`Error::BadDelta`] if it does not fit them, or makes more or less than the outline says.
+    pub fn apply(&self, old: &[u8], patch: &[u8]) -> Result<Vec<u8>> {
+        let size = self.bytes() as usize;
+        let mut decoder = zstd::stream::read::Decoder::with_buffer(patch).map_err(bad)?;
+        decoder.window_log_max(BLOB_BYTES_MAX.ilog2()).map_err(bad)?;
+        let mut steps = Vec::new();
+        // To refer to a block takes fewer bytes than it has, so the longest patch is all of the new bytes behind a few others.
+        decoder.take(self.bytes() + u64::from(PATCH_BLOCK_BYTES)).read_to_end(&mut steps).map_err(bad)?;
+        let mut new = Vec::with_capacity(size);
+        fast_rsync::apply_limited(old, &steps, &mut new, size).map_err(bad)?;
+        if new.len() == size { Ok(new) } else { Err(bad("its length is wrong")) }
+    }
+
+    /// Returns each blob of what [`Outline::apply`] made.
+    pub fn blobs<'a>(&self, mut new: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+        self.sizes.iter().map_while(move |size| new.split_off(..*size as usize))
+    }
+}
+
+fn bad(why: impl ToString) -> Error {
+    Error::BadDelta { why: why.to_string() }
+}
+
+fn put<const N: usize>(bytes: &mut Vec<u8>, list: impl ExactSizeIterator<Item = [u8; N]>) {
+    bytes.extend_from_slice(&(list.len() as u32).to_le_bytes());
+    bytes.extend(list.flatten());
+}
+
+fn take<const N: usize, T>(bytes: &mut &[u8], read: impl Fn([u8; N]) -> T) -> Result<Vec<T>> {
+    let cut_off = || bad("it is cut off");
+    let (count, rest) = bytes.split_first_chunk().ok_or_else(cut_off)?;
+    let list = rest.as_chunks::<N>().0.get(..u32::from_le_bytes(*count) as usize).ok_or_else(cut_off)?;
+    *bytes = &rest[list.len() * N..];
+    Ok(list.iter().copied().map(read).collect())
+}
+
+#[cfg(test)]
+#[path = "patch_tests.rs"]
+mod tests;

@@ -1,0 +1,182 @@
+//! Putting content on a quorum of voters, beside the log.
+//!
+//! Must stay true: a voter counts once it has said of each blob that it holds it durably, however the blob got there. A blob goes
+//! to each voter once: within a delta, or in its stored form and many at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward_raft::NodeId;
+use leaseward_raft::confirm::is_quorum;
+use leaseward_raft::net::wire::{Answer, Ask, Purpose};
+use leaseward_state::config::delta::SharedBytes;
+use leaseward_state::config::{Chunk, Digest};
+use leaseward_sync::delta::plain_bytes;
+use leaseward_sync::limits::FRAMES_ASKED_MAX;
+use leaseward_sync::{BlobStore, DigestSet};
+use tokio::task::JoinSet;
+use tracing::debug;
+
+use super::{PEER_WITHIN, QuorumContent, nobody_has, read_frames};
+use crate::error::{Error, Result};
+use crate::limits::PROVEN_BYTES;
+
+/// A version as what changed since the one before.
+#[derive(Debug)]
+pub(super) struct Change {
+    /// The manifest that it builds on.
+    pub(super) base: Digest,
+    /// The chunks that it makes.
+    pub(super) fresh: Vec<Chunk>,
+    pub(super) delta: SharedBytes,
+}
+
+impl Change {
+    /// Returns whether most of what it makes is among these. Of a version that comes back voters have everything.
+    fn pays(&self, missing: &[Digest]) -> bool {
+        let missing: DigestSet = missing.iter().copied().collect();
+        let needed = self.fresh.iter().filter(|chunk| missing.contains(&chunk.digest));
+        !missing.is_empty() && 2 * needed.map(|chunk| u64::from(chunk.size)).sum::<u64>() >= plain_bytes(&self.fresh)
+    }
+}
+
+impl QuorumContent {
+    /// Makes sure that a quorum of voters holds these blobs durably, this one included. Waits a moment for the others,
+    /// too: every voter should have everything before somebody asks it.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] with `LW0801` if this voter lacks one, [`Error::Unavailable`] if no quorum keeps them.
+    pub async fn make_quorum(&self, digests: &[Digest]) -> Result<()> {
+        self.make_quorum_by(None, digests).await
+    }
+
+    /// As [`QuorumContent::make_quorum`]; whoever can make some of them from `change` is given that.
+    pub(super) async fn make_quorum_by(&self, change: Option<Arc<Change>>, digests: &[Digest]) -> Result<()> {
+        let lacking = self.lacking(digests).await;
+        let missing = self.fetch_or_make(lacking).await?;
+        if let Some(first) = missing.first() {
+            return Err(nobody_has(&missing, digests.len(), *first));
+        }
+        let mut under_way = JoinSet::new();
+        for id in self.others() {
+            let (content, change, digests) = (self.clone(), change.clone(), digests.to_vec());
+            under_way.spawn(async move { (Some(id), content.give(id, change.as_deref(), &digests).await) });
+        }
+        let (content, all) = (self.clone(), digests.to_vec());
+        under_way.spawn(async move { (None, content.hold(all).await) });
+        let (membership, me) = (self.replica.status().membership, self.replica.node());
+        let began = tokio::time::Instant::now();
+        let (mut holders, mut held) = (BTreeSet::new(), BTreeMap::new());
+        while !(is_quorum(&membership, &holders) && holders.contains(&me)) {
+            match under_way.join_next().await {
+                Some(Ok((id, Ok(())))) => drop(holders.insert(id.unwrap_or(me))),
+                Some(Ok((None, Err(error)))) => return Err(error),
+                Some(Ok((Some(id), Err(error)))) => drop(held.insert(id, error.to_string())),
+                Some(Err(_)) => {}
+                None => {
+                    let why = held.into_iter().map(|(id, why)| format!("; node {id}: {why}")).collect::<String>();
+                    return Err(Error::Unavailable(format!("no quorum of voters keeps the content{why}")));
+                }
+            }
+        }
+        let rest = async { while under_way.join_next().await.is_some() {} };
+        let patience = (began.elapsed() / 2).max(Duration::from_millis(50));
+        if tokio::time::timeout(patience, rest).await.is_err() {
+            tokio::spawn(async move { while under_way.join_next().await.is_some() {} });
+        }
+        Ok(())
+    }
+
+    /// Makes these blobs durable here.
+    async fn hold(&self, digests: Vec<Digest>) -> Result<()> {
+        let missing = self.with(move |store| store.settle().map(|()| store.missing(&digests))).await?;
+        missing.first().map_or(Ok(()), |first| Err(nobody_has(&missing, missing.len(), *first)))
+    }
+
+    /// Gives a voter what it lacks, and returns when it says that all of it is durable.
+    async fn give(&self, id: NodeId, change: Option<&Change>, digests: &[Digest]) -> Result<()> {
+        let mut missing = self.missing_at(id, digests).await?;
+        if let Some(change) = change.filter(|change| change.pays(&missing))
+            && self.missing_at(id, &[change.base]).await?.is_empty()
+        {
+            match self.replica.ask(id, Purpose::Bulk, &Ask::PutDelta(change.delta.clone()), PEER_WITHIN).await? {
+                Answer::Done => missing = self.missing_at(id, &missing).await?,
+                other => debug!(node = id, error = %refused(other), "a delta does not fit there: sending blobs"),
+            }
+        }
+        if !missing.is_empty() {
+            let compress = |store: &BlobStore| {
+                store.compress();
+                Ok(())
+            };
+            self.with(compress).await?;
+        }
+        let mut left = missing.as_slice();
+        while !left.is_empty() {
+            let sent = self.send(id, &mut left).await?;
+            if let Some(first) = self.missing_at(id, sent).await?.first() {
+                let why = format!("node {id} does not hold blob {first}");
+                return Err(Error::Failed { code: "LW0801".into(), why });
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a voter the first of these blobs, as many as it makes durable in one go, and returns them; `left` is what comes after.
+    async fn send<'a>(&self, id: NodeId, left: &mut &'a [Digest]) -> Result<&'a [Digest]> {
+        let (all_left, mut bytes) = (*left, 0);
+        let mut sending = JoinSet::new();
+        while !left.is_empty() && bytes < PROVEN_BYTES {
+            let all = left[..left.len().min(FRAMES_ASKED_MAX)].to_vec();
+            let (frames, lacking) = self.with(move |store| Ok(read_frames(store, &all))).await?;
+            if let Some(first) = lacking.first() {
+                return Err(nobody_has(&lacking, all_left.len(), *first));
+            }
+            *left = &left[frames.len()..];
+            bytes += frames.iter().map(|(_, frame)| frame.as_slice().len()).sum::<usize>();
+            let replica = self.replica.clone();
+            sending.spawn(async move {
+                match replica.ask(id, Purpose::Bulk, &Ask::PutFrames(frames), PEER_WITHIN).await? {
+                    Answer::Done => Ok(()),
+                    other => Err(refused(other)),
+                }
+            });
+            // One is read while another is on its way.
+            while sending.len() >= 2 {
+                joined(sending.join_next().await)?;
+            }
+        }
+        while let Some(sent) = sending.join_next().await {
+            joined(Some(sent))?;
+        }
+        Ok(&all_left[..all_left.len() - left.len()])
+    }
+
+    /// Returns which of these blobs a voter does not hold durably.
+    async fn missing_at(&self, id: NodeId, digests: &[Digest]) -> Result<Vec<Digest>> {
+        let mut missing = Vec::new();
+        for some in digests.chunks(FRAMES_ASKED_MAX) {
+            match self.replica.ask(id, Purpose::Bulk, &Ask::MissingBlobs(some.to_vec()), PEER_WITHIN).await? {
+                Answer::Missing(mut more) => missing.append(&mut more),
+                other => return Err(refused(other)),
+            }
+        }
+        Ok(missing)
+    }
+}
+
+fn joined(done: Option<Result<Result<()>, tokio::task::JoinError>>) -> Result<()> {
+    match done {
+        Some(Ok(done)) => done,
+        Some(Err(error)) => Err(Error::Failed { code: "LW0604".into(), why: error.to_string() }),
+        None => Ok(()),
+    }
+}
+
+fn refused(answer: Answer) -> Error {
+    match answer {
+        Answer::Failed { code, why } => Error::Failed { code, why },
+        other => Error::Failed { code: "LW0701".into(), why: format!("a strange answer: {other:?}") },
+    }
+}

@@ -1,0 +1,64 @@
+//! What a version costs on the cables, by the counters of the hosts' cards. Its publisher is on a host without an agent. Needs root.
+
+use std::fs;
+use std::path::PathBuf;
+
+use leaseward_tests::hosts::{CLIENT, HOSTS, Hosts, Setup};
+use rand::RngCore as _;
+
+use crate::machines::hosts;
+
+/// So many files of so many bytes, which nothing makes smaller.
+const FILES: usize = 40;
+const FILE_BYTES: usize = 600 << 10;
+
+/// What each host received and sent, as shares of the bytes of the set.
+#[derive(Debug)]
+struct Carried {
+    voters: [(f64, f64); 3],
+    publisher: (f64, f64),
+}
+
+fn source(hosts: &Hosts) -> PathBuf {
+    hosts.dir().join("noise")
+}
+
+/// Puts so many bytes of noise at the beginning of every 30 KiB of each file, and publishes that; every member has it then.
+fn publish(hosts: &Hosts, changed: usize) -> Carried {
+    fs::create_dir_all(source(hosts)).expect("a directory");
+    for path in (0..FILES).map(|i| source(hosts).join(i.to_string())) {
+        let mut file = fs::read(&path).unwrap_or_else(|_| vec![0; FILE_BYTES]);
+        file.chunks_mut(30 << 10).for_each(|page| rand::thread_rng().fill_bytes(&mut page[..changed]));
+        fs::write(path, file).expect("written");
+    }
+    // As a job that is given a new machine each time.
+    fs::remove_dir_all(hosts.dir().join("cache")).ok();
+    let carried = || [HOSTS[0], HOSTS[1], HOSTS[2], CLIENT].map(|host| hosts.network().carried(host));
+    let before = carried();
+    hosts.must(&["config", "publish", "noise", "--from", source(hosts).to_str().expect("text")]);
+    let after = carried();
+    for (host, name) in HOSTS.iter().flat_map(|host| (0..FILES).map(move |i| (host, i.to_string()))) {
+        let live = fs::read(hosts.dir().join(host).join("sets/noise").join(&name)).expect("it is live");
+        assert!(live == fs::read(source(hosts).join(&name)).expect("it was written"), "{name} on {host}");
+    }
+    let share = |bytes: u64| bytes as f64 / (FILES * FILE_BYTES) as f64;
+    let of = |host: usize| (share(after[host].0 - before[host].0), share(after[host].1 - before[host].1));
+    let carried = Carried { voters: [0, 1, 2].map(of), publisher: of(3) };
+    println!("{carried:.3?}");
+    carried
+}
+
+/// Its publisher gives a version to one voter, and that one to each other one. Members take it from the voter beside them.
+#[tokio::test]
+async fn each_chunk_crosses_the_cable_of_each_voter_once_and_of_an_edit_only_what_changed() {
+    let Some(hosts) = hosts(Setup::default()).await else { return };
+    let first = publish(&hosts, 30 << 10);
+    assert!(first.voters.iter().all(|(received, _)| (1.0..1.1).contains(received)), "each voter once");
+    assert!((2.0..2.2).contains(&first.voters.iter().map(|(_, sent)| sent).sum::<f64>()), "two have it from a third");
+
+    // A thirtieth of the bytes, in nearly every chunk: three times what an entry of the log carries.
+    let edit = publish(&hosts, 1 << 10);
+    assert!(edit.publisher.0 + edit.publisher.1 < 0.15, "the publisher sends patches");
+    // Nobody waits for the third: if it hears of the commit before its delta comes, it fetches blobs.
+    assert!(edit.voters.iter().filter(|(received, _)| *received < 0.15).count() >= 2, "a quorum is given a delta");
+}
