@@ -1,6 +1,7 @@
 //! What the disks and links under the benches can do at best: a 4 KiB write into a zero-filled file, made durable, and what a version of
 //! a config set must wait for at least.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -75,6 +76,38 @@ pub(crate) fn version(disks: &[PathBuf], link: &TcpStream, trial: u64) -> io::Re
         applying.into_iter().try_for_each(|member| member.join().expect("it does not panic"))
     })?;
     Ok(began.elapsed())
+}
+
+/// Returns how long the file systems alone take for a change of a directory: one look at each path of `source`, and then on all disks
+/// at once a copy of each `written` file and one sync. No process starts; nothing is hashed, compressed, sent or agreed on.
+///
+/// # Errors
+/// What a disk says.
+pub(crate) fn change(source: &Path, written: &BTreeSet<PathBuf>, disks: &[PathBuf]) -> io::Result<Duration> {
+    // They stay: to remove them would slow down whoever is measured next.
+    let dirs = disks.iter().map(|disk| Ok(tempfile::tempdir_in(disk)?.keep())).collect::<io::Result<Vec<_>>>()?;
+    let files = written.iter().map(fs::read).collect::<io::Result<Vec<_>>>()?;
+    let copy = |dir: &Path| {
+        files.iter().enumerate().try_for_each(|(name, bytes)| fs::write(dir.join(name.to_string()), bytes))?;
+        io::Result::Ok(rustix::fs::syncfs(File::open(dir)?)?)
+    };
+    let began = Instant::now();
+    look_at_each(source)?;
+    std::thread::scope(|scope| {
+        let copying: Vec<_> = dirs.iter().map(|dir| scope.spawn(|| copy(dir))).collect();
+        copying.into_iter().try_for_each(|member| member.join().expect("it does not panic"))
+    })?;
+    Ok(began.elapsed())
+}
+
+fn look_at_each(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.metadata()?.is_dir() {
+            look_at_each(&entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Makes a log that is written in its place.

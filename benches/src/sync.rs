@@ -9,9 +9,9 @@
 //! down: ext4 without a journal looks at every inode that was freed within minutes before it gives one).
 //! rsync runs as it is served best: a daemon on each member, all three at once, `-az`; it does not sync its files to the
 //! disk, we do. `LEASEWARD_RSYNC=-az,--fsync` has it keep what it wrote, too. `LEASEWARD_TRIALS` says how often,
-//! `LEASEWARD_FILES` and `LEASEWARD_MB` how much, `LEASEWARD_EDITS` which edits (`one,dbswap`).
+//! `LEASEWARD_FILES` and `LEASEWARD_MB` how much, `LEASEWARD_EDITS` which edits (`one,dbswap`), `LEASEWARD_MBIT` how fast each host may send.
 //! Between two steps it ends if it is asked to: the steps themselves block their thread.
-//! Left out: slow links.
+//! Left out: links with delay.
 
 mod confd;
 mod etcd;
@@ -61,6 +61,15 @@ const ETCD_EDITS: [&str; 2] = ["one", "edit1"];
 struct Cost {
     ms: f64,
     bytes: f64,
+}
+
+/// One change that took both ways.
+#[derive(Debug, Clone, Copy)]
+struct Trial {
+    ours: Cost,
+    theirs: Cost,
+    /// What the file systems alone take for it, in milliseconds.
+    floor_ms: f64,
 }
 
 /// The hosts, with rsync's daemons beside the agents.
@@ -116,11 +125,16 @@ pub(crate) async fn sync() -> Value {
     let mut race = Race { hosts, daemons: Vec::new(), idle: 0.0 };
     race.hosts.lead(0).await;
     race.start_daemons();
+    let mbit = Some(number("LEASEWARD_MBIT", 0) as u32).filter(|mbit| *mbit > 0);
+    for host in HOSTS.iter().chain([&CLIENT]) {
+        race.hosts.network().set_rate(host, mbit.map(|mbit| mbit * 1_000));
+    }
     race.idle = race.bytes_at_rest();
     let mut line = Map::new();
     line.insert("members".into(), json!(HOSTS.len()));
     line.insert("files".into(), json!(files));
     line.insert("mb".into(), json!(mb));
+    line.insert("mbit".into(), json!(mbit));
     line.insert("rsync".into(), json!(rsync_options()));
     line.insert("idle_bytes_per_member_and_s".into(), json!((race.idle / HOSTS.len() as f64) as u64));
 
@@ -134,7 +148,7 @@ pub(crate) async fn sync() -> Value {
         yield_now().await;
         site = Some((format!("first{trial}"), source, made));
     }
-    line.insert("first".into(), compared(&costs));
+    line.insert("first".into(), beside_floor(&costs));
     if let Some((set, source, mut site)) = site {
         let only = std::env::var("LEASEWARD_EDITS").ok();
         let is_asked = |edit: &str| only.as_ref().is_none_or(|only| only.split(',').any(|one| one == edit));
@@ -145,7 +159,7 @@ pub(crate) async fn sync() -> Value {
                 costs.push(race.both(&set, &source, &site, trial));
                 yield_now().await;
             }
-            let figures = compared(&costs);
+            let figures = beside_floor(&costs);
             eprintln!("{edit}: {figures}");
             line.insert(edit.into(), figures);
         }
@@ -178,7 +192,7 @@ impl Race {
     }
 
     /// Takes both ways, ours first every other time, and compares what came.
-    fn both(&self, set: &str, source: &Path, site: &Site, trial: usize) -> (Cost, Cost) {
+    fn both(&self, set: &str, source: &Path, site: &Site, trial: usize) -> Trial {
         let mark = format!("{set} {:?}\n", Instant::now());
         site.mark(&mark);
         let (ours, theirs) = if trial.is_multiple_of(2) {
@@ -197,7 +211,12 @@ impl Race {
         }
         // What is written back late shall not be in the other one's time.
         rustix::fs::sync();
-        (ours, theirs)
+        let floor = floor::change(source, site.written(), &self.disks()).expect("the disks work");
+        Trial { ours, theirs, floor_ms: floor.as_secs_f64() * 1e3 }
+    }
+
+    fn disks(&self) -> [PathBuf; 3] {
+        HOSTS.map(|host| self.hosts.dir().join(host))
     }
 
     /// Returns where a member has a set, as seen from here.
@@ -323,7 +342,7 @@ impl Race {
     fn key(&self, trials: usize) -> Value {
         let (source, network) = (self.hosts.dir().join("key"), self.hosts.network());
         fs::create_dir_all(&source).expect("a directory");
-        let disks = HOSTS.map(|host| self.hosts.dir().join(host));
+        let disks = self.disks();
         let link = floor::echo(network, publisher(), (HOSTS[1], network.v4(2))).expect("the hosts are connected");
         let put = self.client("key");
         let (mut took, mut bytes, mut commands, mut floor) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
@@ -367,6 +386,16 @@ impl Race {
 
 fn round(figure: f64) -> f64 {
     (figure * 100.0).round() / 100.0
+}
+
+/// As [`compared`], with the floor and its share of their time.
+fn beside_floor(trials: &[Trial]) -> Value {
+    let median = |of: fn(&Trial) -> f64| at_share(&trials.iter().map(of).collect::<Vec<_>>(), 0.5);
+    let (floor, theirs) = (median(|trial| trial.floor_ms), median(|trial| trial.theirs.ms));
+    let mut line = compared(&trials.iter().map(|trial| (trial.ours, trial.theirs)).collect::<Vec<_>>());
+    line["floor_ms"] = json!(round(floor));
+    line["floor_wall_ratio"] = json!(round(floor / theirs.max(1e-9)));
+    line
 }
 
 /// Returns the medians of both ways, and ours as a share of theirs.

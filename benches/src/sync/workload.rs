@@ -3,6 +3,7 @@
 //! Must stay true: the same seed makes the same bytes. Texts are of a small vocabulary, so that they compress as such
 //! files do (about one to three).
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -72,6 +73,8 @@ pub(crate) struct Site {
     files: Vec<PathBuf>,
     /// So many new names were given.
     named: usize,
+    /// Files that have another content or mode since the last edit began.
+    written: BTreeSet<PathBuf>,
 }
 
 impl Site {
@@ -100,7 +103,13 @@ impl Site {
             database.extend_from_slice(&record);
         }
         fs::write(root.join("records.db"), database).expect("written");
-        Self { root: root.to_owned(), dice, files: paths, named: 0 }
+        let written = paths.iter().cloned().chain([root.join("records.db")]).collect();
+        Self { root: root.to_owned(), dice, files: paths, named: 0, written }
+    }
+
+    /// Returns the files that a copy must write anew for the last edit, if the version before is to stay whole beside it.
+    pub(crate) fn written(&self) -> &BTreeSet<PathBuf> {
+        &self.written
     }
 
     /// Writes which version this is, where everybody sees it.
@@ -111,6 +120,7 @@ impl Site {
     /// Changes the directory.
     pub(crate) fn edit(&mut self, edit: &str) {
         let hundredth = (self.files.len() / 100).max(1);
+        self.written = BTreeSet::from([self.root.join("VERSION")]);
         match edit {
             "one" => self.change(1, overwrite),
             "edit1" => self.change(hundredth, overwrite),
@@ -123,6 +133,7 @@ impl Site {
                 for _ in 0..5 * hundredth {
                     let path = &self.files[self.dice.roll(self.files.len())];
                     fs::set_permissions(path, Permissions::from_mode(mode(path) ^ 0o004)).expect("it is ours");
+                    self.written.insert(path.clone());
                 }
             }
             "touch" => {
@@ -171,6 +182,7 @@ impl Site {
                     bytes.splice(at..at, record).for_each(drop);
                 }
                 fs::write(&path, bytes).expect("written");
+                self.written.insert(path);
             }
             other => unreachable!("{other} is no edit"),
         }
@@ -189,8 +201,10 @@ impl Site {
             let path = &mut self.files[at];
             let size = fs::metadata(&path).expect("it is there").len();
             fs::remove_file(&path).expect("removed");
+            self.written.remove(path);
             self.named += 1;
             path.set_file_name(format!("new-{:05}.conf", self.named));
+            self.written.insert(path.clone());
             fs::write(path, self.dice.text(size as usize)).expect("written");
         }
     }
@@ -201,6 +215,7 @@ impl Site {
             let mut bytes = fs::read(path).expect("it is there");
             how(&mut self.dice, &mut bytes);
             fs::write(path, bytes).expect("written");
+            self.written.insert(path.clone());
         }
     }
 }
