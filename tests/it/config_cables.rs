@@ -23,8 +23,9 @@ fn source(hosts: &Hosts) -> PathBuf {
     hosts.dir().join("noise")
 }
 
-/// Puts so many bytes of noise at the beginning of every 30 KiB of each file, and publishes that; every member has it then.
-fn publish(hosts: &Hosts, changed: usize) -> Carried {
+/// Puts so many bytes of noise at the beginning of every 30 KiB of each file, and publishes that; every member has it then. The agent
+/// of a host that is `away` is started only after the commit.
+async fn publish(hosts: &mut Hosts, changed: usize, away: Option<usize>) -> Carried {
     fs::create_dir_all(source(hosts)).expect("a directory");
     for path in (0..FILES).map(|i| source(hosts).join(i.to_string())) {
         let mut file = fs::read(&path).unwrap_or_else(|_| vec![0; FILE_BYTES]);
@@ -33,10 +34,20 @@ fn publish(hosts: &Hosts, changed: usize) -> Carried {
     }
     // As a job that is given a new machine each time.
     fs::remove_dir_all(hosts.dir().join("cache")).ok();
-    let carried = || [HOSTS[0], HOSTS[1], HOSTS[2], CLIENT].map(|host| hosts.network().carried(host));
-    let before = carried();
-    hosts.must(&["config", "publish", "noise", "--from", source(hosts).to_str().expect("text")]);
-    let after = carried();
+    let carried = |hosts: &Hosts| [HOSTS[0], HOSTS[1], HOSTS[2], CLIENT].map(|host| hosts.network().carried(host));
+    let before = carried(hosts);
+    away.into_iter().for_each(|host| hosts.kill_agent(host));
+    hosts.must(&["config", "publish", "noise", "--no-wait", "--from", source(hosts).to_str().expect("text")]);
+    away.into_iter().for_each(|host| hosts.start_agent(host));
+    let tree = leaseward_sync::scan(&source(hosts)).expect("it was written");
+    let has_it = |host: &&str| {
+        let dir = hosts.dir().join(host);
+        let stored = leaseward_sync::stored(&dir.join("data/blobs")).expect("the voter's store");
+        tree.digests().all(|digest| stored.contains_key(&digest))
+            && fs::read(dir.join("sets/noise/0")).ok() == fs::read(source(hosts).join("0")).ok()
+    };
+    hosts.until("each voter and each member has it", async |_| HOSTS.iter().all(has_it)).await;
+    let after = carried(hosts);
     for (host, name) in HOSTS.iter().flat_map(|host| (0..FILES).map(move |i| (host, i.to_string()))) {
         let live = fs::read(hosts.dir().join(host).join("sets/noise").join(&name)).expect("it is live");
         assert!(live == fs::read(source(hosts).join(&name)).expect("it was written"), "{name} on {host}");
@@ -51,14 +62,17 @@ fn publish(hosts: &Hosts, changed: usize) -> Carried {
 /// Its publisher gives a version to one voter, and that one to each other one. Members take it from the voter beside them.
 #[tokio::test]
 async fn each_chunk_crosses_the_cable_of_each_voter_once_and_of_an_edit_only_what_changed() {
-    let Some(hosts) = hosts(Setup::default()).await else { return };
-    let first = publish(&hosts, 30 << 10);
+    let Some(mut hosts) = hosts(Setup::default()).await else { return };
+    let first = publish(&mut hosts, 30 << 10, None).await;
     assert!(first.voters.iter().all(|(received, _)| (1.0..1.1).contains(received)), "each voter once");
     assert!((2.0..2.2).contains(&first.voters.iter().map(|(_, sent)| sent).sum::<f64>()), "two have it from a third");
 
     // A thirtieth of the bytes, in nearly every chunk: three times what an entry of the log carries.
-    let edit = publish(&hosts, 1 << 10);
+    let edit = publish(&mut hosts, 1 << 10, None).await;
     assert!(edit.publisher.0 + edit.publisher.1 < 0.15, "the publisher sends patches");
-    // Nobody waits for the third: if it hears of the commit before its delta comes, it fetches blobs.
-    assert!(edit.voters.iter().filter(|(received, _)| *received < 0.15).count() >= 2, "a quorum is given a delta");
+    assert!(edit.voters.iter().all(|(received, _)| *received < 0.15), "each voter is given a delta, or asks for it");
+
+    hosts.lead(0).await;
+    let missed = publish(&mut hosts, 1 << 10, Some(2)).await;
+    assert!(missed.voters[2].0 < 0.15, "a voter that was away asks for the delta, and so does its member");
 }

@@ -26,8 +26,8 @@ const DIGESTS_AT_ONCE: usize = 50_000;
 /// Batches that are compressed and sent at the same time.
 const BATCHES_AT_ONCE: usize = 4;
 
-/// Plain bytes of a batch at least, if there are so many: each is a request.
-const BATCH_BYTES_MIN: usize = 256 << 10;
+/// Plain bytes of a batch at least, if there are so many: each is a request, and takes a thread and a connection of its own.
+const BATCH_BYTES_MIN: usize = 1 << 20;
 
 /// Plain bytes that are sent uncompressed to a node on this machine: it holds no more of them in memory at one time, and
 /// soon compresses what it keeps.
@@ -252,7 +252,8 @@ impl Prepared {
 /// Sends some blobs, whole.
 async fn send(api: Api, scanned: Arc<Scanned>, batch: Vec<Digest>, pack: Pack) -> Result<(), Diagnostic> {
     let packed = move || {
-        let mut frames = Vec::new();
+        let most = batch.iter().map(|digest| size(&scanned, *digest) as usize + frame::JOINED_BYTES_MORE);
+        let mut frames = Vec::with_capacity(most.sum());
         for digest in batch {
             frame::append(&mut frames, digest, &pack(&blob(&scanned, digest)?)?);
         }

@@ -1,39 +1,53 @@
 //! A version as what changed since another one: the way small changes travel and are agreed on.
 //!
-//! Must stay true: [`Delta::decode`] gives back exactly the manifest and the chunks that it was made from, each verified
-//! by its name, or an error; equal trees make equal deltas; no input makes it panic, or allocate beyond
-//! [`DELTA_PLAIN_BYTES_MAX`] twice.
-//! Two compressed parts: the new manifest, which refers to the old one, and the chunks that only the new one names, in
-//! its order, which refer to those that only the old one names, in its order. So it says what changed and nothing else; a
-//! rename costs its lines.
+//! Must stay true: [`Delta::decode`] gives back exactly the manifest and the chunks that it was made from, or an error; no chunk is
+//! given under a name that is not its own; equal trees make equal deltas; no input makes it panic, or allocate beyond
+//! [`DELTA_PLAIN_BYTES_MAX`](crate::limits::DELTA_PLAIN_BYTES_MAX) twice.
+//! Behind a header stand the new manifest, which refers to the old one (`squeeze.rs`), and the chunks that only the new one names
+//! (`parts.rs`, or `whole.rs`). So it says what changed and nothing else; a rename costs its lines.
 //! Left out on purpose: chains of deltas, and likeness to files that stay.
 
-use std::borrow::Cow;
-use std::io::Write;
-use std::ops::Range;
+pub(crate) mod pairing;
+mod parts;
+mod squeeze;
+mod whole;
 
+use leaseward_state::apply::feature::DELTAS_IN_PARTS;
 use leaseward_state::config::{Chunk, Digest, Manifest};
-use zstd::zstd_safe::{CParameter, DCtx};
 
 use crate::error::{Error, Result};
-use crate::limits::{
-    BLOB_BYTES_MAX, BLOB_ZSTD_LEVEL, DELTA_LARGE_BYTES, DELTA_PLAIN_BYTES_MAX, DELTA_TABLE_BYTES_MAX, DELTA_ZSTD_LEVEL,
-};
+use crate::limits::{BLOB_BYTES_MAX, DELTA_PARTS_BYTES_MAX};
 use crate::tables::DigestSet;
 use crate::{Spelled, digest_of};
 
 const MAGIC: [u8; 4] = *b"LWDL";
-const VERSION: u8 = 1;
-/// Magic 4, version 1, zero 3, base 32, next 32, plain length of the manifest 4, length of its frame 4, plain length of
+/// Magic 4, form 1, zero 3, base 32, next 32, plain length of the manifest 4, length of its frame 4, plain length of
 /// the chunks 4, crc32c 4 (of everything else).
 const HEADER: usize = 88;
 const CRC_AT: usize = 84;
 
-/// Entries of the table by which the level of blobs finds what repeats, as a power of two.
-const HASH_LOG_USUAL: u32 = 14;
+/// How the chunks of a delta are written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    /// All at once. Every release reads it.
+    Whole = 1,
+    /// A few at a time: shorter, quicker, and for larger changes.
+    Parts = 2,
+}
 
-/// Gives the plain bytes of a chunk.
-pub type ReadChunk<'a> = dyn FnMut(Chunk) -> Result<Vec<u8>> + 'a;
+impl Form {
+    /// Returns the best one that every node reads at this feature level.
+    #[must_use]
+    pub fn at(feature_level: u32) -> Self {
+        if feature_level >= DELTAS_IN_PARTS { Self::Parts } else { Self::Whole }
+    }
+}
+
+/// Gives the plain bytes of a chunk, to several threads.
+pub type ReadChunk<'a> = dyn Fn(Chunk) -> Result<Vec<u8>> + Sync + 'a;
+
+/// Takes some chunks that a delta made: their names and their plain bytes.
+pub type KeepChunks<'a> = dyn FnMut(Vec<(Digest, Vec<u8>)>) -> Result<()> + 'a;
 
 /// Returns the chunks that `one` names and `other` does not, each once, in order of `one`.
 #[must_use]
@@ -63,42 +77,52 @@ pub fn plain_bytes(chunks: &[Chunk]) -> u64 {
     chunks.iter().map(|chunk| u64::from(chunk.size)).sum()
 }
 
-/// Returns the delta that makes `next` of `base`, or `None` if it would be longer than `most` bytes or would take more
-/// memory than the limit. `read` is asked for chunks of both.
+/// What stands behind the header.
+struct Body {
+    manifest: Vec<u8>,
+    chunks: Vec<u8>,
+    /// Plain bytes of those.
+    chunk_bytes: u64,
+}
+
+/// Why no delta is made.
+enum Stop {
+    TooLong,
+    Failed(Error),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// Returns the delta that makes `next` of `base`, or `None` if it would be longer than `most` bytes or is of more than its form
+/// holds. `read` is asked for chunks of both.
 ///
 /// # Errors
-/// What `read` returns; [`Error::TooLarge`] for a manifest that is.
-pub fn encode(base: &Spelled, next: &Spelled, read: &mut ReadChunk<'_>, most: usize) -> Result<Option<Vec<u8>>> {
-    let (old_text, new_text) = (base.text(), next.text());
-    let (gone, fresh) = (only_in(base, next), only_in(next, base));
-    let total = (old_text.len().max(new_text.len()) as u64).max(plain_bytes(&gone) + plain_bytes(&fresh));
-    if new_text.len() > BLOB_BYTES_MAX || total > DELTA_PLAIN_BYTES_MAX as u64 {
-        return Ok(None);
-    }
-    let mut out = Vec::with_capacity(HEADER + 4096);
-    out.extend_from_slice(&MAGIC);
-    out.extend_from_slice(&[VERSION, 0, 0, 0]);
-    out.extend_from_slice(&base.name().0);
-    out.extend_from_slice(&next.name().0);
-    out.extend_from_slice(&(new_text.len() as u32).to_le_bytes());
-    out.extend_from_slice(&[0; 12]);
-    let mut left = Some(new_text);
-    if !squeeze(&mut out, most, old_text, new_text.len(), &mut || Ok(left.take().map(Cow::Borrowed)))? {
-        return Ok(None);
-    }
-    let frame = out.len() - HEADER;
-    let mut prefix = Vec::with_capacity(plain_bytes(&gone) as usize);
-    for chunk in gone {
-        prefix.extend_from_slice(&read(chunk)?);
-    }
-    let size = plain_bytes(&fresh) as usize;
-    let mut fresh = fresh.into_iter();
-    let mut next_chunk = || fresh.next().map(|chunk| read(chunk).map(Cow::Owned)).transpose();
-    if size > 0 && !squeeze(&mut out, most, &prefix, size, &mut next_chunk)? {
-        return Ok(None);
-    }
-    out[76..80].copy_from_slice(&(frame as u32).to_le_bytes());
-    out[80..84].copy_from_slice(&(size as u32).to_le_bytes());
+/// What `read` returns; [`Error::BadDelta`] for a chunk that is not as long as its manifest says.
+pub fn encode(
+    form: Form,
+    base: &Spelled,
+    next: &Spelled,
+    read: &ReadChunk<'_>,
+    most: usize,
+) -> Result<Option<Vec<u8>>> {
+    let body = match form {
+        _ if next.text().len() > BLOB_BYTES_MAX => Err(Stop::TooLong),
+        Form::Whole => whole::encode(base, next, read, most),
+        Form::Parts => parts::encode(base, next, read, most),
+    };
+    let Body { manifest, chunks, chunk_bytes } = match body {
+        Ok(body) => body,
+        Err(Stop::TooLong) => return Ok(None),
+        Err(Stop::Failed(error)) => return Err(error),
+    };
+    let words = [next.text().len() as u32, manifest.len() as u32, chunk_bytes as u32, 0].map(u32::to_le_bytes);
+    let names = [base.name().0, next.name().0];
+    let mut out =
+        [&MAGIC, &[form as u8, 0, 0, 0], names.as_flattened(), words.as_flattened(), &manifest, &chunks].concat();
     let crc = checksum(&out);
     out[CRC_AT..HEADER].copy_from_slice(&crc.to_le_bytes());
     Ok((out.len() <= most).then_some(out))
@@ -108,96 +132,25 @@ fn checksum(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..CRC_AT]), &bytes[HEADER..])
 }
 
-/// Compresses what `pieces` give, of `size` bytes together, with `prefix` to refer to. Returns false if that does not
-/// fit, as soon as that is known.
-fn squeeze<'a>(
-    out: &mut Vec<u8>,
-    most: usize,
-    prefix: &[u8],
-    size: usize,
-    pieces: &mut dyn FnMut() -> Result<Option<Cow<'a, [u8]>>>,
-) -> Result<bool> {
-    let failed = |error| Error::io("compress", "a delta", error);
-    let bounded = Bounded { out, most, full: false };
-    let is_large = prefix.len() + size > DELTA_LARGE_BYTES;
-    let level = if is_large { BLOB_ZSTD_LEVEL } else { DELTA_ZSTD_LEVEL };
-    let mut encoder = zstd::stream::write::Encoder::with_ref_prefix(bounded, level, prefix).map_err(failed)?;
-    // The window reaches from the last byte back to the first one of the prefix.
-    let window = (prefix.len() + size).max(1 << 10).next_power_of_two().trailing_zeros();
-    encoder.set_pledged_src_size(Some(size as u64)).map_err(failed)?;
-    encoder.window_log(window).map_err(failed)?;
-    // The table of the level covers some hundred kilobytes. Up to some megabytes a larger one is quick, and finds more than
-    // a search for long matches, which is what is left beyond that.
-    if prefix.len() > DELTA_TABLE_BYTES_MAX {
-        encoder.long_distance_matching(true).map_err(failed)?;
-    } else if is_large {
-        // Every third place of the prefix has an entry.
-        let entries = (prefix.len() / 4).next_power_of_two().trailing_zeros();
-        encoder.set_parameter(CParameter::HashLog(entries.max(HASH_LOG_USUAL))).map_err(failed)?;
-    }
-    while let Some(piece) = pieces()? {
-        if let Err(error) = encoder.write_all(&piece) {
-            return if encoder.get_ref().full { Ok(false) } else { Err(failed(error)) };
-        }
-    }
-    match encoder.try_finish() {
-        Ok(_) => Ok(true),
-        Err((encoder, _)) if encoder.get_ref().full => Ok(false),
-        Err((_, error)) => Err(failed(error)),
-    }
-}
-
-/// Takes so many bytes and no more.
-struct Bounded<'a> {
-    out: &'a mut Vec<u8>,
-    most: usize,
-    full: bool,
-}
-
-impl Write for Bounded<'_> {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        if self.out.len() + bytes.len() > self.most {
-            self.full = true;
-            return Err(std::io::ErrorKind::FileTooLarge.into());
-        }
-        self.out.extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
+fn read_exactly(read: &ReadChunk<'_>, chunk: Chunk) -> Result<Vec<u8>> {
+    let bytes = read(chunk)?;
+    if bytes.len() == chunk.size as usize { Ok(bytes) } else { Err(bad("a chunk is not as long as its manifest says")) }
 }
 
 /// A delta that was read as far as its header.
 #[derive(Debug, Clone, Copy)]
 pub struct Delta<'a> {
+    form: Form,
     base: Digest,
     next: Digest,
     manifest_bytes: usize,
-    chunk_bytes: usize,
+    chunk_bytes: u64,
     manifest: &'a [u8],
     chunks: &'a [u8],
 }
 
-/// What a delta gave: a manifest, and every chunk that its base does not name.
-#[derive(Debug)]
-pub struct Decoded {
-    /// The manifest.
-    pub manifest: Spelled,
-    chunks: Vec<(Digest, Range<usize>)>,
-    plain: Vec<u8>,
-}
-
-impl Decoded {
-    /// Returns the chunks, each with its plain bytes, in order of the manifest. The manifest itself is not among them.
-    pub fn chunks(&self) -> impl Iterator<Item = (Digest, &[u8])> {
-        self.chunks.iter().map(|(digest, range)| (*digest, &self.plain[range.clone()]))
-    }
-}
-
-fn bad(why: impl Into<String>) -> Error {
-    Error::BadDelta { why: why.into() }
+pub(crate) fn bad(why: impl ToString) -> Error {
+    Error::BadDelta { why: why.to_string() }
 }
 
 impl<'a> Delta<'a> {
@@ -207,9 +160,9 @@ impl<'a> Delta<'a> {
     /// [`Error::BadDelta`] for bytes that [`encode`] would not write.
     pub fn open(bytes: &'a [u8]) -> Result<Self> {
         let (header, body) = bytes.split_at_checked(HEADER).ok_or_else(|| bad("it is shorter than its header"))?;
-        if header[..4] != MAGIC || header[4..8] != [VERSION, 0, 0, 0] {
-            return Err(bad("its header is not one of ours"));
-        }
+        let is_ours = |form: &Form| header[..4] == MAGIC && header[4..8] == [*form as u8, 0, 0, 0];
+        let form = [Form::Whole, Form::Parts].into_iter().find(is_ours);
+        let form = form.ok_or_else(|| bad("its header is not one of ours"))?;
         let word = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
         if word(CRC_AT) != checksum(bytes) {
             return Err(bad("its checksum is wrong"));
@@ -219,13 +172,13 @@ impl<'a> Delta<'a> {
             digest.copy_from_slice(&header[at..at + 32]);
             Digest(digest)
         };
-        let (manifest_bytes, chunk_bytes) = (word(72) as usize, word(80) as usize);
-        if manifest_bytes > BLOB_BYTES_MAX || chunk_bytes > DELTA_PLAIN_BYTES_MAX {
+        let (manifest_bytes, chunk_bytes) = (word(72) as usize, u64::from(word(80)));
+        if manifest_bytes > BLOB_BYTES_MAX || chunk_bytes > DELTA_PARTS_BYTES_MAX {
             return Err(bad("it claims to hold more than it may"));
         }
         let (manifest, chunks) =
             body.split_at_checked(word(76) as usize).ok_or_else(|| bad("its manifest is cut off"))?;
-        Ok(Self { base: digest(8), next: digest(40), manifest_bytes, chunk_bytes, manifest, chunks })
+        Ok(Self { form, base: digest(8), next: digest(40), manifest_bytes, chunk_bytes, manifest, chunks })
     }
 
     /// Returns the name of the manifest that it builds on.
@@ -240,63 +193,34 @@ impl<'a> Delta<'a> {
         self.next
     }
 
-    /// Returns what it makes of `base`. `read` is asked for chunks of `base` that the result does not name.
+    /// Returns the plain bytes of the chunks that it makes. It makes no more, whatever else is wrong with it.
+    #[must_use]
+    pub fn chunk_bytes(&self) -> u64 {
+        self.chunk_bytes
+    }
+
+    /// Returns the manifest that it makes of `base`. `read` is asked for chunks of `base`; `keep` is given each chunk that only the
+    /// result names, some at a time. After an error it may have been given chunks that nothing names.
     ///
     /// # Errors
-    /// [`Error::BadDelta`] if `base` is another tree or anything does not match its name; what `read` returns;
+    /// [`Error::BadDelta`] if `base` is another tree or anything does not match its name; what `read` and `keep` return;
     /// [`Error::BadManifest`], [`Error::IllegalTree`], [`Error::TooLarge`] for what it makes.
-    pub fn decode(&self, base: &Spelled, read: &mut ReadChunk<'_>) -> Result<Decoded> {
-        if base.name() != self.base {
-            return Err(bad("it builds on another version"));
+    pub fn decode(&self, base: &Spelled, read: &ReadChunk<'_>, keep: &mut KeepChunks<'_>) -> Result<Spelled> {
+        match self.form {
+            _ if base.name() != self.base => Err(bad("it builds on another version")),
+            Form::Whole => whole::decode(self, base, read, keep),
+            Form::Parts => parts::decode(self, base, read, keep),
         }
-        let text = expand(self.manifest, base.text(), self.manifest_bytes)?;
+    }
+
+    /// Returns its manifest, whose frame refers to `prefix`.
+    fn manifest(&self, prefix: &[u8], base: &Spelled) -> Result<Spelled> {
+        let text = squeeze::expand(self.manifest, prefix, self.manifest_bytes)?;
         if digest_of(&text) != self.next {
             return Err(bad("its manifest has another name"));
         }
-        let manifest = Spelled::read_named(text, self.next, Some(base))?;
-        let (gone, fresh) = (only_in(base, &manifest), only_in(&manifest, base));
-        let total = plain_bytes(&gone) + plain_bytes(&fresh);
-        if plain_bytes(&fresh) != self.chunk_bytes as u64 || total > DELTA_PLAIN_BYTES_MAX as u64 {
-            return Err(bad("its chunks are not those of its manifest"));
-        }
-        if fresh.is_empty() {
-            return match self.chunks {
-                [] => Ok(Decoded { manifest, chunks: Vec::new(), plain: Vec::new() }),
-                _ => Err(bad("it holds chunks that nothing names")),
-            };
-        }
-        let mut prefix = Vec::with_capacity(plain_bytes(&gone) as usize);
-        for chunk in gone {
-            let bytes = read(chunk)?;
-            if bytes.len() != chunk.size as usize {
-                return Err(bad("a chunk of the old version has another length"));
-            }
-            prefix.extend_from_slice(&bytes);
-        }
-        let plain = expand(self.chunks, &prefix, self.chunk_bytes)?;
-        let mut at = 0;
-        let mut chunks = Vec::with_capacity(fresh.len());
-        for chunk in fresh {
-            let range = at..at + chunk.size as usize;
-            at = range.end;
-            if digest_of(&plain[range.clone()]) != chunk.digest {
-                return Err(bad(format!("chunk {} has another name", chunk.digest)));
-            }
-            chunks.push((chunk.digest, range));
-        }
-        Ok(Decoded { manifest, chunks, plain })
+        Spelled::read_named(text, self.next, Some(base))
     }
-}
-
-fn expand(frame: &[u8], prefix: &[u8], size: usize) -> Result<Vec<u8>> {
-    let mut context = DCtx::try_create().ok_or_else(|| bad("no memory to decompress it"))?;
-    context.ref_prefix(prefix).map_err(|_| bad("it does not decompress"))?;
-    let mut plain = Vec::with_capacity(size);
-    context.decompress(&mut plain, frame).map_err(|_| bad("it does not decompress"))?;
-    if plain.len() != size {
-        return Err(bad("its length is wrong"));
-    }
-    Ok(plain)
 }
 
 #[cfg(test)]

@@ -66,26 +66,52 @@ impl Dice {
     }
 }
 
-/// Encodes, decodes and compares. Returns the size.
-fn round(one: &Files, other: &Files) -> usize {
-    let mut blobs = Blobs::new();
-    let (base, next) = (tree(one, &mut blobs), tree(other, &mut blobs));
-    let mut read = |chunk: Chunk| Ok(blobs[&chunk.digest].clone());
-    let bytes = encode(&base, &next, &mut read, usize::MAX).unwrap().expect("it fits");
+const FORMS: [Form; 2] = [Form::Whole, Form::Parts];
+
+/// What a delta took.
+struct Took {
+    bytes: usize,
+    /// The most bytes that it made at one time.
+    at_once: usize,
+}
+
+/// Encodes, decodes and compares.
+fn round_in(form: Form, one: &Files, other: &Files) -> Took {
+    let (mut old, mut new) = (Blobs::new(), Blobs::new());
+    let (base, next) = (tree(one, &mut old), tree(other, &mut new));
+    new.retain(|digest, _| !old.contains_key(digest));
+    let read = |chunk: Chunk| Ok(old.get(&chunk.digest).unwrap_or_else(|| &new[&chunk.digest]).clone());
+    let bytes = encode(form, &base, &next, &read, usize::MAX).unwrap().expect("it fits");
     let delta = Delta::open(&bytes).unwrap();
-    assert_eq!(delta.base(), base.name());
-    assert_eq!(delta.next(), next.name());
+    assert_eq!((delta.base(), delta.next()), (base.name(), next.name()));
+    let mut at_once = 0;
     // The reader has the base and nothing else.
-    let mut old = Blobs::new();
-    tree(one, &mut old);
-    let decoded = delta.decode(&base, &mut |chunk| Ok(old[&chunk.digest].clone())).unwrap();
-    assert_eq!(decoded.manifest, next);
+    let made = delta.decode(&base, &|chunk| Ok(old[&chunk.digest].clone()), &mut |chunks| {
+        at_once = at_once.max(chunks.iter().map(|(_, bytes)| bytes.len()).sum());
+        assert!(chunks.into_iter().all(|(digest, bytes)| new.remove(&digest) == Some(bytes)), "each once");
+        Ok(())
+    });
+    assert!(made.unwrap() == next && new.is_empty());
     assert_eq!(Spelled::read(next.text().to_vec()).unwrap(), next);
-    let got: Vec<_> = decoded.chunks().map(|(digest, bytes)| (digest, bytes.to_vec())).collect();
-    let wanted: Vec<_> =
-        only_in(&next, &base).iter().map(|chunk| (chunk.digest, blobs[&chunk.digest].clone())).collect();
-    assert_eq!(got, wanted);
-    bytes.len()
+    Took { bytes: bytes.len(), at_once }
+}
+
+/// As [`round_in`] each form. Returns the size of the newest.
+fn round(one: &Files, other: &Files) -> usize {
+    FORMS.map(|form| round_in(form, one, other).bytes)[1]
+}
+
+/// Gives a delta the checksum that a liar makes.
+fn sign(bytes: &mut [u8]) {
+    let crc = checksum(bytes);
+    bytes[CRC_AT..HEADER].copy_from_slice(&crc.to_le_bytes());
+}
+
+/// Two versions: one file is edited, one goes, and one comes.
+fn sample(blobs: &mut Blobs) -> [Spelled; 2] {
+    let text = |word: &str| format!("{0}{word}{0}", "one two ".repeat(9)).into_bytes();
+    [[("a", text("three")), ("b", b"goes".to_vec())], [("a", text("four")), ("c", b"comes".to_vec())]]
+        .map(|files| tree(&files.map(|(path, bytes)| (path.to_owned(), bytes)).into(), blobs))
 }
 
 #[test]
@@ -101,7 +127,7 @@ fn random_trees_and_edits_come_back_as_they_were() {
         let mut after = files.clone();
         for _ in 0..dice.roll(12) {
             let Some(path) = after.keys().nth(dice.roll(after.len().max(1) as u64) as usize).cloned() else { break };
-            match dice.roll(5) {
+            match dice.roll(7) {
                 0 => drop(after.remove(&path)),
                 1 => {
                     let bytes = after.remove(&path).unwrap();
@@ -109,6 +135,14 @@ fn random_trees_and_edits_come_back_as_they_were() {
                 }
                 2 => after.get_mut(&path).unwrap().splice(0..0, *b"head").for_each(drop),
                 3 => after.get_mut(&path).unwrap().extend_from_slice(b"tail"),
+                4 | 5 => {
+                    let bytes = after.get_mut(&path).unwrap();
+                    let from = dice.roll(bytes.len() as u64 + 1) as usize;
+                    let to = bytes.len().min(from + dice.roll(600) as usize);
+                    // Cut out, or twice: then the same bytes could count for both ends.
+                    let put = bytes[from..to].repeat(2 * dice.roll(2) as usize);
+                    bytes.splice(from..to, put).for_each(drop);
+                }
                 _ => drop(after.insert(path + "-new", dice.text(500))),
             }
         }
@@ -122,54 +156,171 @@ fn random_trees_and_edits_come_back_as_they_were() {
 #[test]
 fn every_flipped_bit_and_every_cut_is_refused() {
     let mut blobs = Blobs::new();
-    let one = tree(&Files::from([("a".into(), b"one two three".repeat(9))]), &mut blobs);
-    let two = tree(&Files::from([("a".into(), b"one two four".repeat(9))]), &mut blobs);
-    let mut read = |chunk: Chunk| Ok(blobs[&chunk.digest].clone());
-    let good = encode(&one, &two, &mut read, usize::MAX).unwrap().unwrap();
-    for bit in 0..good.len() * 8 {
-        let mut bytes = good.clone();
-        bytes[bit / 8] ^= 1 << (bit % 8);
-        let opened = Delta::open(&bytes).and_then(|delta| delta.decode(&one, &mut read).map(drop));
-        assert!(opened.is_err(), "bit {bit}");
-        // And with a checksum that a liar makes.
-        let crc = checksum(&bytes);
-        bytes[CRC_AT..HEADER].copy_from_slice(&crc.to_le_bytes());
-        if let Ok(delta) = Delta::open(&bytes)
-            && let Ok(decoded) = delta.decode(&one, &mut read)
-        {
-            assert_eq!(decoded.manifest, two, "bit {bit}: whatever passes is what was named");
+    let [one, two] = sample(&mut blobs);
+    let read = |chunk: Chunk| Ok(blobs[&chunk.digest].clone());
+    let decode = |bytes: &[u8], base, read: &ReadChunk<'_>| {
+        Delta::open(bytes)?.decode(base, read, &mut |chunks| {
+            assert!(chunks.iter().all(|(digest, bytes)| blobs.get(digest) == Some(bytes)), "nothing wrong is kept");
+            Ok(())
+        })
+    };
+    for form in FORMS {
+        let good = encode(form, &one, &two, &read, usize::MAX).unwrap().unwrap();
+        for bit in 0..good.len() * 8 {
+            let mut bytes = good.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode(&bytes, &one, &read).is_err(), "bit {bit}");
+            sign(&mut bytes);
+            assert!(decode(&bytes, &one, &read).ok().is_none_or(|made| made == two), "bit {bit}: not what was named");
         }
+        for length in 0..good.len() {
+            assert!(Delta::open(&good[..length]).is_err());
+        }
+        // Another base, and a chunk of the base that is not what it was.
+        assert!(decode(&good, &two, &read).is_err());
+        let wrong = |chunk: Chunk| Ok(vec![b'x'; chunk.size as usize]);
+        assert_eq!(decode(&good, &one, &wrong).unwrap_err().code(), "LW0810");
     }
-    for length in 0..good.len() {
-        assert!(Delta::open(&good[..length]).is_err());
+}
+
+/// Deltas stand in logs, snapshots and backups. Only reading is held to these bytes: another zstd may write others.
+#[test]
+fn what_was_stored_in_each_form_is_read() {
+    let names = "c4303750645f34e4053cde9885a4e9082e7f7a3bd8fe3c12dbeb43b5705cc417\
+                 c9ccdc7a56c648599d9b004a27d0af7b71251fd3a64a432d6680615bc8303171";
+    let stored = [
+        "c0000000720000009900000024fc652028b52ffd20c04d030012c91610a02579acc4bf7f1052caf689e68addacc1bd5e75bd2110\
+         2e473be783669e337253857d32353a3b8c6abb0920c194774a8c8353b41db508c3407c4759118df7d571614dfaa5d0f2e4e54dbd\
+         573dc16a648d52e3240cb7e86f0b17030006c8218071c3db580128b52ffd2099b5000048666f7572636f6d6573040040801e41a2\
+         ae48385180",
+        "c00000002700000099000000daab31e928b52ffd20c0f5000068203d206366383636323632380a0500499bd15f46021870924990\
+         742f200201484804020000051228b52ffd2009490000666f7572636f6d6573fc0a1cd45b",
+    ];
+    let mut blobs = Blobs::new();
+    let [one, two] = sample(&mut blobs);
+    for (form, rest) in (1..).zip(stored) {
+        let hex = format!("4c57444c0{form}000000{names}{rest}");
+        let bytes: Vec<u8> =
+            (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
+        let made =
+            Delta::open(&bytes).unwrap().decode(&one, &|chunk| Ok(blobs[&chunk.digest].clone()), &mut |_| Ok(()));
+        assert_eq!(made.unwrap(), two);
     }
-    // Another base, and a chunk of the base that is not what it was.
-    assert!(Delta::open(&good).unwrap().decode(&two, &mut read).is_err());
-    let mut wrong = |chunk: Chunk| Ok(vec![b'x'; chunk.size as usize]);
-    assert_eq!(Delta::open(&good).unwrap().decode(&one, &mut wrong).unwrap_err().code(), "LW0810");
+    assert_eq!([8, 9].map(Form::at), FORMS, "a release of level 8 reads the first one only");
+}
+
+#[test]
+fn parts_that_ask_for_too_much_are_refused_before_anything_is_read() {
+    use bincode::Options as _;
+    let base = tree(&Files::from([("a".into(), vec![0; CHUNK_BYTES_MAX])]), &mut Blobs::new());
+    let never = |_: Chunk| -> Result<Vec<u8>> { panic!("nothing is read") };
+    let refusal = |[old, head, tail, put]: [u32; 4], splices, parts| {
+        let part = parts::Part { splices: vec![parts::Splice { old, head, tail, put }; splices], frame: &[], check: 0 };
+        let mut bytes = encode(Form::Parts, &base, &base, &never, usize::MAX).unwrap().unwrap();
+        bytes.extend(bincode::options().serialize(&part).unwrap().repeat(parts));
+        sign(&mut bytes);
+        Delta::open(&bytes).unwrap().decode(&base, &never, &mut |_| Ok(())).unwrap_err().to_string()
+    };
+    assert!(refusal([2, 0, 0, 0], 1, 1).contains("a chunk that is none"));
+    assert!(refusal([0; 4], 0, 1).contains("a part is empty"));
+    for splice in [[0, 1, 0, 0], [1, u32::MAX, 2, 0], [1, 1, 0, CHUNK_BYTES_MAX as u32]] {
+        assert!(refusal(splice, 1, 1).contains("does not fit its chunk"), "{splice:?}");
+    }
+    assert!(refusal([1, 0, 0, 0], 257, 1).contains("more than it may"), "memory");
+    assert!(refusal([1, 0, 0, 0], 256, 17).contains("more than it may"), "time");
+    assert!(refusal([0, 0, 0, 1], 300_000, 1).contains("more than it may"), "more chunks than a manifest names");
+    assert!(refusal([1, 1, 0, 0], 1, 1).contains("its length is wrong"), "more than its header says");
+}
+
+#[test]
+fn a_base_that_says_two_sizes_of_one_chunk_is_built_upon_by_the_true_one() {
+    let mut blobs = Blobs::new();
+    let [one, two] = sample(&mut blobs);
+    let mut one = one.into_manifest();
+    let digest = one.entries[0].node.chunks()[0].digest;
+    one.entries[1].node = ManifestNode::File { mode: 0o644, size: 1, digest, chunks: vec![Chunk { digest, size: 1 }] };
+    let (one, read) = (Spelled::new(one), |chunk: Chunk| Ok(blobs[&chunk.digest].clone()));
+    let bytes = encode(Form::Parts, &one, &two, &read, usize::MAX).unwrap().unwrap();
+    assert_eq!(Delta::open(&bytes).unwrap().decode(&one, &read, &mut |_| Ok(())).unwrap(), two);
+}
+
+#[test]
+fn a_manifest_without_its_chunks_is_refused() {
+    let mut blobs = Blobs::new();
+    let [one, two] = sample(&mut blobs);
+    let read = |chunk: Chunk| Ok(blobs[&chunk.digest].clone());
+    let mut bytes = encode(Form::Whole, &one, &two, &read, usize::MAX).unwrap().unwrap();
+    bytes.truncate(HEADER + Delta::open(&bytes).unwrap().manifest.len());
+    bytes[80..CRC_AT].fill(0);
+    for form in FORMS {
+        bytes[4] = form as u8;
+        sign(&mut bytes);
+        let refusal = Delta::open(&bytes).unwrap().decode(&one, &read, &mut |_| Ok(())).unwrap_err();
+        assert!(refusal.to_string().contains("not those of its manifest"), "{refusal}");
+    }
+}
+
+/// Returns bytes that nothing makes smaller.
+fn noise(seed: usize, size: usize) -> Vec<u8> {
+    let mut bytes = vec![0; size];
+    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut bytes);
+    bytes
+}
+
+#[test]
+fn edits_in_more_than_memory_holds_cost_less_than_the_names_of_their_files() {
+    let files: Files = (0..400).map(|i| (format!("f{i}"), noise(i, 100 << 10))).collect();
+    let mut after = files.clone();
+    after.values_mut().zip(0..).for_each(|(bytes, i)| bytes.insert(i * 200, 0));
+    let Took { bytes, at_once } = round_in(Form::Parts, &files, &after);
+    assert!(bytes < 400 * 32 && at_once <= 1 << 20, "{bytes} {at_once}");
+}
+
+#[test]
+fn a_file_of_more_than_memory_holds_may_change_everywhere_and_grow() {
+    let (old, more) = (noise(1, 40 << 20), noise(2, 1 << 20));
+    let mut new = [more.as_slice(), &old].concat();
+    new.iter_mut().step_by(16 << 10).for_each(|byte| *byte ^= 1);
+    let [old, new] = [old, new].map(|bytes| Files::from([("db".into(), bytes)]));
+    let Took { bytes, at_once } = round_in(Form::Parts, &old, &new);
+    assert!(bytes < more.len() + (100 << 10) && at_once < 13 << 20, "{bytes} {at_once}");
+}
+
+#[test]
+fn what_is_edited_costs_little_also_under_another_name_and_beside_a_copy_of_what_it_was() {
+    let files: Files = (0..10).map(|i| (format!("f{i}"), noise(i, 20_000))).collect();
+    let edited = |ending: &str| -> Files {
+        files.iter().map(|(path, bytes)| (format!("{path}{ending}"), [b"head", &bytes[..], b"tail"].concat())).collect()
+    };
+    assert!(round(&files, &edited(".new")) < 1_000);
+    let mut beside = edited("");
+    beside.extend(files.iter().map(|(path, bytes)| (format!("{path}.old"), bytes.clone())));
+    assert!(round(&files, &beside) < 1_000);
 }
 
 #[test]
 fn what_is_too_much_is_given_up() {
     let mut blobs = Blobs::new();
-    let mut dice = Dice(1);
-    let noise: Vec<u8> = (0..100_000).map(|_| dice.roll(256) as u8).collect();
     let one = tree(&Files::from([("a".into(), b"x".to_vec())]), &mut blobs);
-    let two = tree(&Files::from([("a".into(), noise)]), &mut blobs);
-    let mut read = |chunk: Chunk| Ok(blobs[&chunk.digest].clone());
-    assert_eq!(encode(&one, &two, &mut read, 50_000).unwrap(), None);
-    assert!(encode(&one, &two, &mut read, 110_000).unwrap().is_some());
+    let two = tree(&Files::from([("a".into(), noise(1, 100_000))]), &mut blobs);
+    let read = |chunk: Chunk| Ok(blobs[&chunk.digest].clone());
+    for form in FORMS {
+        assert_eq!(encode(form, &one, &two, &read, 50_000).unwrap(), None);
+        assert!(encode(form, &one, &two, &read, 110_000).unwrap().is_some());
+    }
     // Not even read: a manifest may name more than memory holds.
     let chunk = |i: u32| Chunk { digest: digest_of(&i.to_le_bytes()), size: CHUNK_BYTES_MAX as u32 };
-    let chunks: Vec<_> = (0..300).map(chunk).collect();
+    let chunks: Vec<_> = (0..4_100).map(chunk).collect();
     let size = chunks.iter().map(|chunk| u64::from(chunk.size)).sum();
     let node = ManifestNode::File { mode: 0o644, size, digest: digest_of(b"large"), chunks };
     let large = Spelled::new(Manifest {
         entries: vec![leaseward_state::config::ManifestEntry { path: "l".into(), node }],
         ..Manifest::default()
     });
-    let mut never = |_: Chunk| -> Result<Vec<u8>> { panic!("nothing is read") };
-    assert_eq!(encode(&Spelled::default(), &large, &mut never, usize::MAX).unwrap(), None);
+    let never = |_: Chunk| -> Result<Vec<u8>> { panic!("nothing is read") };
+    for form in FORMS {
+        assert_eq!(encode(form, &Spelled::default(), &large, &never, usize::MAX).unwrap(), None);
+    }
 }
 
 /// Two thousand files with twenty-odd megabytes, of which one is large.

@@ -7,7 +7,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::Write as _;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -513,9 +513,16 @@ pub(crate) fn hash_file(file: &mut File, path: &Path) -> Result<Digest> {
 }
 
 /// Returns `length` bytes of `file` from `offset`, or fewer if it ends before.
-pub(crate) fn read_piece(file: &mut File, offset: u64, length: u32, path: &Path) -> Result<Vec<u8>> {
-    file.seek(SeekFrom::Start(offset)).map_err(at("read", path))?;
+pub(crate) fn read_piece(file: &File, offset: u64, length: u32, path: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(length as usize);
-    file.take(u64::from(length)).read_to_end(&mut bytes).map_err(at("read", path))?;
+    while bytes.len() < length as usize {
+        let from = offset + bytes.len() as u64;
+        let read =
+            rustix::io::retry_on_intr(|| rustix::io::pread(file, rustix::buffer::spare_capacity(&mut bytes), from));
+        if read.map_err(at("read", path))? == 0 {
+            break;
+        }
+    }
+    bytes.truncate(length as usize);
     Ok(bytes)
 }

@@ -25,6 +25,9 @@ const HEADER: usize = 16;
 /// Most bytes of a frame: a blob that does not compress, and the header.
 pub const FRAME_BYTES_MAX: usize = BLOB_BYTES_MAX + HEADER;
 
+/// Most bytes that a blob takes beside its plain ones in what [`join`] puts together.
+pub const JOINED_BYTES_MORE: usize = 36 + HEADER;
+
 static PACKERS: Spare<Compressor<'static>> = Spare(Mutex::new(Vec::new()));
 static UNPACKERS: Spare<Decompressor<'static>> = Spare(Mutex::new(Vec::new()));
 

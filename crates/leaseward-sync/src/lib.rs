@@ -21,6 +21,7 @@ pub mod member;
 mod mounts;
 mod owner;
 pub mod pace;
+mod parallel;
 pub mod patch;
 pub mod patterns;
 mod program;

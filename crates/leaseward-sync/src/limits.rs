@@ -42,7 +42,7 @@ pub(crate) const DELTA_TABLE_BYTES_MAX: usize = 8 << 20;
 /// Contexts for compressing, and as many for decompressing, that are kept for the next blob: some megabytes at most.
 pub(crate) const CONTEXTS_KEPT: usize = 2;
 
-/// Threads that read a directory which is published: hashing is bound by one core, and a publisher is seldom alone.
+/// Threads that read a directory which is published, or make its delta: hashing is bound by one core, and a publisher is seldom alone.
 pub const SCAN_THREADS_MAX: usize = 4;
 
 /// Pieces of a large file that are cut before they are hashed, each of up to 256 KiB.
@@ -156,9 +156,15 @@ pub const FETCHES_PARALLEL_MAX: usize = 64;
 /// Times that a blob with wrong bytes is asked for again at once: another voter may have a good copy.
 pub const CORRUPT_TRIES: usize = 2;
 
-/// Plain bytes that making or reading a delta may hold of both versions together: the chunks that only one of them
-/// names. A change beyond it travels as whole chunks.
+/// Plain bytes that making or reading a delta may hold at one time, of both versions together.
 pub const DELTA_PLAIN_BYTES_MAX: usize = 64 << 20;
+
+/// Plain bytes of both versions in a part of a delta, unless one file has more: they stay in a processor's cache.
+pub(crate) const DELTA_PART_BYTES: u64 = 2 << 20;
+
+/// The same in all parts together: an edit in each file of 500 MB, which takes a voter some seconds. A change beyond it travels as
+/// whole chunks.
+pub(crate) const DELTA_PARTS_BYTES_MAX: u64 = 1 << 30;
 
 /// A delta that a member or a voter is given for the version it has and the one it should have, in bytes. Beyond it chunks
 /// travel, several at once.

@@ -9,7 +9,8 @@ use rustix::fs::Stat;
 
 use crate::dir::{Dir, Kind, kind};
 use crate::error::{Error, Result};
-use crate::limits::{DEPTH_MAX, ENTRIES_MAX, SCAN_THREADS_MAX};
+use crate::limits::{DEPTH_MAX, ENTRIES_MAX};
+use crate::parallel::THREADS;
 
 /// A path and how it looks. These are sorted, so they are small.
 type Found = (String, Box<Stat>);
@@ -49,9 +50,8 @@ pub(crate) fn list(root: &Dir, is_part: &IsPart<'_>) -> Result<Vec<Found>> {
 fn list_at_most(most: usize, root: &Dir, is_part: &IsPart<'_>) -> Result<Vec<Found>> {
     let shared = Mutex::new(Shared { waiting: vec![(String::new(), 0)], ..Shared::default() });
     let listing = Listing { root, is_part, most, shared, changed: Condvar::new() };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(SCAN_THREADS_MAX);
     std::thread::scope(|scope| {
-        for _ in 1..threads {
+        for _ in 1..*THREADS {
             scope.spawn(|| listing.work());
         }
         listing.work();

@@ -9,10 +9,11 @@
 use std::io::Read as _;
 
 use fast_rsync::{Signature, SignatureOptions};
-use leaseward_state::config::{Chunk, Digest, Manifest};
+use leaseward_state::config::{Digest, Manifest};
 
-use crate::delta::plain_bytes;
-use crate::error::{Error, Result};
+use crate::delta::pairing::{replaced, side_by_side};
+use crate::delta::{bad, plain_bytes};
+use crate::error::Result;
 use crate::limits::{
     BLOB_BYTES_MAX, BLOB_ZSTD_LEVEL, FRAMES_ASKED_MAX, PATCH_BLOCK_BYTES, PATCH_HASH_BYTES, PATCH_PART_BYTES,
 };
@@ -31,17 +32,8 @@ pub struct Part {
 #[must_use]
 pub fn parts(base: &Manifest, next: &Manifest, mut lacking: DigestSet) -> Vec<Part> {
     let (mut whole, mut parts, mut room) = (Part::default(), Vec::<Part>::new(), 0);
-    for entry in &next.entries {
-        let chunks = entry.node.chunks();
-        let new: Vec<Chunk> = chunks.iter().copied().filter(|chunk| lacking.remove(&chunk.digest)).collect();
-        if new.is_empty() {
-            continue;
-        }
-        let stay: DigestSet = chunks.iter().map(|chunk| chunk.digest).collect();
-        let before = base.entries.binary_search_by(|old| old.path.cmp(&entry.path));
-        let before = before.map_or(&[][..], |at| base.entries[at].node.chunks());
-        let old: Vec<Chunk> = before.iter().copied().filter(|chunk| !stay.contains(&chunk.digest)).collect();
-        for (old, new) in side_by_side(&old, &new) {
+    for (old, new) in replaced(base, next, &mut lacking) {
+        for (old, new) in side_by_side((&old, &new), PATCH_PART_BYTES, 1) {
             let (old_bytes, new_bytes) = (plain_bytes(old), plain_bytes(new));
             // An edit spoils a block at least. And of what is not of like size little is the same.
             if old_bytes.min(new_bytes) < 2 * u64::from(PATCH_BLOCK_BYTES) || old_bytes > 8 * new_bytes {
@@ -63,26 +55,6 @@ pub fn parts(base: &Manifest, next: &Manifest, mut lacking: DigestSet) -> Vec<Pa
     parts
 }
 
-/// Cuts what is new of a file into runs of about a part, each with the old chunks that were as far into theirs.
-fn side_by_side<'a>(old: &'a [Chunk], new: &'a [Chunk]) -> impl Iterator<Item = (&'a [Chunk], &'a [Chunk])> {
-    let runs = plain_bytes(old).max(plain_bytes(new)).div_ceil(PATCH_PART_BYTES).max(1);
-    let cuts = |chunks: &[Chunk]| {
-        let (each, mut bytes, mut cuts) = (plain_bytes(chunks).div_ceil(runs).max(1), 0, Vec::new());
-        for (at, chunk) in chunks.iter().enumerate() {
-            cuts.resize((bytes / each) as usize + 1, at);
-            bytes += u64::from(chunk.size);
-        }
-        cuts.resize(runs as usize + 1, chunks.len());
-        cuts
-    };
-    let (old_cuts, new_cuts) = (cuts(old), cuts(new));
-    (0..runs as usize).map(move |run| {
-        // With their neighbours: the two are not cut at the same places.
-        let around = old_cuts[run].saturating_sub(1)..old.len().min(old_cuts[run + 1] + 1);
-        (&old[around], &new[new_cuts[run]..new_cuts[run + 1]])
-    })
-}
-
 impl Part {
     /// Returns parts as they travel: of each the old names and the new ones, each list behind its length (4 bytes, the lowest first).
     #[must_use]
@@ -97,7 +69,7 @@ impl Part {
     /// Returns what [`Part::join`] put together.
     ///
     /// # Errors
-    /// [`Error::BadDelta`] for other bytes.
+    /// [`crate::Error::BadDelta`] for other bytes.
     pub fn split(mut bytes: &[u8]) -> Result<Vec<Self>> {
         let mut parts = Vec::new();
         while !bytes.is_empty() {
@@ -129,7 +101,7 @@ impl Outline {
     /// Returns the outline that these bytes begin with, and the rest.
     ///
     /// # Errors
-    /// [`Error::BadDelta`] if it is cut off, or about more than one patch may be.
+    /// [`crate::Error::BadDelta`] if it is cut off, or about more than one patch may be.
     pub fn decode(mut bytes: &[u8]) -> Result<(Self, &[u8])> {
         let outline = Self { old: take(&mut bytes, Digest)?, sizes: take(&mut bytes, u32::from_le_bytes)? };
         if outline.old.len().max(outline.sizes.len()) > FRAMES_ASKED_MAX || outline.bytes() > BLOB_BYTES_MAX as u64 {
@@ -155,7 +127,7 @@ impl Outline {
     /// one frame of zstd.
     ///
     /// # Errors
-    /// [`Error::BadDelta`] for what is no signature.
+    /// [`crate::Error::BadDelta`] for what is no signature.
     pub fn patch(&self, signature: Vec<u8>, new: &[u8]) -> Result<Vec<u8>> {
         // With blocks of no bytes the search would stay where it is, for ever.
         if signature.get(4..8) == Some(&[0; 4]) {
@@ -172,7 +144,7 @@ impl Outline {
     /// Returns the blobs that a patch makes of the old bytes, as one run of bytes: [`Outline::blobs`] takes it apart.
     ///
     /// # Errors
-    /// [`Error::BadDelta`] if it does not fit them, or makes more or less than the outline says.
+    /// [`crate::Error::BadDelta`] if it does not fit them, or makes more or less than the outline says.
     pub fn apply(&self, old: &[u8], patch: &[u8]) -> Result<Vec<u8>> {
         let size = self.bytes() as usize;
         let mut decoder = zstd::stream::read::Decoder::with_buffer(patch).map_err(bad)?;
@@ -189,10 +161,6 @@ impl Outline {
     pub fn blobs<'a>(&self, mut new: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         self.sizes.iter().map_while(move |size| new.split_off(..*size as usize))
     }
-}
-
-fn bad(why: impl ToString) -> Error {
-    Error::BadDelta { why: why.to_string() }
 }
 
 fn put<const N: usize>(bytes: &mut Vec<u8>, list: impl ExactSizeIterator<Item = [u8; N]>) {

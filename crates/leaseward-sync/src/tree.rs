@@ -23,11 +23,11 @@ use crate::dir::{Dir, Kind, Parents, kind, link_target, read_piece};
 use crate::error::{Error, Result, at};
 use crate::limits::{
     CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, PIECES_CUT_AHEAD, SCAN_FILES_AT_ONCE, SCAN_KEPT_BYTES,
-    SCAN_THREADS_MAX, SEEN_OPENING_BYTES,
+    SEEN_OPENING_BYTES,
 };
 use crate::seen::{self, Seen};
 use crate::tables::DigestMap;
-use crate::{Spelled, digest_of, listing, manifest, xattr};
+use crate::{Spelled, digest_of, listing, manifest, parallel, xattr};
 
 /// A directory as it was when it was scanned.
 #[derive(Debug)]
@@ -204,29 +204,7 @@ fn cut_files(root: &Dir, entries: &mut [ManifestEntry], unread: &[usize], kept: 
     let mut unread = unread.iter().copied().peekable();
     let mut files: Vec<&mut ManifestEntry> =
         entries.iter_mut().enumerate().filter_map(|(at, entry)| unread.next_if_eq(&at).map(|_| entry)).collect();
-    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(SCAN_THREADS_MAX);
-    if threads == 1 || files.len() <= SCAN_FILES_AT_ONCE {
-        return cut_some(root, &mut files, kept);
-    }
-    let runs = Mutex::new(files.chunks_mut(SCAN_FILES_AT_ONCE).enumerate());
-    let failures = Mutex::new(BTreeMap::new());
-    std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                // The lock is not held while files are read.
-                let next = || lock(&runs).next();
-                while let Some((turn, run)) = next() {
-                    if let Err(error) = cut_some(root, run, kept) {
-                        lock(&failures).insert(turn, error);
-                        // The others need not go on.
-                        while next().is_some() {}
-                    }
-                }
-            });
-        }
-    });
-    let first = lock(&failures).pop_first();
-    first.map_or(Ok(()), |(_, error)| Err(error))
+    parallel::map(files.chunks_mut(SCAN_FILES_AT_ONCE), |run| cut_some(root, run, kept)).map(drop)
 }
 
 fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -274,9 +252,8 @@ pub fn pieces(bytes: &[u8]) -> Vec<&[u8]> {
 /// Returns the hash of the file and its pieces: one up to the largest chunk, content-defined ones above.
 fn cut(file: &mut File, size: u64, path: &Path, kept: &Kept) -> Result<(Digest, Vec<Chunk>)> {
     if size <= CHUNK_BYTES_MAX as u64 {
-        let mut bytes = Vec::with_capacity(size as usize);
         // One byte more shows a file that grows.
-        file.take(size + 1).read_to_end(&mut bytes).map_err(at("read", path))?;
+        let bytes = read_piece(file, 0, size as u32 + 1, path)?;
         if bytes.len() as u64 != size {
             return Err(Error::Changed { path: path.to_owned() });
         }
@@ -401,8 +378,8 @@ impl Scanned {
         let place = self.places.get(&digest).ok_or(Error::BlobMissing { digest })?;
         let relative = &self.manifest.entries[place.entry].path;
         let path = self.root.path().join(relative);
-        let mut file = self.root.file(relative).map_err(|_| Error::Changed { path: path.clone() })?;
-        read_piece(&mut file, place.offset, place.size, &path)
+        let file = self.root.file(relative).map_err(|_| Error::Changed { path: path.clone() })?;
+        read_piece(&file, place.offset, place.size, &path)
     }
 }
 

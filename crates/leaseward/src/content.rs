@@ -106,11 +106,14 @@ impl Blobs for LocalBlobs {
     fn put_delta(&self, delta: SharedBytes) -> Later<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
         Box::pin(async move {
-            let turn = self.deltas.turn().await;
+            let (turn, deltas) = (self.deltas.turn().await, Arc::clone(&self.deltas));
             let make = move || {
                 // It goes on if whoever gave it has gone.
                 let _turn = turn;
-                ready::make(&store, delta.as_slice(), Delta::open(delta.as_slice())?.next()).map(drop)
+                let opened = Delta::open(delta.as_slice())?;
+                ready::make(&store, delta.as_slice(), opened.next())?;
+                deltas.remember((opened.base(), opened.next()), Some(delta.clone()));
+                Ok(())
             };
             answered(spawn_blocking(make).await)
         })

@@ -112,7 +112,17 @@ pub const MAKE_AFTER_MEMBERS: Duration = Duration::from_secs(1);
 /// Whoever needs what was committed and is yet to be made waits for it no longer than this: making takes milliseconds.
 pub const MADE_WITHIN: Duration = Duration::from_secs(2);
 
-/// How often he looks.
+/// Plain bytes of the chunks that come and go by the delta in an entry, so that it is made in that time. A larger change is made by a
+/// quorum before its commit.
+pub const MADE_LATER_BYTES_MAX: u64 = 128 << 20;
+
+/// A delta is known, or made in this time; else blobs are fetched.
+pub const DELTA_WITHIN: Duration = Duration::from_secs(5);
+
+/// Plain bytes of what a delta makes that wait in memory to be written as one pack.
+pub const MADE_PACK_BYTES: usize = 8 << 20;
+
+/// How often he looks who waits for what is to be made.
 pub const MADE_LOOK_EACH: Duration = Duration::from_millis(10);
 
 /// What was made from committed deltas is synced after this: members on the same disk go first, and one sync serves

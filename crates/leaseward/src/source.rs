@@ -20,13 +20,10 @@ use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use crate::client::Client;
-use crate::limits::{ATTEMPT, REFUSED_FOR, SILENT_LOOK_EACH};
+use crate::limits::{ATTEMPT, DELTA_WITHIN, REFUSED_FOR, SILENT_LOOK_EACH};
 
 /// One question for blobs: as long as some megabytes take on a slow link.
 const BLOBS_WITHIN: Duration = Duration::from_secs(20);
-
-/// A delta is known, or made in this time; else blobs are fetched.
-const DELTA_WITHIN: Duration = Duration::from_secs(5);
 
 /// A process that is dead has its machine refuse connections within this.
 const DEAD_WITHIN: Duration = Duration::from_millis(250);
@@ -243,10 +240,16 @@ impl Source for FromVoters {
 
     fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> FetchingDelta<'a> {
         Box::pin(async move {
+            let mut may_lag = base != leaseward_sync::empty_tree();
             for voter in self.voters(0) {
                 let ask = Ask::Delta { set: set.clone(), base, next };
-                if let Ok(Answer::Delta(delta)) = voter.ask(&ask, DELTA_WITHIN).await {
-                    return delta.map(|given| GivenBy { who: voter.address.clone(), given });
+                match voter.ask(&ask, DELTA_WITHIN).await {
+                    // The voter here was away when this member was: it may lack the version, too.
+                    Ok(Answer::Delta(None)) if voter.is_here && may_lag => may_lag = false,
+                    Ok(Answer::Delta(delta)) => {
+                        return delta.map(|given| GivenBy { who: voter.address.clone(), given });
+                    }
+                    Ok(_) | Err(_) => {}
                 }
             }
             None

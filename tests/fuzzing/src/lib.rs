@@ -125,9 +125,9 @@ fn manifests(bytes: &[u8]) -> bool {
 
 fn deltas(bytes: &[u8]) -> bool {
     let Ok(delta) = delta::Delta::open(bytes) else { return false };
-    let mut nothing = |_: Chunk| Err(leaseward_sync::Error::BadDelta { why: "nothing to build upon".to_owned() });
-    let Ok(made) = delta.decode(&Spelled::default(), &mut nothing) else { return false };
-    assert_eq!(leaseward_sync::digest_of(made.manifest.text()), delta.next(), "it makes what it says");
+    let nothing = |_: Chunk| Err(leaseward_sync::Error::BadDelta { why: "nothing to build upon".to_owned() });
+    let Ok(made) = delta.decode(&Spelled::default(), &nothing, &mut |_| Ok(())) else { return false };
+    assert_eq!(leaseward_sync::digest_of(made.text()), delta.next(), "it makes what it says");
     true
 }
 
@@ -243,9 +243,10 @@ fn delta_seeds() -> Vec<Vec<u8>> {
     std::fs::write(dir.path().join("zeroes"), [0; 3_000]).expect("written");
     let scanned = leaseward_sync::scan(dir.path()).expect("our own files");
     let empty = Spelled::default();
-    let mut read = |chunk: Chunk| scanned.read(chunk.digest);
-    let mut make = |next: &Spelled| delta::encode(&empty, next, &mut read, 1 << 20).expect("it can be read");
-    [&empty, scanned.spelled()].map(|next| make(next).expect("it is small")).into()
+    let read = |chunk: Chunk| scanned.read(chunk.digest);
+    let make = |form, next| delta::encode(form, &empty, next, &read, 1 << 20).expect("it can be read");
+    let of = |form| [&empty, scanned.spelled()].map(|next| make(form, next).expect("it is small"));
+    [delta::Form::Whole, delta::Form::Parts].map(of).concat()
 }
 
 fn patch_seeds() -> Vec<Vec<u8>> {

@@ -140,7 +140,7 @@ impl Links {
         let exchange = async {
             let connection = self.connection(node, address, purpose).await?;
             match ask {
-                Ask::GetFrames(_) => connection.call_heard(ask, within).await,
+                Ask::GetFrames(_) | Ask::Delta { .. } => connection.call_heard(ask, within).await,
                 _ => connection.call(ask, within).await,
             }
         };

@@ -312,8 +312,7 @@ impl Build<'_> {
     fn lent(&self, origin: Origin, offset: u64, chunk: Chunk) -> Result<Vec<u8>> {
         let lender = &self.lenders[origin.tree];
         let relative = &lender.record.manifest.entries[origin.entry].path;
-        let mut file = lender.root.file(relative)?;
-        read_piece(&mut file, offset, chunk.size, Path::new(relative))
+        read_piece(&lender.root.file(relative)?, offset, chunk.size, Path::new(relative))
     }
 
     /// Gives directories their modes, the deepest first, since a mode may forbid to go on below.

@@ -121,10 +121,10 @@ impl Cache {
     }
 
     /// Keeps bytes that are known to bear these names.
-    pub(crate) fn keep_proven<'b>(&self, blobs: impl Iterator<Item = (Digest, &'b [u8])>) -> Result<()> {
-        let rest: Vec<(Digest, &[u8])> =
-            blobs.filter(|(digest, plain)| self.hold(*digest, plain.to_vec()).is_err()).collect();
-        if rest.is_empty() { Ok(()) } else { self.files.put_plain(rest.into_iter()) }
+    pub(crate) fn keep_proven(&self, blobs: impl IntoIterator<Item = (Digest, Vec<u8>)>) -> Result<()> {
+        let rest: Vec<(Digest, Vec<u8>)> =
+            blobs.into_iter().filter_map(|(digest, plain)| Some((digest, self.hold(digest, plain).err()?))).collect();
+        self.files.put_plain(rest.iter().map(|(digest, plain)| (*digest, plain.as_slice())))
     }
 
     /// Holds it, or gives it back if there is no room for it.
@@ -255,7 +255,7 @@ mod tests {
         let (one, other) = (open("one"), open("other"));
         let blobs: Vec<_> = (0..5).map(|byte| blob(byte, HELD_BYTES_MAX / 4)).collect();
         for (cache, (digest, bytes)) in [&one, &one, &other, &other, &one].into_iter().zip(&blobs) {
-            cache.keep_proven(std::iter::once((*digest, bytes.as_slice()))).unwrap();
+            cache.keep_proven([(*digest, bytes.clone())]).unwrap();
             // Again it takes no more room.
             take(cache, *digest, Blob::Plain(bytes.clone())).unwrap();
         }
@@ -270,7 +270,7 @@ mod tests {
         assert!(one.holds(digest), "the other set is gone, and there is room");
         one.put_down().unwrap();
         assert_eq!((files(&one), one.holds(digest)), (4, false));
-        one.keep_proven(std::iter::once((blob(9, 10).0, [9; 10].as_slice()))).unwrap();
+        one.keep_proven([blob(9, 10)]).unwrap();
         one.let_go();
         assert_eq!(room.taken(), 0);
         assert_eq!(one.get(blob(9, 10).0).unwrap_err().code(), "LW0801");
@@ -295,7 +295,7 @@ mod tests {
         let each = given[..10].iter().map(|(digest, blob)| (*digest, blob));
         cache.keep(each, &mut |_, outcome| taken += usize::from(outcome.is_ok())).unwrap();
         assert_eq!((taken, files(&cache), on_disk()), (10, 10, 1));
-        cache.keep_proven(plain(&blobs[10..])).unwrap();
+        cache.keep_proven(blobs[10..].to_vec()).unwrap();
         assert_eq!((files(&cache), on_disk()), (20, 2));
         assert!(blobs.iter().all(|(digest, plain)| *cache.get(*digest).unwrap() == *plain));
     }
@@ -306,7 +306,7 @@ mod tests {
         let cache = Cache::open(temp.path(), 0, Arc::default()).unwrap();
         let blobs: Vec<_> = (0..4).map(|byte| blob(byte, 100)).collect();
         cache.files.put_plain(plain(&blobs[..2])).unwrap();
-        cache.keep_proven(plain(&blobs[2..])).unwrap();
+        cache.keep_proven(blobs[2..].to_vec()).unwrap();
         cache.retain(&BTreeSet::from([blobs[1].0, blobs[2].0])).unwrap();
         let here = |(digest, _): &(Digest, Vec<u8>)| cache.files.get(*digest).is_ok();
         assert_eq!(blobs.iter().map(here).collect::<Vec<_>>(), [false, true, true, false]);

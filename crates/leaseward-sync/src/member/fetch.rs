@@ -1,6 +1,6 @@
 //! Getting a version onto this machine: as what changed since the live one, or else the blobs that are not here.
 //!
-//! Must stay true: what is kept was asked for and is verified; what came stays when the rest fails, so the next attempt
+//! Must stay true: what is kept was asked for, or made by a delta that was, and is verified; what came stays when the rest fails, so the next attempt
 //! fetches only what is left; whoever gives something else is asked last, and an attempt ends though he goes on.
 //! Bounded: so many questions at one time, each for so many bytes; a delta within its own limits; and what waits here for its tree never takes
 //! the room of that: what does not fit is fetched when the tree needs it.
@@ -22,7 +22,7 @@ use super::cache::Cache;
 use super::disk::Disk;
 use super::{Blob, FetchError, GivenBy, Source, WantedVersion};
 use crate::apply::Given;
-use crate::delta::Delta;
+use crate::delta::{Delta, bad};
 use crate::error::Error;
 use crate::limits::{CORRUPT_TRIES, DELTA_SENT_BYTES_MAX, FRAMES_ASKED_MAX, FRAMES_BYTES_MAX, WAITS_LOOKED_AT_EACH};
 use crate::{Space, Spelled, empty_tree, frame};
@@ -255,7 +255,7 @@ impl Fetch {
         let GivenBy { who, given: bytes } = self.source.delta(&self.set, base, want.manifest).await?;
         let (fetch, set) = (self.clone(), &self.set);
         match self.door.pass(move || fetch.take_delta(bytes.as_slice(), base, want.manifest)).await {
-            Ok(got) => Some(got),
+            Ok(got) => got,
             Err(Failure::Source { .. }) => None,
             Err(Failure::Local(error)) => {
                 // Anything else may be due to what stands here.
@@ -268,27 +268,36 @@ impl Fetch {
         }
     }
 
-    fn take_delta(&self, bytes: &[u8], base: Digest, next: Digest) -> Result<Spelled, Error> {
-        let why = |why: &str| Error::BadDelta { why: why.to_owned() };
+    /// Returns nothing if what it makes has no room to wait here.
+    fn take_delta(&self, bytes: &[u8], base: Digest, next: Digest) -> Result<Option<Spelled>, Error> {
         if bytes.len() > DELTA_SENT_BYTES_MAX {
-            return Err(why("it is longer than it may be"));
+            return Err(bad("it is longer than it may be"));
         }
         let delta = Delta::open(bytes)?;
         if (delta.base(), delta.next()) != (base, next) {
-            return Err(why("it is for other versions"));
+            return Err(bad("it is for other versions"));
         }
-        let lent = self.disk.lock().unwrap_or_else(PoisonError::into_inner).live_tree()?;
-        let decoded = match &lent {
+        let (lent, target) = {
+            let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
+            (disk.live_tree()?, disk.target())
+        };
+        // Its tree takes as much again, at least.
+        if delta.chunk_bytes() > self.cache.room_beside(&target, delta.chunk_bytes())? {
+            return Ok(None);
+        }
+        let keep = &mut |chunks| self.cache.keep_proven(chunks);
+        let made = match &lent {
             // What the delta makes is verified, so what it is made of is looked at only if that comes out wrong.
             Some(lent) => delta
-                .decode(lent.spelled(), &mut |chunk: Chunk| lent.read_unproven(chunk.digest))
-                .or_else(|_| delta.decode(lent.spelled(), &mut |chunk: Chunk| lent.read(chunk.digest)))?,
-            None => delta.decode(&Spelled::default(), &mut |chunk| Err(Error::BlobMissing { digest: chunk.digest }))?,
+                .decode(lent.spelled(), &|chunk| lent.read_unproven(chunk.digest), keep)
+                .or_else(|_| delta.decode(lent.spelled(), &|chunk| lent.read(chunk.digest), keep))?,
+            None => {
+                delta.decode(&Spelled::default(), &|chunk| Err(Error::BlobMissing { digest: chunk.digest }), keep)?
+            }
         };
-        self.cache.keep_proven(decoded.chunks())?;
         // The manifest last: it says that the rest is here.
-        self.cache.keep_proven(std::iter::once((next, decoded.manifest.text())))?;
-        Ok(decoded.manifest)
+        self.cache.keep_proven([(next, made.text().to_vec())])?;
+        Ok(Some(made))
     }
 
     /// Returns the chunks of a version that are nowhere on this machine, and what its tree takes.

@@ -172,6 +172,14 @@ async fn what_is_no_delta_is_refused_by_name_and_blobs_are_fetched() {
     assert_eq!(refused.iter().map(|(who, _)| who.as_str()).collect::<Vec<_>>(), ["voter 2"], "{refused:?}");
 }
 
+/// Has the voter answer with the delta between these versions.
+fn give_delta(world: &World, versions: [WantedVersion; 2]) {
+    let blob = |name: Digest| world.voter.blobs.lock().unwrap()[&name].clone();
+    let [base, next] = versions.map(|version| Spelled::read(blob(version.manifest)).unwrap());
+    let made = delta::encode(delta::Form::Parts, &base, &next, &|chunk| Ok(blob(chunk.digest)), 1 << 20).unwrap();
+    *world.voter.delta.lock().unwrap() = Some(made.expect("it is small"));
+}
+
 #[tokio::test]
 async fn a_delta_upon_a_file_that_was_edited_by_hand_is_nobodys_fault() {
     let mut world = World::new();
@@ -180,10 +188,7 @@ async fn a_delta_upon_a_file_that_was_edited_by_hand_is_nobodys_fault() {
     let [one, two] = [(1, &text), (2, &changed)].map(|(number, text)| world.voter.publish(number, &[("a", text)]));
     world.want("app", one);
     world.applied("app", 1).await;
-    let blob = |name: Digest| world.voter.blobs.lock().unwrap()[&name].clone();
-    let [base, next] = [one, two].map(|version| Spelled::read(blob(version.manifest)).unwrap());
-    let made = delta::encode(&base, &next, &mut |chunk| Ok(blob(chunk.digest)), 1 << 20).unwrap();
-    *world.voter.delta.lock().unwrap() = Some(made.expect("it is small"));
+    give_delta(&world, [one, two]);
     fs::write(world.temp.path().join("config/app/a"), edited).unwrap();
     world.want("app", two);
     world.applied("app", 2).await;
@@ -302,6 +307,29 @@ async fn a_version_that_fits_the_disk_is_applied_though_what_waits_for_it_would_
     assert_eq!(world.read("app/f71"), texts[71]);
     let given = world.voter.given.lock().unwrap().clone();
     assert!(given.values().all(|count| *count == 1), "something was fetched twice");
+}
+
+#[tokio::test]
+async fn a_delta_of_more_than_memory_holds_is_taken_only_where_the_rest_has_room_to_wait() {
+    // 72 MiB in each version.
+    let same = "x".repeat((256 << 10) - 8);
+    for (size, has_room) in [("size=200m", true), ("size=150m", false)] {
+        let Some(disk) = SmallDisk::new(size) else { return };
+        let mut world = World::at(tempfile::tempdir_in(disk.path()).unwrap());
+        let [one, two] = [1, 2].map(|number| {
+            let files: Vec<_> = (0..288).map(|i| (format!("f{i}"), format!("{number} {i} {same}"))).collect();
+            world.voter.publish(number, &files.iter().map(|(name, text)| (&name[..], &text[..])).collect::<Vec<_>>())
+        });
+        world.want("app", one);
+        world.applied("app", 1).await;
+        world.at_rest("app").await;
+        give_delta(&world, [one, two]);
+        world.voter.given.lock().unwrap().clear();
+        world.want("app", two);
+        world.applied("app", 2).await;
+        assert!(world.read("app/f287").starts_with("2 287 x"));
+        assert_eq!(world.voter.given.lock().unwrap().is_empty(), has_room, "{size}");
+    }
 }
 
 #[tokio::test]

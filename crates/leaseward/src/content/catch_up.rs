@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use leaseward_raft::machine::Published;
 use leaseward_raft::net::wire::{Answer, Ask, Purpose};
+use leaseward_raft::{Blobs as _, NodeId};
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Digest, Version};
 use leaseward_state::state::ConfigSet;
@@ -24,7 +25,7 @@ use super::promises::Promises;
 use super::ready::make;
 use super::{PEER_WITHIN, QuorumContent};
 use crate::error::Result;
-use crate::limits::{COLLECT_EACH, MAKE_AFTER, MAKE_AFTER_MEMBERS, SETTLE_AFTER};
+use crate::limits::{COLLECT_EACH, DELTA_WITHIN, MAKE_AFTER, MAKE_AFTER_MEMBERS, SETTLE_AFTER};
 
 /// A version by its set, its number and its manifest.
 type Seen = BTreeSet<(SetName, u64, Digest)>;
@@ -128,12 +129,15 @@ impl QuorumContent {
     /// Makes or fetches what kept versions name. Returns whether everything is here; it may not be durable yet.
     async fn complete(&self, state: &State, seen: &mut Seen) -> bool {
         let mut complete = true;
-        let mut kept = Seen::new();
+        let (mut kept, mut givers) = (Seen::new(), self.others());
         for (name, set) in state.sets() {
             // Ascending, so that what a delta builds on is here before it.
             for version in set.versions.values() {
                 let key = (name.clone(), version.number, version.manifest);
                 if !seen.contains(&key) {
+                    if let Some((.., before)) = kept.last().filter(|(of, ..)| of == name && version.delta.is_none()) {
+                        self.ask_for_delta(&mut givers, name, *before, version.manifest).await;
+                    }
                     let base = version.delta.as_ref().and_then(|delta| set.versions.get(&delta.base));
                     let base = base.map(|base| (name.clone(), base.number, base.manifest));
                     let base = base.filter(|base| kept.contains(base)).map(|(_, _, manifest)| manifest);
@@ -152,6 +156,30 @@ impl QuorumContent {
         }
         *seen = kept;
         complete
+    }
+
+    /// Makes a version that was committed without this voter out of `base`, which is complete here, if another one gives the delta. What
+    /// is not made is left to be fetched. Who does not answer is taken from `givers`: many versions may have been missed.
+    async fn ask_for_delta(&self, givers: &mut Vec<NodeId>, set: &SetName, base: Digest, next: Digest) {
+        // It may have been given one.
+        drop(self.deltas.turn().await);
+        if self.lacking(&[next]).await.is_empty() {
+            return;
+        }
+        let ask = Ask::Delta { set: set.clone(), base, next };
+        while let Some(&id) = givers.last() {
+            let Ok(Answer::Delta(given)) = self.replica.ask(id, Purpose::Bulk, &ask, DELTA_WITHIN).await else {
+                givers.pop();
+                continue;
+            };
+            if let Some(delta) = given
+                && let Err((code, why)) = self.local().put_delta(delta).await
+            {
+                info!(%set, node = id, code, why, "a delta does not fit what is here: fetching");
+            }
+            // Where one voter finds no delta, the next one would work in vain, too.
+            return;
+        }
     }
 
     /// Makes one version complete here; `base` is the manifest of the one that its delta builds on, if that is complete.

@@ -190,7 +190,12 @@ fn put_noise(store: &BlobStore, seed: u32) -> Vec<Digest> {
     let dir = tempfile::tempdir().unwrap();
     let noise = (0..20_000).flat_map(|i| leaseward_sync::digest_of(format!("{seed} {i}").as_bytes()).0);
     std::fs::write(dir.path().join("noise"), noise.collect::<Vec<u8>>()).unwrap();
-    let scanned = leaseward_sync::scan(dir.path()).unwrap();
+    put_tree(store, dir.path())
+}
+
+/// As [`put_noise`], of any directory.
+fn put_tree(store: &BlobStore, dir: &Path) -> Vec<Digest> {
+    let scanned = leaseward_sync::scan(dir).unwrap();
     let mut blobs = vec![(scanned.spelled().name(), scanned.spelled().text().to_vec())];
     blobs.extend(scanned.digests().map(|digest| (digest, scanned.read(digest).unwrap())));
     store.put_many(&blobs).unwrap();
@@ -220,6 +225,24 @@ async fn a_delta_that_was_taken_is_no_proof_that_a_voter_holds_the_version() {
     let [base, next] = [1, 2].map(|seed| put_noise(&voters.contents[0].store, seed)[0]);
     let refused = voters.contents[0].ready(Some(Some((1, base))), next).await.unwrap_err();
     assert!(refused.to_string().contains("no quorum of voters keeps the content"), "{refused}");
+    for replica in &voters.replicas {
+        replica.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_delta_that_takes_long_to_be_made_is_made_by_a_quorum_before_its_commit() {
+    let (voters, dir) = (Voters::three().await, tempfile::tempdir().unwrap());
+    let (content, same) = (&voters.contents[0], "x".repeat(250_000));
+    let files = crate::limits::MADE_LATER_BYTES_MAX as usize / 2 / same.len() + 1;
+    let [base, next] = [1, 2].map(|number| {
+        (0..files)
+            .for_each(|i| std::fs::write(dir.path().join(i.to_string()), format!("{number} {i} {same}")).unwrap());
+        put_tree(&content.store, dir.path())
+    });
+    content.make_quorum(&base).await.unwrap();
+    assert!(content.ready(Some(Some((1, base[0]))), next[0]).await.unwrap().delta.is_none());
+    assert!(voters.contents[1..].iter().any(|content| content.store.missing(&next).is_empty()));
     for replica in &voters.replicas {
         replica.stop().await;
     }

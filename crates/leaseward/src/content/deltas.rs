@@ -10,7 +10,7 @@ use leaseward_raft::machine::Published;
 use leaseward_state::SetName;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
-use leaseward_sync::delta::{self, Delta};
+use leaseward_sync::delta::{self, Delta, Form};
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
 use leaseward_sync::{BlobStore, Spelled};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -45,7 +45,7 @@ impl Deltas {
     }
 
     pub(super) async fn find(
-        &self,
+        self: &Arc<Self>,
         store: &Arc<BlobStore>,
         mut published: watch::Receiver<Published>,
         set: &SetName,
@@ -68,26 +68,32 @@ impl Deltas {
         if base == leaseward_sync::empty_tree() {
             return None;
         }
-        let _turn = self.turn().await?;
-        if let Some((_, made)) = self.made().iter().find(|(names, _)| *names == (base, next)) {
-            return made.clone();
+        let remembered = || self.made().iter().find(|(names, _)| *names == (base, next)).map(|(_, made)| made.clone());
+        if let Some(made) = remembered() {
+            return made;
         }
-        let store = Arc::clone(store);
-        let made = spawn_blocking(move || make(&store, base, next)).await.ok()?;
-        let made = match made {
-            Ok(made) => made.map(SharedBytes::from),
-            // Not remembered: the blobs may still be on their way here.
-            Err(error) => {
-                debug!(%set, %error, "no delta for a member");
-                return None;
-            }
-        };
+        let turn = self.turn().await?;
+        if let Some(made) = remembered() {
+            return made;
+        }
+        let (deltas, store, form) = (Arc::clone(self), Arc::clone(store), Form::at(state.feature_level()));
+        // It goes on if whoever asked has gone: the next one finds it.
+        let made = spawn_blocking(move || {
+            let _turn = turn;
+            // A failure is not remembered: the blobs may still be on their way here.
+            let made = make(&store, form, base, next).map(|made| made.map(SharedBytes::from));
+            made.inspect(|made| deltas.remember((base, next), made.clone()))
+        });
+        made.await.ok()?.inspect_err(|error| debug!(%set, %error, "no delta for a member")).ok()?
+    }
+
+    /// Keeps the delta between two manifests for members that ask, or that there is none.
+    pub(super) fn remember(&self, names: (Digest, Digest), delta: Option<SharedBytes>) {
         let mut kept = self.made();
-        kept.push_back(((base, next), made.clone()));
+        kept.push_back((names, delta));
         if kept.len() > MADE_KEPT {
             kept.pop_front();
         }
-        made
     }
 
     fn made(&self) -> std::sync::MutexGuard<'_, VecDeque<Made>> {
@@ -95,8 +101,8 @@ impl Deltas {
     }
 }
 
-fn make(store: &BlobStore, base: Digest, next: Digest) -> leaseward_sync::Result<Option<Vec<u8>>> {
+fn make(store: &BlobStore, form: Form, base: Digest, next: Digest) -> leaseward_sync::Result<Option<Vec<u8>>> {
     let base = Spelled::read_named(store.get(base)?, base, None)?;
     let next = Spelled::read_named(store.get(next)?, next, Some(&base))?;
-    delta::encode(&base, &next, &mut |chunk| store.get(chunk.digest), DELTA_SENT_BYTES_MAX)
+    delta::encode(form, &base, &next, &|chunk| store.get(chunk.digest), DELTA_SENT_BYTES_MAX)
 }

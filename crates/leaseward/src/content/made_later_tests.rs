@@ -1,6 +1,5 @@
 //! Versions whose deltas are in the log, and whose content a voter has yet to make.
 
-use leaseward_raft::Blobs as _;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::propose::Propose as _;

@@ -29,6 +29,8 @@ pub(super) struct Change {
     pub(super) base: Digest,
     /// The chunks that it makes.
     pub(super) fresh: Vec<Chunk>,
+    /// Bytes of these, and of those that go.
+    pub(super) plain_bytes: u64,
     pub(super) delta: SharedBytes,
 }
 

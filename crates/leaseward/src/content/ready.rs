@@ -7,9 +7,10 @@
 use std::sync::Arc;
 
 use leaseward_state::apply::feature::DELTAS_BETWEEN_VOTERS;
+use leaseward_state::config::Digest;
 use leaseward_state::config::delta::InlineDelta;
-use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::limits::DELTA_BYTES_MAX;
+use leaseward_sync::delta::Form;
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
 use leaseward_sync::{BlobStore, DigestSet, Spelled, delta};
 use tracing::{debug, warn};
@@ -17,9 +18,7 @@ use tracing::{debug, warn};
 use super::quorum::Change;
 use super::{QuorumContent, nobody_has};
 use crate::error::Result;
-
-/// Chunks that are read before the delta asks for them: each has up to 256 KiB.
-const READ_AHEAD: usize = 64;
+use crate::limits::{MADE_LATER_BYTES_MAX, MADE_PACK_BYTES};
 
 /// A version that may be committed.
 #[derive(Debug)]
@@ -53,9 +52,12 @@ impl QuorumContent {
             Some(base) if self.can_be_built_upon(base).await => self.change(base, &next).await?,
             _ => None,
         };
-        if let Some(change) = change.as_ref().filter(|change| change.delta.as_slice().len() <= DELTA_BYTES_MAX) {
-            let base = base.flatten().map_or(0, |(number, _)| number);
-            return Ok(Ready { files, bytes, delta: Some(InlineDelta { base, bytes: change.delta.clone() }) });
+        if let Some(change) = &change {
+            if change.delta.as_slice().len() <= DELTA_BYTES_MAX && change.plain_bytes <= MADE_LATER_BYTES_MAX {
+                let base = base.flatten().map_or(0, |(number, _)| number);
+                return Ok(Ready { files, bytes, delta: Some(InlineDelta { base, bytes: change.delta.clone() }) });
+            }
+            self.deltas.remember((change.base, manifest), Some(change.delta.clone()));
         }
         let mut named = vec![manifest];
         if let Some(old) = old
@@ -97,46 +99,22 @@ impl QuorumContent {
         }
         // The delta of what replaces little is about as long as its blobs.
         let is_edit = 4 * delta::plain_bytes(&gone) >= delta::plain_bytes(&fresh);
-        let is_taken = self.replica.published().borrow().state.feature_level() >= DELTAS_BETWEEN_VOTERS;
-        let most = if is_edit && is_taken { DELTA_SENT_BYTES_MAX } else { DELTA_BYTES_MAX };
-        let (base, next, read) = (old.name(), Arc::clone(next), fresh.clone());
-        let _turn = self.deltas.turn().await;
-        match self.with(move |store| encode(store, (&old, &next), read, most)).await {
-            Ok(bytes) => Ok(bytes.map(|bytes| Change { base, fresh, delta: bytes.into() })),
+        let plain_bytes = delta::plain_bytes(&gone) + delta::plain_bytes(&fresh);
+        let level = self.replica.published().borrow().state.feature_level();
+        let most = if is_edit && level >= DELTAS_BETWEEN_VOTERS { DELTA_SENT_BYTES_MAX } else { DELTA_BYTES_MAX };
+        let (base, next, turn) = (old.name(), Arc::clone(next), self.deltas.turn().await);
+        let encode = move |store: &BlobStore| {
+            let _turn = turn;
+            delta::encode(Form::at(level), &old, &next, &|chunk| store.get(chunk.digest), most)
+        };
+        match self.with(encode).await {
+            Ok(bytes) => Ok(bytes.map(|bytes| Change { base, fresh, plain_bytes, delta: bytes.into() })),
             Err(error) => {
                 debug!(version = number, %error, "no delta upon the newest version");
                 Ok(None)
             }
         }
     }
-}
-
-/// Returns the delta of a version, if it has `most` bytes at most. Another thread reads what is `fresh` while this one reads what goes: a
-/// publisher waits for it.
-fn encode(
-    store: &BlobStore,
-    (old, next): (&Spelled, &Spelled),
-    fresh: Vec<Chunk>,
-    most: usize,
-) -> leaseward_sync::Result<Option<Vec<u8>>> {
-    let is_fresh: DigestSet = fresh.iter().map(|chunk| chunk.digest).collect();
-    let (give, take) = std::sync::mpsc::sync_channel(READ_AHEAD);
-    std::thread::scope(|scope| {
-        if fresh.len() > 1 {
-            scope.spawn(move || {
-                // In the order in which the delta asks for them. Nobody takes the rest of what does not fit.
-                fresh.into_iter().try_for_each(|chunk| give.send((chunk.digest, store.get(chunk.digest))).ok())
-            });
-        } else {
-            drop(give);
-        }
-        // Dropped with this, and with it what the other thread waits for.
-        let mut read = move |chunk: Chunk| match is_fresh.contains(&chunk.digest).then(|| take.recv()) {
-            Some(Ok((digest, bytes))) if digest == chunk.digest => bytes,
-            _ => store.get(chunk.digest),
-        };
-        delta::encode(old, next, &mut read, most)
-    })
 }
 
 /// Keeps what a delta makes in a store that has what it builds on. Returns how many blobs that are.
@@ -150,8 +128,20 @@ pub(super) fn make(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_s
     if delta.next() != next {
         return Err(leaseward_sync::Error::BadDelta { why: "it is for another version".to_owned() });
     }
-    let made = delta.decode(&base, &mut |chunk| store.get(chunk.digest))?;
-    store.put_plain(made.chunks())?;
-    store.put_plain(std::iter::once((next, made.manifest.text())))?;
-    Ok(1 + made.chunks().count())
+    let put = |blobs: Vec<(Digest, Vec<u8>)>| store.put_plain(blobs.iter().map(|(name, bytes)| (*name, &bytes[..])));
+    let (mut waiting, mut bytes, mut blobs) = (Vec::new(), 0, 1);
+    let made = delta.decode(&base, &|chunk| store.get(chunk.digest), &mut |chunks| {
+        blobs += chunks.len();
+        bytes += chunks.iter().map(|(_, plain)| plain.len()).sum::<usize>();
+        waiting.extend(chunks);
+        if bytes >= MADE_PACK_BYTES {
+            bytes = 0;
+            put(std::mem::take(&mut waiting))?;
+        }
+        Ok(())
+    })?;
+    put(waiting)?;
+    // The manifest last: it says that the rest is here.
+    store.put_plain(std::iter::once((next, made.text())))?;
+    Ok(blobs)
 }

@@ -1,0 +1,79 @@
+//! Bytes as one frame of zstd that refers to other bytes, which both sides have.
+//!
+//! Must stay true: what does not fit is given up as soon as that is known; no frame makes more than its reader expects.
+
+use std::io::Write;
+
+use zstd::zstd_safe::{CParameter, DCtx};
+
+use super::{Stop, bad};
+use crate::error::{Error, Result};
+use crate::limits::{BLOB_ZSTD_LEVEL, DELTA_LARGE_BYTES, DELTA_TABLE_BYTES_MAX, DELTA_ZSTD_LEVEL};
+
+/// Entries of the table by which the level of blobs finds what repeats, as a power of two.
+const HASH_LOG_USUAL: u32 = 14;
+
+/// Returns the frame of `pieces`, which have `size` bytes together, with `prefix` to refer to. It has `most` bytes at most.
+pub(super) fn squeeze(
+    prefix: &[u8],
+    pieces: impl IntoIterator<Item = Result<impl AsRef<[u8]>>>,
+    size: usize,
+    most: usize,
+) -> Result<Vec<u8>, Stop> {
+    let failed = |error: std::io::Error| match error.kind() {
+        std::io::ErrorKind::FileTooLarge => Stop::TooLong,
+        _ => Error::io("compress", "a delta", error).into(),
+    };
+    let is_large = prefix.len() + size > DELTA_LARGE_BYTES;
+    let level = if is_large { BLOB_ZSTD_LEVEL } else { DELTA_ZSTD_LEVEL };
+    let bounded = Bounded { out: Vec::new(), most };
+    let mut encoder = zstd::stream::write::Encoder::with_ref_prefix(bounded, level, prefix).map_err(failed)?;
+    // The window reaches from the last byte back to the first one of the prefix.
+    let window = (prefix.len() + size).max(1 << 10).next_power_of_two().trailing_zeros();
+    encoder.set_pledged_src_size(Some(size as u64)).map_err(failed)?;
+    encoder.window_log(window).map_err(failed)?;
+    // The table of the level covers some hundred kilobytes. Up to some megabytes a larger one is quick, and finds more than
+    // a search for long matches, which is what is left beyond that.
+    if prefix.len() > DELTA_TABLE_BYTES_MAX {
+        encoder.long_distance_matching(true).map_err(failed)?;
+    } else if is_large {
+        // Every third place of the prefix has an entry.
+        let entries = (prefix.len() / 4).next_power_of_two().trailing_zeros();
+        encoder.set_parameter(CParameter::HashLog(entries.max(HASH_LOG_USUAL))).map_err(failed)?;
+    }
+    for piece in pieces {
+        encoder.write_all(piece?.as_ref()).map_err(failed)?;
+    }
+    Ok(encoder.finish().map_err(failed)?.out)
+}
+
+/// Takes so many bytes and no more.
+struct Bounded {
+    out: Vec<u8>,
+    most: usize,
+}
+
+impl Write for Bounded {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        if self.out.len() + bytes.len() > self.most {
+            return Err(std::io::ErrorKind::FileTooLarge.into());
+        }
+        self.out.write(bytes)
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Returns the `size` bytes that a frame makes with this prefix.
+pub(super) fn expand(frame: &[u8], prefix: &[u8], size: usize) -> Result<Vec<u8>> {
+    let mut context = DCtx::try_create().ok_or_else(|| bad("no memory to decompress it"))?;
+    context.ref_prefix(prefix).map_err(|_| bad("it does not decompress"))?;
+    let mut plain = Vec::with_capacity(size);
+    context.decompress(&mut plain, frame).map_err(|_| bad("it does not decompress"))?;
+    if plain.len() != size {
+        return Err(bad("its length is wrong"));
+    }
+    Ok(plain)
+}

@@ -1,0 +1,55 @@
+//! The same work on many things by a few threads, where a publisher waits for it.
+//!
+//! Must stay true: results stand in the order of the things, whichever thread was faster; after a failure nothing more is begun.
+
+use std::panic::resume_unwind;
+use std::sync::{LazyLock, Mutex, PoisonError};
+
+use crate::limits::SCAN_THREADS_MAX;
+
+/// How many threads share such work. To ask for it reads several files.
+pub(crate) static THREADS: LazyLock<usize> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from).min(SCAN_THREADS_MAX));
+
+/// Returns what `work` makes of each thing, or the failure of the first one that fails. The caller's thread takes part.
+pub(crate) fn map<T, R: Send, E: Send>(
+    things: impl ExactSizeIterator<Item = T> + Send,
+    work: impl Fn(T) -> Result<R, E> + Sync,
+) -> Result<Vec<R>, E> {
+    let threads = THREADS.min(things.len());
+    let left = Mutex::new(Some(things.enumerate()));
+    let left = || left.lock().unwrap_or_else(PoisonError::into_inner);
+    let take_part = || -> Vec<(usize, Result<R, E>)> {
+        let things = std::iter::from_fn(|| left().as_mut()?.next());
+        things.map(|(at, thing)| (at, work(thing).inspect_err(|_| *left() = None))).collect()
+    };
+    let mut done = std::thread::scope(|scope| {
+        // Without another thread it takes longer, and nothing else.
+        let others: Vec<_> =
+            (1..threads).filter_map(|_| std::thread::Builder::new().spawn_scoped(scope, take_part).ok()).collect();
+        let mut done = take_part();
+        done.extend(others.into_iter().flat_map(|other| other.join().unwrap_or_else(|panic| resume_unwind(panic))));
+        done
+    });
+    done.sort_unstable_by_key(|(at, _)| *at);
+    done.into_iter().map(|(_, outcome)| outcome).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn results_are_in_order_and_the_first_failure_ends_the_work() {
+        assert_eq!(map(0..100_000, Ok::<_, ()>), Ok((0..100_000).collect()));
+        let begun = AtomicUsize::new(0);
+        let work = |at| {
+            begun.fetch_add(1, Ordering::Relaxed);
+            if at < 50_000 { Ok(()) } else { Err(at) }
+        };
+        assert_eq!(map(0..100_000, work), Err(50_000));
+        assert!(begun.into_inner() <= 50_000 + *THREADS);
+    }
+}
