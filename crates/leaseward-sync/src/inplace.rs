@@ -127,7 +127,7 @@ impl InPlace {
         if let Some(begun) = read_journal(&this.state_dir, JOURNAL) {
             let (target, version) = (this.target.display().to_string(), begun.version);
             tracing::info!(target, version, "an interrupted switch is played to its end");
-            if let Err(error) = this.prove(&begun).and_then(|()| this.play(&begun)) {
+            if let Err(error) = this.resume(&begun) {
                 tracing::warn!(target, version, %error, "it cannot be: no version is whole until another one is applied");
                 this.doubt(begun);
             }
@@ -374,9 +374,12 @@ impl InPlace {
         write_durably(&self.state_dir, LEFT, &encode_paths(&self.left))
     }
 
-    /// Looks whether what is staged is what a journal would put in its places.
-    fn prove(&self, begun: &Begun) -> Result<()> {
-        Play::new(&self.root()?, &begun.manifest, None, &self.owners).prove(&begun.ops)
+    /// Plays a journal that a death left, if what is staged is what it would put. Anybody may have been at the files since.
+    fn resume(&mut self, begun: &Begun) -> Result<()> {
+        let root = self.root()?;
+        Play::new(&root, &begun.manifest, None, &self.owners).prove(&begun.ops)?;
+        put_aside(&root, &self.by_hand_since(&root, begun)?, &self.state_dir, FOUND, true)?;
+        self.play(begun)
     }
 
     /// Takes every step, then says that the version is live, then forgets the journal.

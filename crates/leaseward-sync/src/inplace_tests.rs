@@ -290,7 +290,51 @@ fn after_a_death_at_any_step_the_set_is_whole_once_it_is_opened() {
             place.has(two);
             assert_eq!(open.live().unwrap().version, 2);
         }
+        assert!(!place.dirs.state_dir.join(FOUND).exists(), "nothing was changed by hand");
     }
+}
+
+/// Returns a place whose agent died right after its journal stood, and where somebody wrote a file then.
+fn written_after_a_death(path: &str, mode: u32) -> Place {
+    let place = Place::new();
+    let mut open = place.open();
+    place.apply(&mut open, 1, &published(&[("replaced", "1"), ("removed", "1")])).unwrap();
+    let (tree, chunks) = published(&[("replaced", "2"), ("new", "2")]);
+    open.stage(2, &tree, &mut |digest| Ok(chunks[&digest].clone()), &place.cache()).unwrap();
+    let Ready { version, manifest, ops, .. } = open.ready.take().unwrap();
+    write_durably(&open.state_dir, JOURNAL, &journal(&Begun { version, manifest, ops })).unwrap();
+    fs::write(place.dirs.target.join(path), "by hand").unwrap();
+    fs::set_permissions(place.dirs.target.join(path), fs::Permissions::from_mode(mode)).unwrap();
+    place
+}
+
+#[test]
+fn what_is_written_between_a_death_and_the_end_of_its_switch_is_put_aside_or_left_alone() {
+    for path in ["replaced", "removed"] {
+        let place = written_after_a_death(path, 0o644);
+        assert_eq!(place.open().live().unwrap().version, 2);
+        place.has(&[("replaced", "2"), ("new", "2")]);
+        assert_eq!(fs::read_to_string(place.dirs.state_dir.join(FOUND).join(path)).unwrap(), "by hand");
+    }
+    // Somebody else's, and what may not be copied.
+    for (path, mode) in [("new", 0o644), ("removed", 0o600)] {
+        let place = written_after_a_death(path, mode);
+        let mut open = place.open();
+        assert_eq!(open.live(), None);
+        place.apply(&mut open, 3, &published(&[("replaced", "3")])).unwrap();
+        place.has(&[("replaced", "3"), (path, "by hand")]);
+    }
+}
+
+#[test]
+fn a_journal_that_was_played_and_not_forgotten_removes_nothing_that_came_since() {
+    let place = written_after_a_death("replaced", 0o644);
+    let journal = fs::read(place.dirs.state_dir.join(JOURNAL)).unwrap();
+    drop(place.open());
+    fs::write(place.dirs.state_dir.join(JOURNAL), journal).unwrap();
+    fs::write(place.dirs.target.join("removed"), "mine now").unwrap();
+    place.apply(&mut place.open(), 2, &published(&[("replaced", "2"), ("new", "2")])).unwrap();
+    place.has(&[("replaced", "2"), ("new", "2"), ("removed", "mine now")]);
 }
 
 #[test]

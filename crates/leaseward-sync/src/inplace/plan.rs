@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
 use rustix::fs::Mode;
 
-use super::journal::Op;
+use super::journal::{Begun, Op};
 use super::stood::{ByHand, Stood, may_be_kept};
 use super::{Back, InPlace, Ready, difference, entry_of};
 use crate::apply::DriftKind;
@@ -187,6 +187,30 @@ impl InPlace {
         Ok(Ready { version, manifest: manifest.clone(), ops, done, stood, by_hand, left })
     }
 
+    /// Returns what was changed by hand where a switch that was begun is yet to have its way. Refuses what no switch would have been
+    /// begun for: to replace what is somebody else's, and to remove what cannot be put aside.
+    pub(super) fn by_hand_since(&self, root: &Dir, begun: &Begun) -> Result<ByHand> {
+        let mut by_hand = ByHand::default();
+        for op in &begun.ops {
+            let path = op.path();
+            let not_ours = || Err(Error::TargetNotOurs { path: self.target.join(path) });
+            let is_others = || Ok::<_, Error>(!self.is_in_live(path) && !self.is_ours(root, path)?);
+            let stands = || matches!(Parents::new(root).of(path).and_then(|(dir, name)| dir.stat(name)), Ok(Some(_)));
+            match entry_of(&begun.manifest, path) {
+                Some(entry) if difference(root, entry, &begun.manifest, None)? != Some(DriftKind::Content) => {}
+                Some(_) if is_others()? => return not_ours(),
+                Some(_) => by_hand.replaced.extend(self.changed_by_hand(root, path)?),
+                None if matches!(op, Op::RemoveDirectory(_)) || !stands() => {}
+                None if is_others()? => return not_ours(),
+                None => match self.changed_by_hand(root, path)? {
+                    Some(_) if self.removal(root, path)?.is_none() => return not_ours(),
+                    found => by_hand.gone.extend(found),
+                },
+            }
+        }
+        Ok(by_hand)
+    }
+
     /// Returns how a path goes that the version does not have, if what stands there is ours, or stands where ours did and can be put
     /// aside.
     fn removal(&self, root: &Dir, path: &str) -> Result<Option<Op>> {
@@ -244,13 +268,13 @@ impl InPlace {
     fn remember(&self, root: &Dir, path: &str, cache: &BlobStore, back: &mut Back) -> Result<()> {
         let old = self.live.iter().flat_map(|(_, manifest)| &manifest.entries).find(|entry| entry.path == path);
         let Some(ManifestNode::File { mode, chunks, .. }) = old.map(|entry| &entry.node) else { return Ok(()) };
-        let Ok(mut file) = root.file(path) else { return Ok(()) };
+        let Ok(file) = root.file(path) else { return Ok(()) };
         if !file.metadata().is_ok_and(|meta| meta.is_file()) {
             return Ok(());
         }
         let mut offset = 0;
         for chunk in chunks {
-            let bytes = crate::dir::read_piece(&mut file, offset, chunk.size, Path::new(path))?;
+            let bytes = crate::dir::read_piece(&file, offset, chunk.size, Path::new(path))?;
             offset += u64::from(chunk.size);
             if digest_of(&bytes) != chunk.digest {
                 continue;
