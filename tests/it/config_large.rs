@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use leaseward_sync::limits::RENDERED_BYTES_MAX;
-use leaseward_tests::{Lab, Plan};
+use leaseward_tests::{Lab, PATIENCE, Plan};
 use rand::RngCore as _;
 
 /// Bytes of the large file, which nothing makes smaller.
@@ -128,6 +128,28 @@ async fn voters_and_members_need_no_memory_of_the_size_of_a_set() {
     assert!(status.success() && looks > 20);
     assert!(fs::read(lab.set_dir(0, "app").join("d")).expect("it is live") == part, "other bytes are live");
     assert!(peaks.iter().zip(before).all(|(peak, before)| *peak <= before + PASSING_ON_MAX), "{peaks:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_gives_back_the_memory_that_large_edits_took() {
+    let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
+    let (from, same) = (lab.dir().join("from"), "x".repeat(50_000));
+    fs::create_dir(&from).expect("a directory");
+    let before = anonymous(lab.agent_pid(0));
+    for version in 1..=4 {
+        for i in 0..LARGE / same.len() {
+            fs::write(from.join(i.to_string()), format!("{version} {i} {same}")).expect("written");
+        }
+        lab.works(&["config", "publish", "app", "--from", text(&from)]);
+    }
+    let given_back = async {
+        while anonymous(lab.agent_pid(0)) > before + PASSING_MAX {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let given_back = tokio::time::timeout(PATIENCE, given_back).await;
+    println!("the agent had {before} MiB, and has {}", anonymous(lab.agent_pid(0)));
+    given_back.expect("it is given back");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -227,7 +227,7 @@ fn parts_that_ask_for_too_much_are_refused_before_anything_is_read() {
         assert!(refusal(splice, 1, 1).contains("does not fit its chunk"), "{splice:?}");
     }
     assert!(refusal([1, 0, 0, 0], 257, 1).contains("more than it may"), "memory");
-    assert!(refusal([1, 0, 0, 0], 256, 17).contains("more than it may"), "time");
+    assert!(refusal([1, 0, 0, 0], 256, 33).contains("more than it may"), "time");
     assert!(refusal([0, 0, 0, 1], 300_000, 1).contains("more than it may"), "more chunks than a manifest names");
     assert!(refusal([1, 1, 0, 0], 1, 1).contains("its length is wrong"), "more than its header says");
 }
@@ -310,7 +310,7 @@ fn what_is_too_much_is_given_up() {
     }
     // Not even read: a manifest may name more than memory holds.
     let chunk = |i: u32| Chunk { digest: digest_of(&i.to_le_bytes()), size: CHUNK_BYTES_MAX as u32 };
-    let chunks: Vec<_> = (0..4_100).map(chunk).collect();
+    let chunks: Vec<_> = (0..8_200).map(chunk).collect();
     let size = chunks.iter().map(|chunk| u64::from(chunk.size)).sum();
     let node = ManifestNode::File { mode: 0o644, size, digest: digest_of(b"large"), chunks };
     let large = Spelled::new(Manifest {

@@ -14,6 +14,7 @@ mod error;
 mod few_files;
 pub mod frame;
 mod inplace;
+mod kernel;
 pub mod limits;
 mod listing;
 pub mod manifest;

@@ -162,9 +162,9 @@ pub const DELTA_PLAIN_BYTES_MAX: usize = 64 << 20;
 /// Plain bytes of both versions in a part of a delta, unless one file has more: they stay in a processor's cache.
 pub(crate) const DELTA_PART_BYTES: u64 = 2 << 20;
 
-/// The same in all parts together: an edit in each file of 500 MB, which takes a voter some seconds. A change beyond it travels as
-/// whole chunks.
-pub(crate) const DELTA_PARTS_BYTES_MAX: u64 = 1 << 30;
+/// The same in all parts together: edits all over 500 MB, also of one file, whose old chunks are read twice. That takes a voter some
+/// seconds. A change beyond it travels as whole chunks.
+pub(crate) const DELTA_PARTS_BYTES_MAX: u64 = 2 << 30;
 
 /// A delta that a member or a voter is given for the version it has and the one it should have, in bytes. Beyond it chunks
 /// travel, several at once.
@@ -182,6 +182,9 @@ pub(crate) const PATCH_PART_BYTES: u64 = 2 << 20;
 /// Plain bytes of blobs that a member holds in memory until they are in a tree, all its sets together; more goes through
 /// files. A first version of 2,000 files has 50 MB.
 pub const HELD_BYTES_MAX: usize = 64 << 20;
+
+/// When so many of those bytes are forgotten at once, their memory is given back to the machine. Less is left for the next version.
+pub(crate) const RELEASED_BYTES_MIN: usize = 8 << 20;
 
 /// A member says that it is not given a version when nobody gave it for so long, though they answered. Until then it may be that voters are
 /// still fetching it from each other.

@@ -17,9 +17,9 @@ use leaseward_state::config::Digest;
 
 use super::Blob;
 use crate::error::{Error, Result};
-use crate::limits::HELD_BYTES_MAX;
+use crate::limits::{HELD_BYTES_MAX, RELEASED_BYTES_MIN};
 use crate::tables::DigestMap;
-use crate::{BlobStore, digest_of, frame, manifest};
+use crate::{BlobStore, digest_of, frame, kernel, manifest};
 
 /// The memory that the caches of a machine's sets may hold together.
 #[derive(Debug, Default)]
@@ -154,6 +154,7 @@ impl Cache {
             return Ok(());
         }
         let written = self.files.put_plain(held.iter().map(|(digest, bytes)| (*digest, bytes.as_slice())));
+        drop(held);
         self.let_go();
         written
     }
@@ -165,7 +166,11 @@ impl Cache {
 
     fn forget(&self, is_left: impl Fn(&Digest) -> bool) {
         let left: Vec<_> = self.held().extract_if(|digest, _| is_left(digest)).collect();
-        self.room.give_back(left.iter().map(|(_, bytes)| bytes.len()).sum());
+        let bytes = left.into_iter().map(|(_, bytes)| bytes.len()).sum();
+        self.room.give_back(bytes);
+        if bytes >= RELEASED_BYTES_MIN {
+            kernel::release_free_memory();
+        }
     }
 
     /// Keeps these blobs in files, as far as they are here, and nothing else.

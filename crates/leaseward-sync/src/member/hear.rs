@@ -11,19 +11,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::fs::inotify;
-use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::sleep;
 
 use super::witness::{Seen, Witness};
+use crate::kernel::register;
 use crate::limits::{WATCH_SETTLES, WATCHES_MAX};
 use crate::patterns::Patterns;
-
-#[expect(unsafe_code, reason = "tokio asks for a descriptor that stays what it is")]
-pub(super) fn register(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: it is owned: it is open until it is dropped, and it is always the same.
-    Ok(unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?)
-}
 
 /// Which paths below a set's target are the set's, so that a change of them is heeded.
 #[derive(Debug)]

@@ -4,11 +4,9 @@
 //! this process itself. It takes CAP_SYS_ADMIN, and a file system that knows its directories by handles; without them nobody is named.
 
 use std::collections::{BTreeSet, HashMap};
-use std::ffi::CString;
 use std::io;
 use std::mem::offset_of;
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,7 +21,8 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::hear::{Watched, register};
+use super::hear::Watched;
+use crate::kernel::{handle_of, register};
 use crate::limits::{USERS_NAMED_WITHIN, WATCHES_MAX, WITNESS_RESTS, WITNESSED_MAX, WITNESSES_MAX};
 
 /// Whoever changed something.
@@ -260,28 +259,6 @@ fn event(event: &[u8]) -> Option<Told<'_>> {
 
 fn word(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
-}
-
-/// Returns the handle of a directory, in the form in which events have it.
-#[expect(unsafe_code, reason = "nobody wraps this call")]
-fn handle_of(directory: &Path) -> io::Result<Vec<u8>> {
-    #[repr(C)]
-    struct Room {
-        length: u32,
-        kind: i32,
-        bytes: [u8; libc::MAX_HANDLE_SZ as usize],
-    }
-    let path = CString::new(directory.as_os_str().as_bytes())?;
-    let mut room = Room { length: libc::MAX_HANDLE_SZ as u32, kind: 0, bytes: [0; libc::MAX_HANDLE_SZ as usize] };
-    let mut mount = 0;
-    // SAFETY: `file_handle` is the head of `Room`, which has as many bytes after it as `length` says.
-    let asked =
-        unsafe { libc::name_to_handle_at(libc::AT_FDCWD, path.as_ptr(), (&raw mut room).cast(), &raw mut mount, 0) };
-    if asked != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    let bytes = &room.bytes[..room.length as usize];
-    Ok([&room.length.to_ne_bytes(), &room.kind.to_ne_bytes(), bytes].concat())
 }
 
 #[cfg(test)]

@@ -1,0 +1,52 @@
+//! The calls of the kernel and of libc that nobody wraps: all of this crate's `unsafe`.
+//!
+//! Must stay true: each function here is safe to call with any arguments.
+
+#![expect(unsafe_code, reason = "file handles, the allocator and tokio's descriptors have no safe wrapper")]
+
+use std::ffi::CString;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use nix::libc;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+/// Has the runtime say when there is something to read.
+pub(crate) fn register(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    // SAFETY: it is owned: it is open until it is dropped, and it is always the same.
+    Ok(unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?)
+}
+
+/// Returns the handle of a directory, in the form in which events of fanotify have it.
+pub(crate) fn handle_of(directory: &Path) -> io::Result<Vec<u8>> {
+    #[repr(C)]
+    struct Room {
+        length: u32,
+        kind: i32,
+        bytes: [u8; libc::MAX_HANDLE_SZ as usize],
+    }
+    let path = CString::new(directory.as_os_str().as_bytes())?;
+    let mut room = Room { length: libc::MAX_HANDLE_SZ as u32, kind: 0, bytes: [0; libc::MAX_HANDLE_SZ as usize] };
+    let mut mount = 0;
+    // SAFETY: `file_handle` is the head of `Room`, which has as many bytes after it as `length` says.
+    let asked =
+        unsafe { libc::name_to_handle_at(libc::AT_FDCWD, path.as_ptr(), (&raw mut room).cast(), &raw mut mount, 0) };
+    if asked != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    let bytes = &room.bytes[..room.length as usize];
+    Ok([&room.length.to_ne_bytes(), &room.kind.to_ne_bytes(), bytes].concat())
+}
+
+/// Gives memory that was freed back to the machine. glibc keeps it for the thread that took it, and the next time another one takes as
+/// much again. Takes milliseconds.
+pub(crate) fn release_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: it touches only what is free, under the allocator's own locks.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
