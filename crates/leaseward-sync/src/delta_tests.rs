@@ -193,8 +193,8 @@ fn what_was_stored_in_each_form_is_read() {
          2e473be783669e337253857d32353a3b8c6abb0920c194774a8c8353b41db508c3407c4759118df7d571614dfaa5d0f2e4e54dbd\
          573dc16a648d52e3240cb7e86f0b17030006c8218071c3db580128b52ffd2099b5000048666f7572636f6d6573040040801e41a2\
          ae48385180",
-        "c00000002700000099000000daab31e928b52ffd20c0f5000068203d206366383636323632380a0500499bd15f46021870924990\
-         742f200201484804020000051228b52ffd2009490000666f7572636f6d6573fc0a1cd45b",
+        "c000000027000000990000000ad1319428b52ffd20c0f5000068203d206366383636323632380a0500499bd15f46021870924990\
+         742f200201484804020000051228b52ffd2009490000666f7572636f6d65730a1cd45b",
     ];
     let mut blobs = Blobs::new();
     let [one, two] = sample(&mut blobs);
@@ -211,13 +211,12 @@ fn what_was_stored_in_each_form_is_read() {
 
 #[test]
 fn parts_that_ask_for_too_much_are_refused_before_anything_is_read() {
-    use bincode::Options as _;
     let base = tree(&Files::from([("a".into(), vec![0; CHUNK_BYTES_MAX])]), &mut Blobs::new());
     let never = |_: Chunk| -> Result<Vec<u8>> { panic!("nothing is read") };
     let refusal = |[old, head, tail, put]: [u32; 4], splices, parts| {
         let part = parts::Part { splices: vec![parts::Splice { old, head, tail, put }; splices], frame: &[], check: 0 };
         let mut bytes = encode(Form::Parts, &base, &base, &never, usize::MAX).unwrap().unwrap();
-        bytes.extend(bincode::options().serialize(&part).unwrap().repeat(parts));
+        bytes.extend(part.write().repeat(parts));
         sign(&mut bytes);
         Delta::open(&bytes).unwrap().decode(&base, &never, &mut |_| Ok(())).unwrap_err().to_string()
     };

@@ -9,10 +9,8 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use bincode::Options as _;
 use foldhash::HashMap;
 use leaseward_state::config::{Chunk, Digest};
-use serde::{Deserialize, Serialize};
 
 use super::pairing::{self, Pair};
 use super::squeeze::{expand, squeeze};
@@ -21,8 +19,8 @@ use crate::error::Result;
 use crate::limits::{BLOB_BYTES_MAX, CHUNK_BYTES_MAX, DELTA_PART_BYTES, DELTA_PARTS_BYTES_MAX, DELTA_PLAIN_BYTES_MAX};
 use crate::{Spelled, digest_of, parallel};
 
-/// Parts stand one after another, each in bincode with short numbers.
-#[derive(Debug, Serialize, Deserialize)]
+/// Some chunks that are made at one time. Parts stand one after another.
+#[derive(Debug)]
 pub(super) struct Part<'a> {
     pub(super) splices: Vec<Splice>,
     /// What the splices put in, with what they take out to refer to.
@@ -32,7 +30,7 @@ pub(super) struct Part<'a> {
 }
 
 /// A chunk with some of its bytes replaced. Where nothing is left it makes no chunk, and only lends to the others.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy)]
 pub(super) struct Splice {
     /// The number of the chunk among all that the old manifest names, from 1; 0 stands for one without bytes.
     pub(super) old: u32,
@@ -107,7 +105,7 @@ impl Writer<'_> {
         let (splices, size) = (cuts.iter().map(|cut| cut.splice).collect(), cuts.iter().map(|cut| cut.put.len()).sum());
         let frame = squeeze(&prefix, cuts.into_iter().map(|cut| Ok(cut.put)), size, self.room.load(Ordering::Relaxed))?;
         let check = check_of(pairs.iter().filter_map(|pair| Some(pair.new?.digest)));
-        let bytes = bincode::options().serialize(&Part { splices, frame: &frame, check }).map_err(bad)?;
+        let bytes = Part { splices, frame: &frame, check }.write();
         let taken = self.room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |room| room.checked_sub(bytes.len()));
         taken.map(|_| bytes).map_err(|_| Stop::TooLong)
     }
@@ -167,9 +165,7 @@ fn split<'a>(delta: &Delta<'a>, old: &[Option<Chunk>]) -> Result<Vec<Part<'a>>> 
     let (mut parts, mut left) = (Vec::new(), delta.chunks);
     let (mut read, mut made, mut names) = (0, 0, 0);
     while !left.is_empty() {
-        let part: Part<'_> = bincode::options().allow_trailing_bytes().deserialize(left).map_err(bad)?;
-        // Ours are spelled in the shortest way.
-        left = &left[bincode::options().serialized_size(&part).map_err(bad)? as usize..];
+        let part = Part::read(&mut left).ok_or_else(|| bad("a part is cut off"))?;
         if part.splices.is_empty() {
             return Err(bad("a part is empty"));
         }
@@ -191,10 +187,43 @@ fn split<'a>(delta: &Delta<'a>, old: &[Option<Chunk>]) -> Result<Vec<Part<'a>>> 
     if made == delta.chunk_bytes { Ok(parts) } else { Err(bad("its length is wrong")) }
 }
 
-impl Part<'_> {
+impl<'a> Part<'a> {
+    /// Returns the stored form: how many splices, the four numbers of each and the length of the frame, all in LEB128; then the frame,
+    /// and the check (4 bytes, the lowest first).
+    pub(super) fn write(&self) -> Vec<u8> {
+        let splices = self.splices.iter().flat_map(|splice| [splice.old, splice.head, splice.tail, splice.put]);
+        let mut bytes = Vec::new();
+        for mut number in [self.splices.len() as u32].into_iter().chain(splices).chain([self.frame.len() as u32]) {
+            while number >= 0x80 {
+                bytes.push(number as u8 | 0x80);
+                number >>= 7;
+            }
+            bytes.push(number as u8);
+        }
+        [&bytes, self.frame, &self.check.to_le_bytes()].concat()
+    }
+
+    /// Takes a part off the beginning of these bytes.
+    fn read(left: &mut &'a [u8]) -> Option<Self> {
+        let mut number = || {
+            let last = left.iter().take(5).position(|byte| *byte < 0x80)?;
+            let digits = left.split_off(..=last)?.iter().rev();
+            u32::try_from(digits.fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f))).ok()
+        };
+        let mut splices = Vec::new();
+        for _ in 0..number()? {
+            splices.push(Splice { old: number()?, head: number()?, tail: number()?, put: number()? });
+        }
+        let length = number()? as usize;
+        let (frame, check) = (left.split_off(..length)?, left.split_off(..4)?);
+        Some(Self { splices, frame, check: u32::from_le_bytes(check.try_into().ok()?) })
+    }
+
     /// Returns the chunks that it makes. [`split`] has found that it fits `old`.
     fn make(&self, old: &[Option<Chunk>], read: &ReadChunk<'_>) -> Result<Vec<(Digest, Vec<u8>)>> {
-        let (mut prefix, mut edited) = (Vec::new(), Vec::new());
+        let taken = |splice: &Splice| old[splice.old as usize].map_or(0, |old| old.size - splice.head - splice.tail);
+        let mut prefix = Vec::with_capacity(self.splices.iter().map(taken).sum::<u32>() as usize);
+        let mut edited = Vec::new();
         for splice in &self.splices {
             let bytes = read_any(read, old[splice.old as usize])?;
             prefix.extend_from_slice(&bytes[splice.middle(&bytes)]);
