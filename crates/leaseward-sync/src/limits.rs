@@ -251,6 +251,9 @@ pub(crate) const REPAIR_PAUSE_MAX: Duration = Duration::from_mins(5);
 /// After a change is seen, others that belong to it are waited for.
 pub const WATCH_SETTLES: Duration = Duration::from_millis(100);
 
+/// Earlier copies that are kept of a file which is changed by hand again before a switch has ended; the latest one is kept besides.
+pub(crate) const FOUND_EARLIER_MAX: usize = 3;
+
 /// Bytes of files changed by hand that are put aside when a version takes their places in a directory that is shared: those
 /// of the last time. More is said and not kept.
 pub const FOUND_BYTES_MAX: u64 = 64 << 20;

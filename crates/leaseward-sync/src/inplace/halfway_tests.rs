@@ -95,6 +95,20 @@ fn what_somebody_put_where_a_failed_version_wanted_a_file_is_his() {
 }
 
 #[test]
+fn of_several_edits_before_a_switch_has_ended_the_first_ones_and_the_last_one_are_kept() {
+    let place = Place::new();
+    let mut open = place.open();
+    place.apply(&mut open, 1, &published(&[("a", "1")])).unwrap();
+    for edit in ["first", "first", "second", "third", "fourth", "last"] {
+        fs::write(place.dirs.target.join("a"), edit).unwrap();
+        fails_halfway(&place, &mut open, 2, &published(&[("a", "2"), (SHUT, "2")]));
+        fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
+    }
+    let kept = |path| fs::read_to_string(place.dirs.state_dir.join(FOUND).join(path)).unwrap_or_default();
+    assert_eq!(["%1/a", "%2/a", "%3/a", "%4/a", "a"].map(kept), ["first", "second", "third", "", "last"]);
+}
+
+#[test]
 fn halves_are_bounded_however_often_it_is_tried() {
     use crate::limits::HALVES_MAX;
     let place = Place::new();

@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::config::Digest;
-
-use crate::apply::Stamp;
 use rustix::fs::Stat;
 
+use crate::apply::Stamp;
+use crate::digest_of;
 use crate::dir::{Dir, Kind, Parents, hash_file, is_shut, kind};
 use crate::error::{Error, Result, at};
-use crate::limits::FOUND_BYTES_MAX;
+use crate::limits::{FOUND_BYTES_MAX, FOUND_EARLIER_MAX};
 
 /// What stands at a path; `None`: nothing does.
 type Look = Option<Stands>;
@@ -107,7 +107,7 @@ pub(super) fn put_aside(root: &Dir, by_hand: &ByHand, state_dir: &Dir, into: &st
     if !stays {
         state_dir.remove_tree(into)?;
     }
-    let aside = if state_dir.stat(into)?.is_some() { state_dir.child(into)? } else { state_dir.mkdir(into)? };
+    let aside = child_or_new(state_dir, into)?;
     let mut left = FOUND_BYTES_MAX;
     let gone = by_hand.gone.iter().map(|path| (path, true));
     for ((path, is_private), goes) in gone.chain(by_hand.replaced.iter().map(|path| (path, false))) {
@@ -132,8 +132,11 @@ fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<st
         return Ok(None);
     }
     let to = aside.path().join(&flat);
-    // Of an attempt before this one.
-    aside.unlink(&flat)?;
+    if aside.stat(&flat)?.is_some() {
+        // Of an attempt before this one.
+        let is_same = says(aside, &flat).is_some_and(|kept| Some(kept) == says(dir, name));
+        if is_same { aside.unlink(&flat) } else { keep_earlier(aside, &flat) }?;
+    }
     if kind(&stat) == Kind::Symlink {
         // Whatever it says: of a link nothing but that is copied.
         let said = std::fs::read_link(dir.path().join(name)).and_then(|said| std::os::unix::fs::symlink(said, &to));
@@ -158,4 +161,30 @@ fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<st
             Err(Error::io("copy", &to, error))
         }
     }
+}
+
+/// Returns what tells a file or a link from another one, if it can be read.
+fn says(dir: &Dir, name: &str) -> Option<(Kind, Digest)> {
+    let path = dir.path().join(name);
+    match kind(&dir.stat(name).ok()??) {
+        Kind::File => Some((Kind::File, hash_file(&mut dir.file(name).ok()?, &path).ok()?)),
+        other => Some((other, digest_of(std::fs::read_link(path).ok()?.as_os_str().as_encoded_bytes()))),
+    }
+}
+
+/// Moves a copy out of the way of a later one, into the first of `%1`, `%2` … that has none of its name: no path is put aside under
+/// those. It goes if all have one.
+fn keep_earlier(aside: &Dir, flat: &str) -> Result<()> {
+    for number in 1..=FOUND_EARLIER_MAX {
+        let earlier = child_or_new(aside, &format!("%{number}"))?;
+        if earlier.stat(flat)?.is_none() {
+            aside.move_to(flat, &earlier, flat)?;
+            return earlier.sync();
+        }
+    }
+    aside.unlink(flat)
+}
+
+fn child_or_new(dir: &Dir, name: &str) -> Result<Dir> {
+    if dir.stat(name)?.is_some() { dir.child(name) } else { dir.mkdir(name) }
 }
