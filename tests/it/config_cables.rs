@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
+use leaseward_tests::binary;
 use leaseward_tests::hosts::{CLIENT, HOSTS, Hosts, Setup};
 use rand::RngCore as _;
 
@@ -21,6 +22,12 @@ struct Carried {
 
 fn source(hosts: &Hosts) -> PathBuf {
     hosts.dir().join("noise")
+}
+
+fn add_file(hosts: &Hosts, name: &str, bytes: usize) {
+    let mut noise = vec![0; bytes];
+    rand::thread_rng().fill_bytes(&mut noise);
+    fs::create_dir_all(source(hosts)).and_then(|()| fs::write(source(hosts).join(name), noise)).expect("written");
 }
 
 /// Puts so many bytes of noise at the beginning of every 30 KiB of each file, and publishes that; every member has it then. The agent
@@ -75,4 +82,28 @@ async fn each_chunk_crosses_the_cable_of_each_voter_once_and_of_an_edit_only_wha
     hosts.lead(0).await;
     let missed = publish(&mut hosts, 1 << 10, Some(2)).await;
     assert!(missed.voters[2].0 < 0.15, "a voter that was away asks for the delta, and so does its member");
+
+    for away in [None, Some(2)] {
+        add_file(&hosts, &format!("new-{}", away.is_some()), FILES * FILE_BYTES / 4);
+        let beside = publish(&mut hosts, 16, away).await;
+        // A member that comes back may not wait for its voter.
+        let most = if away.is_some() { 0.65 } else { 0.35 };
+        assert!(beside.voters.iter().all(|(received, _)| *received < most), "edits are a delta beside what none holds");
+    }
+}
+
+#[tokio::test]
+async fn a_first_version_reaches_every_voter_while_its_publisher_still_sends() {
+    let Some(hosts) = hosts(Setup::default()).await else { return };
+    let bytes = (FILES * FILE_BYTES) as u64;
+    add_file(&hosts, "large", bytes as usize);
+    let network = hosts.network();
+    network.set_rate(CLIENT, Some(40_000));
+    let (mut command, api) = (network.command(CLIENT, &binary()), format!("{}:7420", network.v4(1)));
+    command.args(["config", "publish", "noise", "--no-wait", "--addr", &api, "--from"]).arg(source(&hosts));
+    let mut publisher = command.env("XDG_CACHE_HOME", hosts.dir().join("cache")).spawn().expect("it starts");
+    hosts.until("each voter has some", async |_| HOSTS.iter().all(|host| network.carried(host).0 > bytes / 10)).await;
+    let sent = network.carried(CLIENT).1;
+    assert!(publisher.wait().expect("it ends").success());
+    assert!(sent < bytes, "{sent} of {bytes} bytes were sent by then");
 }

@@ -204,10 +204,24 @@ impl Api {
 
     /// Sends bytes, and returns those of the answer.
     pub(crate) async fn post_bytes(&self, route: impl Into<Route>, bytes: Bytes) -> Result<Vec<u8>, Diagnostic> {
+        self.post_preferring(None, route, bytes).await
+    }
+
+    /// As [`Api::post_bytes`], with a wish that the node may ignore.
+    pub(crate) async fn post_preferring(
+        &self,
+        wish: Option<&str>,
+        route: impl Into<Route>,
+        bytes: Bytes,
+    ) -> Result<Vec<u8>, Diagnostic> {
         if self.dry_run.is_some() {
             return Ok(Vec::new());
         }
-        self.exchange(&Method::POST, route.into().as_str(), &|request| request.body(bytes.clone())).await
+        let fill = |request: reqwest::RequestBuilder| match wish {
+            Some(wish) => request.header("Prefer", wish).body(bytes.clone()),
+            None => request.body(bytes.clone()),
+        };
+        self.exchange(&Method::POST, route.into().as_str(), &fill).await
     }
 
     /// Returns bytes.

@@ -35,6 +35,10 @@ impl Content for FromVoter {
         Box::pin(async move { self.0.keep(frames).await.map_err(|error| failed(&error)) })
     }
 
+    fn forward(&self, digests: &[Digest]) {
+        self.0.forward(digests);
+    }
+
     fn adopt(&self, set: SetName, machine: MachineName) -> Later<'_, Result<Digest, ContentError>> {
         Box::pin(async move { self.0.adopt(&set, &machine).await.map_err(|error| failed(&error)) })
     }

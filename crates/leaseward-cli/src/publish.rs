@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use leaseward_http::model::{ConfigVersion, MissingBlobs, Publish, PublishSize};
+use leaseward_http::model::{ConfigSet, ConfigVersion, MissingBlobs, Publish, PublishSize};
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use leaseward_sync::patch::Part;
@@ -58,6 +58,7 @@ impl Tree {
 
 /// A directory that was read, and what of it the cluster lacks.
 pub(crate) struct Prepared {
+    set: String,
     scanned: Arc<Scanned>,
     /// How many pieces the cluster lacked.
     new: usize,
@@ -93,9 +94,9 @@ async fn blocking<T: Send + 'static>(
 impl Prepared {
     /// Asks what of a directory the cluster lacks. A node on another machine may be given the manifest for that.
     pub(crate) async fn of(api: &Api, set: &str, tree: Tree) -> Result<Self, Diagnostic> {
-        let mut prepared = Self::unasked(tree);
+        let mut prepared = Self::unasked(set, tree);
         let patches = !api.is_dry_run() && !api.is_near() && patching::pays(&prepared.scanned);
-        if !(patches && prepared.offer(api, set).await) {
+        if !(patches && prepared.offer(api).await) {
             // What was known was published before; if the cluster lacks it after all, the commit says so.
             let read = prepared.scanned.read_now().collect();
             prepared.look(api, read).await?;
@@ -103,13 +104,13 @@ impl Prepared {
         Ok(prepared)
     }
 
-    fn unasked(Tree { scanned, seen }: Tree) -> Self {
-        Self { scanned: Arc::new(scanned), new: 0, missing: Vec::new(), edited: Vec::new(), seen }
+    fn unasked(set: &str, Tree { scanned, seen }: Tree) -> Self {
+        Self { set: set.to_owned(), scanned: Arc::new(scanned), new: 0, missing: Vec::new(), edited: Vec::new(), seen }
     }
 
     /// Asks what the cluster lacks, and what that replaces in the set. Returns whether it was told.
-    async fn offer(&mut self, api: &Api, set: &str) -> bool {
-        let offered = patching::offer(api, set, &self.scanned).await;
+    async fn offer(&mut self, api: &Api) -> bool {
+        let offered = patching::offer(api, &self.set, &self.scanned).await;
         let offered = offered.inspect_err(|error| tracing::debug!(?error, "no patches are sent"));
         let Ok(Some((parts, is_new))) = offered else { return false };
         self.new = usize::from(is_new) + parts.iter().map(|part| part.new.len()).sum::<usize>();
@@ -162,12 +163,15 @@ impl Prepared {
         whole.extend(&self.missing);
         let mut sending = JoinSet::new();
         let (batches, bytes) = self.batches(whole);
+        // Less is sent sooner than that is asked, and may fit its entry.
+        let is_first = bytes > PLAIN_BYTES_MAX && matches!(newest(api, &self.set).await, Ok(None));
+        let wish = is_first.then(|| format!("forward={}", self.set));
         let pack = form(bytes, || api.is_near());
         for batch in batches {
             if sending.len() >= BATCHES_AT_ONCE {
                 joined(sending.join_next().await)?;
             }
-            sending.spawn(send(api.clone(), Arc::clone(&self.scanned), batch, pack));
+            sending.spawn(send(api.clone(), Arc::clone(&self.scanned), batch, pack, wish.clone()));
         }
         while let Some(sent) = sending.join_next().await {
             joined(Some(sent))?;
@@ -226,7 +230,6 @@ impl Prepared {
     pub(crate) async fn commit(
         &mut self,
         api: &Api,
-        set: &str,
         parent: Option<u64>,
         author: String,
         message: String,
@@ -236,7 +239,7 @@ impl Prepared {
             PublishSize { files, bytes }
         });
         let ask = Publish { parent, manifest: self.manifest().to_string(), author, message, size };
-        let route = Route::set(set)?.then("publish");
+        let route = Route::set(&self.set)?.then("publish");
         // A node that is gone may have committed it before the next one said that it lacks the content.
         let key = Key::new();
         for _ in 1..TRIES {
@@ -249,8 +252,22 @@ impl Prepared {
     }
 }
 
+/// Returns the manifest of the newest version of a set that the asked node knows, if it knows any.
+async fn newest(api: &Api, set: &str) -> Result<Option<Digest>, Diagnostic> {
+    match api.clone().consistency("stale").get::<ConfigSet>(Route::set(set)?).await {
+        Err(error) if error.code == "LW0404" => Ok(None),
+        known => Ok(known?.newest.and_then(|newest| Digest::parse(&newest.manifest))),
+    }
+}
+
 /// Sends some blobs, whole.
-async fn send(api: Api, scanned: Arc<Scanned>, batch: Vec<Digest>, pack: Pack) -> Result<(), Diagnostic> {
+async fn send(
+    api: Api,
+    scanned: Arc<Scanned>,
+    batch: Vec<Digest>,
+    pack: Pack,
+    wish: Option<String>,
+) -> Result<(), Diagnostic> {
     let packed = move || {
         let most = batch.iter().map(|digest| size(&scanned, *digest) as usize + frame::JOINED_BYTES_MORE);
         let mut frames = Vec::with_capacity(most.sum());
@@ -259,7 +276,7 @@ async fn send(api: Api, scanned: Arc<Scanned>, batch: Vec<Digest>, pack: Pack) -
         }
         Ok(frames.into())
     };
-    api.post_bytes("/v1/blobs", blocking(packed).await?).await.map(drop)
+    api.post_preferring(wish.as_deref(), "/v1/blobs", blocking(packed).await?).await.map(drop)
 }
 
 /// Returns the plain bytes of a chunk, or of the manifest.
@@ -345,7 +362,7 @@ mod tests {
         let api = Api::new(&Target { api: vec![address], token: None, timeout: Duration::from_secs(10) });
         let tree = Tree::of(dir.path(), false).await.expect("it is read");
         let mut prepared = Prepared::of(&api, "web", tree).await.expect("it is asked about");
-        let version = prepared.commit(&api, "web", None, String::new(), String::new()).await.expect("it is published");
+        let version = prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
         server.abort();
 
         assert_eq!(version.version, 1);
@@ -420,7 +437,7 @@ mod tests {
         let tree = Tree::of(dir.path(), false).await.expect("it is read");
         let mut prepared = Prepared::of(&api, "web", tree).await.expect("it is asked about");
         prepared.send(&api).await.expect("it is sent to the first one");
-        let version = prepared.commit(&api, "web", None, String::new(), String::new()).await.expect("it is published");
+        let version = prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
         assert_eq!(version.version, 1);
         let said = said.lock().expect("no panic");
         let asked: Vec<bool> = said.iter().map(|(goes, _)| *goes).collect();
@@ -435,13 +452,13 @@ mod tests {
         let api = Api::new(&Target { api: nodes, token: None, timeout: Duration::from_secs(10) });
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("a"), "edited").expect("written");
-        let mut prepared = Prepared::unasked(Tree::of(dir.path(), false).await.expect("it is read"));
-        assert!(!prepared.offer(&api, "web").await);
+        let mut prepared = Prepared::unasked("web", Tree::of(dir.path(), false).await.expect("it is read"));
+        assert!(!prepared.offer(&api).await);
         // As if another node had asked for them, and was gone.
         let new = vec![digest_of(b"edited"), prepared.manifest()];
         prepared.edited = vec![Part { old: vec![digest_of(b"before")], new }];
         prepared.send(&api).await.expect("it is sent");
-        prepared.commit(&api, "web", None, String::new(), String::new()).await.expect("it is published");
+        prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
         assert_eq!(said.lock().expect("no panic").len(), 1, "it had everything at once");
     }
 }

@@ -47,6 +47,9 @@ pub trait Content: Send + Sync + 'static {
     /// [`ContentError`]; any of them may be kept then.
     fn keep(&self, frames: Vec<(Digest, Bytes)>) -> Later<'_, Result<(), ContentError>>;
 
+    /// Begins to give the other voters blobs that are kept here, if there are others. Nothing rests on it.
+    fn forward(&self, digests: &[Digest]);
+
     /// Keeps here what stands on a member's disk of a set. Returns the name of its manifest.
     ///
     /// # Errors

@@ -7,12 +7,13 @@
 //! (`parts.rs`, or `whole.rs`). So it says what changed and nothing else; a rename costs its lines.
 //! Left out on purpose: chains of deltas, and likeness to files that stay.
 
+mod anchors;
 pub(crate) mod pairing;
 mod parts;
 mod squeeze;
 mod whole;
 
-use leaseward_state::apply::feature::DELTAS_IN_PARTS;
+use leaseward_state::apply::feature::{DELTAS_IN_PARTS, DELTAS_LEAVE_OUT};
 use leaseward_state::config::{Chunk, Digest, Manifest};
 
 use crate::error::{Error, Result};
@@ -33,6 +34,8 @@ pub enum Form {
     Whole = 1,
     /// A few at a time: shorter, quicker, and for larger changes.
     Parts = 2,
+    /// As [`Form::Parts`], where not all of them fit: the chunks of the others are to be fetched. Never in the log.
+    SomeParts = 3,
 }
 
 impl Form {
@@ -40,6 +43,12 @@ impl Form {
     #[must_use]
     pub fn at(feature_level: u32) -> Self {
         if feature_level >= DELTAS_IN_PARTS { Self::Parts } else { Self::Whole }
+    }
+
+    /// As [`Form::at`], for a delta that need not fit an entry.
+    #[must_use]
+    pub fn beside_log_at(feature_level: u32) -> Self {
+        if feature_level >= DELTAS_LEAVE_OUT { Self::SomeParts } else { Self::at(feature_level) }
     }
 }
 
@@ -77,8 +86,15 @@ pub fn plain_bytes(chunks: &[Chunk]) -> u64 {
     chunks.iter().map(|chunk| u64::from(chunk.size)).sum()
 }
 
+/// Returns whether so many new bytes may be an edit of so many old ones. The delta of what replaces little is about as long as its blobs.
+#[must_use]
+pub fn is_edit(old_bytes: u64, new_bytes: u64) -> bool {
+    4 * old_bytes >= new_bytes
+}
+
 /// What stands behind the header.
 struct Body {
+    form: Form,
     manifest: Vec<u8>,
     chunks: Vec<u8>,
     /// Plain bytes of those.
@@ -98,7 +114,7 @@ impl From<Error> for Stop {
 }
 
 /// Returns the delta that makes `next` of `base`, or `None` if it would be longer than `most` bytes or is of more than its form
-/// holds. `read` is asked for chunks of both.
+/// holds. `read` is asked for chunks of both. [`Form::SomeParts`] is written only where something is left out.
 ///
 /// # Errors
 /// What `read` returns; [`Error::BadDelta`] for a chunk that is not as long as its manifest says.
@@ -112,9 +128,9 @@ pub fn encode(
     let body = match form {
         _ if next.text().len() > BLOB_BYTES_MAX => Err(Stop::TooLong),
         Form::Whole => whole::encode(base, next, read, most),
-        Form::Parts => parts::encode(base, next, read, most),
+        Form::Parts | Form::SomeParts => parts::encode(form, base, next, read, most),
     };
-    let Body { manifest, chunks, chunk_bytes } = match body {
+    let Body { form, manifest, chunks, chunk_bytes } = match body {
         Ok(body) => body,
         Err(Stop::TooLong) => return Ok(None),
         Err(Stop::Failed(error)) => return Err(error),
@@ -161,7 +177,7 @@ impl<'a> Delta<'a> {
     pub fn open(bytes: &'a [u8]) -> Result<Self> {
         let (header, body) = bytes.split_at_checked(HEADER).ok_or_else(|| bad("it is shorter than its header"))?;
         let is_ours = |form: &Form| header[..4] == MAGIC && header[4..8] == [*form as u8, 0, 0, 0];
-        let form = [Form::Whole, Form::Parts].into_iter().find(is_ours);
+        let form = [Form::Whole, Form::Parts, Form::SomeParts].into_iter().find(is_ours);
         let form = form.ok_or_else(|| bad("its header is not one of ours"))?;
         let word = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
         if word(CRC_AT) != checksum(bytes) {
@@ -193,6 +209,12 @@ impl<'a> Delta<'a> {
         self.next
     }
 
+    /// Returns whether it makes every chunk that only the new manifest names.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.form != Form::SomeParts
+    }
+
     /// Returns the plain bytes of the chunks that it makes. It makes no more, whatever else is wrong with it.
     #[must_use]
     pub fn chunk_bytes(&self) -> u64 {
@@ -200,7 +222,7 @@ impl<'a> Delta<'a> {
     }
 
     /// Returns the manifest that it makes of `base`. `read` is asked for chunks of `base`; `keep` is given each chunk that only the
-    /// result names, some at a time. After an error it may have been given chunks that nothing names.
+    /// result names and that was not left out, some at a time. After an error it may have been given chunks that nothing names.
     ///
     /// # Errors
     /// [`Error::BadDelta`] if `base` is another tree or anything does not match its name; what `read` and `keep` return;
@@ -209,7 +231,7 @@ impl<'a> Delta<'a> {
         match self.form {
             _ if base.name() != self.base => Err(bad("it builds on another version")),
             Form::Whole => whole::decode(self, base, read, keep),
-            Form::Parts => parts::decode(self, base, read, keep),
+            Form::Parts | Form::SomeParts => parts::decode(self, base, read, keep),
         }
     }
 

@@ -73,15 +73,22 @@ struct Took {
     bytes: usize,
     /// The most bytes that it made at one time.
     at_once: usize,
+    /// Bytes of the new chunks that it did not make.
+    left_out: usize,
 }
 
 /// Encodes, decodes and compares.
 fn round_in(form: Form, one: &Files, other: &Files) -> Took {
+    round_within(usize::MAX, form, one, other)
+}
+
+/// As [`round_in`], with a delta of so many bytes at most.
+fn round_within(most: usize, form: Form, one: &Files, other: &Files) -> Took {
     let (mut old, mut new) = (Blobs::new(), Blobs::new());
     let (base, next) = (tree(one, &mut old), tree(other, &mut new));
     new.retain(|digest, _| !old.contains_key(digest));
     let read = |chunk: Chunk| Ok(old.get(&chunk.digest).unwrap_or_else(|| &new[&chunk.digest]).clone());
-    let bytes = encode(form, &base, &next, &read, usize::MAX).unwrap().expect("it fits");
+    let bytes = encode(form, &base, &next, &read, most).unwrap().expect("it fits");
     let delta = Delta::open(&bytes).unwrap();
     assert_eq!((delta.base(), delta.next()), (base.name(), next.name()));
     let mut at_once = 0;
@@ -91,9 +98,9 @@ fn round_in(form: Form, one: &Files, other: &Files) -> Took {
         assert!(chunks.into_iter().all(|(digest, bytes)| new.remove(&digest) == Some(bytes)), "each once");
         Ok(())
     });
-    assert!(made.unwrap() == next && new.is_empty());
+    assert!(made.unwrap() == next && new.is_empty() == delta.is_complete());
     assert_eq!(Spelled::read(next.text().to_vec()).unwrap(), next);
-    Took { bytes: bytes.len(), at_once }
+    Took { bytes: bytes.len(), at_once, left_out: new.values().map(Vec::len).sum() }
 }
 
 /// As [`round_in`] each form. Returns the size of the newest.
@@ -207,6 +214,7 @@ fn what_was_stored_in_each_form_is_read() {
         assert_eq!(made.unwrap(), two);
     }
     assert_eq!([8, 9].map(Form::at), FORMS, "a release of level 8 reads the first one only");
+    assert_eq!([8, 9, 10].map(Form::beside_log_at), [Form::Whole, Form::Parts, Form::SomeParts]);
 }
 
 #[test]
@@ -260,7 +268,7 @@ fn a_manifest_without_its_chunks_is_refused() {
 }
 
 /// Returns bytes that nothing makes smaller.
-fn noise(seed: usize, size: usize) -> Vec<u8> {
+pub(crate) fn noise(seed: usize, size: usize) -> Vec<u8> {
     let mut bytes = vec![0; size];
     blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut bytes);
     bytes
@@ -271,18 +279,49 @@ fn edits_in_more_than_memory_holds_cost_less_than_the_names_of_their_files() {
     let files: Files = (0..400).map(|i| (format!("f{i}"), noise(i, 100 << 10))).collect();
     let mut after = files.clone();
     after.values_mut().zip(0..).for_each(|(bytes, i)| bytes.insert(i * 200, 0));
-    let Took { bytes, at_once } = round_in(Form::Parts, &files, &after);
+    let Took { bytes, at_once, .. } = round_in(Form::Parts, &files, &after);
     assert!(bytes < 400 * 32 && at_once <= 1 << 20, "{bytes} {at_once}");
 }
 
 #[test]
 fn a_file_of_more_than_memory_holds_may_change_everywhere_and_grow() {
     let (old, more) = (noise(1, 40 << 20), noise(2, 1 << 20));
-    let mut new = [more.as_slice(), &old].concat();
-    new.iter_mut().step_by(16 << 10).for_each(|byte| *byte ^= 1);
+    // No chunk keeps its size.
+    let new = [more.as_slice(), &old].concat().chunks(16 << 10).collect::<Vec<_>>().join(&0);
     let [old, new] = [old, new].map(|bytes| Files::from([("db".into(), bytes)]));
-    let Took { bytes, at_once } = round_in(Form::Parts, &old, &new);
+    let Took { bytes, at_once, .. } = round_in(Form::Parts, &old, &new);
     assert!(bytes < more.len() + (100 << 10) && at_once < 13 << 20, "{bytes} {at_once}");
+}
+
+/// Returns a tree of one file with these bytes, of which one in each chunk at least is another one.
+pub(crate) fn edited_all_over(mut bytes: Vec<u8>) -> Files {
+    bytes.iter_mut().step_by(16 << 10).for_each(|byte| *byte ^= 1);
+    Files::from([("db".into(), bytes)])
+}
+
+#[test]
+fn a_large_file_is_made_stretch_by_stretch_unless_those_changed_places() {
+    let old = Files::from([("db".into(), noise(1, 12 << 20))]);
+    let (one, other) = old["db"].split_at(4 << 20);
+    let Took { bytes, at_once, .. } = round_in(Form::Parts, &old, &edited_all_over(other.to_vec()));
+    assert!(bytes < CHUNK_BYTES_MAX && at_once < 2 << 20, "{bytes} {at_once}");
+    let bytes = round_in(Form::Parts, &old, &edited_all_over([other, one].concat())).bytes;
+    assert!(bytes < 30_000, "{bytes}");
+}
+
+#[test]
+fn edits_stay_cheap_beside_what_is_new_or_written_anew_and_does_not_fit() {
+    let (most, large) = (2 << 20, 1_200_000);
+    let rebuilt = |seed: usize| (0..4).map(move |i| (format!("{i}.jar"), noise(seed + i, large)));
+    let old: Files = rebuilt(10).chain([("db".into(), noise(2, 5 << 20))]).collect();
+    let mut new = old.clone();
+    new.extend(edited_all_over(old["db"].clone()));
+    new.extend((0..100).map(|i| (format!("generated-{i}"), vec![i; 100_000])));
+    assert_eq!(round_within(most, Form::SomeParts, &old, &new).left_out, 0, "all that fits is in it");
+    new.retain(|path, _| !path.starts_with("generated"));
+    new.extend(rebuilt(20).chain([("comes".into(), noise(4, 2 * large))]));
+    let Took { bytes, left_out, .. } = round_within(most, Form::SomeParts, &old, &new);
+    assert!(bytes < 20_000 && left_out == 6 * large, "{bytes} {left_out}");
 }
 
 #[test]
@@ -303,7 +342,7 @@ fn what_is_too_much_is_given_up() {
     let one = tree(&Files::from([("a".into(), b"x".to_vec())]), &mut blobs);
     let two = tree(&Files::from([("a".into(), noise(1, 100_000))]), &mut blobs);
     let read = |chunk: Chunk| Ok(blobs[&chunk.digest].clone());
-    for form in FORMS {
+    for form in [Form::Whole, Form::Parts, Form::SomeParts] {
         assert_eq!(encode(form, &one, &two, &read, 50_000).unwrap(), None);
         assert!(encode(form, &one, &two, &read, 110_000).unwrap().is_some());
     }

@@ -170,6 +170,10 @@ pub(crate) const DELTA_PARTS_BYTES_MAX: u64 = 2 << 30;
 /// travel, several at once.
 pub const DELTA_SENT_BYTES_MAX: usize = 4 << 20;
 
+/// So many times that are written in search of the parts that are worth it, where not all fit: some files that have nothing in common
+/// with what they were do not keep out the edits behind them, and a tree that is all new is not compressed twice.
+pub(crate) const DELTA_EFFORT: usize = 4;
+
 /// Bytes of a block of a signature. Each block costs 8 bytes, and each edit a block: the sum is least for an edit in about 10 KiB.
 pub(crate) const PATCH_BLOCK_BYTES: u32 = 512;
 
@@ -183,7 +187,8 @@ pub(crate) const PATCH_PART_BYTES: u64 = 2 << 20;
 /// files. A first version of 2,000 files has 50 MB.
 pub const HELD_BYTES_MAX: usize = 64 << 20;
 
-/// When so many of those bytes are forgotten at once, their memory is given back to the machine. Less is left for the next version.
+/// When so many of those bytes are forgotten at once, or were in one part of a delta, their memory is given back to the machine.
+/// Less is left for the next version.
 pub(crate) const RELEASED_BYTES_MIN: usize = 8 << 20;
 
 /// A member says that it is not given a version when nobody gave it for so long, though they answered. Until then it may be that voters are

@@ -1,7 +1,7 @@
 //! A publisher and a voter in memory: what arrives, what it costs, and hostile bytes.
 
 use super::*;
-use crate::delta::tests::{Blobs, Dice, Files, tree};
+use crate::delta::tests::{Blobs, Dice, Files, edited_all_over, noise, tree};
 use crate::digest_of;
 use crate::limits::CHUNK_BYTES_MAX;
 
@@ -62,6 +62,14 @@ fn edits_cost_a_fraction_of_their_files_and_new_files_are_sent_whole() {
     let (patched, whole) = bring(&base, &next);
     assert!(patched < all / 25, "{patched} of {all}");
     assert_eq!(whole, 50_000);
+}
+
+#[test]
+fn a_large_file_that_is_edited_all_over_may_grow() {
+    let (old, more) = (noise(1, 12 << 20), noise(2, 4 << 20));
+    let next = edited_all_over([more.as_slice(), &old].concat());
+    let (patched, whole) = bring(&Files::from([("db".into(), old)]), &next);
+    assert!(patched + whole < more.len() + (1 << 20), "{patched} {whole}");
 }
 
 #[test]

@@ -4,17 +4,19 @@
 //! it is made of: the entry with the version's delta, and the blobs of the version that it builds on. So what is
 //! published goes into its entry, or is put on a quorum first, and the proof is asked for again before the commit.
 //!
-//! `ready.rs` prepares a commit, `quorum.rs` gives voters what is too large for it, `held.rs` knows what may build on deltas alone,
-//! `deltas.rs` gives members what changed, `catch_up.rs` makes what was committed and forgets what nothing names.
+//! `ready.rs` prepares a commit, `quorum.rs` gives voters what is too large for it, `forward.rs` begins with that early, `held.rs` knows what may
+//! build on deltas alone, `deltas.rs` gives members what changed, `catch_up.rs` makes what was committed and forgets what nothing names.
 
 mod catch_up;
 mod deltas;
+mod forward;
 mod held;
 mod promises;
 mod quorum;
 mod ready;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -32,6 +34,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
 
 use self::deltas::Deltas;
+use self::forward::Backlogs;
 use self::held::Held;
 use self::promises::Promises;
 pub use self::ready::Ready;
@@ -180,6 +183,9 @@ pub struct QuorumContent {
     /// The manifests that were read last: the next version builds on them.
     recent: Arc<Mutex<Recent>>,
     held: Arc<Held>,
+    backlogs: Arc<Backlogs>,
+    /// The revision up to which all was made here that can be, or was waited for in vain.
+    made_up_to: Arc<AtomicU64>,
     /// The states of which backups are being made.
     backups: Arc<Mutex<Vec<Weak<State>>>>,
 }
@@ -197,6 +203,8 @@ impl QuorumContent {
             asked: Arc::default(),
             recent: Arc::default(),
             held: Arc::default(),
+            backlogs: Arc::default(),
+            made_up_to: Arc::default(),
             backups: Arc::default(),
         }
     }
@@ -269,7 +277,7 @@ impl QuorumContent {
     pub async fn get(&self, digest: Digest) -> Result<Vec<u8>> {
         match self.get_now(digest).await {
             Err(error) if error.code() == "LW0801" => {
-                self.made().await;
+                self.made(&[digest]).await;
                 self.with(move |store| store.get(digest)).await
             }
             done => done,
@@ -287,15 +295,26 @@ impl QuorumContent {
         self.with(move |store| store.get(digest)).await
     }
 
-    /// Waits until this voter has made what was committed with its delta. Returns at once if nothing is left to be made,
-    /// and after a while whatever is.
-    async fn made(&self) {
+    /// Waits until this voter has made these blobs, or all that was committed with its delta by now. Returns at once if nothing is left to
+    /// be made, and after a while whatever is.
+    async fn made(&self, wanted: &[Digest]) {
         let until = tokio::time::Instant::now() + MADE_WITHIN;
+        let state = Arc::clone(&self.replica.published().borrow().state);
+        let versions =
+            state.sets().flat_map(|(_, set)| set.versions.values()).filter(|version| version.delta.is_some());
+        let (manifests, revisions): (Vec<_>, Vec<_>) =
+            versions.map(|version| (version.manifest, version.revision.0)).unzip();
+        let newest = revisions.into_iter().max().unwrap_or(0);
         loop {
-            let state = Arc::clone(&self.replica.published().borrow().state);
-            let versions = state.sets().flat_map(|(_, set)| set.versions.values());
-            let made = versions.filter(|version| version.delta.is_some()).map(|version| version.manifest);
-            if self.lacking(&made.collect::<Vec<_>>()).await.is_empty() || until <= tokio::time::Instant::now() {
+            // A manifest alone does not say so: it may have been fetched without its chunks.
+            let is_all_made =
+                newest <= self.made_up_to.load(Ordering::Acquire) && self.lacking(&manifests).await.is_empty();
+            if is_all_made || self.lacking(wanted).await.is_empty() {
+                return;
+            }
+            if until <= tokio::time::Instant::now() {
+                // It may be fetching something large: not every blob that nobody has waits for that.
+                self.made_up_to.fetch_max(newest, Ordering::Release);
                 return;
             }
             self.asked.notify_one();
@@ -315,7 +334,7 @@ impl QuorumContent {
     async fn manifest_beside(&self, digest: Digest, other: Option<&Spelled>) -> Result<Arc<Spelled>> {
         match self.manifest_now(digest, other).await {
             Err(error) if error.code() == "LW0801" => {
-                self.made().await;
+                self.made(&[digest]).await;
                 self.manifest_now(digest, other).await
             }
             done => done,
@@ -379,7 +398,7 @@ impl QuorumContent {
         if missing.is_empty() {
             return Ok(missing);
         }
-        self.made().await;
+        self.made(&missing).await;
         Ok(self.lacking(&missing).await)
     }
 

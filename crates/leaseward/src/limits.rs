@@ -96,6 +96,12 @@ pub const SENDINGS_AT_ONCE: usize = 4;
 /// is waited for.
 pub const PROVEN_BYTES: usize = 256 << 20;
 
+/// Blobs that are forwarded to a voter between two syncs of its disk: 128 MiB at most, less than [`PROVEN_BYTES`].
+pub const FORWARDED_AT_ONCE: usize = 512;
+
+/// Blobs that wait to be forwarded to one voter: 4 MiB of names. Others are sent before their commit.
+pub const FORWARDED_WAITING_MAX: usize = 128 << 10;
+
 /// Manifests that a voter keeps as it read them.
 pub const RECENT_KEPT: usize = 3;
 

@@ -7,12 +7,10 @@ use std::sync::Arc;
 
 use axum::body::Bytes;
 use futures_util::{StreamExt as _, stream};
-use leaseward_http::model::ConfigSet;
-use leaseward_state::config::Digest;
 use leaseward_sync::patch::{Outline, Part};
 use leaseward_sync::{DigestSet, Scanned};
 
-use super::{BATCHES_AT_ONCE, blob, blocking, failed, size};
+use super::{BATCHES_AT_ONCE, blob, blocking, failed, newest, size};
 use crate::api::Api;
 use crate::diagnostic::Diagnostic;
 use crate::route::Route;
@@ -34,8 +32,7 @@ pub(super) async fn offer(
     scanned: &Arc<Scanned>,
 ) -> Result<Option<(Vec<Part>, bool)>, Diagnostic> {
     // Any version will do.
-    let known: ConfigSet = api.clone().consistency("stale").get(Route::set(set)?).await?;
-    let Some(base) = known.newest.and_then(|newest| Digest::parse(&newest.manifest)) else { return Ok(None) };
+    let Some(base) = newest(api, set).await? else { return Ok(None) };
     let next = scanned.spelled().name();
     if next != base {
         send(api, scanned, &Part { old: vec![base], new: vec![next] }).await?;

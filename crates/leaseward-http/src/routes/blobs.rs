@@ -4,8 +4,9 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, Path, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use leaseward_state::SetName;
 use leaseward_sync::{digest_of, frame};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -66,7 +67,8 @@ async fn put(
 }
 
 /// Keeps several blobs on this node, as `PUT` does one. The body is each one's hash (32 bytes), the length of its stored
-/// form (4 bytes, the lowest first) and its stored form, one blob after the other.
+/// form (4 bytes, the lowest first) and its stored form, one blob after the other. With `Prefer: forward=SET` the node begins to give them
+/// to the other voters at once: for a first version, of which no delta can be made. Not if that set has a key.
 #[utoipa::path(
     post, path = "/v1/blobs", request_body(content = Vec<u8>, content_type = "application/octet-stream"),
     responses((status = 204))
@@ -75,15 +77,29 @@ async fn put_many(
     State(api): State<Api>,
     Params(Nothing {}): Params<Nothing>,
     write: Write,
+    headers: HeaderMap,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<StatusCode, Fault> {
     write.without_condition()?;
     let joined = bytes(body)?;
     let frames = frame::split(&joined)
         .ok_or_else(|| problem::of(Code::Unreadable, "the body is not a run of blobs with their names and lengths"))?;
+    let digests: Vec<_> = frames.iter().map(|(digest, _)| *digest).collect();
     let frames = frames.into_iter().map(|(digest, frame)| (digest, joined.slice_ref(frame))).collect();
     api.content.keep(frames).await.map_err(content)?;
+    // Whether they are encrypted is known only with their manifest, and what is refused for that must be on no other disk.
+    let has_key = |set: &SetName| api.here().set(set).is_some_and(|set| set.spec.key.is_some());
+    if forwarded_for(&headers).is_some_and(|set| !has_key(&set)) {
+        api.content.forward(&digests);
+    }
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Returns the set of `Prefer: forward=SET`. It is a header (RFC 7240), as nodes of earlier releases would refuse a parameter.
+fn forwarded_for(headers: &HeaderMap) -> Option<SetName> {
+    let mut wishes =
+        headers.get_all("prefer").iter().filter_map(|list| list.to_str().ok()).flat_map(|list| list.split(','));
+    wishes.find_map(|wish| SetName::new(wish.trim().strip_prefix("forward=")?.trim_matches('"')).ok())
 }
 
 /// Returns a blob.

@@ -135,6 +135,17 @@ async fn nothing_plain_is_committed_in_a_set_whose_files_are_encrypted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blobs_are_forwarded_on_request_and_never_for_a_set_with_a_key() {
+    let cluster = Cluster::of(1).await;
+    ask(cluster.request("PUT", "/v1/configs/secret/policy").json(&json!({ "key": "0123456789abcdef" }))).await.ok(200);
+    let body = leaseward_sync::frame::join(&[(digest_of(b"x"), leaseward_sync::frame::pack(b"x").unwrap())]);
+    for (wish, blobs) in [("wait=1", 0), ("forward", 0), ("forward=secret", 0), ("wait=1, forward=app", 1)] {
+        ask(cluster.request("POST", "/v1/blobs").header("Prefer", wish).body(body.clone())).await.ok(204);
+        assert_eq!(cluster.content.forwarded.lock().unwrap().len(), blobs, "{wish}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_check_that_could_only_see_the_old_files_is_refused_where_it_is_asked_for() {
     let cluster = Cluster::of(1).await;
     let ask = async |layout: &str, command: &[&str]| {

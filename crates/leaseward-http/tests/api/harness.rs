@@ -35,6 +35,8 @@ pub(crate) struct Memory {
     pub(crate) readied: AtomicU64,
     /// How few versions it was asked about.
     pub(crate) keeps: Mutex<Vec<u32>>,
+    /// What it was asked to give to other voters at once.
+    pub(crate) forwarded: Mutex<Vec<Digest>>,
 }
 
 impl Memory {
@@ -54,6 +56,10 @@ impl Content for Memory {
         let found = known.iter().find(|(_, bytes)| leaseward_sync::manifest::decode(bytes).is_ok());
         let found = found.map(|(digest, _)| *digest).ok_or_else(|| failed("LW0404", format!("{set} on {machine}")));
         Box::pin(async move { found })
+    }
+
+    fn forward(&self, digests: &[Digest]) {
+        self.forwarded.lock().unwrap().extend(digests);
     }
 
     fn may_keep(&self, _: SetName, keep: u32) -> Later<'_, Result<u64, ContentError>> {

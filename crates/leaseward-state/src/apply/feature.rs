@@ -12,7 +12,7 @@ use crate::refusal::Refusal;
 use crate::state::State;
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 9;
+pub const FEATURE_LEVEL: u32 = 10;
 
 /// From this level on an agent's session is superseded, and its sweep believed, by those that come after the last one only
 /// ([`crate::session::Incarnation::follows`]). Earlier releases drew their instances by lot.
@@ -67,6 +67,9 @@ pub const DELTAS_BETWEEN_VOTERS: u32 = 8;
 
 /// From this level on deltas are made in parts. Earlier releases cannot read those.
 pub const DELTAS_IN_PARTS: u32 = 9;
+
+/// From this level on a delta beside the log leaves out what does not fit. Earlier releases would take it for a damaged one.
+pub const DELTAS_LEAVE_OUT: u32 = 10;
 
 impl Command {
     /// Returns the feature level that this command came with.

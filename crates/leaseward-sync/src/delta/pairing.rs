@@ -5,6 +5,7 @@
 
 use leaseward_state::config::{Chunk, Manifest};
 
+use super::anchors::stretches;
 use super::{only_in, plain_bytes};
 use crate::limits::{DELTA_PART_BYTES, DELTA_PLAIN_BYTES_MAX};
 use crate::tables::DigestSet;
@@ -19,6 +20,17 @@ pub(super) struct Pair {
 /// Returns the bytes of the old and the new chunks together.
 pub(super) fn bytes(pairs: &[Pair]) -> u64 {
     pairs.iter().flat_map(|pair| [pair.old, pair.new]).flatten().map(|chunk| u64::from(chunk.size)).sum()
+}
+
+/// Returns the new chunks.
+pub(super) fn made(pairs: &[Pair]) -> Vec<Chunk> {
+    pairs.iter().filter_map(|pair| pair.new).collect()
+}
+
+/// Returns whether the new chunks replace enough to be made of it.
+pub(super) fn is_edit(pairs: &[Pair]) -> bool {
+    let new = plain_bytes(&made(pairs));
+    super::is_edit(bytes(pairs) - new, new)
 }
 
 /// Returns the pairs of each part. What stands at a path is made of what stood there; the rest, which may have been renamed and edited at
@@ -37,19 +49,23 @@ pub(super) fn parts(base: &Manifest, next: &Manifest) -> Vec<Vec<Pair>> {
     if !rest.is_empty() {
         let mut gone = only_in(base, next);
         gone.retain(|chunk| !used.contains(&chunk.digest));
+        if plain_bytes(&rest) > parts.room {
+            // They may be left out, and no edit with them.
+            parts.room = 0;
+        }
         parts.add(&gone, &rest);
     }
     parts.all
 }
 
 /// Returns for each file of `next` the chunks that stood at its path in `base` and do so no more, and those that it takes out of `wanted`.
-/// Files that take none are left out.
+/// Files that take none are left out, and a large one comes stretch by stretch.
 pub(crate) fn replaced<'a>(
     base: &'a Manifest,
     next: &'a Manifest,
     wanted: &'a mut DigestSet,
 ) -> impl Iterator<Item = (Vec<Chunk>, Vec<Chunk>)> {
-    next.entries.iter().filter_map(|entry| {
+    let files = next.entries.iter().filter_map(|entry| {
         let chunks = entry.node.chunks();
         let new: Vec<Chunk> = chunks.iter().copied().filter(|chunk| wanted.remove(&chunk.digest)).collect();
         if new.is_empty() {
@@ -58,7 +74,10 @@ pub(crate) fn replaced<'a>(
         let mut seen: DigestSet = chunks.iter().map(|chunk| chunk.digest).collect();
         let before = base.entries.binary_search_by(|old| old.path.cmp(&entry.path));
         let before = before.map_or(&[][..], |at| base.entries[at].node.chunks());
-        Some((before.iter().copied().filter(|chunk| seen.insert(chunk.digest)).collect(), new))
+        Some((before.iter().copied().filter(|chunk| seen.insert(chunk.digest)).collect::<Vec<_>>(), new))
+    });
+    files.flat_map(|(old, new)| {
+        stretches(&old, &new).into_iter().map(|(old, new)| (old.to_vec(), new.to_vec())).collect::<Vec<_>>()
     })
 }
 

@@ -1,4 +1,4 @@
-//! [`Form::Parts`](super::Form::Parts): new chunks as splices of old ones, a few at a time.
+//! [`Form::Parts`] and [`Form::SomeParts`]: new chunks as splices of old ones, a few at a time.
 //!
 //! Must stay true: one part is in memory at a time; a chunk is named by its own hash, and it is the manifest that proves in the end that
 //! these were the right ones. Stored form: golden bytes in the tests hold us to it.
@@ -14,10 +14,13 @@ use leaseward_state::config::{Chunk, Digest};
 
 use super::pairing::{self, Pair};
 use super::squeeze::{expand, squeeze};
-use super::{Body, Delta, KeepChunks, ReadChunk, Stop, bad, only_in, plain_bytes, read_exactly};
+use super::{Body, Delta, Form, HEADER, KeepChunks, ReadChunk, Stop, bad, only_in, plain_bytes, read_exactly};
 use crate::error::Result;
-use crate::limits::{BLOB_BYTES_MAX, CHUNK_BYTES_MAX, DELTA_PART_BYTES, DELTA_PARTS_BYTES_MAX, DELTA_PLAIN_BYTES_MAX};
-use crate::{Spelled, digest_of, parallel};
+use crate::limits::{
+    BLOB_BYTES_MAX, CHUNK_BYTES_MAX, DELTA_EFFORT, DELTA_PART_BYTES, DELTA_PARTS_BYTES_MAX, DELTA_PLAIN_BYTES_MAX,
+    RELEASED_BYTES_MIN,
+};
+use crate::{Spelled, digest_of, kernel, parallel};
 
 /// Some chunks that are made at one time. Parts stand one after another.
 #[derive(Debug)]
@@ -54,23 +57,52 @@ impl Splice {
     }
 }
 
-pub(super) fn encode(base: &Spelled, next: &Spelled, read: &ReadChunk<'_>, most: usize) -> Result<Body, Stop> {
-    let parts = pairing::parts(base, next);
+pub(super) fn encode(
+    form: Form,
+    base: &Spelled,
+    next: &Spelled,
+    read: &ReadChunk<'_>,
+    most: usize,
+) -> Result<Body, Stop> {
+    let mut parts = pairing::parts(base, next);
     if parts.iter().map(|pairs| pairing::bytes(pairs)).sum::<u64>() > DELTA_PARTS_BYTES_MAX {
         return Err(Stop::TooLong);
     }
-    let old = parts.iter().flatten().filter_map(|pair| pair.old);
-    let mut numbers: HashMap<_, u32> = old.map(|chunk| ((chunk.digest, chunk.size), 0)).collect();
-    for (number, chunk) in (1..).zip(base.chunks()) {
-        if let Some(noted) = numbers.get_mut(&(chunk.digest, chunk.size)) {
-            *noted = number;
-        }
+    parts.sort_by_key(|pairs| !pairing::is_edit(pairs));
+    let (edits, new) = parts.split_at(parts.partition_point(|pairs| pairing::is_edit(pairs)));
+    let (writer, may_leave_out) = (Writer::new(base, &parts, read, most), form == Form::SomeParts);
+    let mut written = writer.parts(edits, if may_leave_out { most.saturating_mul(DELTA_EFFORT) } else { most })?;
+    let room = |written: &[Written<'_>]| most.checked_sub(written.iter().map(|(_, bytes)| bytes.len()).sum());
+    if let Some(room) = room(&written).filter(|_| written.len() == edits.len()) {
+        written.extend(writer.parts(new, room)?);
     }
-    let writer = Writer { read, numbers, room: AtomicUsize::new(most), large: Mutex::default() };
-    let chunks = parallel::map(parts.iter(), |pairs| writer.part(pairs))?.concat();
-    let made: Vec<Chunk> = parts.iter().flatten().filter_map(|pair| pair.new).collect();
-    let manifest = squeeze(&with_names(base, &made), [Ok(next.text())], next.text().len(), most)?;
-    Ok(Body { manifest, chunks, chunk_bytes: plain_bytes(&made) })
+    let body = |form, written: &[Written<'_>]| {
+        let made: Vec<Chunk> = written.iter().flat_map(|(pairs, _)| pairing::made(pairs)).collect();
+        let chunks = written.iter().map(|(_, bytes)| bytes.as_slice()).collect::<Vec<_>>().concat();
+        let room = most.saturating_sub(HEADER + chunks.len());
+        let manifest = squeeze(&with_names(base, &made), [Ok(next.text())], next.text().len(), room)?;
+        Ok(Body { form, manifest, chunks, chunk_bytes: plain_bytes(&made) })
+    };
+    let is_all = written.len() == parts.len() && room(&written).is_some();
+    let complete = if is_all { body(Form::Parts, &written) } else { Err(Stop::TooLong) };
+    // The manifest has the rest of the room: it spells the names of all that is left out.
+    keep_what_saves(&mut written, most / 4 * 3);
+    match complete {
+        Err(Stop::TooLong) if may_leave_out && !written.is_empty() => body(Form::SomeParts, &written),
+        complete => complete,
+    }
+}
+
+/// The pairs of a part, and its stored form.
+type Written<'a> = (&'a [Pair], Vec<u8>);
+
+/// Keeps the parts that are likely to be shorter than their chunks as blobs, which take a third of a text, as far as there is room.
+fn keep_what_saves(written: &mut Vec<Written<'_>>, mut room: usize) {
+    written.retain(|(pairs, bytes)| {
+        let stays = bytes.len() <= room && 4 * bytes.len() as u64 <= plain_bytes(&pairing::made(pairs));
+        room -= if stays { bytes.len() } else { 0 };
+        stays
+    });
 }
 
 /// What the threads share that make parts.
@@ -78,8 +110,8 @@ struct Writer<'a> {
     read: &'a ReadChunk<'a>,
     /// Of old chunks, as in a splice. By name and size: a manifest may say another size of the same name elsewhere.
     numbers: HashMap<(Digest, u32), u32>,
-    /// Bytes that parts may take yet.
-    room: AtomicUsize,
+    /// Bytes of a part at most.
+    most: usize,
     /// Held by whoever has a large part in memory.
     large: Mutex<()>,
 }
@@ -91,7 +123,45 @@ struct Cut {
     put: Vec<u8>,
 }
 
-impl Writer<'_> {
+impl<'a> Writer<'a> {
+    fn new(base: &Spelled, parts: &[Vec<Pair>], read: &'a ReadChunk<'a>, most: usize) -> Self {
+        let old = parts.iter().flatten().filter_map(|pair| pair.old);
+        let mut numbers: HashMap<_, u32> = old.map(|chunk| ((chunk.digest, chunk.size), 0)).collect();
+        for (number, chunk) in (1..).zip(base.chunks()) {
+            if let Some(noted) = numbers.get_mut(&(chunk.digest, chunk.size)) {
+                *noted = number;
+            }
+        }
+        Self { read, numbers, most, large: Mutex::default() }
+    }
+
+    /// Writes parts until `effort` bytes were written, of use or not. Returns those that are no longer than a delta may be.
+    fn parts<'p>(&self, parts: &'p [Vec<Pair>], effort: usize) -> Result<Vec<Written<'p>>> {
+        let cost = |written: &Option<Written<'_>>| written.as_ref().map_or(self.most, |(_, bytes)| bytes.len());
+        let spent = AtomicUsize::new(0);
+        // Asked while it is taken, in order: only parts before it can keep one from being begun.
+        let parts = parts.iter().map(|pairs| (spent.load(Ordering::Relaxed) < effort).then_some(pairs));
+        let mut written = parallel::map(parts, |pairs| {
+            let Some(pairs) = pairs else { return Ok(None) };
+            let written = match self.part(pairs) {
+                Ok(bytes) => Some((pairs.as_slice(), bytes)),
+                Err(Stop::TooLong) => None,
+                Err(Stop::Failed(error)) => return Err(error),
+            };
+            release(pairing::bytes(pairs));
+            spent.fetch_add(cost(&written), Ordering::Relaxed);
+            Ok(written)
+        })?;
+        // As many as one thread would have written, so that equal trees make equal deltas.
+        let mut left = effort;
+        written.retain(|part| {
+            let is_begun = left > 0;
+            left = left.saturating_sub(cost(part));
+            is_begun
+        });
+        Ok(written.into_iter().flatten().collect())
+    }
+
     fn part(&self, pairs: &[Pair]) -> Result<Vec<u8>, Stop> {
         let is_large = pairing::bytes(pairs) > DELTA_PART_BYTES;
         let _alone = is_large.then(|| self.large.lock().unwrap_or_else(PoisonError::into_inner));
@@ -103,11 +173,9 @@ impl Writer<'_> {
             prefix.extend(std::mem::take(&mut cut.taken));
         }
         let (splices, size) = (cuts.iter().map(|cut| cut.splice).collect(), cuts.iter().map(|cut| cut.put.len()).sum());
-        let frame = squeeze(&prefix, cuts.into_iter().map(|cut| Ok(cut.put)), size, self.room.load(Ordering::Relaxed))?;
+        let frame = squeeze(&prefix, cuts.into_iter().map(|cut| Ok(cut.put)), size, self.most)?;
         let check = check_of(pairs.iter().filter_map(|pair| Some(pair.new?.digest)));
-        let bytes = Part { splices, frame: &frame, check }.write();
-        let taken = self.room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |room| room.checked_sub(bytes.len()));
-        taken.map(|_| bytes).map_err(|_| Stop::TooLong)
+        Ok(Part { splices, frame: &frame, check }.write())
     }
 
     fn cut(&self, pair: Pair) -> Result<Cut> {
@@ -122,6 +190,13 @@ impl Writer<'_> {
         let splice =
             Splice { old: number, head: head as u32, tail: tail as u32, put: (new.len() - head - tail) as u32 };
         Ok(Cut { splice, taken: old[splice.middle(&old)].to_vec(), put: new[splice.middle(&new)].to_vec() })
+    }
+}
+
+/// Gives back the memory that a part of so many plain bytes took, if that is much: another thread may make the next one.
+fn release(bytes: u64) {
+    if bytes >= RELEASED_BYTES_MIN as u64 {
+        kernel::release_free_memory();
     }
 }
 
@@ -152,11 +227,15 @@ pub(super) fn decode(
         let chunks = part.make(&old, read)?;
         made.extend(chunks.iter().map(|(digest, bytes)| Chunk { digest: *digest, size: bytes.len() as u32 }));
         keep(chunks)?;
+        release(part.splices.iter().map(|splice| splice.size()).sum());
     }
     let next = delta.manifest(&with_names(base, &made), base)?;
     let mut fresh = only_in(&next, base);
     fresh.sort_unstable_by_key(|chunk| chunk.digest);
     made.sort_unstable_by_key(|chunk| chunk.digest);
+    if !delta.is_complete() {
+        fresh.retain(|chunk| made.binary_search_by_key(&chunk.digest, |made| made.digest).is_ok());
+    }
     if made == fresh { Ok(next) } else { Err(bad("its chunks are not those of its manifest")) }
 }
 

@@ -1,4 +1,4 @@
-//! [`Form::Whole`](super::Form::Whole): the chunks that only the new manifest names as one frame, which refers to those that only the old
+//! [`Form::Whole`]: the chunks that only the new manifest names as one frame, which refers to those that only the old
 //! one names; each in the order of its manifest.
 //!
 //! Must stay true: earlier releases read and write the same. All of it is in memory at one time, [`DELTA_PLAIN_BYTES_MAX`] at most.
@@ -6,7 +6,7 @@
 use leaseward_state::config::Chunk;
 
 use super::squeeze::{expand, squeeze};
-use super::{Body, Delta, KeepChunks, ReadChunk, Stop, bad, only_in, plain_bytes, read_exactly};
+use super::{Body, Delta, Form, KeepChunks, ReadChunk, Stop, bad, only_in, plain_bytes, read_exactly};
 use crate::error::Result;
 use crate::limits::DELTA_PLAIN_BYTES_MAX;
 use crate::{Spelled, digest_of};
@@ -22,7 +22,7 @@ pub(super) fn encode(base: &Spelled, next: &Spelled, read: &ReadChunk<'_>, most:
         0 => Vec::new(),
         _ => squeeze(&joined(&gone, read)?, fresh.into_iter().map(read), size as usize, most)?,
     };
-    Ok(Body { manifest, chunks, chunk_bytes: size })
+    Ok(Body { form: Form::Whole, manifest, chunks, chunk_bytes: size })
 }
 
 pub(super) fn decode(

@@ -295,7 +295,7 @@ impl Fetch {
                 delta.decode(&Spelled::default(), &|chunk| Err(Error::BlobMissing { digest: chunk.digest }), keep)?
             }
         };
-        // The manifest last: it says that the rest is here.
+        // The manifest last: whoever finds it asks for no delta.
         self.cache.keep_proven([(next, made.text().to_vec())])?;
         Ok(Some(made))
     }

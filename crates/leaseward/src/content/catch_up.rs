@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
@@ -155,6 +156,7 @@ impl QuorumContent {
             }
         }
         *seen = kept;
+        self.made_up_to.fetch_max(state.revision().0, Ordering::Release);
         complete
     }
 

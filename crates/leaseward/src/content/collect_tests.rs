@@ -71,6 +71,12 @@ impl Voters {
         self.contents.push(content);
     }
 
+    async fn stop(&self) {
+        for replica in &self.replicas {
+            replica.stop().await;
+        }
+    }
+
     async fn all_vote(&self) {
         let voting =
             |replica: &Replica| replica.status().membership.voters.iter().flatten().count() == self.replicas.len();
@@ -124,9 +130,7 @@ async fn what_a_version_names_that_is_committed_meanwhile_stays_on_a_quorum() {
         assert_eq!(has(&content.store, left), [false; 2]);
     }
     assert!(holders >= 2, "{holders} of three voters have what a kept version names");
-    for replica in &voters.replicas {
-        replica.stop().await;
-    }
+    voters.stop().await;
 }
 
 /// A voter that gives what nobody asked for, and keeps nothing of what it takes. It says that it has these blobs.
@@ -180,16 +184,17 @@ async fn a_voter_that_gives_what_nobody_asked_for_holds_up_no_voter() {
     assert_eq!(left, [nowhere]);
     let other = leaseward_sync::digest_of(b"nobody asked for it");
     assert_eq!(content.lacking(&[other]).await, [other], "what nobody asked for is kept");
-    for replica in &voters.replicas {
-        replica.stop().await;
-    }
+    voters.stop().await;
+}
+
+fn noise(seed: u32, bytes: usize) -> Vec<u8> {
+    (0..bytes / 32).flat_map(|i| leaseward_sync::digest_of(format!("{seed} {i}").as_bytes()).0).collect()
 }
 
 /// Puts a tree of noise into a store, of which a delta is too large for an entry. Returns the names of its manifest and its chunks.
 fn put_noise(store: &BlobStore, seed: u32) -> Vec<Digest> {
     let dir = tempfile::tempdir().unwrap();
-    let noise = (0..20_000).flat_map(|i| leaseward_sync::digest_of(format!("{seed} {i}").as_bytes()).0);
-    std::fs::write(dir.path().join("noise"), noise.collect::<Vec<u8>>()).unwrap();
+    std::fs::write(dir.path().join("noise"), noise(seed, 640_000)).unwrap();
     put_tree(store, dir.path())
 }
 
@@ -213,9 +218,7 @@ async fn voters_that_cannot_make_a_version_from_its_delta_are_given_its_blobs() 
     let next = put_noise(&voters.contents[0].store, 2);
     assert!(voters.contents[0].ready(Some(Some((1, base[0]))), next[0]).await.unwrap().delta.is_none());
     assert!(voters.contents[1..].iter().any(|content| content.store.missing(&next).is_empty()));
-    for replica in &voters.replicas {
-        replica.stop().await;
-    }
+    voters.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -225,17 +228,29 @@ async fn a_delta_that_was_taken_is_no_proof_that_a_voter_holds_the_version() {
     let [base, next] = [1, 2].map(|seed| put_noise(&voters.contents[0].store, seed)[0]);
     let refused = voters.contents[0].ready(Some(Some((1, base))), next).await.unwrap_err();
     assert!(refused.to_string().contains("no quorum of voters keeps the content"), "{refused}");
-    for replica in &voters.replicas {
-        replica.stop().await;
-    }
+    voters.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_short_delta_that_takes_long_to_be_made_is_made_by_a_quorum_before_its_commit() {
+    let files = crate::limits::MADE_LATER_BYTES_MAX as usize / 2 / FILE_BYTES + 1;
+    goes_beside_the_log(files, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_delta_that_leaves_something_out_is_in_no_entry() {
+    goes_beside_the_log(20, 5 << 20).await;
+}
+
+const FILE_BYTES: usize = 250_000;
+
+/// Finds the second of two versions of so many files on a quorum once it is ready. Each file is edited, and compresses to nothing;
+/// so many bytes of noise come beside them.
+async fn goes_beside_the_log(files: usize, new_bytes: usize) {
     let (voters, dir) = (Voters::three().await, tempfile::tempdir().unwrap());
-    let (content, same) = (&voters.contents[0], "x".repeat(250_000));
-    let files = crate::limits::MADE_LATER_BYTES_MAX as usize / 2 / same.len() + 1;
-    let [base, next] = [1, 2].map(|number| {
+    let (content, same) = (&voters.contents[0], "x".repeat(FILE_BYTES));
+    let [base, next] = [0, 1].map(|number| {
+        std::fs::write(dir.path().join("noise"), noise(1, number * new_bytes)).unwrap();
         (0..files)
             .for_each(|i| std::fs::write(dir.path().join(i.to_string()), format!("{number} {i} {same}")).unwrap());
         put_tree(&content.store, dir.path())
@@ -243,9 +258,26 @@ async fn a_short_delta_that_takes_long_to_be_made_is_made_by_a_quorum_before_its
     content.make_quorum(&base).await.unwrap();
     assert!(content.ready(Some(Some((1, base[0]))), next[0]).await.unwrap().delta.is_none());
     assert!(voters.contents[1..].iter().any(|content| content.store.missing(&next).is_empty()));
-    for replica in &voters.replicas {
-        replica.stop().await;
+    voters.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_forwarded_arrives_before_any_commit_though_a_voter_is_gone() {
+    let voters = Voters::three().await;
+    voters.replicas[1].stop().await;
+    for seed in [1, 2] {
+        let blobs = put_noise(&voters.contents[0].store, seed);
+        voters.contents[0].forward(&blobs);
+        let arrived = async {
+            while !voters.contents[2].store.lacking(&blobs).is_empty() {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(PATIENCE, arrived).await.expect("it is forwarded");
+        voters.contents[0].make_quorum(&blobs).await.unwrap();
+        assert_eq!(voters.contents[2].store.missing(&blobs), [], "durable by the commit");
     }
+    voters.stop().await;
 }
 
 /// Publishes a text as the next version of a set through the first voter. Returns whether it is a delta in its entry.
@@ -293,9 +325,7 @@ async fn a_set_that_keeps_few_versions_never_builds_on_what_a_quorum_could_not_m
         assert!(publish(&voters, text).await, "v{text}");
     }
     catching.iter().for_each(tokio::task::JoinHandle::abort);
-    for replica in &voters.replicas {
-        replica.stop().await;
-    }
+    voters.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -314,9 +344,7 @@ async fn a_set_that_is_to_keep_fewer_versions_has_a_quorum_hold_what_stays_first
     assert_eq!(holders(), 1, "with so many versions that one stays");
     assert_eq!(content.may_keep(&set, 2).await.unwrap(), 4);
     assert!(holders() >= 2, "deltas upon nothing would stay");
-    for replica in &voters.replicas {
-        replica.stop().await;
-    }
+    voters.stop().await;
 }
 
 /// Whoever learns always lacks what came a moment ago.
@@ -350,7 +378,5 @@ async fn nodes_get_their_votes_while_versions_come_all_the_time() {
     }
     println!("they vote after {number} versions");
     following.iter().for_each(tokio::task::JoinHandle::abort);
-    for replica in &voters.replicas {
-        replica.stop().await;
-    }
+    voters.stop().await;
 }

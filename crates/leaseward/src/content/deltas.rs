@@ -76,7 +76,7 @@ impl Deltas {
         if let Some(made) = remembered() {
             return made;
         }
-        let (deltas, store, form) = (Arc::clone(self), Arc::clone(store), Form::at(state.feature_level()));
+        let (deltas, store, form) = (Arc::clone(self), Arc::clone(store), Form::beside_log_at(state.feature_level()));
         // It goes on if whoever asked has gone: the next one finds it.
         let made = spawn_blocking(move || {
             let _turn = turn;

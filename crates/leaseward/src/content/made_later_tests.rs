@@ -202,24 +202,29 @@ async fn whoever_asks_for_what_is_yet_to_be_made_ends_the_wait() {
 async fn what_was_committed_and_is_yet_to_be_made_is_not_said_to_be_missing() {
     let mut world = World::new().await;
     world.publish(["1", "shared"], true).await;
-    tokio::spawn(world.content().clone().catch_up());
-    for (number, read) in [(2, "a blob"), (3, "a manifest"), (4, "all of it")] {
+    for (number, read) in [(2, "a blob"), (3, "a manifest"), (4, "all of it"), (5, "a blob of a manifest that came")] {
         // The voter that had all of it is gone: what is left is the entry.
         let names = world.publish([&number.to_string(), "shared"], false).await;
-        world.forget(&names[..2]);
+        world.forget(&names[usize::from(number == 5)..2]);
         let content = world.content();
+        let (maker, state) = (content.clone(), world.state());
+        timeout(Duration::ZERO, maker.asked.notified()).await.ok();
+        let making = tokio::spawn(async move {
+            maker.asked.notified().await;
+            maker.complete(&state, &mut Seen::new()).await
+        });
         let done = match read {
-            "a blob" => content.get(names[1]).await.map(drop),
+            "a blob" | "a blob of a manifest that came" => content.get(names[1]).await.map(drop),
             "a manifest" => content.manifest(names[0]).await.map(drop),
             // Its publisher asks again, and is answered by another voter.
             _ => content.ready(Some(world.head), names[0]).await.map(drop),
         };
         assert!(done.is_ok(), "{read}: {done:?}");
+        content.asked.notify_one();
+        assert!(making.await.unwrap());
     }
     let nowhere = Digest([9; 32]);
     let began = tokio::time::Instant::now();
-    // Made anew first, so that nothing is left to be made.
-    world.content().manifest(world.head.expect("four were published").1).await.unwrap();
     assert_eq!(world.content().get(nowhere).await.unwrap_err().code(), "LW0801");
     assert!(began.elapsed() < crate::limits::MADE_WITHIN, "nothing was waited for");
     world.stop().await;

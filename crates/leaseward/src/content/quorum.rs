@@ -12,7 +12,8 @@ use leaseward_raft::confirm::is_quorum;
 use leaseward_raft::net::wire::{Answer, Ask, Purpose};
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::{Chunk, Digest};
-use leaseward_sync::delta::plain_bytes;
+use leaseward_state::limits::DELTA_BYTES_MAX;
+use leaseward_sync::delta::Delta;
 use leaseward_sync::limits::FRAMES_ASKED_MAX;
 use leaseward_sync::{BlobStore, DigestSet};
 use tokio::task::JoinSet;
@@ -20,14 +21,14 @@ use tracing::debug;
 
 use super::{PEER_WITHIN, QuorumContent, nobody_has, read_frames};
 use crate::error::{Error, Result};
-use crate::limits::PROVEN_BYTES;
+use crate::limits::{MADE_LATER_BYTES_MAX, PROVEN_BYTES};
 
 /// A version as what changed since the one before.
 #[derive(Debug)]
 pub(super) struct Change {
     /// The manifest that it builds on.
     pub(super) base: Digest,
-    /// The chunks that it makes.
+    /// The chunks that only the new version names.
     pub(super) fresh: Vec<Chunk>,
     /// Bytes of these, and of those that go.
     pub(super) plain_bytes: u64,
@@ -35,11 +36,19 @@ pub(super) struct Change {
 }
 
 impl Change {
-    /// Returns whether most of what it makes is among these. Of a version that comes back voters have everything.
+    /// Returns whether an entry can carry it, with nothing beside it.
+    pub(super) fn fits_entry(&self) -> bool {
+        let bytes = self.delta.as_slice();
+        let is_small = bytes.len() <= DELTA_BYTES_MAX && self.plain_bytes <= MADE_LATER_BYTES_MAX;
+        is_small && Delta::open(bytes).is_ok_and(|delta| delta.is_complete())
+    }
+
+    /// Returns whether half as much as it makes is new and among these. Of a version that comes back voters have everything.
     fn pays(&self, missing: &[Digest]) -> bool {
         let missing: DigestSet = missing.iter().copied().collect();
         let needed = self.fresh.iter().filter(|chunk| missing.contains(&chunk.digest));
-        !missing.is_empty() && 2 * needed.map(|chunk| u64::from(chunk.size)).sum::<u64>() >= plain_bytes(&self.fresh)
+        let made = Delta::open(self.delta.as_slice()).map_or(u64::MAX, |delta| delta.chunk_bytes());
+        !missing.is_empty() && 2 * needed.map(|chunk| u64::from(chunk.size)).sum::<u64>() >= made
     }
 }
 
@@ -98,6 +107,7 @@ impl QuorumContent {
 
     /// Gives a voter what it lacks, and returns when it says that all of it is durable.
     async fn give(&self, id: NodeId, change: Option<&Change>, digests: &[Digest]) -> Result<()> {
+        self.backlogs.take_over(id, digests).await;
         let mut missing = self.missing_at(id, digests).await?;
         if let Some(change) = change.filter(|change| change.pays(&missing))
             && self.missing_at(id, &[change.base]).await?.is_empty()
@@ -126,7 +136,7 @@ impl QuorumContent {
     }
 
     /// Sends a voter the first of these blobs, as many as it makes durable in one go, and returns them; `left` is what comes after.
-    async fn send<'a>(&self, id: NodeId, left: &mut &'a [Digest]) -> Result<&'a [Digest]> {
+    pub(super) async fn send<'a>(&self, id: NodeId, left: &mut &'a [Digest]) -> Result<&'a [Digest]> {
         let (all_left, mut bytes) = (*left, 0);
         let mut sending = JoinSet::new();
         while !left.is_empty() && bytes < PROVEN_BYTES {
@@ -156,7 +166,7 @@ impl QuorumContent {
     }
 
     /// Returns which of these blobs a voter does not hold durably.
-    async fn missing_at(&self, id: NodeId, digests: &[Digest]) -> Result<Vec<Digest>> {
+    pub(super) async fn missing_at(&self, id: NodeId, digests: &[Digest]) -> Result<Vec<Digest>> {
         let mut missing = Vec::new();
         for some in digests.chunks(FRAMES_ASKED_MAX) {
             match self.replica.ask(id, Purpose::Bulk, &Ask::MissingBlobs(some.to_vec()), PEER_WITHIN).await? {

@@ -18,7 +18,7 @@ use tracing::{debug, warn};
 use super::quorum::Change;
 use super::{QuorumContent, nobody_has};
 use crate::error::Result;
-use crate::limits::{MADE_LATER_BYTES_MAX, MADE_PACK_BYTES};
+use crate::limits::MADE_PACK_BYTES;
 
 /// A version that may be committed.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ impl QuorumContent {
             _ => None,
         };
         if let Some(change) = &change {
-            if change.delta.as_slice().len() <= DELTA_BYTES_MAX && change.plain_bytes <= MADE_LATER_BYTES_MAX {
+            if change.fits_entry() {
                 let base = base.flatten().map_or(0, |(number, _)| number);
                 return Ok(Ready { files, bytes, delta: Some(InlineDelta { base, bytes: change.delta.clone() }) });
             }
@@ -97,15 +97,19 @@ impl QuorumContent {
         if !self.fetch_or_make(self.lacking(&digests).await).await?.is_empty() {
             return Ok(None);
         }
-        // The delta of what replaces little is about as long as its blobs.
-        let is_edit = 4 * delta::plain_bytes(&gone) >= delta::plain_bytes(&fresh);
-        let plain_bytes = delta::plain_bytes(&gone) + delta::plain_bytes(&fresh);
+        let (gone_bytes, fresh_bytes) = (delta::plain_bytes(&gone), delta::plain_bytes(&fresh));
+        let plain_bytes = gone_bytes + fresh_bytes;
+        // Megabytes of edits are worth a delta, however much is new beside them.
+        let has_edits = delta::is_edit(gone_bytes, fresh_bytes.min(4 * DELTA_SENT_BYTES_MAX as u64));
         let level = self.replica.published().borrow().state.feature_level();
-        let most = if is_edit && level >= DELTAS_BETWEEN_VOTERS { DELTA_SENT_BYTES_MAX } else { DELTA_BYTES_MAX };
+        let (form, most) = match has_edits && level >= DELTAS_BETWEEN_VOTERS {
+            true => (Form::beside_log_at(level), DELTA_SENT_BYTES_MAX),
+            false => (Form::at(level), DELTA_BYTES_MAX),
+        };
         let (base, next, turn) = (old.name(), Arc::clone(next), self.deltas.turn().await);
         let encode = move |store: &BlobStore| {
             let _turn = turn;
-            delta::encode(Form::at(level), &old, &next, &|chunk| store.get(chunk.digest), most)
+            delta::encode(form, &old, &next, &|chunk| store.get(chunk.digest), most)
         };
         match self.with(encode).await {
             Ok(bytes) => Ok(bytes.map(|bytes| Change { base, fresh, plain_bytes, delta: bytes.into() })),
@@ -141,7 +145,7 @@ pub(super) fn make(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_s
         Ok(())
     })?;
     put(waiting)?;
-    // The manifest last: it says that the rest is here.
+    // The manifest last: whoever finds it asks for no delta.
     store.put_plain(std::iter::once((next, made.text())))?;
     Ok(blobs)
 }

@@ -127,7 +127,7 @@ async fn publish_dir(
 ) -> Result<ConfigVersion, Diagnostic> {
     let (mut prepared, sealed) = prepared(session, set, from, key).await?;
     prepared.send(&session.api).await?;
-    let version = prepared.commit(&session.api, set, if_version, person(), message).await?;
+    let version = prepared.commit(&session.api, if_version, person(), message).await?;
     if sealed.is_none() && !session.api.is_dry_run() {
         prepared.remember().await;
     }

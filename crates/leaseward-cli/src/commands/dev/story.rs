@@ -114,7 +114,7 @@ async fn publish(api: &Api, source: &Path, greeting: &str) -> Result<u64, Diagno
     fs::write(source.join("greeting.txt"), format!("{greeting}\n")).map_err(failed)?;
     let mut prepared = Prepared::of(api, "demo", Tree::of(source, false).await?).await?;
     prepared.send(api).await?;
-    Ok(prepared.commit(api, "demo", None, "dev".into(), greeting.to_owned()).await?.version)
+    Ok(prepared.commit(api, None, "dev".into(), greeting.to_owned()).await?.version)
 }
 
 async fn until(api: &Api, what: &str, holds: impl Fn(&Server) -> bool) -> Result<Server, Diagnostic> {

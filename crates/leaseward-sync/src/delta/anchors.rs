@@ -1,0 +1,53 @@
+//! Where two versions of a large file are at the same place, told by the sizes of their chunks alone.
+//!
+//! Content decides where a chunk ends, so most edits move no cut, and one that replaces bytes leaves the size as it was. Two sizes in a
+//! row are some 30 bits: where they stand once in each version, the cut between them is an *anchor*.
+//! Must stay true: each chunk is in one stretch, in its order.
+//! Left out on purpose: what has moved past an anchor, and is too short or too much edited to hold one itself. It is sent again.
+
+use foldhash::HashMap;
+use leaseward_state::config::Chunk;
+
+/// Cuts both at their anchors. Nothing is cut where those may mislead: if they changed places, are so few that they may be chance, or
+/// leave much on both sides without a counterpart.
+pub(super) fn stretches<'a>(old: &'a [Chunk], new: &'a [Chunk]) -> Vec<(&'a [Chunk], &'a [Chunk])> {
+    let before = cuts(old);
+    let anchors = cuts(new).into_iter().filter_map(|(sizes, now)| before.get(&sizes)?.zip(now));
+    let mut ends: Vec<(usize, usize)> = anchors.chain([(0, 0), (old.len(), new.len())]).collect();
+    ends.sort_unstable();
+    let chunks = old.len().min(new.len());
+    let paired = || ends.windows(2).map(|ends| (ends[1].0 - ends[0].0).min(ends[1].1 - ends[0].1)).sum::<usize>();
+    if !ends.is_sorted_by_key(|(_, now)| now) || ends.len() < chunks / 32 || paired() < chunks - chunks / 8 {
+        return vec![(old, new)];
+    }
+    ends.windows(2).map(|ends| (&old[ends[0].0..ends[1].0], &new[ends[0].1..ends[1].1])).collect()
+}
+
+/// Returns by the sizes on both sides of a cut how many chunks stand before it; `None` where there are several such cuts.
+fn cuts(chunks: &[Chunk]) -> HashMap<[u32; 2], Option<usize>> {
+    // The largest size is not by content, and says nothing.
+    let is_by_content = |chunk: &Chunk| (chunk.size as usize) < crate::limits::CHUNK_BYTES_MAX;
+    let mut cuts = HashMap::default();
+    for (at, pair) in (1..).zip(chunks.windows(2)).filter(|(_, pair)| pair.iter().all(is_by_content)) {
+        cuts.entry([pair[0].size, pair[1].size]).and_modify(|cut| *cut = None).or_insert(Some(at));
+    }
+    cuts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn count(old: impl Iterator<Item = u32>, new: impl Iterator<Item = u32>) -> usize {
+        let chunk = |size| Chunk { digest: crate::digest_of(&[]), size };
+        stretches(&old.map(chunk).collect::<Vec<_>>(), &new.map(chunk).collect::<Vec<_>>()).len()
+    }
+
+    #[test]
+    fn anchors_that_may_mislead_cut_nothing() {
+        assert_eq!(count(0..20, (500..520).chain(0..20)), 20, "it grew at its head");
+        assert_eq!(count(0..20, (10..20).chain(0..10)), 1, "its halves changed places");
+        assert_eq!(count(0..20, (500..517).chain(0..3)), 1, "all that kept its size went to the end");
+        assert_eq!(count(0..400, (500..690).chain(200..202).chain(700..908)), 1, "one in hundreds");
+    }
+}

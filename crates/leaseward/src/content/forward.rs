@@ -1,0 +1,116 @@
+//! Giving other voters the blobs of a version while its publisher still sends the rest.
+//!
+//! Must stay true: this saves time and proves nothing; the proof is asked for before the commit (`quorum.rs`). No publisher waits for it,
+//! and what waits for a slow voter are names, so many at most. No blob is sent both from here and for the commit.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use leaseward_raft::NodeId;
+use leaseward_state::config::Digest;
+use leaseward_sync::DigestSet;
+use tracing::debug;
+
+use super::QuorumContent;
+use crate::error::Result;
+use crate::limits::{FORWARDED_AT_ONCE, FORWARDED_WAITING_MAX};
+
+/// What waits for each voter. One task works on each backlog, and takes it away when it ends.
+#[derive(Default)]
+pub(super) struct Backlogs(Mutex<BTreeMap<NodeId, Backlog>>);
+
+#[derive(Default)]
+struct Backlog {
+    waiting: VecDeque<Digest>,
+    /// What was taken from there last.
+    under_way: Vec<Digest>,
+    /// Held while those are on their way.
+    sending: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Backlogs {
+    /// Has none of these blobs forwarded to a voter any more, and waits for those of them that are on their way. Cancel safe.
+    pub(super) async fn take_over(&self, id: NodeId, digests: &[Digest]) {
+        let sending = self.all().get_mut(&id).and_then(|backlog| {
+            let taken: DigestSet = digests.iter().copied().collect();
+            backlog.waiting.retain(|digest| !taken.contains(digest));
+            backlog.under_way.iter().any(|digest| taken.contains(digest)).then(|| Arc::clone(&backlog.sending))
+        });
+        if let Some(sending) = sending {
+            drop(sending.lock().await);
+        }
+    }
+
+    /// Takes what a voter is sent next, or else its backlog.
+    fn next(&self, id: NodeId) -> Option<Vec<Digest>> {
+        let mut all = self.all();
+        let Backlog { waiting, under_way, .. } = all.get_mut(&id)?;
+        if waiting.is_empty() {
+            all.remove(&id);
+            return None;
+        }
+        *under_way = waiting.drain(..waiting.len().min(FORWARDED_AT_ONCE)).collect();
+        Some(under_way.clone())
+    }
+
+    fn all(&self) -> MutexGuard<'_, BTreeMap<NodeId, Backlog>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl QuorumContent {
+    /// Begins to give the other voters these blobs, which are kept here, and returns at once. For content that replaces nothing: of an edit
+    /// they are better given the delta. What does not arrive is sent before the commit.
+    pub fn forward(&self, digests: &[Digest]) {
+        for id in self.others() {
+            let mut all = self.backlogs.all();
+            let backlog = all.entry(id).or_insert_with(|| {
+                let sending = Arc::default();
+                tokio::spawn(self.clone().work_off(id, Arc::clone(&sending)));
+                Backlog { sending, ..Backlog::default() }
+            });
+            backlog.waiting.extend(digests.iter().take(FORWARDED_WAITING_MAX - backlog.waiting.len()));
+        }
+    }
+
+    async fn work_off(self, id: NodeId, sending: Arc<tokio::sync::Mutex<()>>) {
+        loop {
+            let _sending = sending.lock().await;
+            let Some(digests) = self.backlogs.next(id) else { return };
+            if let Err(error) = self.forward_now(id, &digests).await {
+                debug!(node = id, %error, "blobs are not forwarded");
+                self.backlogs.all().remove(&id);
+                return;
+            }
+        }
+    }
+
+    async fn forward_now(&self, id: NodeId, digests: &[Digest]) -> Result<()> {
+        // It syncs what it was given before it answers: little is left to wait for in the end.
+        let missing = self.missing_at(id, digests).await?;
+        self.send(id, &mut missing.as_slice()).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_commit_takes_its_blobs_over_and_waits_for_its_own_only() {
+        let names: Vec<_> = (0..FORWARDED_AT_ONCE + 2).map(|i| leaseward_sync::digest_of(&i.to_le_bytes())).collect();
+        let (backlogs, backlog) =
+            (Backlogs::default(), Backlog { waiting: names.clone().into(), ..Backlog::default() });
+        let sending = Arc::clone(&backlog.sending).lock_owned().await;
+        backlogs.all().insert(2, backlog);
+        let (under_way, waiting) = names.split_at(backlogs.next(2).unwrap().len());
+        let waits =
+            async |digest| tokio::time::timeout(Duration::ZERO, backlogs.take_over(2, &[digest])).await.is_err();
+        assert!(waits(under_way[0]).await && !waits(waiting[0]).await);
+        drop(sending);
+        assert!(!waits(under_way[0]).await);
+        assert_eq!([backlogs.next(2), backlogs.next(2)], [Some(vec![waiting[1]]), None]);
+    }
+}
