@@ -11,7 +11,8 @@ fn it_is_counted_how_many_users_the_files_belong_to() {
     std::fs::write(dir.path().join("a"), "a").unwrap();
     std::fs::write(dir.path().join("b"), "b").unwrap();
     assert_eq!(scan(dir.path()).unwrap().owners(), 1);
-    match std::os::unix::fs::chown(dir.path().join("b"), Some(65534), None) {
+    let another = rustix::process::geteuid().as_raw() ^ 1;
+    match std::os::unix::fs::chown(dir.path().join("b"), Some(another), None) {
         Ok(()) => assert_eq!(scan(dir.path()).unwrap().owners(), 2),
         Err(error) => println!("left out: needs root to give a file away: {error}"),
     }
