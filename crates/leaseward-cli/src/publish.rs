@@ -163,7 +163,7 @@ impl Prepared {
         whole.extend(&self.missing);
         let mut sending = JoinSet::new();
         let (batches, bytes) = self.batches(whole);
-        // Less is sent sooner than that is asked, and may fit its entry.
+        // A small upload is not worth the question, and may travel in its entry.
         let is_first = bytes > PLAIN_BYTES_MAX && matches!(newest(api, &self.set).await, Ok(None));
         let wish = is_first.then(|| format!("forward={}", self.set));
         let pack = form(bytes, || api.is_near());

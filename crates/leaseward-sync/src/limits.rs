@@ -170,8 +170,8 @@ pub(crate) const DELTA_PARTS_BYTES_MAX: u64 = 2 << 30;
 /// travel, several at once.
 pub const DELTA_SENT_BYTES_MAX: usize = 4 << 20;
 
-/// So many times that are written in search of the parts that are worth it, where not all fit: some files that have nothing in common
-/// with what they were do not keep out the edits behind them, and a tree that is all new is not compressed twice.
+/// Where not all parts fit, the search for those that save bytes ends after so many times the length of a delta: some files that have
+/// nothing in common with what they were do not keep out the edits behind them, and a tree that is all new is not compressed twice.
 pub(crate) const DELTA_EFFORT: usize = 4;
 
 /// Bytes of a block of a signature. Each block costs 8 bytes, and each edit a block: the sum is least for an edit in about 10 KiB.

@@ -68,6 +68,7 @@ pub(super) fn encode(
     if parts.iter().map(|pairs| pairing::bytes(pairs)).sum::<u64>() > DELTA_PARTS_BYTES_MAX {
         return Err(Stop::TooLong);
     }
+    // Edits save most, so they have the room first.
     parts.sort_by_key(|pairs| !pairing::is_edit(pairs));
     let (edits, new) = parts.split_at(parts.partition_point(|pairs| pairing::is_edit(pairs)));
     let (writer, may_leave_out) = (Writer::new(base, &parts, read, most), form == Form::SomeParts);

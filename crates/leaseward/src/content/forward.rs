@@ -1,6 +1,6 @@
 //! Giving other voters the blobs of a version while its publisher still sends the rest.
 //!
-//! Must stay true: this saves time and proves nothing; the proof is asked for before the commit (`quorum.rs`). No publisher waits for it,
+//! Must stay true: this saves time and proves nothing; the proof is asked for before the commit (`quorum.rs`). No upload waits for it,
 //! and what waits for a slow voter are names, so many at most. No blob is sent both from here and for the commit.
 
 use std::collections::{BTreeMap, VecDeque};
