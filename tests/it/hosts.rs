@@ -208,10 +208,12 @@ async fn a_host_without_its_cable() {
     story.check_gaps("plugged in again", healed, Duration::from_millis(300));
 }
 
-/// A cable comes and goes, each time for less than a lease lives.
+/// A cable comes and goes, each time for less than a lease lives. The kernel takes longer to use it again, so its host is lost now and then.
 #[tokio::test]
 async fn a_host_whose_cable_comes_and_goes() {
     let Some(mut story) = Floating::start(&["--ignore-term"]).await else { return };
+    // After a third loss it would come back as cordoned, not as connected.
+    story.hosts.must(&["policy", "set", "quarantine_losses=0"]);
     // It votes, and does not lead: whoever comes back with a newer term would depose the leader.
     story.hosts.lead(2).await;
     let term = |hosts: &Hosts| hosts.cluster().map(|cluster| cluster["term"].clone());

@@ -534,14 +534,14 @@ impl Hosts {
     /// Waits until `look` returns something.
     ///
     /// # Panics
-    /// If it does not within [`PATIENCE`].
+    /// If it does not within [`PATIENCE`], with what the cluster says of itself then.
     pub async fn until_some<T>(&self, what: &str, look: impl AsyncFn(&Self) -> Option<T>) -> T {
         let deadline = Instant::now() + PATIENCE;
         loop {
             if let Some(found) = look(self).await {
                 return found;
             }
-            assert!(Instant::now() < deadline, "never: {what}");
+            assert!(Instant::now() < deadline, "never: {what}; the cluster: {}", self.cluster().unwrap_or_default());
             sleep(Duration::from_millis(10)).await;
         }
     }
