@@ -239,6 +239,13 @@ pub fn check_link(path: &str, target: &str) -> Result<(), BadPath> {
 }
 
 impl Manifest {
+    /// Returns what it has at a path. Its paths must ascend, as [`Manifest::check`] asks.
+    #[must_use]
+    pub fn entry(&self, path: &str) -> Option<&ManifestEntry> {
+        let at = self.entries.binary_search_by(|entry| entry.path.as_str().cmp(path)).ok()?;
+        Some(&self.entries[at])
+    }
+
     /// Returns whether every path is legal, in ascending order, named once and below a directory of the tree.
     ///
     /// # Errors

@@ -396,7 +396,7 @@ impl InPlace {
         self.forget_halves()?;
         self.live = Some((begun.version, begun.manifest.clone()));
         let left = self.left.len();
-        self.left.retain(|path| entry_of(&begun.manifest, path).is_none());
+        self.left.retain(|path| begun.manifest.entry(path).is_none());
         if self.left.len() < left
             && let Err(error) = write_durably(&self.state_dir, LEFT, &encode_paths(&self.left))
         {
@@ -416,12 +416,6 @@ impl InPlace {
     fn root(&self) -> Result<Dir> {
         Dir::open(&self.target)
     }
-}
-
-/// Returns what a version has at a path.
-fn entry_of<'a>(manifest: &'a Manifest, path: &str) -> Option<&'a ManifestEntry> {
-    let at = manifest.entries.binary_search_by(|entry| entry.path.as_str().cmp(path)).ok()?;
-    Some(&manifest.entries[at])
 }
 
 /// Returns how what stands at an entry's path differs from it, if it does.

@@ -221,6 +221,21 @@ fn what_a_program_writes_itself_and_what_others_do_beside_holds_nothing_up() {
 }
 
 #[test]
+fn what_a_program_writes_while_a_new_stand_in_waits_is_not_replaced() {
+    let place = Place::new();
+    let mut open = place.open();
+    open.keep(Patterns::new(&["*.db".to_owned()]).unwrap(), None);
+    place.apply(&mut open, 1, &published(&[("x.db", "seed")])).unwrap();
+    let two = published(&[("x.db", "other")]);
+    let mut give = |digest| two.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
+    open.stage(2, &two.0, &mut give, &place.cache()).unwrap();
+    fs::write(place.dirs.target.join("x.db"), "its own").unwrap();
+    assert!(matches!(open.switch(), Err(Error::Changed { .. })));
+    place.apply(&mut open, 2, &two).unwrap();
+    place.has(&[("x.db", "its own")]);
+}
+
+#[test]
 fn what_was_changed_by_hand_is_put_aside_before_a_version_takes_its_place_unless_it_may_be_a_secret() {
     let place = Place::new();
     let mut open = place.open();

@@ -98,7 +98,7 @@ pub fn scan_again(directory: &Path, xattrs: bool, seen: &Path) -> Result<Scanned
     })
 }
 
-/// As [`scan`], without the paths that `is_part` refuses; directories above a path that it takes are taken, too. With
+/// As [`scan`], without the paths that `is_part` refuses; it must take the directories above a path that it takes. With
 /// `xattrs` the extended attributes of files are part of the version.
 ///
 /// # Errors

@@ -1,6 +1,6 @@
 //! Taking along what programs write themselves when a new tree takes the place of the old one.
 //!
-//! Must stay true: only ignored paths that the new version does not name are taken along; they keep their inodes, so a
+//! Must stay true: ignored paths are taken along, but for those that the new version names and no program has changed; they keep their inodes, so a
 //! program that has one open goes on writing to the same file. What a program did to its paths in the old tree after they
 //! were taken along (put another file there, removed one, made one) is done in the new tree as well, unless the program
 //! has been at the same path there since: its later word stands, and is not even replaced for a moment that it could miss.
@@ -11,9 +11,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 
-use leaseward_state::config::Manifest;
+use leaseward_state::config::{Manifest, ManifestNode};
 use rustix::fs::Stat;
 
+use super::drift::{DriftKind, differs};
 use super::record::{Expected, Stamp};
 use super::step::{Step, Steps};
 use super::unlocked::unlocked;
@@ -57,6 +58,39 @@ impl Carried {
             carried.take_all(trees, &named(manifest), ignore, steps)?;
         }
         Ok(carried)
+    }
+
+    /// Takes along what programs made of files that the new version names: those only stand in until a program writes its own. `old` is
+    /// the version of the old tree. To be done after the last look at the new tree, which is no longer what was built then.
+    pub(super) fn keep_changed(
+        &mut self,
+        trees: Trees<'_>,
+        (old, manifest): (Option<&Manifest>, &Manifest),
+        ignore: &Patterns,
+        steps: &mut Steps,
+    ) -> Result<()> {
+        let files = manifest.entries.iter().filter(|entry| !matches!(entry.node, ManifestNode::Directory { .. }));
+        for path in files.map(|entry| entry.path.as_str()).filter(|path| ignore.ignores(path)) {
+            let name = OsStr::new(path.rsplit('/').next().unwrap_or(path));
+            let Some(to) = below(trees.to, path, |into| into.inode(name))? else { continue };
+            let keep = |dir: &Dir| {
+                let Some(stat) = dir.stat(name)?.filter(|stat| kind(stat) != Kind::Directory) else { return Ok(None) };
+                let is_as_put = || {
+                    let found = old
+                        .and_then(|old| old.entry(path))
+                        .map(|was| differs(&was.node, (None, None), (dir, name), &stat, None));
+                    matches!(found, Some(Ok(drift)) if drift != Some(DriftKind::Content))
+                };
+                // One that both trees share is followed, too: its program may replace it at any moment.
+                if dir.inode(name)? != Some(to) && is_as_put() {
+                    return Ok(None);
+                }
+                self.taken.insert((path.to_owned(), name.to_owned()), Taken { to, directory: false });
+                self.take(trees, path, dir, name, &stat, steps).map(Some)
+            };
+            below(trees.from, path, keep)?;
+        }
+        Ok(())
     }
 
     /// Puts into `expected` how files look that are the set's and a program's, by another name, since that was taken along.
@@ -152,7 +186,8 @@ impl Carried {
     ) -> Result<bool> {
         let mut busy = false;
         trees.from.roam_mount(&mut |path, dir, name, stat| {
-            if named.contains(path) || !ignore.ignores(path) {
+            let is_the_sets = named.contains(path) && !self.taken.contains_key(&(path.to_owned(), name.to_owned()));
+            if !ignore.ignores(path) || is_the_sets {
                 return Ok(());
             }
             busy |= passed_over(self.take(trees, path, dir, name, stat, steps))?;

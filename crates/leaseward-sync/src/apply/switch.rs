@@ -53,6 +53,12 @@ impl Applier {
             Some(stamps) => stamps,
             None => check_tree(&root, &manifest, &expected, &self.owners)?,
         };
+        if let Some(carried) = carried.as_mut().filter(|_| !self.ignore.is_empty()) {
+            let (from, old) = (self.parent.child(&self.names.live)?, self.live_manifest());
+            let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
+            let versions = (old.as_deref().map(|old| &**old), &**manifest);
+            carried.keep_changed(trees, versions, &self.ignore, &mut self.steps)?;
+        }
         let next = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;
         let next = Standing { version: wanted.version, manifest: wanted.manifest, root: next };
         self.write_state(State { phase: Phase::Staged, next: Some(next), ..before })?;

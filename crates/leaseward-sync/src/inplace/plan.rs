@@ -13,7 +13,7 @@ use rustix::fs::Mode;
 
 use super::journal::{Begun, Op};
 use super::stood::{ByHand, Stood, may_be_kept};
-use super::{Back, InPlace, Ready, difference, entry_of};
+use super::{Back, InPlace, Ready, difference};
 use crate::apply::DriftKind;
 use crate::dir::{Dir, Kind, Parents, give, is_shut, kind};
 use crate::error::{Error, Result, at};
@@ -26,14 +26,14 @@ impl InPlace {
     fn known<'a>(&'a self, path: &'a str) -> impl Iterator<Item = (&'a ManifestEntry, &'a Manifest)> {
         let live = self.live.iter().map(|(_, manifest)| manifest);
         let all = live.chain(self.halves.iter().map(|half| &half.manifest));
-        all.filter_map(move |manifest| Some((entry_of(manifest, path)?, manifest)))
+        all.filter_map(move |manifest| Some((manifest.entry(path)?, manifest)))
     }
 
     /// Returns whether the live version has something at a path, or one before it had and it was left alone: whatever stands there now,
     /// a newer one has its way there.
     fn is_in_live(&self, path: &str) -> bool {
         let live = self.live.as_ref();
-        live.is_some_and(|(_, manifest)| entry_of(manifest, path).is_some()) || self.left.contains(path)
+        live.is_some_and(|(_, manifest)| manifest.entry(path).is_some()) || self.left.contains(path)
     }
 
     /// Returns whether what stands at a path has the content that one of ours has there.
@@ -58,6 +58,7 @@ impl InPlace {
                 None => continue,
                 Some(DriftKind::Missing) => {}
                 Some(DriftKind::Content) if self.is_in_the_way(root, entry)? => return not_ours(),
+                Some(DriftKind::Content) if self.is_a_programs(root, entry)? => continue,
                 Some(_) if self.is_in_live(&entry.path) || self.is_ours(root, &entry.path)? => {}
                 // A program has made it its own since this version was published.
                 Some(_) if self.ignore.ignores(&entry.path) => continue,
@@ -73,6 +74,12 @@ impl InPlace {
             changed.push(entry);
         }
         Ok(changed)
+    }
+
+    /// Returns whether a program has written its own file where the version has one that only stands in for it.
+    fn is_a_programs(&self, root: &Dir, entry: &ManifestEntry) -> Result<bool> {
+        let is_file = !matches!(entry.node, ManifestNode::Directory { .. });
+        Ok(is_file && self.ignore.ignores(&entry.path) && !self.is_ours(root, &entry.path)?)
     }
 
     /// Returns whether a directory in which somebody has something stands where a file of the version belongs.
@@ -106,12 +113,15 @@ impl InPlace {
         let old: BTreeSet<&str> = old.flat_map(|tree| &tree.entries).map(|entry| entry.path.as_str()).collect();
         let paths = manifest.entries.iter().map(|entry| entry.path.as_str()).chain(old.iter().copied());
         // Before any of it is read.
-        let stood = Stood::look(root, paths.filter(|path| !self.ignore.ignores(path)))?;
+        let (own, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.ignore.ignores(path));
+        let (mut stood, own) = (Stood::look(root, others.into_iter())?, Stood::look_at_those_possible(root, own));
         let (mut by_hand, mut gone_by_hand, mut left) = (Vec::new(), Vec::new(), BTreeSet::new());
         let mut puts = Vec::new();
         let mut done = Applied::default();
         let mut back = Back::default();
         let changed = self.changed(root, manifest)?;
+        // Programs may write their files meanwhile, but for those that are about to be replaced.
+        stood.add(own, changed.iter().map(|entry| entry.path.as_str()));
         let each = changed.len() <= SYNC_EACH_MAX;
         for entry in changed {
             let number = puts.len() as u64;
@@ -196,7 +206,7 @@ impl InPlace {
             let not_ours = || Err(Error::TargetNotOurs { path: self.target.join(path) });
             let is_others = || Ok::<_, Error>(!self.is_in_live(path) && !self.is_ours(root, path)?);
             let stands = || matches!(Parents::new(root).of(path).and_then(|(dir, name)| dir.stat(name)), Ok(Some(_)));
-            match entry_of(&begun.manifest, path) {
+            match begun.manifest.entry(path) {
                 Some(entry) if difference(root, entry, &begun.manifest, None)? != Some(DriftKind::Content) => {}
                 Some(_) if is_others()? => return not_ours(),
                 Some(_) => by_hand.replaced.extend(self.changed_by_hand(root, path)?),

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
+use leaseward_state::config::{Manifest, ManifestNode};
 use rustix::fs::AtFlags;
 
 use super::journal::Op;
@@ -63,7 +63,7 @@ impl<'a> Play<'a> {
             let Op::Put(number, path) = op else { continue };
             let name = number.to_string();
             let Some(stat) = stage.stat(&name)? else { continue };
-            let is_ours = match self.entry(path) {
+            let is_ours = match self.manifest.entry(path) {
                 Some(entry) => {
                     let looks = (self.manifest.xattrs_of(path), self.owners.of(path));
                     differs(&entry.node, looks, (&stage, name.as_ref()), &stat, None)?.is_none()
@@ -75,11 +75,6 @@ impl<'a> Play<'a> {
             }
         }
         Ok(())
-    }
-
-    fn entry(&self, path: &str) -> Option<&'a ManifestEntry> {
-        let at = self.manifest.entries.binary_search_by(|entry| entry.path.as_str().cmp(path)).ok()?;
-        Some(&self.manifest.entries[at])
     }
 
     fn take(&mut self, op: &Op) -> Result<()> {
@@ -136,7 +131,7 @@ impl<'a> Play<'a> {
 
     /// Returns whether the version's content stands at a path.
     fn stands(&self, path: &str) -> Result<bool> {
-        let Some(entry) = self.entry(path) else { return Ok(false) };
+        let Some(entry) = self.manifest.entry(path) else { return Ok(false) };
         let found = difference(self.root, entry, self.manifest, None)?;
         Ok(!matches!(found, Some(DriftKind::Missing | DriftKind::Content)))
     }
@@ -195,8 +190,7 @@ fn is_gone(error: &Error) -> bool {
 }
 
 fn mode_of(tree: &Manifest, path: &str) -> Option<u32> {
-    let at = tree.entries.binary_search_by(|entry| entry.path.as_str().cmp(path)).ok()?;
-    match tree.entries[at].node {
+    match tree.entry(path)?.node {
         ManifestNode::Directory { mode } => Some(mode),
         _ => None,
     }

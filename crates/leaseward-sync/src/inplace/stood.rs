@@ -3,7 +3,7 @@
 //!
 //! Must stay true: a file that was touched between the look and now does not look the same, however well that is hidden;
 //! what only its owner may read, as secrets are, is put into no other file.
-//! Left out on purpose: what others have in the same directories, and paths that programs write themselves.
+//! Left out on purpose: what others have in the same directories, and paths that programs write themselves and no version replaces.
 
 use std::collections::BTreeMap;
 
@@ -39,6 +39,18 @@ impl Stood {
     pub(super) fn look<'a>(root: &Dir, paths: impl Iterator<Item = &'a str>) -> Result<Self> {
         let mut parents = Parents::new(root);
         paths.map(|path| Ok((path.to_owned(), look(&mut parents, path, is_young)?))).collect::<Result<_>>().map(Self)
+    }
+
+    /// As [`Self::look`], without those that cannot be looked at: programs may remove theirs at any moment.
+    pub(super) fn look_at_those_possible(root: &Dir, paths: Vec<&str>) -> Self {
+        let mut parents = Parents::new(root);
+        let looked = |path: &str| Some((path.to_owned(), look(&mut parents, path, is_young).ok()?));
+        Self(paths.into_iter().filter_map(looked).collect())
+    }
+
+    /// Adds what another look found at some paths.
+    pub(super) fn add<'a>(&mut self, mut other: Self, paths: impl Iterator<Item = &'a str>) {
+        self.0.extend(paths.filter_map(|path| other.0.remove_entry(path)));
     }
 
     /// # Errors

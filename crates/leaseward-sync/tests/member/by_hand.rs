@@ -85,9 +85,9 @@ async fn who_changes_a_file_by_hand_is_named() {
 async fn why_a_change_by_hand_cannot_be_everybodys_is_said_where_it_is_shown() {
     let mut world = World::new();
     world.keep("app", |spec| (spec.drift, spec.scan_each_ms) = (DriftRule::Adopt, 100));
-    world.want("app", world.voter.publish(1, &[("a", "1")]));
+    world.want("app", world.voter.publish(1, &[("d/a", "1")]));
     world.applied("app", 1).await;
-    fs::write(world.path("app/a"), "by hand").unwrap();
+    fs::write(world.path("app/d/a"), "by hand").unwrap();
     let said = drifted(&mut world, |said| has(said, "a content")).await;
     assert!(!has(&said, "not adopted"), "{said:?}");
     symlink("/etc", world.path("app/out")).unwrap();
@@ -209,6 +209,29 @@ async fn a_file_that_becomes_a_programs_own_stays_in_both_layouts() {
         fs::write(world.path("app/db.json"), "more").unwrap();
         world.want("app", world.voter.publish(3, &[("a", "1"), ("db.json", "{}")]));
         world.applied("app", 3).await;
+        assert_eq!(world.read("app/db.json"), "more", "{layout:?}");
+    }
+}
+
+#[tokio::test]
+async fn what_a_version_has_where_programs_write_stands_in_until_one_does() {
+    use std::io::Write as _;
+    for layout in [Layout::Tree, Layout::Files] {
+        let mut world = World::new();
+        world.keep("app", |spec| (spec.layout, spec.ignore) = (layout, vec!["**/*.db".to_owned()]));
+        let mut open = None;
+        for (version, seed) in [(1, "seed"), (2, "seed"), (3, "other")] {
+            let number = version.to_string();
+            let files = [("a", number.as_str()), ("d/gone.db", seed), ("d/used.db", seed), ("idle.db", seed)];
+            world.want("app", world.voter.publish(version, &files));
+            world.applied("app", version).await;
+            assert_eq!([world.read("app/idle.db"), world.read("app/d/gone.db")], [seed; 2], "{layout:?}");
+            fs::remove_file(world.path("app/d/gone.db")).unwrap();
+            // Its program has it open all the time.
+            let used = || fs::File::options().append(true).open(world.path("app/d/used.db")).unwrap();
+            write!(open.get_or_insert_with(used), " {version}").unwrap();
+        }
+        assert_eq!(world.read("app/d/used.db"), "seed 1 2 3", "{layout:?}");
     }
 }
 

@@ -4,6 +4,7 @@
 //! Must stay true: nothing here makes another version live; what fails here costs time later, and nothing else.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
@@ -148,7 +149,9 @@ impl SetTask {
         if !comes && !opened.with(stays).await.unwrap_or(true) {
             return Some("not adopted: nothing is left: publish it from there if that is meant".to_owned());
         }
-        let changed: BTreeSet<String> = drifts.iter().map(|drift| drift.path.clone()).collect();
+        // With the directories above them: a tree without those is none.
+        let paths = drifts.iter().flat_map(|drift| Path::new(&drift.path).ancestors());
+        let changed: BTreeSet<String> = paths.map(|path| path.to_string_lossy().into_owned()).collect();
         let (target, xattrs) = (self.dirs.target.clone(), want.spec.xattrs);
         let scanned = blocking(move || scan_some(&target, xattrs, &|path| changed.contains(path)).map(drop)).await;
         scanned.err().map(|error| format!("not adopted: {}: {error}", error.code()))
