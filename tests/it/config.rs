@@ -50,6 +50,29 @@ pub(crate) fn all_at(phase: &str, version: u64, machines: usize) -> BTreeMap<Str
 }
 
 #[tokio::test]
+async fn a_staged_first_version_that_one_member_refuses_is_live_nowhere() {
+    let lab = lab(&[String::new(), String::new()]).await;
+    let check = "check.command=[\"sh\", \"-c\", \"! grep -q bad {tree}/app.conf || [ $LEASEWARD_TARGET != ONE ]\"]";
+    let check = check.replace("ONE", lab.set_dir(1, "app").to_str().expect("text"));
+    lab.works(&["config", "policy", "app", &check, "rollout.staged=true", "rollout.roll_back=true"]);
+    let (_, _, why) = lab.run(&["config", "put", "app", "app.conf", "--text", "bad"]);
+    assert!(why.contains("v1 stands still") && !why.contains("abort"), "{why}");
+    assert!(!lab.set_dir(0, "app").exists() && !lab.set_dir(1, "app").exists());
+    let (_, _, why) = lab.run(&["config", "rollout", "app", "abort"]);
+    assert!(why.contains("no version to go back to"), "{why}");
+    lab.works(&["config", "put", "app", "app.conf", "--text", "good"]);
+    assert_eq!([here(&lab, 0, "app", "app.conf"), here(&lab, 1, "app", "app.conf")], ["good"; 2]);
+
+    // Whoever publishes over a change by hand is told before.
+    fs::write(lab.set_dir(1, "app").join("app.conf"), "by hand").expect("written");
+    let phase = async |lab: &Lab| Some(members(lab, "app").await?["m2"].0.clone());
+    lab.until("it is seen", phase, "drifted".into()).await;
+    let from = lab.set_dir(0, "app");
+    let (_, _, said) = lab.run(&["config", "publish", "app", "--from", from.to_str().expect("text"), "--dry-run"]);
+    assert!(said.contains("It replaces what was changed by hand on m2"), "{said}");
+}
+
+#[tokio::test]
 async fn a_bad_version_stops_at_its_canary_and_everybody_goes_back_by_himself() {
     let lab = lab(&["labels = { role = \"canary\" }".into(), String::new(), String::new()]).await;
     let check = "check.command=[\"sh\", \"-c\", \"! grep -q bad {tree}/app.conf\"]";
@@ -107,10 +130,9 @@ async fn a_bad_version_stops_at_its_canary_and_everybody_goes_back_by_himself() 
 #[tokio::test]
 async fn an_operator_halts_resumes_and_pins() {
     let lab = lab(&[String::new(), String::new(), String::new()]).await;
-    // What an ordinary user may check, too.
-    lab.works(&["config", "policy", "app", "rollout.max_unavailable=1", "rollout.bake=10m", "rollout.canaries=1"]);
     published(&lab, "app", &[("a", "1")]);
     lab.until("everybody has the first", async |lab| members(lab, "app").await, all_at("applied", 1, 3)).await;
+    lab.works(&["config", "policy", "app", "rollout.max_unavailable=1", "rollout.bake=10m", "rollout.canaries=1"]);
     lab.works(&["config", "pin", "app", "--machine", "m3", "--version", "1", "-m", "old hardware"]);
     published(&lab, "app", &[("a", "2")]);
     let canary = async |lab: &Lab| Some(members(lab, "app").await?["m1"].clone());
@@ -124,6 +146,10 @@ async fn an_operator_halts_resumes_and_pins() {
     let (_, shown, _) = lab.run(&["config", "rollout", "app"]);
     assert!(shown.contains("v2 goes round: the turn of 1 of 3"), "{shown}");
     lab.works(&["config", "rollout", "app", "finish"]);
+    let (_, _, why) = lab.run(&["config", "rollout", "app", "abort"]);
+    assert!(why.contains("no rollout of app is under way"), "{why}");
+    let (_, _, why) = lab.run(&["wait", "config/typo=synced", "--timeout", "1s"]);
+    assert!(why.contains("the set does not exist"), "{why}");
     let second = async |lab: &Lab| Some(members(lab, "app").await?["m2"].clone());
     lab.until("m2 has it, too", second, ("applied".into(), 2)).await;
     assert_eq!(here(&lab, 2, "app", "a"), "1", "a pinned member stays");

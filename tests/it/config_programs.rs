@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leaseward_tests::{Lab, PATIENCE, eventually, free_port, is_root};
+use leaseward_tests::{Lab, PATIENCE, binary, eventually, free_port, is_root};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
@@ -181,6 +181,14 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
         assert_eq!(published(&lab, "web", &[("page", &format!("v{version}"))]), version);
         lab.until("it went round", async |lab| members(lab, "web").await, all_at("applied", version, 3)).await;
     }
+    // Machines that serve are given other sets, whose first versions break the service, too.
+    for (set, drain) in [("more", "drain=always"), ("once", "drain=first")] {
+        let breaks = format!("cd $LEASEWARD_TARGET/../web; {}", reload.replace("$LEASEWARD_TARGET/", ""));
+        let breaks = format!("reload.command=[\"sh\", \"-c\", \"{breaks}\"]");
+        lab.works(&["config", "policy", set, drain, "drain_wait=20s", &breaks]);
+        published(&lab, set, &[("file", "v1")]);
+        lab.until("the first went round", async |lab| members(lab, set).await, all_at("applied", 1, 3)).await;
+    }
     // Everybody has it, while it is still to prove itself, and goes back.
     lab.works(&["config", "policy", "web", "rollout.bake=8s"]);
     assert_eq!(published(&lab, "web", &[("page", "v4")]), 4);
@@ -194,7 +202,7 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
     }
     let (served, failed) = (served.load(Ordering::Relaxed), std::mem::take(&mut *failed.lock().expect("no panic")));
     println!(
-        "{served} requests served, {} failed, during three rollouts of three members and the way back",
+        "{served} requests served, {} failed, during five rollouts of three members and the way back",
         failed.len()
     );
     let (count, first) = (failed.len(), failed.iter().take(3).collect::<Vec<_>>());
@@ -211,6 +219,27 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
     let events = lab.list_at(0, "/v1/events?kinds=config&prefix=web").await.unwrap_or_default();
     let drained = events.iter().filter(|event| event["data"]["phase"] == "draining").count();
     assert!(drained >= 12, "each member left its load balancer for each version: {drained}");
+}
+
+#[tokio::test]
+async fn a_clone_of_a_member_gets_no_requests_beside_its_original() {
+    let (checks, of_clone) = (free_port(), free_port());
+    let lab = lab(&[format!("readiness = \"127.0.0.1:{checks}\"")]).await;
+    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
+    eventually("the original serves", async || checked(checks).await == "ready up\n").await;
+    // All that says that it was ready before.
+    let data = lab.dir().join("clone/agent");
+    fs::create_dir_all(&data).expect("a directory");
+    fs::copy(lab.dir().join("m1/agent/introduced"), data.join("introduced")).expect("copied");
+    let settings = fs::read_to_string(lab.dir().join("m1.toml")).expect("its settings");
+    let settings = settings
+        .replace("/m1\"", "/clone\"")
+        .replace(&format!("readiness = \"127.0.0.1:{checks}"), &format!("readiness = \"127.0.0.1:{of_clone}"));
+    let file = lab.dir().join("clone.toml");
+    fs::write(&file, settings).expect("written");
+    let _clone = Program::start(Command::new(binary()).args(["agent", "--config"]).arg(file));
+    eventually("no version would reach it", async || checked(of_clone).await == "drain\n").await;
+    assert_eq!(checked(checks).await, "ready up\n");
 }
 
 fn nginx() -> Option<PathBuf> {

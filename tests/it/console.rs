@@ -254,7 +254,8 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
     lab.works(&["config", "policy", "app", CHECK, "rollout.canaries=1", "rollout.bake=1s", "drain=first"]);
     publish(&lab, "app", &[("app.conf", 0o644, "one = 1\ntwo = 2\n")], &["-m", "first"]);
     browser.until(&lab, &["v1", "3/3"]).await;
-    assert_eq!(browser.evaluate("document.getElementById('running').hidden"), true, "nothing goes on");
+    // Nothing goes on once it has proven itself.
+    browser.until_true(&lab, "document.getElementById('running').hidden").await;
 
     // One member refuses a version: its rollout stands still, below every page.
     publish(&lab, "app", &[("app.conf", 0o644, "one = 1\ntwo = bad\n")], &["-m", "second"]);

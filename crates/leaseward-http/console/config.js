@@ -82,10 +82,10 @@ export async function one(name, chosen) {
 /** @param {string} name @param {any} rollout */
 function rolling(name, rollout) {
   return h("div", { class: `notice ${rollout.halted ? "bad" : ""}` },
-    rolloutState(rollout), ` v${rollout.version}, from v${rollout.base}: `, share(rollout.released.length, rollout.members),
+    rolloutState(rollout), ` v${rollout.version}, from ${rollout.base > 0 ? `v${rollout.base}` : "nothing"}: `, share(rollout.released.length, rollout.members),
     rollout.failed.length > 0 && ` · refused by ${rollout.failed.join(", ")}`,
     rollout.lost?.length > 0 && ` · nobody follows ${rollout.lost.join(", ")}, lost after the turn`,
-    rollout.halted && [h("div", {}, rollout.halted), same(`leaseward config rollout ${quoted(name)} resume`, "go on with"), same(`leaseward config rollout ${quoted(name)} abort`, "go back with")]);
+    rollout.halted && [h("div", {}, rollout.halted), same(`leaseward config rollout ${quoted(name)} resume`, "go on with"), rollout.base > 0 && same(`leaseward config rollout ${quoted(name)} abort`, "go back with")]);
 }
 
 /** @param {string} name @param {any} members @param {URLSearchParams} chosen */

@@ -413,10 +413,15 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
         let is_member = |machine: &&MachineName| members.iter().any(|member| member.machine == machine.as_str());
         let (turn, all) = (rollout.released.iter().filter(is_member).count(), members.len());
         says.because(format!("v{} goes round: it was the turn of {turn} of {all} members so far", rollout.version));
+        let abort = |says: &mut Explanation| {
+            if rollout.base != 0 {
+                says.hint(format!("leaseward config rollout {name} abort"), "take everybody back");
+            }
+        };
         if let Some(why) = &rollout.halted {
             says.because(format!("it stands still: {why}"));
             says.hint(format!("leaseward config rollout {name} resume"), "pass over the members that failed");
-            says.hint(format!("leaseward config rollout {name} abort"), "take everybody back");
+            abort(&mut says);
         } else {
             for machine in waits_for(state, name, set, rollout) {
                 if state.machine(&machine).is_some_and(|machine| machine.session.is_some()) {
@@ -427,7 +432,7 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
                     ));
                     let aside = format!("leaseward config pin {name} --machine {machine} --as-is -m \"lost\"");
                     says.hint(aside, "go on without it, step by step");
-                    says.hint(format!("leaseward config rollout {name} abort"), "take everybody back");
+                    abort(&mut says);
                 }
             }
         }

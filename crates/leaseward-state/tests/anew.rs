@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_state::apply::feature::FEATURE_LEVEL;
 use leaseward_state::command::{Acquire, Assign, OpenMachine, PublishSet};
 use leaseward_state::config::Digest;
 use leaseward_state::lease::LeaseState;
@@ -129,6 +130,20 @@ fn nobody_of_the_old_life_believes_and_every_number_goes_on_above_it() {
     assert!(new.token(&job).unwrap() > before);
     assert_eq!(new.token(&job).unwrap().generation(), Generation(1));
     assert!(new.events_after(lived_on.revision()).is_none(), "whoever watched the old life lists again");
+}
+
+#[test]
+fn a_set_that_was_made_after_the_backup_does_not_begin_with_its_numbers_again() {
+    let mut old = State::default();
+    apply(&mut old, Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
+    let mut new = old.anew(UnixMillis(9)).unwrap();
+    let app = SetName::new("app").unwrap();
+    for (state, first) in [(&mut old, 1), (&mut new, 1_000_001)] {
+        for number in [first, first + 1] {
+            assert_eq!(apply(state, publish(1)), Reply::Versions(vec![(app.clone(), number)]));
+        }
+        state.check_invariants().unwrap();
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! Must stay true: equal inputs give equal steps; a member whose agent is not connected is waited for by nobody and
 //! counted as unavailable, but nobody follows one of the first (canaries, or the first batch where there are none) that was lost
 //! after its turn; nothing goes on before the members whose turn it was have the version and the time to prove
-//! itself has passed; more failures than permitted stop it, or take everybody back, before anything else. Going back is stopped by nobody
+//! itself has passed; more failures than permitted stop it, or take everybody back where there is a version to go back to, before anything else. Going back is stopped by nobody
 //! who fails. Of sets that take machines out of their
 //! load balancers only one does so at a time, but for machines that are out already.
 //! Left out on purpose: who asks (the leader's loop), and what a member should have meanwhile (the state).
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use leaseward_state::config::rollout::{Rollout, RolloutStep};
-use leaseward_state::config::spec::{DrainRule, RolloutRule};
+use leaseward_state::config::spec::RolloutRule;
 use leaseward_state::config::{MemberSync, SetStep, SyncState};
 use leaseward_state::machine::Machine;
 use leaseward_state::name::{MachineName, SetName};
@@ -63,7 +63,8 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     // Where nobody asked for a rollout, an order is kept and nothing else: one sick machine is in nobody's way.
     if failed.len() > rule.max_failed as usize && !goes_back && !rule.is_at_once() {
         let why = refused(state, name, &failed);
-        return Next::Step(if rule.roll_back { RolloutStep::RollBack(why) } else { RolloutStep::Halt(why) });
+        let can_go_back = rule.roll_back && rollout.base != 0;
+        return Next::Step(if can_go_back { RolloutStep::RollBack(why) } else { RolloutStep::Halt(why) });
     }
     let members = Members::of(state, name, set, rollout);
     if members.all.is_empty() {
@@ -189,9 +190,8 @@ fn release(state: &State, name: &SetName, set: &ConfigSet, mut turn: Vec<Machine
 
 /// Returns the machines that are out of their load balancers for another set, or will be soon, where this one takes machines out, too.
 fn out_for_others(state: &State, name: &SetName, set: &ConfigSet) -> BTreeSet<MachineName> {
-    let drains = |set: &ConfigSet| set.spec.drain == DrainRule::Always;
     let mut out = BTreeSet::new();
-    for (other, set) in state.sets().filter(|(other, found)| *other != name && drains(set) && drains(found)) {
+    for (other, set) in state.sets().filter(|(other, found)| *other != name && set.drains() && found.drains()) {
         if let Some(rollout) = set.rollout.as_ref().filter(|rollout| rollout.halted.is_none()) {
             let members = Members::of(state, other, set, rollout);
             out.extend(members.on_their_way().map(|member| member.name.clone()));
@@ -217,7 +217,7 @@ struct Member<'a> {
     connected: bool,
     released: bool,
     far: Far,
-    /// It has no version, so it is out of its load balancer anyway, and takes nobody's place.
+    /// It has no version while others have one, so it is out of its load balancer anyway, and takes nobody's place.
     bare: bool,
     /// It had its turn for a version before this one, and is still on its way to that.
     is_late: bool,
@@ -242,7 +242,8 @@ impl<'a> Members<'a> {
             released: rollout.released.contains(machine_name),
             far: far(state.sync(name, machine_name), rollout.version),
             // Who was kept out says that he has none until he has looked.
-            bare: set.spec.drain == DrainRule::Always
+            bare: set.drains()
+                && rollout.base != 0
                 && state
                     .sync(name, machine_name)
                     .is_none_or(|sync| sync.applied == 0 && sync.state != SyncState::Disabled),
@@ -267,10 +268,10 @@ impl<'a> Members<'a> {
 
     /// Returns how many more may be on their way, beside so many.
     fn room(&self, set: &ConfigSet, under_way: usize) -> usize {
-        let most = match (set.spec.rollout.max_unavailable, set.spec.drain) {
+        let most = match (set.spec.rollout.max_unavailable, set.drains()) {
             // Out of its load balancer, each of them.
-            (0, DrainRule::Always) => 1,
-            (0, _) => return self.all.len(),
+            (0, true) => 1,
+            (0, false) => return self.all.len(),
             (most, _) => most as usize,
         };
         let away = self.all.iter().filter(|member| !member.connected).count();
@@ -289,7 +290,7 @@ impl<'a> Members<'a> {
     fn has_lost_first(&self, set: &ConfigSet) -> bool {
         let rule = &set.spec.rollout;
         let first = match (rule.canaries, rule.max_unavailable) {
-            (0, 0) => u32::from(set.spec.drain == DrainRule::Always && !rule.is_at_once()),
+            (0, 0) => u32::from(set.drains() && !rule.is_at_once()),
             (0, most) => most,
             (canaries, _) => canaries,
         };

@@ -6,7 +6,7 @@ use leaseward_state::apply::feature::FEATURE_LEVEL;
 use leaseward_state::command::{OpenMachine, PublishSet, Reply};
 use leaseward_state::config::Digest;
 use leaseward_state::config::rollout::{Pin, Steer};
-use leaseward_state::config::spec::SetSpec;
+use leaseward_state::config::spec::{DrainRule, SetSpec};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{ClusterMillis, Command, Entry, Request, SessionId, Term, UnixMillis};
@@ -43,11 +43,22 @@ impl Cluster {
     /// As [`Self::new`], at the newest feature level, where machines leave their load balancers for each version. Only those that are
     /// `having` have version 1.
     fn draining(machines: &[&str], having: &[&str], rollout: RolloutRule) -> Self {
-        let mut this =
-            Self { set: SetName::new("drained").unwrap(), state: State::default(), sessions: BTreeMap::new() };
+        let mut this = Self::first(machines, DrainRule::Always, rollout);
+        let steer = Steer::Finish;
+        this.done(Command::SteerRollout { set: this.set.clone(), version: 1, steer, by: "ann".into() });
+        this.applied(having, 1);
+        this.publish();
+        this
+    }
+
+    /// Version 1 is published, at the newest feature level.
+    fn first(machines: &[&str], drain: DrainRule, rollout: RolloutRule) -> Self {
+        let mut this = Self { set: app(), state: State::default(), sessions: BTreeMap::new() };
         this.done(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
         machines.iter().for_each(|machine| this.open(machine));
-        this.begin(having, SetSpec { rollout, drain: DrainRule::Always, ..SetSpec::default() });
+        let spec = Box::new(SetSpec { rollout, drain, ..SetSpec::default() });
+        this.done(Command::PutSet { set: app(), spec, if_version: None });
+        this.publish();
         this
     }
 
@@ -155,6 +166,9 @@ impl Cluster {
         self.done(Command::PinSet { set: self.set.clone(), machine: machine.map(name), pin });
     }
 }
+
+#[path = "rollout_first_tests.rs"]
+mod first;
 
 #[test]
 fn who_is_canary_in_place_of_one_that_was_removed_is_waited_for_like_the_first() {

@@ -325,7 +325,8 @@ impl Agent {
         // Without a memory of this boot there may be servers that we cannot find: their proofs may be gone with it.
         let swept = all && memory.as_ref().is_some_and(Memory::had_session);
         let incarnation = self.incarnation(memory.as_ref());
-        let (session, sent) = opening::open(&self.client, self.opening(incarnation.clone(), swept)).await;
+        let refused = |is_refused| self.config.readiness.set_refused(is_refused);
+        let (session, sent) = opening::open(&self.client, self.opening(incarnation.clone(), swept), refused).await;
         if let Err(error) = self.remember(session, &incarnation, self.config.ttl.as_millis() as u64) {
             warn!(%error, "cannot remember the session; a restart of the agent will end it");
         }

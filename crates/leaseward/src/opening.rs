@@ -12,18 +12,22 @@ use tracing::{debug, warn};
 
 use crate::client::Client;
 use crate::clock::Moment;
+use crate::error::Error;
 
 /// From one question to the next, at first and at most. Each is an entry of the log, and a machine whose name another one has asks for
 /// ever.
 const AGAIN: Duration = Duration::from_millis(100);
 const AGAIN_MAX: Duration = Duration::from_secs(1);
 
-/// Returns the session of this run of a machine's agent, and from when on it may be believed.
-pub(crate) async fn open(client: &Client, open: OpenMachine) -> (SessionId, Moment) {
+/// Returns the session of this run of a machine's agent, and from when on it may be believed. `refused` hears after each
+/// question whether the cluster said no, which an outage does not.
+pub(crate) async fn open(client: &Client, open: OpenMachine, refused: impl Fn(bool)) -> (SessionId, Moment) {
     let sent = Moment::now();
     let (mut pause, mut said) = (AGAIN, String::new());
     loop {
-        let why = match client.write(Command::OpenMachine(open.clone())).await {
+        let answer = client.write(Command::OpenMachine(open.clone())).await;
+        refused(matches!(answer, Err(Error::Refused(_))));
+        let why = match answer {
             Ok(Reply::Session(session)) => return (session, sent),
             Ok(other) => format!("a strange answer: {other:?}"),
             Err(error) => error.to_string(),
@@ -104,7 +108,7 @@ mod tests {
             swept: true,
             ttl_ms: TTL.as_millis() as u64,
         };
-        let (session, sent) = open(&client, asked).await;
+        let (session, sent) = open(&client, asked, drop).await;
         let believed = Keeper::start(client, session, TTL, sent).standing().borrow().validity;
         let questions = node.opened.lock().unwrap().clone();
         serving.abort();

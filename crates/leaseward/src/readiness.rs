@@ -2,7 +2,8 @@
 //!
 //! Must stay true: a machine says `drain` from the moment that a set asks it to leave until that set lets it come back, or
 //! is none of this machine's any more, and as long as an operator drains it, whoever starts its agent again meanwhile; a new machine
-//! says it until it has heard what it is to have; who waits for its sessions to end begins to count
+//! says it until it has heard what it is to have, and has it; one that serves goes on when it is given another set, until that asks it to
+//! leave; who waits for its sessions to end begins to count
 //! only after each load balancer that asks has heard of it.
 //! Left out on purpose: which sets ask for it, and when (`leaseward-sync`).
 
@@ -54,6 +55,11 @@ pub struct Readiness {
 struct Now {
     /// Sets that asked the machine to leave.
     out: BTreeSet<SetName>,
+    /// Sets that the machine was given while it served, and for which it has not left yet: only who asks for one of them hears that it
+    /// is not there.
+    added: BTreeSet<SetName>,
+    /// The cluster says that another machine has this one's name: nothing new comes here.
+    is_refused: bool,
     /// An operator empties the machine.
     drained: bool,
     /// Whether the machine ever heard what it is to have. Until then it is of no use to anybody.
@@ -91,11 +97,14 @@ impl Readiness {
         if now.drained {
             return Some("the machine is drained".to_owned());
         }
+        if now.is_refused {
+            return Some("the cluster refuses this machine a session: its config may be old".to_owned());
+        }
         if !now.introduced || now.sets_ask_until.is_some_and(|until| until > Instant::now()) {
             return Some("the machine is new and has yet to hear what it is to have".to_owned());
         }
-        let out: Vec<&str> =
-            now.out.iter().map(SetName::as_str).filter(|out| set.is_none_or(|set| set == *out)).collect();
+        let counts = |out: &&SetName| set.map_or(!now.added.contains(*out), |set| set == out.as_str());
+        let out: Vec<&str> = now.out.iter().filter(counts).map(SetName::as_str).collect();
         if !out.is_empty() {
             return Some(format!("config is on its way: {}", out.join(", ")));
         }
@@ -130,10 +139,22 @@ impl Readiness {
         let known: BTreeSet<SetName> = sets.cloned().collect();
         let mut now = self.now();
         now.out.retain(|set| known.contains(set));
+        now.added.retain(|set| known.contains(set));
+        // What an agent hears first may have been due long before it was started.
+        if let Some(before) = now.known.take()
+            && now.sets_ask_until.is_none()
+        {
+            now.added.extend(known.difference(&before).cloned());
+        }
         now.known = Some(known);
         if !std::mem::replace(&mut now.introduced, true) {
             now.sets_ask_until = Some(Instant::now() + SETS_ASK_WITHIN);
         }
+    }
+
+    /// Says whether the cluster refuses this machine a session, as it does to a clone beside its original.
+    pub(crate) fn set_refused(&self, is_refused: bool) {
+        self.now().is_refused = is_refused;
     }
 
     /// Hears whether the machine is drained, until it is dropped. An outage changes nothing. Asks nobody if nobody asks here.
@@ -262,9 +283,18 @@ impl Readiness {
 }
 
 impl Gate for Readiness {
+    fn lacks(&self, set: &SetName) -> bool {
+        let mut now = self.now();
+        now.out.insert(set.clone());
+        now.added.contains(set)
+    }
+
     fn leave<'a>(&'a self, set: &'a SetName, within: Duration) -> Leaving<'a> {
         Box::pin(async move {
-            let first = self.now().out.insert(set.clone());
+            let first = {
+                let mut now = self.now();
+                now.added.remove(set) | now.out.insert(set.clone())
+            };
             if !self.asked || within.is_zero() {
                 return;
             }
@@ -364,6 +394,20 @@ mod tests {
         readiness.has([SetName::new("third").unwrap()].iter());
         assert_eq!(ask(checks, "").await, "ready up\n");
         serving.abort();
+    }
+
+    #[tokio::test]
+    async fn a_machine_that_serves_goes_on_when_it_is_given_a_set_until_it_leaves_for_it() {
+        let (readiness, old, new) = (known(Vec::new()), SetName::new("old").unwrap(), SetName::new("new").unwrap());
+        readiness.has([&old].into_iter());
+        assert!(!readiness.lacks(&old) && readiness.why_not(None).is_some(), "it was due when the agent was started");
+        readiness.come_back(&old);
+        readiness.has([&old, &new].into_iter());
+        assert!(readiness.lacks(&new));
+        assert!(readiness.why_not(None).is_none() && readiness.why_not(Some("new")).is_some());
+        readiness.leave(&new, Duration::ZERO).await;
+        readiness.lacks(&new);
+        assert!(readiness.why_not(None).is_some(), "another attempt does not bring it back");
     }
 
     #[test]

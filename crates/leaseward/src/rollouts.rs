@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_state::config::rollout::RolloutStep;
-use leaseward_state::config::spec::DrainRule;
 use leaseward_state::propose::Propose;
 use leaseward_state::{Command, Revision, SetName, State, Term};
 use leaseward_sync::rollout::{Next, is_quiet, next};
@@ -93,7 +92,7 @@ fn plan(state: &State, quiet: &mut Quiet, now: Instant) -> (Vec<(SetName, u64, R
         match next(state, name, set, rollout, since) {
             Next::Step(step) => {
                 // Of two sets that take machines out, the second is planned once it is known who leaves for the first.
-                let drains = set.spec.drain == DrainRule::Always && matches!(step, RolloutStep::Release(_));
+                let drains = set.drains() && matches!(step, RolloutStep::Release(_));
                 if !(drains && leaves) {
                     steps.push((name.clone(), rollout.version, step));
                 }

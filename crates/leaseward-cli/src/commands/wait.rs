@@ -28,7 +28,10 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
     let (kind, name) = object.split_once('/').unwrap_or((object, ""));
     if kind == "config" {
         let version = asked_version(state).ok_or_else(bad)?;
-        return session.until(condition, || is_synced(session, name, version)).await;
+        return match session.until(condition, || is_synced(session, name, version)).await {
+            Err(late) if late.code == "LW0504" => Err(with_reason(session, name, late).await),
+            done => done,
+        };
     }
     let is_phase = || serde_json::from_value::<ServerPhase>(state.into()).is_ok();
     let route = match (kind, state) {
@@ -102,6 +105,18 @@ async fn is_synced(session: &Session, name: &str, asked: Option<u64>) -> Result<
             .hint(format!("leaseward wait config/{name}=synced@{newest}      wait for what came back")));
     }
     Ok(is_live(&members, asked))
+}
+
+/// Adds to a wait for a set that ran out what the cluster says of that set.
+async fn with_reason(session: &Session, name: &str, late: Diagnostic) -> Diagnostic {
+    let asked = async { absent(session.api.get::<ConfigSet>(Route::set(name)?).await) };
+    let why = match asked.await {
+        Ok(Some(set)) if set.members == 0 => "the set has no members".to_owned(),
+        Ok(Some(set)) => format!("{} of its {} members have v{}", set.in_sync, set.members, set.version),
+        Ok(None) => return late.why("the set does not exist"),
+        Err(_) => return late,
+    };
+    late.why(why).hint(format!("leaseward explain config/{name}      who is late, and why"))
 }
 
 /// Returns the version that will not be live any more although it is waited for, and why.

@@ -453,6 +453,9 @@ async fn policies_pins_and_rollouts_are_kept_and_shown() {
     assert_eq!((&set["version"], &set["newest"], &set["policy"]["drift"]), (&0.into(), &json!(null), &"repair".into()));
 
     publish(&cluster, b"one\n", "first").await;
+    // There is no way back from the first one.
+    cluster.post("/v1/configs/app/rollout", json!({ "action": "abort" })).await.problem(422, "LW0101");
+    cluster.post("/v1/configs/app/rollout", json!({ "action": "finish" })).await.ok(200);
     publish(&cluster, b"two\n", "second").await;
     let set = cluster.get("/v1/configs/app").await.ok(200);
     assert_eq!((&set["rollout"]["version"], &set["rollout"]["base"]), (&2.into(), &1.into()));

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use super::Outcome;
-use super::feature::REMOVALS_ARE_HEARD;
+use super::feature::{NEW_SETS_GO_ON, REMOVALS_ARE_HEARD};
 use super::machine::not_found as no_machine;
 use crate::command::{PublishSet, Reply};
 use crate::config::{MemberSync, SyncState, Version};
 use crate::event::Event;
 use crate::limits::{
-    ATOMIC_COMMANDS_MAX, BAD_KEPT_MAX, DELTA_BYTES_MAX, FILES_MAX, SET_BYTES_MAX, SETS_MAX, TEXT_BYTES_MAX,
+    ANEW_VERSIONS, ATOMIC_COMMANDS_MAX, BAD_KEPT_MAX, DELTA_BYTES_MAX, FILES_MAX, SET_BYTES_MAX, SETS_MAX,
+    TEXT_BYTES_MAX,
 };
 use crate::name::{MachineName, SetName};
 use crate::record::RecordKey;
@@ -103,7 +104,7 @@ impl State {
     fn add_version(&mut self, publish: &PublishSet, author: &str, message: &str, events: &mut Vec<Event>) -> u64 {
         let mut set = self.sets.get(&publish.set).cloned().unwrap_or_else(|| ConfigSet::new(self.revision));
         let parent = set.head;
-        set.head += 1;
+        set.head = if parent == 0 { self.first_version() } else { parent + 1 };
         let version = Version {
             number: set.head,
             parent,
@@ -128,6 +129,12 @@ impl State {
         self.forget_old_versions(&publish.set, &mut set);
         self.store_set(&publish.set, set);
         number
+    }
+
+    /// Returns the number of a set's first version. Members may have a set that was made after the backup of which this cluster was restored.
+    fn first_version(&self) -> u64 {
+        let restores = if self.feature_level >= NEW_SETS_GO_ON { u64::from(self.generation.0) } else { 0 };
+        restores * ANEW_VERSIONS + 1
     }
 
     /// Keeps a version under its number.

@@ -12,7 +12,7 @@ use crate::refusal::Refusal;
 use crate::state::State;
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 10;
+pub const FEATURE_LEVEL: u32 = 11;
 
 /// From this level on an agent's session is superseded, and its sweep believed, by those that come after the last one only
 /// ([`crate::session::Incarnation::follows`]). Earlier releases drew their instances by lot.
@@ -70,6 +70,14 @@ pub const DELTAS_IN_PARTS: u32 = 9;
 
 /// From this level on a delta beside the log leaves out what does not fit. Earlier releases would take it for a damaged one.
 pub const DELTAS_LEAVE_OUT: u32 = 10;
+
+/// From this level on the first version of a set goes round like any other. Earlier releases gave it to all members at once, whatever the
+/// set asked for: all of them left their load balancers together.
+pub(super) const FIRST_GOES_ROUND: u32 = 11;
+
+/// From this level on a set that a restored cluster makes is numbered above what one of that name may have had after the backup. Earlier
+/// releases began with 1.
+pub(super) const NEW_SETS_GO_ON: u32 = 11;
 
 impl Command {
     /// Returns the feature level that this command came with.

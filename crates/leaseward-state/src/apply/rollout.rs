@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use super::Outcome;
 use super::config::no_set;
-use super::feature::{DRAINS_IN_TURN, LIVE_IS_GOOD, PINS_OF_THE_GONE};
+use super::feature::{DRAINS_IN_TURN, FIRST_GOES_ROUND, LIVE_IS_GOOD, PINS_OF_THE_GONE};
 use super::machine::not_found as no_machine;
 use crate::command::Reply;
 use crate::config::Version;
 use crate::config::rollout::{Pin, Rollout, RolloutStep, Steer};
-use crate::config::spec::{DrainRule, SetSpec};
+use crate::config::spec::SetSpec;
 use crate::event::{Event, RolloutChange};
 use crate::limits::{NAMES_MAX, SETS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, SetName};
@@ -114,10 +114,10 @@ impl State {
     /// What it begins from is what everybody goes back to if it fails: the version before it. If that one was under way
     /// itself, it is taken for good where it is live everywhere it was wanted ([`Self::is_live_everywhere`]), whether or
     /// not it had the time to prove itself: nobody refused it, so a fault of this one takes it from nobody. Otherwise the base
-    /// stays what the one before began from.
+    /// stays what the one before began from. A first version begins from 0: there is no way back from it.
     pub(super) fn begin_rollout(&self, set: &mut ConfigSet, base: u64, events: &mut Vec<Event>, name: &SetName) {
         let running = set.rollout.take();
-        if set.spec.rollout.is_at_once() && !self.drains_in_turn(set) || base == 0 {
+        if base == 0 && self.feature_level < FIRST_GOES_ROUND {
             return;
         }
         let is_good =
@@ -132,6 +132,9 @@ impl State {
             }
             None => (base, BTreeMap::new()),
         };
+        if set.spec.rollout.is_at_once() && !self.drains_in_turn(set, base) {
+            return;
+        }
         set.rollout = Some(Arc::new(self.rollout(set.head, base, kept)));
         events.push(Event::RolloutChanged { set: name.clone(), version: set.head, change: RolloutChange::Begun });
     }
@@ -209,6 +212,11 @@ impl State {
                 let why = "it is what everybody goes back to already, one after another; to finish it is to have them do so at once";
                 return Err(Refusal::Invalid(why.to_owned()));
             }
+            Steer::Abort if self.feature_level >= FIRST_GOES_ROUND && rollout.base == 0 => {
+                let why =
+                    format!("config/{name} has no version to go back to: halt its rollout, or publish a better one");
+                return Err(Refusal::Invalid(why));
+            }
             Steer::Abort => return self.go_back(name, set, &rollout, "aborted", by, events),
             Steer::Finish => RolloutChange::Finished,
         };
@@ -251,9 +259,9 @@ impl State {
         }
     }
 
-    /// Returns whether one machine after another leaves its load balancer for a version of this set.
-    fn drains_in_turn(&self, set: &ConfigSet) -> bool {
-        set.spec.drain == DrainRule::Always && self.feature_level >= DRAINS_IN_TURN
+    /// Returns whether one machine after another leaves its load balancer for a version of this set that follows `base`.
+    fn drains_in_turn(&self, set: &ConfigSet, base: u64) -> bool {
+        set.spec.drain.applies_after(base) && self.feature_level >= DRAINS_IN_TURN
     }
 
     /// Returns the members that have something to take back, with the version that each has until it is his turn.
@@ -296,7 +304,8 @@ impl State {
         let number = set.head;
         // Also beyond the cluster's quota: going back must not wait for room.
         self.keep_version(name, &mut set, version);
-        let kept = if self.drains_in_turn(&set) { self.to_take_back(name, rollout) } else { BTreeMap::new() };
+        let kept =
+            if self.drains_in_turn(&set, rollout.base) { self.to_take_back(name, rollout) } else { BTreeMap::new() };
         set.rollout = (!kept.is_empty()).then(|| Arc::new(self.rollout(number, rollout.base, kept)));
         self.forget_old_versions(name, &mut set);
         self.store_set(name, set);

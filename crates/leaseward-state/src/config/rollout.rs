@@ -106,6 +106,12 @@ impl ConfigSet {
         self.versions.get(&pinned.unwrap_or_else(|| self.settled())).map(|version| &**version)
     }
 
+    /// Returns whether machines leave their load balancers for the version that goes round.
+    #[must_use]
+    pub fn drains(&self) -> bool {
+        self.spec.drain.applies_after(self.settled())
+    }
+
     /// Returns the pin of a member: its own, or the one of all.
     #[must_use]
     pub fn pin_of(&self, machine: &MachineName) -> Option<&Pin> {

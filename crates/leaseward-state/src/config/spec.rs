@@ -29,7 +29,8 @@ pub struct SetSpec {
     pub drift: DriftRule,
     /// Members look for such changes each so many milliseconds.
     pub scan_each_ms: u64,
-    /// Paths that programs write themselves, as patterns (`*`, `?`, `**`): neither drift nor taken away.
+    /// Paths that programs write themselves, as patterns (`*`, `?`, `**`): neither drift nor taken away. What a version has there
+    /// is put where nothing stands, or what an earlier version put and nobody changed.
     pub ignore: Vec<String>,
     /// Whether paths below `@label=value/` and `@machine=name/` are laid over the rest where they match.
     pub overlays: bool,
@@ -118,6 +119,14 @@ pub enum DrainRule {
     First,
     /// Before each version.
     Always,
+}
+
+impl DrainRule {
+    /// Returns whether a member leaves for the version that follows the one it has; 0: none.
+    #[must_use]
+    pub fn applies_after(self, version: u64) -> bool {
+        self == Self::Always || self == Self::First && version == 0
+    }
 }
 
 /// In which order members get a new version.

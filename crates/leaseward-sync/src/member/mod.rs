@@ -160,6 +160,10 @@ pub trait Source: Send + Sync + 'static {
 
 /// What takes this machine out of its load balancer and puts it back.
 pub trait Gate: Send + Sync + 'static {
+    /// Notes that a set has no version here. Returns true if the machine served before it was given the set, and so goes on until it is
+    /// asked to leave; otherwise it is out from now on.
+    fn lacks(&self, set: &SetName) -> bool;
+
     /// Takes the machine out because of a set. Returns when its sessions have ended, or after `within`.
     fn leave<'a>(&'a self, set: &'a SetName, within: std::time::Duration) -> Leaving<'a>;
 
@@ -175,6 +179,10 @@ pub type Leaving<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 pub struct Ungated;
 
 impl Gate for Ungated {
+    fn lacks(&self, _: &SetName) -> bool {
+        false
+    }
+
     fn leave<'a>(&'a self, _: &'a SetName, _: std::time::Duration) -> Leaving<'a> {
         Box::pin(async {})
     }

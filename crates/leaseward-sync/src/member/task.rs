@@ -135,6 +135,8 @@ pub(crate) struct Now {
     is_out: bool,
     /// A version was live here, and loaded ([`SetTask::is_of_use`]).
     was_of_use: bool,
+    /// The machine served before it was given the set: it has sessions, though it has no version.
+    served_before: bool,
     /// Since when its sessions are waited for, and for which version now.
     leaves: Option<(Instant, WantedVersion)>,
 }
@@ -333,8 +335,7 @@ impl SetTask {
         }
         let opened = self.open(want).await?;
         if !self.is_of_use() && want.spec.drain != DrainRule::Never {
-            // A machine without any version is of no use to anybody yet.
-            self.leave(Duration::ZERO).await;
+            self.lack();
         }
         // The first attempt of this run is no request: it was answered by an earlier one, or there was none.
         let asked = self.now.attempt.replace(want.attempt).is_some_and(|last| last != want.attempt);
@@ -434,8 +435,8 @@ impl SetTask {
         }
         if drains {
             self.report(SyncState::Draining).await;
-            // A machine without any version was never in.
-            let within = if self.is_of_use() { want.spec.drain_ms } else { 0 };
+            // A new machine was never in.
+            let within = if self.is_of_use() || self.now.served_before { want.spec.drain_ms } else { 0 };
             if !self.leave_for(goal, Duration::from_millis(within)).await {
                 return Ok(Outcome::Superseded);
             }
@@ -498,9 +499,9 @@ impl SetTask {
                 return Ok(opened);
             }
             // The set is kept in another way from now on. The lock goes with the old one.
-            let Now { last, live, is_out, was_of_use, .. } = std::mem::take(&mut self.now);
+            let Now { last, live, is_out, was_of_use, served_before, .. } = std::mem::take(&mut self.now);
             // What is live stays so, whether or not it can be kept in the new way.
-            self.now = Now { last, live, is_out, was_of_use, ..Now::default() };
+            self.now = Now { last, live, is_out, was_of_use, served_before, ..Now::default() };
         }
         let (dirs, reserve, room) = (self.dirs.clone(), self.reserve, Arc::clone(&self.room));
         let ignore = Patterns::new(&want.spec.ignore)?;

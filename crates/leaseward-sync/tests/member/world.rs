@@ -150,6 +150,11 @@ pub(crate) struct World {
 pub(crate) struct Door(pub(crate) Mutex<Vec<&'static str>>, pub(crate) AtomicBool);
 
 impl Gate for Door {
+    fn lacks(&self, _: &SetName) -> bool {
+        self.0.lock().unwrap().push("leave");
+        false
+    }
+
     fn leave<'a>(&'a self, _: &'a SetName, within: Duration) -> Leaving<'a> {
         self.0.lock().unwrap().push("leave");
         Box::pin(async move {

@@ -9,6 +9,8 @@ use leaseward_http::model::{
     AdoptFiles, ChangeFiles, ConfigDiff, ConfigSet, ConfigVersion, FileChange, FileDiffKind, FileEntry, FileKind,
     ManifestListing, SetPolicy,
 };
+use leaseward_state::config::{Manifest, ManifestNode};
+use leaseward_sync::patterns::Patterns;
 use leaseward_sync::secret::{Key, is_sealed};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -163,12 +165,26 @@ pub(super) async fn prepared(
     };
     let prepared = Prepared::of(&session.api, set, tree).await?;
     note!("{set}: {}", prepared.summary());
+    say_ignored(set, prepared.tree(), &policy);
     if prepared.is_empty() {
         confirm_empty(session, set).await?;
     } else {
         plan::confirm(session, set, prepared.tree(), &policy).await?;
     }
     Ok((prepared, sealed))
+}
+
+/// Says which files of a version members may not take: a directory that is in use has what its programs wrote.
+fn say_ignored(set: &str, tree: &Manifest, policy: &SetPolicy) {
+    let ignore = Patterns::new(&policy.ignore).unwrap_or_default();
+    let files = tree.entries.iter().filter(|entry| !matches!(entry.node, ManifestNode::Directory { .. }));
+    let mut ignored = files.filter(|entry| ignore.ignores(&entry.path));
+    if let Some(first) = ignored.next() {
+        let (path, all) = (&first.path, ignored.count() + 1);
+        note!(
+            "{set}: {all} of them match `ignore`, first {path}: a member whose program has written its own keeps that"
+        );
+    }
 }
 
 /// Asks whether nothing is to take the place of something: a directory that was not mounted looks so.

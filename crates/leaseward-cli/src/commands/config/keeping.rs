@@ -130,7 +130,13 @@ pub(super) async fn rollout(session: &Session, set: &str, action: RolloutAction)
         session.confirm(&format!("{set} goes back to what it was, on every member."))?;
     }
     let ask = SteerRollout { action, by: person() };
-    let found: ConfigSet = session.api.call(Method::POST, route, Some(&ask)).await?;
+    let found: ConfigSet =
+        session.api.call(Method::POST, route, Some(&ask)).await.map_err(|error| match error.code == "LW0206" {
+            true => Diagnostic::new("LW0206", format!("no rollout of {set} is under way, or another one by now"))
+                .hint(format!("leaseward config rollout {set}      shows it"))
+                .hint(format!("leaseward config history {set}      what `config rollback` can go back to")),
+            false => error,
+        })?;
     match &found.rollout {
         Some(rollout) => note!("✓ {}", rollout_line(rollout)),
         None => note!("✓ {set} v{} is for everybody", found.version),

@@ -6,7 +6,9 @@ use std::cmp::Ordering;
 use std::fmt::Write as _;
 use std::io::{IsTerminal as _, stdin};
 
-use leaseward_http::model::{ConfigSet, FileEntry, FileKind, SetHookFile, SetPolicy};
+use leaseward_http::model::{
+    ConfigSet, FileEntry, FileKind, MemberSync, MemberSyncList, SetHookFile, SetPolicy, SyncPhase,
+};
 use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
 
 use super::files::listing;
@@ -35,12 +37,25 @@ pub(super) async fn confirm(
         Err(error) => return Err(error),
     };
     let now = if version == 0 { Vec::new() } else { listing(session, set, version).await?.entries };
-    let told = told(set, version, &changes(&now, next), policy);
+    let mut told = told(set, version, &changes(&now, next), policy);
+    if version != 0 {
+        let members: MemberSyncList = session.api.list(Route::set(set)?.then("members")).await?;
+        told.extend(edits_lost(&members.items));
+    }
     if is_dry_run {
         note!("{told}");
         return Ok(());
     }
     session.confirm(&told)
+}
+
+/// Returns a line that names the members whose changes by hand the version replaces, if there are any.
+fn edits_lost(members: &[MemberSync]) -> Option<String> {
+    let drifted = members.iter().filter(|member| member.phase == SyncPhase::Drifted && !member.pinned);
+    let names: Vec<&str> = drifted.map(|member| member.machine.as_str()).collect();
+    let more = if names.len() > NAMED_MAX { format!(" and {} more", names.len() - NAMED_MAX) } else { String::new() };
+    let named = names[..names.len().min(NAMED_MAX)].join(", ");
+    (!names.is_empty()).then(|| format!("\nIt replaces what was changed by hand on {named}{more}"))
 }
 
 /// Returns the paths that differ, ascending, each with A, M or D as in `config diff`. Both lists ascend.
@@ -81,7 +96,7 @@ fn is_same(before: &FileEntry, after: &ManifestEntry) -> bool {
 fn told(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPolicy) -> String {
     let count = |kind: char| changes.iter().filter(|(found, _)| *found == kind).count();
     let mut text = match version {
-        0 => format!("{set} v1 is the first: {} paths", changes.len()),
+        0 => format!("{set} gets its first version: {} paths", changes.len()),
         _ => format!(
             "{set} v{version} → v{}: {} changed, {} added, {} removed",
             version + 1,
@@ -161,6 +176,6 @@ mod tests {
             Each member checks it first: nginx -t
             Rollout: canaries first: 1; it stops at failure 1"#]]
         .assert_eq(&told("app", 42, &changes(&now, &next), &policy));
-        expect!["new v1 is the first: 0 paths"].assert_eq(&told("new", 0, &[], &SetPolicy::default()));
+        expect!["new gets its first version: 0 paths"].assert_eq(&told("new", 0, &[], &SetPolicy::default()));
     }
 }

@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_http::model::{ConfigSet, MemberSync, MemberSyncList, SyncPhase};
+use leaseward_http::model::{ConfigSet, MemberSync, MemberSyncList, RolloutView, SyncPhase};
 use tokio::time::{Instant, sleep_until};
 
 use crate::commands::config::monitor::rollout_line;
@@ -42,7 +42,7 @@ enum Spread {
     /// It was taken back.
     TakenBack(String),
     /// Its rollout stands still.
-    Halted(String),
+    Halted { why: String, can_go_back: bool },
     /// Whoever can be waited for has it or refused it. Who and why, each.
     Refused(Vec<(String, String)>),
 }
@@ -118,8 +118,8 @@ fn spread(members: &MemberSyncList, set: &ConfigSet, version: u64) -> Spread {
         return Spread::TakenBack(bad.why.clone());
     }
     let rollout = members.rollout.as_ref().filter(|rollout| rollout.version == version);
-    if let Some(why) = rollout.and_then(|rollout| rollout.halted.as_ref()) {
-        return Spread::Halted(why.clone());
+    if let Some(RolloutView { halted: Some(why), base, .. }) = rollout {
+        return Spread::Halted { why: why.clone(), can_go_back: *base != 0 };
     }
     let (mut live, mut refused, mut others, mut late) = (0, Vec::new(), 0, 0);
     for member in &members.items {
@@ -184,11 +184,14 @@ fn end(set: &str, version: u64, spread: Spread) -> Result<(), Diagnostic> {
         Spread::TakenBack(why) => Err(Diagnostic::new("LW0816", format!("{set} v{version} was taken back"))
             .why(why)
             .hint(format!("leaseward config history {set}      what is live now, and why"))),
-        Spread::Halted(why) => Err(Diagnostic::new("LW0817", format!("{set} v{version} stands still on its way"))
-            .why(why)
-            .hint(format!("leaseward config monitor {set}              see who has it"))
-            .hint(format!("leaseward config rollout {set} resume      go on; those that failed are passed over"))
-            .hint(format!("leaseward config rollout {set} abort       everybody goes back"))),
+        Spread::Halted { why, can_go_back } => {
+            let halted = Diagnostic::new("LW0817", format!("{set} v{version} stands still on its way"))
+                .why(why)
+                .hint(format!("leaseward config monitor {set}              see who has it"))
+                .hint(format!("leaseward config rollout {set} resume      go on; those that failed are passed over"));
+            let abort = format!("leaseward config rollout {set} abort       everybody goes back");
+            Err(if can_go_back { halted.hint(abort) } else { halted })
+        }
         Spread::Refused(who) => {
             let count = who.len();
             let mut whys: Vec<_> =
@@ -225,7 +228,11 @@ impl Told {
             for member in &awaited {
                 let now = phase(member);
                 if self.phases.insert(member.machine.clone(), now) != Some(now) && is_told(member, now) {
-                    let why = member.why.as_ref().filter(|_| now == "rejected");
+                    let why = match now {
+                        "rejected" => member.why.as_deref(),
+                        "drifted" => Some("this version replaces what was changed by hand there"),
+                        _ => None,
+                    };
                     note!("  {}  {now}{}", member.machine, why.map_or_else(String::new, |why| format!(": {why}")));
                 }
             }
@@ -331,7 +338,7 @@ mod tests {
         assert_eq!(of(&[has.clone(), refused.clone()], json!({}), rollout(2, None)), Spread::GoesOn);
         assert_eq!(
             of(std::slice::from_ref(&has), json!({}), rollout(2, Some("m1 failed"))),
-            Spread::Halted("m1 failed".into())
+            Spread::Halted { why: "m1 failed".into(), can_go_back: true }
         );
         assert_eq!(of(&[has.clone(), refused], json!({}), rollout(3, Some("m1 failed"))), why());
         let taken_back = json!({ "version": 3, "taken_back": [{ "version": 2, "why": "m1 refused it" }] });

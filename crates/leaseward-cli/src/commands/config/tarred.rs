@@ -4,7 +4,7 @@
 //! attributes are what GNU tar makes with
 //! `--xattrs`, `SCHILY.xattr.*`, and only those that any program may set are taken.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
@@ -130,6 +130,8 @@ fn damaged(tar: &Path, error: io::Error) -> Diagnostic {
 /// Refuses what would be left out or made into something else: whoever publishes a tar file gets all of it, or nothing.
 fn look(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
     let mut archive = tar::Archive::new(tar);
+    // Whatever came so far and is no directory.
+    let mut files = BTreeSet::new();
     for entry in archive.entries()? {
         let entry = entry?;
         let path = entry.path_bytes().into_owned();
@@ -150,8 +152,16 @@ fn look(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
         if (kind.is_file() || kind.is_dir()) && is_special {
             return refuse("it has a setuid, setgid or sticky bit");
         }
-        if unpacked(&path).is_none() {
-            return refuse("its path leads out of the tar file, or is not UTF-8");
+        let Some(place) = unpacked(&path) else { return refuse("its path leads out of the tar file, or is not UTF-8") };
+        if place.match_indices('/').any(|(end, _)| files.contains(&place[..end])) {
+            return refuse("it stands below a link or a file");
+        }
+        let is_inside = |to: &[u8]| !to.starts_with(b"/") && unpacked(to).is_some_and(|to| files.contains(&to));
+        if kind.is_hard_link() && !entry.link_name_bytes().is_some_and(|to| is_inside(&to)) {
+            return refuse("it is a hard link to something that the tar file does not have");
+        }
+        if !kind.is_dir() && !kind.is_pax_global_extensions() {
+            files.insert(place);
         }
     }
     if ends(archive.into_inner())? {
@@ -320,6 +330,27 @@ mod tests {
         };
         assert!(said(&[&GZIP[..], &[8; 600]].concat()).contains("compressed"));
         assert!(said(&[7; 700]).contains("no whole tar file"));
+    }
+
+    #[test]
+    fn links_that_would_reach_elsewhere_are_refused_by_name() {
+        use tar::EntryType::{Link, Regular, Symlink};
+        let said = |entries: &[(&str, tar::EntryType, &str)]| {
+            let mut archive = tar::Builder::new(Vec::new());
+            for (path, kind, to) in entries {
+                let mut header = tar::Header::new_gnu();
+                header.set_entry_type(*kind);
+                header.set_size(0);
+                header.set_link_name_literal(to).unwrap();
+                archive.append_data(&mut header, path, std::io::empty()).unwrap();
+            }
+            look(archive.into_inner().unwrap().as_slice()).unwrap().map_err(|error| error.what().to_owned())
+        };
+        assert_eq!(said(&[("a", Regular, ""), ("b", Link, "./a"), ("c", Symlink, "a")]), Ok(()));
+        assert!(said(&[("l", Symlink, "d"), ("l/x", Regular, "")]).unwrap_err().starts_with("l/x cannot be"));
+        for to in ["/a", "../a", "other"] {
+            assert!(said(&[("a", Regular, ""), ("b", Link, to)]).unwrap_err().starts_with("b cannot be"), "{to}");
+        }
     }
 
     #[test]

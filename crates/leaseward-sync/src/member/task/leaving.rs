@@ -1,7 +1,7 @@
 //! The machine's place in its load balancer: when a set takes it out, and when it comes back.
 //!
-//! Must stay true: a machine that has never had a version is of no use yet, and one that has is taken out for no longer than a version
-//! needs.
+//! Must stay true: a machine that has never had a version is of no use yet, unless it served before it was given the set; one that is of
+//! use is taken out for no longer than a version needs.
 
 use std::time::Duration;
 
@@ -12,7 +12,13 @@ use super::due::Due;
 use crate::member::{Wanted, WantedVersion};
 
 impl SetTask {
-    pub(super) async fn leave(&mut self, within: Duration) {
+    /// Says that the set has no version here yet.
+    pub(super) fn lack(&mut self) {
+        self.now.is_out = true;
+        self.now.served_before |= self.gate.lacks(&self.set);
+    }
+
+    async fn leave(&mut self, within: Duration) {
         self.now.is_out = true;
         self.gate.leave(&self.set, within).await;
     }

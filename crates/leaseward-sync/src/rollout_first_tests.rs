@@ -1,0 +1,45 @@
+//! The first version of a set goes round like any other, and there is no way back from it.
+
+use super::*;
+
+const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
+
+#[test]
+fn machines_leave_in_turn_for_a_first_version() {
+    for drain in [DrainRule::First, DrainRule::Always] {
+        let mut cluster = Cluster::first(&MACHINES, drain, RolloutRule::default());
+        for machine in MACHINES {
+            assert_eq!((cluster.step(0), cluster.step(0)), (machine.to_owned(), "wait".to_owned()), "{drain:?}");
+            cluster.applied(&[machine], 1);
+        }
+        assert_eq!(cluster.step(0), "finish");
+        cluster.publish();
+        assert_eq!(cluster.step(0), if drain == DrainRule::First { "over" } else { "m1" });
+    }
+    assert_eq!(Cluster::first(&MACHINES, DrainRule::Never, RolloutRule::default()).step(0), "over");
+}
+
+#[test]
+fn a_first_version_that_its_canary_refuses_stands_still_until_a_better_one_comes() {
+    let rule = RolloutRule { canaries: 1, roll_back: true, ..RolloutRule::default() };
+    let mut cluster = Cluster::first(&MACHINES, DrainRule::Never, rule);
+    assert_eq!(cluster.step(0), "m1");
+    cluster.report("m1", 0, SyncState::Rejected { version: 1, why: "no".into() });
+    assert_eq!(cluster.step(0), "halt: 1 of its members refused it: m1 (no)");
+    assert_eq!(cluster.state.wanted_sets(&name("m2")).count(), 0, "nobody else is given it");
+    cluster.publish();
+    assert_eq!((cluster.step(0), cluster.step(0)), ("m1".into(), "wait".into()));
+    cluster.applied(&["m1"], 2);
+    assert_eq!(cluster.step(0), "m2 m3");
+}
+
+#[test]
+fn a_staged_first_version_is_live_nowhere_before_it_is_ready_everywhere() {
+    let rule = RolloutRule { staged: true, ..RolloutRule::default() };
+    let mut cluster = Cluster::first(&MACHINES, DrainRule::Never, rule);
+    for machine in MACHINES {
+        assert_eq!(cluster.step(0), "wait");
+        cluster.report(machine, 0, SyncState::OnDisk { version: 1 });
+    }
+    assert_eq!(cluster.step(0), "m1 m2 m3");
+}
