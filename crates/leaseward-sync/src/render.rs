@@ -163,7 +163,7 @@ pub(crate) fn render(
         }
         let mut to = path.clone();
         if template {
-            bytes = fill_in(&path, &bytes, facts)?;
+            bytes = fill_in(&path, &bytes, facts, key.is_some())?;
             to.truncate(path.len() - TEMPLATE.len());
             if let Some(all) = &mut xattrs
                 && let Some(found) = all.remove(&path)
@@ -220,7 +220,8 @@ fn put(tree: &mut BTreeMap<String, ManifestNode>, path: String, node: ManifestNo
     Ok(())
 }
 
-fn fill_in(path: &str, bytes: &[u8], facts: &Facts) -> Result<Vec<u8>> {
+/// Of a template that `is_secret` a refusal names the line alone: the engine quotes what it cannot read.
+fn fill_in(path: &str, bytes: &[u8], facts: &Facts, is_secret: bool) -> Result<Vec<u8>> {
     let refuse = |why: String| Error::unusable(path, format!("it cannot be filled in: {why}"));
     let text = std::str::from_utf8(bytes).map_err(|_| refuse("it is not UTF-8".into()))?;
     let mut environment = Environment::new();
@@ -229,6 +230,7 @@ fn fill_in(path: &str, bytes: &[u8], facts: &Facts) -> Result<Vec<u8>> {
     environment.set_fuel(Some(1_000_000));
     // The longest text first: a reason is of one line.
     let why = |error: &minijinja::Error| match error.kind() {
+        kind if is_secret => format!("line {}: {kind}", error.line().unwrap_or(1)),
         ErrorKind::UndefinedError => unknown(&environment, text, facts, error),
         _ => format!("{error:#}").lines().next().unwrap_or_default().to_owned(),
     };

@@ -189,3 +189,12 @@ fn what_was_published_before_the_set_had_its_key_is_taken_as_it_is() {
     });
     assert_eq!(done.unwrap().manifest, *scanned.manifest());
 }
+
+#[test]
+fn nothing_is_quoted_of_a_secret_that_cannot_be_filled_in() {
+    for text in ["\npw=x{%hunter2", "\npw={{hunter2}}", "\npw={{machine|hunter2}}"] {
+        let why = |is_secret| fill_in("a.tmpl", text.as_bytes(), &Facts::default(), is_secret).unwrap_err().to_string();
+        assert!(why(false).contains("hunter2"), "{}", why(false));
+        assert!(!why(true).contains("hunter2") && why(true).contains("line 2"), "{}", why(true));
+    }
+}
