@@ -9,6 +9,7 @@
 
 mod outcomes;
 mod prepare;
+mod sets;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +35,7 @@ use tracing::{debug, info, warn};
 use crate::agent::AgentConfig;
 use crate::client::Client;
 use crate::keeper::{Keeper, Standing};
-use crate::limits::SETS_WITHIN;
+use sets::{Needed, Sets};
 use views::follow_views;
 
 /// A grant that an order names must show up in an answer within this; else the order is stale.
@@ -120,8 +121,7 @@ struct Here {
     held: Option<BTreeSet<ServerName>>,
     /// What was told last of who is connected.
     clients: BTreeMap<ServerName, Vec<Connection>>,
-    applied: BTreeMap<SetName, u64>,
-    waiting_for_sets: BTreeMap<ServerName, Instant>,
+    sets: Sets,
 }
 
 /// A start that is tried again: under which token, since when, when next, and how long it was waited for last.
@@ -133,13 +133,6 @@ struct PutOff {
 }
 
 impl Here {
-    /// Notes which version of a set is on this disk. Changed by hand, or while a newer one is refused, it is there all the same.
-    fn heard_of(&mut self, set: &SetName, applied: u64) {
-        if applied > 0 {
-            self.applied.insert(set.clone(), applied);
-        }
-    }
-
     /// Notes that a server's end under a token was reported, or one under a greater token was.
     fn ended(&mut self, server: &ServerName, token: FencingToken) {
         let last = self.ended.entry(server.clone()).or_insert(token);
@@ -361,11 +354,20 @@ impl Serving<'_> {
         let Action::Run { spec, clients, .. } = &order.action else { return };
         let put_off = here.put_off.get(&order.server).filter(|put_off| put_off.token == order.token);
         let put_off = put_off.map(|put_off| put_off.until);
-        if put_off.is_some_and(|until| Instant::now() < until) || !sets_are_here(view, here, &order.server, spec) {
+        if put_off.is_some_and(|until| Instant::now() < until) {
+            return;
+        }
+        let needed = here.sets.needed_by(view, order, spec);
+        if needed == Needed::Awaited {
             return;
         }
         here.busy.insert(order.server.clone());
         here.starting.insert(order.server.clone(), order.token);
+        if let Needed::Missing(why) = needed {
+            let outcome = Err(leaseward_node::Error::Launch { server: order.server.to_string(), why });
+            steps.spawn(std::future::ready(Step::Started { order: order.clone(), outcome }));
+            return;
+        }
         let status = preparing(spec).map(|step| ServerStatus::Preparing { step });
         // Said once, however often it is tried.
         if let Some(status) = status.filter(|_| put_off.is_none()) {
@@ -425,7 +427,7 @@ impl Serving<'_> {
     }
 
     async fn tell(&self, report: Report, here: &mut Here) {
-        here.heard_of(&report.set, report.applied);
+        here.sets.heard_of(&report);
         let machine = self.config.machine.clone();
         let sets = vec![(report.set, report.applied, report.state)];
         self.reports.send(Command::ReportSync { machine, sets }).await.ok();
@@ -467,25 +469,6 @@ fn preparing(spec: &ServerSpec) -> Option<String> {
     ];
     let words: Vec<_> = words.into_iter().filter(|(is, _)| *is).map(|(_, word)| word).collect();
     (!words.is_empty()).then(|| words.join(", "))
-}
-
-/// M18: a server starts with its config sets on disk; with the copy that is there if no newer one comes.
-fn sets_are_here(view: &MachineView, here: &mut Here, server: &ServerName, spec: &ServerSpec) -> bool {
-    let lacking = spec.needs_sets.iter().filter_map(|name| SetName::new(name.clone()).ok()).find(|set| {
-        view.sets
-            .get(set)
-            .is_some_and(|order| order.live.is_some_and(|live| here.applied.get(set) != Some(&live.number)))
-    });
-    let Some(set) = lacking else {
-        here.waiting_for_sets.remove(server);
-        return true;
-    };
-    let since = *here.waiting_for_sets.entry(server.clone()).or_insert_with(Instant::now);
-    if since.elapsed() < SETS_WITHIN || !here.applied.contains_key(&set) {
-        return false;
-    }
-    warn!(%server, %set, "started with an older copy of its config set");
-    true
 }
 
 /// Starts a server once an answered renewal names its token.
@@ -553,28 +536,8 @@ async fn extend_deadlines(supervisor: Supervisor, mut standing: watch::Receiver<
 #[cfg(test)]
 mod tests {
     use leaseward_node::limits::TRY_LATER_PAUSE;
-    use leaseward_raft::net::wire::SetOrder;
-    use leaseward_state::config::Digest;
 
     use super::*;
-
-    #[test]
-    fn a_set_that_somebody_changed_by_hand_or_whose_newest_version_is_refused_keeps_no_server_down() {
-        let (server, set) = (ServerName::new("pay").expect("a name"), SetName::new("app").expect("a name"));
-        let live = Some(VersionOrder { number: 4, manifest: Digest([0; 32]) });
-        let order = SetOrder { live, staged: None, attempt: 0, spec: Arc::default() };
-        let view = MachineView { sets: [(set.clone(), order)].into(), ..MachineView::default() };
-        let spec = ServerSpec { needs_sets: vec!["app".into()], ..ServerSpec::new(["serve"]) };
-        let mut here = Here::default();
-        here.heard_of(&set, 0);
-        assert!(!sets_are_here(&view, &mut here, &server, &spec), "nothing is there");
-        here.heard_of(&set, 3);
-        assert!(!sets_are_here(&view, &mut here, &server, &spec), "the newest may come in time");
-        here.waiting_for_sets.insert(server.clone(), Instant::now() - SETS_WITHIN);
-        assert!(sets_are_here(&view, &mut here, &server, &spec));
-        here.heard_of(&set, 4);
-        assert!(sets_are_here(&view, &mut here, &server, &spec));
-    }
 
     #[tokio::test(start_paused = true)]
     async fn a_start_that_is_not_possible_is_put_off_for_longer_each_time_and_anew_for_each_token() {

@@ -1,0 +1,129 @@
+//! Whether a server has the config sets that it needs (M18).
+//!
+//! Must stay true: no server starts without a copy of each; an older copy will do if the newest does not come in time; no server waits for
+//! ever, as it takes one of the machine's start slots meanwhile, and might run elsewhere.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use leaseward_raft::net::wire::MachineView;
+use leaseward_state::config::SyncState;
+use leaseward_state::order::Order;
+use leaseward_state::server::ServerSpec;
+use leaseward_state::{FencingToken, ServerName, SetName};
+use leaseward_sync::member::Report;
+use tokio::time::Instant;
+use tracing::warn;
+
+use crate::limits::SETS_WITHIN;
+
+/// What this machine has of config sets, and who waits for them.
+#[derive(Default)]
+pub(super) struct Sets {
+    /// The version on this disk. Changed by hand, or while a newer one is refused, it is there all the same.
+    applied: BTreeMap<SetName, u64>,
+    refused: BTreeMap<SetName, String>,
+    waiting: BTreeMap<ServerName, (FencingToken, Instant)>,
+}
+
+/// How it stands with the sets of a server.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Needed {
+    Here,
+    Awaited,
+    /// One will not come in time, and why.
+    Missing(String),
+}
+
+impl Sets {
+    pub(super) fn heard_of(&mut self, report: &Report) {
+        if report.applied > 0 {
+            self.applied.insert(report.set.clone(), report.applied);
+        }
+        match &report.state {
+            SyncState::Rejected { why, .. } => self.refused.insert(report.set.clone(), why.clone()),
+            _ => self.refused.remove(&report.set),
+        };
+    }
+
+    /// Returns whether a server can start. Its time runs from the first question under its token.
+    pub(super) fn needed_by(&mut self, view: &MachineView, order: &Order, spec: &ServerSpec) -> Needed {
+        let before = self.waiting.remove(&order.server).filter(|(token, _)| *token == order.token);
+        let since = before.map_or_else(Instant::now, |(_, since)| since);
+        let mut needed = Needed::Here;
+        for set in spec.needs_sets.iter().filter_map(|name| SetName::new(name.clone()).ok()) {
+            let wanted = view.sets.get(&set).and_then(|order| order.live).map(|live| live.number);
+            let why = match (self.applied.get(&set), self.refused.get(&set)) {
+                (Some(applied), _) if wanted.is_none_or(|wanted| wanted == *applied) => continue,
+                _ if since.elapsed() < SETS_WITHIN => None,
+                (Some(_), _) => {
+                    warn!(server = %order.server, %set, "an older copy of its config set has to do");
+                    continue;
+                }
+                (None, _) if wanted.is_none() => Some("there is no version of it for this machine".to_owned()),
+                (None, Some(why)) => Some(format!("it is refused: {why}")),
+                // A large one takes its time.
+                (None, None) if since.elapsed() < Duration::from_millis(spec.start_timeout_ms) => None,
+                (None, None) => Some("it did not come within the server's start_timeout".to_owned()),
+            };
+            match why {
+                Some(why) => return Needed::Missing(format!("its config set {set} is not here: {why}")),
+                None => needed = Needed::Awaited,
+            }
+        }
+        if needed == Needed::Awaited {
+            self.waiting.insert(order.server.clone(), (order.token, since));
+        }
+        needed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leaseward_raft::net::wire::{SetOrder, VersionOrder};
+    use leaseward_state::config::Digest;
+    use leaseward_state::order::Action;
+    use tokio::time::advance;
+
+    use super::*;
+
+    /// Returns how it stands at first, after a short wait, and after the start timeout, until it is decided.
+    async fn story(wanted: Option<u64>, applied: u64, state: SyncState) -> Vec<Needed> {
+        let set = SetName::new("app").expect("a name");
+        let live = wanted.map(|number| VersionOrder { number, manifest: Digest([0; 32]) });
+        let given = SetOrder { live, staged: None, attempt: 0, spec: Default::default() };
+        let view = MachineView { sets: [(set.clone(), given)].into(), ..MachineView::default() };
+        let start_timeout_ms = 3 * SETS_WITHIN.as_millis() as u64;
+        let spec = ServerSpec { needs_sets: vec!["app".into()], start_timeout_ms, ..ServerSpec::new(["serve"]) };
+        let server = ServerName::new("pay").expect("a name");
+        let order = Order { server, token: FencingToken(7), action: Action::Kill };
+        let mut sets = Sets::default();
+        sets.heard_of(&Report { set, applied, state });
+        let mut said = vec![sets.needed_by(&view, &order, &spec)];
+        for wait in [SETS_WITHIN, 2 * SETS_WITHIN] {
+            if said.last() == Some(&Needed::Awaited) {
+                advance(wait).await;
+                said.push(sets.needed_by(&view, &order, &spec));
+            }
+        }
+        said
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_starts_with_some_copy_of_its_set_or_is_told_why_not() {
+        use Needed::{Awaited, Here};
+        let missing = |why: &str| Needed::Missing(format!("its config set app is not here: {why}"));
+        let (refused, on_disk) =
+            (|| SyncState::Rejected { version: 4, why: "no".into() }, SyncState::OnDisk { version: 4 });
+        assert_eq!(story(Some(4), 4, SyncState::Drifted { paths: Vec::new(), all: 1 }).await, [Here]);
+        assert_eq!(story(None, 3, SyncState::Disabled).await, [Here]);
+        assert_eq!(story(Some(4), 3, refused()).await, [Awaited, Here]);
+        assert_eq!(story(Some(4), 0, refused()).await, [Awaited, missing("it is refused: no")]);
+        assert_eq!(
+            story(None, 0, SyncState::Disabled).await,
+            [Awaited, missing("there is no version of it for this machine")]
+        );
+        let late = missing("it did not come within the server's start_timeout");
+        assert_eq!(story(Some(4), 0, on_disk).await, [Awaited, Awaited, late]);
+    }
+}
