@@ -169,6 +169,28 @@ async fn what_was_changed_by_hand_is_adopted_once_though_the_leader_dies() {
 }
 
 #[tokio::test]
+async fn adoption_removes_nothing_that_nobody_removed() {
+    let lab = lab(2).await;
+    lab.works(&["config", "policy", "app", "drift=adopt", "overlays=true", "ignore=[\"*.db\"]"]);
+    for path in ["state.db", "@machine=m2/app.conf", "app.conf"] {
+        lab.works(&["config", "put", "app", path, "--text", path]);
+    }
+    // What m2 has is no version, though the set has no layers any more when somebody looks.
+    fs::write(lab.set_dir(1, "app").join("stray"), "stray").expect("written");
+    let phase = async |lab: &Lab| Some(members(lab, "app").await?["m2"].0.clone());
+    lab.until("it is seen", phase, "drifted".into()).await;
+    lab.works(&["config", "policy", "app", "overlays=false"]);
+    for machine in 0..2 {
+        let has = async |lab: &Lab| Some(here(lab, machine, "@machine=m2/app.conf"));
+        lab.until("it has what was published", has, "@machine=m2/app.conf".into()).await;
+    }
+    fs::write(lab.set_dir(0, "app").join("app.conf"), "by hand").expect("written");
+    lab.until("it is everybody's", async |lab| members(lab, "app").await, all_at(4, 2)).await;
+    assert_eq!(here(&lab, 1, "app.conf"), "by hand");
+    assert_eq!(lab.works(&["config", "get", "app", "state.db"]).trim_end(), "state.db");
+}
+
+#[tokio::test]
 async fn what_cannot_be_adopted_keeps_nobody_elses_change_away() {
     let lab = lab(2).await;
     lab.works(&["config", "policy", "app", "drift=adopt", "scan_each=200ms"]);

@@ -13,11 +13,12 @@ use leaseward_raft::Replica;
 use leaseward_raft::net::wire::{About, Told};
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::spec::{DriftRule, Layout};
-use leaseward_state::config::{Digest, SyncState};
+use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode, SyncState};
 use leaseward_state::propose::Propose;
 use leaseward_state::state::ConfigSet;
-use leaseward_state::{Command, MachineName, SetName, State, Term};
+use leaseward_state::{Command, MachineName, Revision, SetName, State, Term};
 use leaseward_sync::pace::Pace;
+use leaseward_sync::patterns::Patterns;
 use leaseward_sync::{digest_of, frame, manifest};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -62,14 +63,14 @@ impl QuorumContent {
         if at.session.is_none() {
             return Err(unheard("its agent is not connected"));
         }
-        let only = match (found.spec.layout, found.newest()) {
-            (Layout::Tree, _) => None,
-            (Layout::Files, None) => Some(Vec::new()),
-            (Layout::Files, Some(newest)) => {
-                let tree = self.manifest(newest.manifest).await?;
-                Some(tree.entries.iter().map(|entry| entry.path.clone()).collect())
+        let newest = match found.newest() {
+            Some(newest) if found.spec.layout == Layout::Files || !found.spec.ignore.is_empty() => {
+                self.manifest(newest.manifest).await?
             }
+            _ => Arc::default(),
         };
+        let paths = newest.entries.iter().map(|entry| entry.path.clone());
+        let only = (found.spec.layout == Layout::Files).then(|| paths.collect());
         let tell = async |about| match self.replica().told(machine.clone(), about).await {
             Some(Told::Failed { code, why }) => Err(failed(&code, format!("{machine}: {why}"))),
             Some(told) => Ok(told),
@@ -95,26 +96,60 @@ impl QuorumContent {
                 return Err(unheard("it sent other files than it was asked for"));
             }
         }
-        let named = digest_of(encoded.as_slice());
-        self.keep(vec![(named, frame::pack(encoded.as_slice()).map_err(bad)?)]).await?;
+        let encoded = manifest::encode(&with_ignored(tree, &newest, &Patterns::new(&found.spec.ignore).map_err(bad)?));
+        let named = digest_of(&encoded);
+        self.keep(vec![(named, frame::pack(&encoded).map_err(bad)?)]).await?;
         Ok(named)
     }
+}
+
+/// Returns a member's tree with what the version before has at ignored paths, where its directory is still there. The member says
+/// nothing of those, and nobody has removed them from the set.
+fn with_ignored(mut tree: Manifest, before: &Manifest, ignore: &Patterns) -> Manifest {
+    let mut nodes: BTreeMap<_, _> = tree.entries.drain(..).map(|entry| (entry.path, entry.node)).collect();
+    for ManifestEntry { path, node } in before.entries.iter().filter(|entry| ignore.ignores(&entry.path)) {
+        let is_directory = |above| matches!(nodes.get(above), Some(ManifestNode::Directory { .. }));
+        if path.rsplit_once('/').is_none_or(|(above, _)| is_directory(above)) {
+            nodes.insert(path.clone(), node.clone());
+            if let (Some(all), Some(kept)) = (&mut tree.xattrs, before.xattrs.as_ref().and_then(|all| all.get(path))) {
+                all.insert(path.clone(), kept.clone());
+            }
+        }
+    }
+    tree.entries = nodes.into_iter().map(|(path, node)| ManifestEntry { path, node }).collect();
+    tree
 }
 
 fn is_made(set: &ConfigSet) -> bool {
     set.spec.overlays || set.spec.templates || set.spec.key.is_some()
 }
 
+/// For each set whose members were seen to make their own files: the revision since which they no longer do, if so.
+type Made = BTreeMap<SetName, Option<Revision>>;
+
+fn note_made(state: &State, made: &mut Made) {
+    made.retain(|name, _| state.set(name).is_some());
+    for (name, set) in state.sets() {
+        if is_made(set) {
+            made.insert(name.clone(), None);
+        } else if let Some(until) = made.get_mut(name) {
+            until.get_or_insert(set.modified);
+        }
+    }
+}
+
 /// Returns a set that is to be adopted from a member, if there is one: changed by hand there since its newest version. Not from
 /// whom it is tried later.
-fn drifted(state: &State, later: &Later) -> Option<(SetName, MachineName, u64)> {
+fn drifted(state: &State, later: &Later, made: &Made) -> Option<(SetName, MachineName, u64)> {
     for (name, set) in state.sets() {
         if set.spec.drift != DriftRule::Adopt || is_made(set) || set.rollout.is_some() {
             continue;
         }
         for (machine, known) in state.members_of(name, set) {
             let Some(sync) = state.sync(name, machine) else { continue };
-            let is_drift = matches!(sync.state, SyncState::Drifted { .. });
+            // What it said before is about a tree with its own layer alone, or its own words in the templates.
+            let is_of_published = made.get(name).is_none_or(|until| until.is_some_and(|until| sync.reported > until));
+            let is_drift = is_of_published && matches!(sync.state, SyncState::Drifted { .. });
             let is_now = !later.contains_key(&(name.clone(), machine.clone(), set.head));
             if is_now
                 && is_drift
@@ -138,10 +173,14 @@ pub(crate) async fn run(
 ) {
     // With the version that was made last: what comes after another one is another matter.
     let (mut later, mut paces) = (Later::new(), BTreeMap::<SetName, (u64, Pace)>::new());
+    let mut made = Made::new();
     loop {
+        let state = Arc::clone(&states.borrow_and_update());
+        note_made(&state, &mut made);
         let leads = reign.borrow_and_update().is_some();
         later.retain(|_, until| *until > Instant::now());
-        let found = if leads { drifted(&states.borrow_and_update(), &later) } else { None };
+        let found = if leads { drifted(&state, &later, &made) } else { None };
+        drop(state);
         if let Some((set, machine, head)) = found {
             let mut pace =
                 paces.remove(&set).filter(|(made, _)| *made == head).map_or_else(Pace::default, |(_, pace)| pace);

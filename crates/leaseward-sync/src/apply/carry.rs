@@ -289,7 +289,7 @@ pub(super) fn named(manifest: &Manifest) -> HashSet<&str> {
     manifest.entries.iter().map(|entry| entry.path.as_str()).collect()
 }
 
-/// The new version has a file where the program has a directory, or the other way round: the version wins. And what a
+/// The new version has a directory where the program has a file, or a file where it has made a directory just now: the version wins. And what a
 /// program takes away meanwhile is away.
 fn passed_over(done: Result<bool>) -> Result<bool> {
     use std::io::ErrorKind::{AlreadyExists, NotADirectory, NotFound};

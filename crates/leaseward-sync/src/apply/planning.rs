@@ -3,12 +3,12 @@
 //! Must stay true: nothing is written here; a target that is somebody else's, or has something mounted in it, is refused before
 //! anything else.
 
-use leaseward_state::config::{Digest, Manifest, ManifestNode};
+use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
 
 use super::plan::{Lender, Plan, plan, staying, unmet};
 use super::slot::{Standing, root_id};
 use super::{Applier, Names, Needs, drift};
-use crate::dir::Dir;
+use crate::dir::{Dir, Kind, is_shut, kind};
 use crate::error::{Error, Result};
 use crate::manifest::check;
 use crate::owner::Owners;
@@ -127,7 +127,38 @@ impl Applier {
         if exists && !self.target_is_ours()? && !self.may_replace(manifest)? {
             return Err(Error::TargetNotOurs { path: self.parent.path().join(&self.names.live) });
         }
+        if exists {
+            self.refuse_to_bury(manifest)?;
+        }
         Ok(exists)
+    }
+
+    /// Refuses a version that has a file or a link where programs have files in a directory: those could not be taken along.
+    fn refuse_to_bury(&self, manifest: &Manifest) -> Result<()> {
+        let Some(live) = self.live_manifest().filter(|_| !self.ignore.is_empty()) else { return Ok(()) };
+        let root = self.parent.child(&self.names.live)?;
+        let is_directory = |entry: &ManifestEntry| matches!(entry.node, ManifestNode::Directory { .. });
+        let may_be_one = |path: &&str| live.entry(path).is_some_and(is_directory) || self.ignore.ignores(path);
+        for above in manifest
+            .entries
+            .iter()
+            .filter(|entry| !is_directory(entry))
+            .map(|entry| entry.path.as_str())
+            .filter(may_be_one)
+        {
+            let dir = match root.child(above) {
+                Err(error) if is_shut(&error) => continue,
+                found => found?,
+            };
+            dir.roam_mount(&mut |path, _, _, stat| {
+                let path = format!("{above}/{path}");
+                match kind(stat) != Kind::Directory && self.ignore.ignores(&path) {
+                    true => Err(Error::TargetNotOurs { path: root.path().join(path) }),
+                    false => Ok(()),
+                }
+            })?;
+        }
+        Ok(())
     }
 
     /// Returns whether a target that is not ours holds nothing that could be lost.

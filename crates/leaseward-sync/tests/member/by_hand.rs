@@ -214,6 +214,22 @@ async fn a_file_that_becomes_a_programs_own_stays_in_both_layouts() {
 }
 
 #[tokio::test]
+async fn a_version_that_leaves_no_place_for_a_programs_files_waits_until_they_are_moved() {
+    for layout in [Layout::Tree, Layout::Files] {
+        let mut world = World::new();
+        world.keep("app", |spec| (spec.layout, spec.ignore) = (layout, vec!["**/*.db".to_owned()]));
+        world.want("app", world.voter.publish(1, &[("b/x", "1")]));
+        world.applied("app", 1).await;
+        fs::write(world.path("app/b/s.db"), "its own").unwrap();
+        world.want("app", world.voter.publish(2, &[("b", "a file")]));
+        world.until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if why.contains("LW0805"))).await;
+        assert_eq!(world.read("app/b/s.db"), "its own", "{layout:?}");
+        fs::remove_file(world.path("app/b/s.db")).unwrap();
+        world.applied("app", 2).await;
+    }
+}
+
+#[tokio::test]
 async fn what_a_version_has_where_programs_write_stands_in_until_one_does() {
     use std::io::Write as _;
     for layout in [Layout::Tree, Layout::Files] {
