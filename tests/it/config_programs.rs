@@ -181,6 +181,11 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
         assert_eq!(published(&lab, "web", &[("page", &format!("v{version}"))]), version);
         lab.until("it went round", async |lab| members(lab, "web").await, all_at("applied", version, 3)).await;
     }
+    // No rollout orders what a pin of everybody brings about, nor its end.
+    for (words, version) in [(&["pin", "web", "--version", "2", "-m", "back"][..], 2), (&["unpin", "web"], 3)] {
+        lab.works(&[&["config"], words].concat());
+        lab.until("they took turns", async |lab| members(lab, "web").await, all_at("applied", version, 3)).await;
+    }
     // Machines that serve are given other sets, whose first versions break the service, too.
     for (set, drain) in [("more", "drain=always"), ("once", "drain=first")] {
         let breaks = format!("cd $LEASEWARD_TARGET/../web; {}", reload.replace("$LEASEWARD_TARGET/", ""));
@@ -202,7 +207,7 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
     }
     let (served, failed) = (served.load(Ordering::Relaxed), std::mem::take(&mut *failed.lock().expect("no panic")));
     println!(
-        "{served} requests served, {} failed, during five rollouts of three members and the way back",
+        "{served} requests served, {} failed, during five rollouts of three members, a pin and the way back",
         failed.len()
     );
     let (count, first) = (failed.len(), failed.iter().take(3).collect::<Vec<_>>());
@@ -219,6 +224,49 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
     let events = lab.list_at(0, "/v1/events?kinds=config&prefix=web").await.unwrap_or_default();
     let drained = events.iter().filter(|event| event["data"]["phase"] == "draining").count();
     assert!(drained >= 12, "each member left its load balancer for each version: {drained}");
+}
+
+#[tokio::test]
+async fn members_that_refused_a_version_take_turns_for_it_and_one_that_dies_in_its_turn_stops_nobody() {
+    let checks: Vec<u16> = (0..3).map(|_| free_port()).collect();
+    let settings: Vec<String> = checks.iter().map(|port| format!("readiness = \"127.0.0.1:{port}\"")).collect();
+    let mut lab = lab(&settings).await;
+    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
+    let out = async || {
+        let mut out = Vec::new();
+        for (machine, port) in checks.iter().enumerate() {
+            out.extend((checked(*port).await == "drain\n").then_some(machine));
+        }
+        out
+    };
+    eventually("all serve", async || out().await.is_empty()).await;
+    let (good, hangs) = (lab.dir().join("good"), lab.dir().join("hangs"));
+    let check = format!("check.command=[\"sh\", \"-c\", \"test -e {} # {{tree}}\"]", good.display());
+    let reload = format!("reload.command=[\"sh\", \"-c\", \"while test -e {}; do sleep 0.05; done\"]", hangs.display());
+    let policy =
+        ["drain=always", "drain_wait=100ms", "rollout.max_unavailable=2", "rollout.max_failed=3", &check, &reload];
+    lab.works(&[&["config", "policy", "app"], &policy[..]].concat());
+    published(&lab, "app", &[("page", "v2")]);
+    lab.until("all refuse it", async |lab| members(lab, "app").await, all_at("rejected", 1, 3)).await;
+    for file in [&hangs, &good] {
+        fs::write(file, "").expect("written");
+    }
+    lab.works(&["config", "sync", "app"]);
+    let waits = async |lab: &Lab| {
+        let leases = lab.list_at(0, "/v1/leases?prefix=config-drain/").await?;
+        (leases.len() == 2 && leases.iter().any(|lease| lease["waiting"].as_array().is_some_and(|all| !all.is_empty())))
+            .then_some(())
+    };
+    lab.until_some("two have their turns, and the third one waits", waits).await;
+    eventually("two are out", async || out().await.len() == 2).await;
+    let first = out().await;
+    for machine in &first {
+        lab.kill_agent(*machine);
+    }
+    fs::remove_file(hangs).expect("removed");
+    let third = (0..3).find(|machine| !first.contains(machine)).expect("one serves");
+    let page = lab.set_dir(third, "app").join("page");
+    eventually("it has its turn", async || fs::read_to_string(&page).is_ok_and(|text| text == "v2")).await;
 }
 
 #[tokio::test]

@@ -274,7 +274,9 @@ impl<'a> Members<'a> {
             (0, false) => return self.all.len(),
             (most, _) => most as usize,
         };
-        let away = self.all.iter().filter(|member| !member.connected).count();
+        let is_drained =
+            |member: &Member<'_>| set.drains() && member.machine.cordoned.as_ref().is_some_and(|cordon| cordon.drains);
+        let away = self.all.iter().filter(|member| !member.connected || is_drained(member)).count();
         // Machines that are away for good must not stop it for ever.
         most.saturating_sub(away).max(1).saturating_sub(under_way)
     }

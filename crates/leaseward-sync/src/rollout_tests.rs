@@ -7,7 +7,7 @@ use leaseward_state::command::{OpenMachine, PublishSet, Reply};
 use leaseward_state::config::Digest;
 use leaseward_state::config::rollout::{Pin, Steer};
 use leaseward_state::config::spec::{DrainRule, SetSpec};
-use leaseward_state::machine::MachineProfile;
+use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{ClusterMillis, Command, Entry, Request, SessionId, Term, UnixMillis};
 
@@ -404,6 +404,16 @@ fn machines_that_are_away_do_not_stop_it_and_take_their_share_of_the_room() {
     assert_eq!(cluster.step(0), "d", "both are: it goes on, one at a time");
     cluster.applied(&["d"], 2);
     assert_eq!(cluster.step(0), "finish");
+}
+
+#[test]
+fn machines_that_an_operator_drained_take_their_share_of_the_room() {
+    let machines = ["a", "b", "c"];
+    let mut cluster =
+        Cluster::draining(&machines, &machines, RolloutRule { max_unavailable: 2, ..RolloutRule::default() });
+    let cordon = Cordon { why: "firmware".into(), drains: true, quarantine: false, until: None };
+    cluster.done(Command::Cordon { machine: name("c"), cordon: Some(cordon) });
+    assert_eq!((cluster.step(0), cluster.step(0)), ("a".into(), "wait".into()), "b is the last one that serves");
 }
 
 #[test]

@@ -42,6 +42,7 @@ use crate::readiness::Readiness;
 use crate::resume::{self, Memory};
 use crate::serving::{Ended, Serving};
 use crate::source::FromVoters;
+use crate::turns::Turns;
 
 /// How long an agent waits for the proof that its servers are dead before it opens a new session without it.
 const SWEEP_WITHIN: Duration = Duration::from_secs(10);
@@ -246,8 +247,9 @@ impl Agent {
         let mut sync_config = MemberConfig::new(&self.config.config_dir, self.config.data.join("sync"));
         sync_config.targets = self.config.targets.clone();
         let (machine, log_dir) = (self.config.machine.clone(), self.config.log_dir.clone());
-        let gate = Arc::clone(&self.config.readiness);
-        let drained = tokio::spawn(Arc::clone(&gate).follow(self.client.another(), machine.clone()));
+        let readiness = Arc::clone(&self.config.readiness);
+        let drained = tokio::spawn(Arc::clone(&readiness).follow(self.client.another(), machine.clone()));
+        let gate = Arc::new(Turns::new(self.client.another(), machine.clone(), readiness));
         let answering = tokio::spawn(questions::answer(self.client.another(), machine, log_dir, sync_config.clone()));
         let source = Arc::new(FromVoters::of(&self.client).beside(self.config.blobs.clone()));
         sync_config.facts = Facts { machine: self.config.machine.to_string(), labels: self.config.labels.clone() };

@@ -32,6 +32,7 @@ mod resume;
 mod rollouts;
 mod serving;
 mod source;
+mod turns;
 pub mod voter;
 
 pub use agent::{Agent, AgentConfig};

@@ -156,3 +156,9 @@ pub const CHECKER_GONE: Duration = Duration::from_secs(15);
 
 /// How often a machine that leaves its load balancer looks whether its sessions have ended.
 pub const SESSIONS_LOOK_EACH: Duration = Duration::from_millis(50);
+
+/// Of the leases under which machines leave their load balancers so many are tried, an entry each, before a machine stands in line for one.
+pub const TURNS_TRIED_MAX: u32 = 8;
+
+/// A machine that could not ask for such a lease asks again after this.
+pub const TURN_AGAIN_AFTER: Duration = Duration::from_millis(500);

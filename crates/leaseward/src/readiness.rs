@@ -5,7 +5,7 @@
 //! says it until it has heard what it is to have, and has it; one that serves goes on when it is given another set, until that asks it to
 //! leave; who waits for its sessions to end begins to count
 //! only after each load balancer that asks has heard of it.
-//! Left out on purpose: which sets ask for it, and when (`leaseward-sync`).
+//! Left out on purpose: which sets ask for it, and when (`leaseward-sync`); whose turn it is (`turns.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use leaseward_state::{MachineName, SetName};
-use leaseward_sync::member::{Gate, Leaving, had_sets};
+use leaseward_sync::member::had_sets;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -280,32 +280,44 @@ impl Readiness {
             sleep(SESSIONS_LOOK_EACH).await;
         }
     }
-}
 
-impl Gate for Readiness {
-    fn lacks(&self, set: &SetName) -> bool {
+    /// Returns whether load balancers may be sending requests here.
+    pub(crate) fn serves(&self) -> bool {
+        self.asked && self.why_not(None).is_none()
+    }
+
+    /// Waits until each load balancer that was told to drain has heard otherwise, unless the machine stays out. Cancel safe.
+    pub(crate) async fn is_known_to_be_back(&self) {
+        let drains = |(asked, told): &(Instant, bool)| *told && asked.elapsed() < CHECKER_GONE;
+        while self.serves() && self.now().checkers.values().any(drains) {
+            sleep(SESSIONS_LOOK_EACH).await;
+        }
+    }
+
+    /// As [`leaseward_sync::member::Gate::lacks`].
+    pub(crate) fn lacks(&self, set: &SetName) -> bool {
         let mut now = self.now();
         now.out.insert(set.clone());
         now.added.contains(set)
     }
 
-    fn leave<'a>(&'a self, set: &'a SetName, within: Duration) -> Leaving<'a> {
-        Box::pin(async move {
-            let first = {
-                let mut now = self.now();
-                now.added.remove(set) | now.out.insert(set.clone())
-            };
-            if !self.asked || within.is_zero() {
-                return;
-            }
-            if first {
-                info!(%set, "this machine leaves its load balancer");
-            }
-            timeout(within, self.sessions_end()).await.ok();
-        })
+    /// Takes the machine out because of a set. Returns when its sessions have ended, or after `within`.
+    pub(crate) async fn leave(&self, set: &SetName, within: Duration) {
+        let first = {
+            let mut now = self.now();
+            now.added.remove(set) | now.out.insert(set.clone())
+        };
+        if !self.asked || within.is_zero() {
+            return;
+        }
+        if first {
+            info!(%set, "this machine leaves its load balancer");
+        }
+        timeout(within, self.sessions_end()).await.ok();
     }
 
-    fn come_back(&self, set: &SetName) {
+    /// Puts the machine back, as far as this set is concerned.
+    pub(crate) fn come_back(&self, set: &SetName) {
         if self.now().out.remove(set) {
             info!(%set, "this machine is ready for its load balancer");
         }

@@ -164,12 +164,24 @@ pub trait Gate: Send + Sync + 'static {
     /// asked to leave; otherwise it is out from now on.
     fn lacks(&self, set: &SetName) -> bool;
 
+    /// Waits until the machine may leave: `most` machines are out at a time, one if that is 0. Cancel safe.
+    fn turn(&self, most: u32) -> Turning<'_> {
+        let _ = most;
+        Box::pin(async { None })
+    }
+
     /// Takes the machine out because of a set. Returns when its sessions have ended, or after `within`.
     fn leave<'a>(&'a self, set: &'a SetName, within: std::time::Duration) -> Leaving<'a>;
 
     /// Puts the machine back, as far as this set is concerned.
     fn come_back(&self, set: &SetName);
 }
+
+/// A machine's turn to be out of its load balancer. The next one has it once all clones are dropped.
+pub type Turn = Arc<dyn std::any::Any + Send + Sync>;
+
+/// A machine that waits for its turn; it gets none if it needs none.
+pub type Turning<'a> = Pin<Box<dyn Future<Output = Option<Turn>> + Send + 'a>>;
 
 /// A machine that leaves its load balancer.
 pub type Leaving<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;

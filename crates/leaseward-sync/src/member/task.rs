@@ -31,7 +31,7 @@ use super::fetch::{Failure, blocking};
 use super::hear::Watch;
 use super::prepare::Prepared;
 use super::witness::Seen;
-use super::{Claims, Gate, Report, Source, Wanted, WantedSet, WantedVersion, live_at};
+use super::{Claims, Gate, Report, Source, Turn, Wanted, WantedSet, WantedVersion, live_at};
 use crate::apply::{Live, SetDirs};
 use crate::error::{Error, Result};
 use crate::limits::{HELD_FOR, RETRY_FIRST, RETRY_LONGEST, WATCH_SETTLES};
@@ -137,6 +137,8 @@ pub(crate) struct Now {
     was_of_use: bool,
     /// The machine served before it was given the set: it has sessions, though it has no version.
     served_before: bool,
+    /// Other machines wait while this one is out.
+    turn: Option<Turn>,
     /// Since when its sessions are waited for, and for which version now.
     leaves: Option<(Instant, WantedVersion)>,
 }
@@ -186,6 +188,8 @@ impl SetTask {
                 let outcome = self.attempt(want).await;
                 if !matches!(outcome, Ok(Outcome::Superseded)) {
                     self.come_back_if_of_use();
+                    // Who has to stay out holds nobody else up.
+                    self.now.turn = None;
                 }
                 match outcome {
                     Ok(Outcome::Superseded) => {
@@ -426,20 +430,15 @@ impl SetTask {
         let is_news = self.is_news(&prepared, opened).await;
         self.stage(want, &prepared, opened).await?;
         let drains = is_news && self.drains(want);
-        if want.spec.reload.is_some() && is_news && !drains {
+        if want.spec.reload.is_some() && is_news || drains {
             // What comes now may take its time.
             self.progress(SyncState::OnDisk { version: goal.number }, goal.number).await;
         }
         if !self.still_wanted(|wanted| wanted.live == Some(goal)) {
             return Ok(Outcome::Superseded);
         }
-        if drains {
-            self.report(SyncState::Draining).await;
-            // A new machine was never in.
-            let within = if self.is_of_use() || self.now.served_before { want.spec.drain_ms } else { 0 };
-            if !self.leave_for(goal, Duration::from_millis(within)).await {
-                return Ok(Outcome::Superseded);
-            }
+        if drains && !self.leave_for(goal, &want.spec).await {
+            return Ok(Outcome::Superseded);
         }
         let switched = match is_news {
             true => self.switch_or_again(want, goal, opened).await,

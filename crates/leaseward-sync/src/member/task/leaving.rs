@@ -1,10 +1,12 @@
 //! The machine's place in its load balancer: when a set takes it out, and when it comes back.
 //!
 //! Must stay true: a machine that has never had a version is of no use yet, unless it served before it was given the set; one that is of
-//! use is taken out for no longer than a version needs.
+//! use is taken out for no longer than a version needs, and only in its turn.
 
 use std::time::Duration;
 
+use leaseward_state::config::SyncState;
+use leaseward_state::config::spec::SetSpec;
 use tokio::time::Instant;
 
 use super::SetTask;
@@ -18,25 +20,30 @@ impl SetTask {
         self.now.served_before |= self.gate.lacks(&self.set);
     }
 
-    async fn leave(&mut self, within: Duration) {
-        self.now.is_out = true;
-        self.gate.leave(&self.set, within).await;
-    }
-
-    /// As [`Self::leave`], for a version. Returns false as soon as another one is wanted, or nothing any more: what was taken back
-    /// meanwhile must not become live. It stays out then, and what was waited counts for the next one: somebody may publish more often than
-    /// sessions end.
-    pub(super) async fn leave_for(&mut self, goal: WantedVersion, within: Duration) -> bool {
-        let since = self.now.leaves.map_or_else(Instant::now, |(since, _)| since);
-        self.now.leaves = Some((since, goal));
-        let within = within.saturating_sub(since.elapsed());
+    /// Leaves for a version when it is this machine's turn, and waits for its sessions. Returns false as soon as another one is wanted, or
+    /// nothing any more: what was taken back meanwhile must not become live. If it has left it stays out then, and what was waited counts for the
+    /// next one: somebody may publish more often than sessions end.
+    pub(super) async fn leave_for(&mut self, goal: WantedVersion, spec: &SetSpec) -> bool {
         let (mut watching, set) = (self.wanted.clone(), self.set.clone());
         let is_other = |wanted: &Wanted| wanted.get(&set).and_then(|want| want.live) != Some(goal);
         tokio::select! {
             biased;
-            _ = watching.wait_for(is_other) => false,
-            () = self.leave(within) => true,
+            // Without the lock that it returns.
+            () = async { drop(watching.wait_for(is_other).await) } => false,
+            () = self.leave(goal, spec) => true,
         }
+    }
+
+    async fn leave(&mut self, goal: WantedVersion, spec: &SetSpec) {
+        if self.now.turn.is_none() {
+            self.now.turn = self.gate.turn(spec.rollout.max_unavailable).await;
+        }
+        self.report(SyncState::Draining).await;
+        // A new machine was never in.
+        let within = if self.is_of_use() || self.now.served_before { spec.drain_ms } else { 0 };
+        let since = self.now.leaves.map_or_else(Instant::now, |(since, _)| since);
+        (self.now.leaves, self.now.is_out) = (Some((since, goal)), true);
+        self.gate.leave(&self.set, Duration::from_millis(within).saturating_sub(since.elapsed())).await;
     }
 
     /// Returns whether programs have had a version here, and so the machine has its place in its load balancer: also while only half of one
@@ -61,5 +68,6 @@ impl SetTask {
         if std::mem::take(&mut self.now.is_out) {
             self.gate.come_back(&self.set);
         }
+        self.now.turn = None;
     }
 }

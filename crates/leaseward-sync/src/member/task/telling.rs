@@ -87,9 +87,9 @@ impl SetTask {
         let applied = self.now.live.map_or(0, |live| live.version);
         let report = Report { set: self.set.clone(), applied, state };
         if self.now.last.as_ref() != Some(&report) {
-            self.now.last = Some(report.clone());
             // Whoever no longer listens does not stop the sync.
-            let _ = self.reports.send(report).await;
+            let _ = self.reports.send(report.clone()).await;
+            self.now.last = Some(report);
         }
     }
 }

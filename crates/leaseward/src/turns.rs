@@ -1,0 +1,120 @@
+//! Machines take turns to be out of their load balancers, whatever makes them leave: a rollout, another try after a refusal, a pin, a
+//! restore.
+//!
+//! Must stay true: a machine that serves leaves for a config set only while it holds a lease `config-drain/N`, of which there are as many as
+//! the set allows machines to be out; it holds one for all its sets, and until its load balancers have heard that it is back. Whoever dies gives
+//! it up with his session.
+//! Left out on purpose: who goes first, and whether a version goes on at all (`leaseward-sync/rollout.rs`).
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use leaseward_state::{MachineName, SetName};
+use leaseward_sync::digest_of;
+use leaseward_sync::member::{Gate, Leaving, Turn, Turning};
+use tokio::sync::{Mutex, oneshot};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::{debug, warn};
+
+use crate::client::Client;
+use crate::cluster::{Cluster, LeaseRequest};
+use crate::error::Result;
+use crate::lease::Lease;
+use crate::limits::{CHECKER_GONE, TURN_AGAIN_AFTER, TURNS_TRIED_MAX};
+use crate::readiness::Readiness;
+
+/// A machine's place in its load balancers, among the other machines.
+pub(crate) struct Turns {
+    asker: Asker,
+    readiness: Arc<Readiness>,
+    /// The turn that a set of this machine has.
+    held: Mutex<Weak<DropGuard>>,
+}
+
+#[derive(Clone)]
+struct Asker {
+    cluster: Cluster,
+    machine: MachineName,
+}
+
+impl Turns {
+    pub(crate) fn new(client: Client, machine: MachineName, readiness: Arc<Readiness>) -> Self {
+        Self { asker: Asker { cluster: Cluster::with_client(client), machine }, readiness, held: Mutex::default() }
+    }
+
+    async fn take(&self, most: u32) -> Option<Turn> {
+        let mut held = self.held.lock().await;
+        if let Some(turn) = held.upgrade() {
+            return Some(turn);
+        }
+        if !self.readiness.serves() {
+            return None;
+        }
+        let (over, (came, has_come)) = (CancellationToken::new(), oneshot::channel());
+        let turn = Arc::new(over.clone().drop_guard());
+        let (asker, readiness) = (self.asker.clone(), Arc::clone(&self.readiness));
+        // A task of its own, so that it leaves the queue, or gives the lease back, when nobody waits for it any more.
+        tokio::spawn(async move {
+            let Some(lease) = asker.wait(most, &over).await else { return };
+            came.send(()).ok();
+            over.cancelled().await;
+            timeout(CHECKER_GONE, readiness.is_known_to_be_back()).await.ok();
+            drop(lease);
+        });
+        has_come.await.ok();
+        *held = Arc::downgrade(&turn);
+        Some(turn)
+    }
+}
+
+impl Asker {
+    /// Waits for one of `most` leases, through outages, too; `None` once it is `over`.
+    async fn wait(&self, most: u32, over: &CancellationToken) -> Option<Lease> {
+        let mut is_said = false;
+        while !over.is_cancelled() {
+            match self.acquire(most, over).await {
+                Ok(lease) => return Some(lease),
+                Err(error) if is_said || over.is_cancelled() => debug!(%error, "no turn"),
+                Err(error) => warn!(%error, "no turn to leave the load balancer yet: the version waits"),
+            }
+            is_said = true;
+            sleep(TURN_AGAIN_AFTER).await;
+        }
+        None
+    }
+
+    async fn acquire(&self, most: u32, over: &CancellationToken) -> Result<Lease> {
+        // Machines begin at different ones, so that few ask in vain.
+        let [a, b, c, d, ..] = digest_of(self.machine.as_str().as_bytes()).0;
+        let own = u64::from(u32::from_le_bytes([a, b, c, d]));
+        let request = |next: u32| -> Result<LeaseRequest> {
+            let lease = self.cluster.lease(format!("config-drain/{}", (own + u64::from(next)) % u64::from(most)))?;
+            Ok(lease.owner(self.machine.as_str()).until_cancelled(over.clone()))
+        };
+        for next in (0..most.min(TURNS_TRIED_MAX)).filter(|_| most > 1) {
+            if let Some(lease) = request(next)?.try_acquire().await? {
+                return Ok(lease);
+            }
+        }
+        request(0)?.acquire().await
+    }
+}
+
+impl Gate for Turns {
+    fn lacks(&self, set: &SetName) -> bool {
+        self.readiness.lacks(set)
+    }
+
+    fn turn(&self, most: u32) -> Turning<'_> {
+        Box::pin(self.take(most.max(1)))
+    }
+
+    fn leave<'a>(&'a self, set: &'a SetName, within: Duration) -> Leaving<'a> {
+        Box::pin(self.readiness.leave(set, within))
+    }
+
+    fn come_back(&self, set: &SetName) {
+        self.readiness.come_back(set);
+    }
+}
