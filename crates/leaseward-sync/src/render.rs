@@ -163,7 +163,7 @@ pub(crate) fn render(
         }
         let mut to = path.clone();
         if template {
-            bytes = fill_in(&path, &bytes, facts, key.is_some())?;
+            bytes = fill_in(&path, &bytes, facts, mode & 0o077 == 0)?;
             to.truncate(path.len() - TEMPLATE.len());
             if let Some(all) = &mut xattrs
                 && let Some(found) = all.remove(&path)

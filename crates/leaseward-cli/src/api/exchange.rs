@@ -129,7 +129,8 @@ impl Api {
             why = why.hint("--consistency stale      what this node knew when it heard a leader last");
         }
         match why.code.as_str() {
-            code if is_of_one_node(code) => Outcome::Declined(why),
+            // The disks of the others may have room.
+            code if is_of_one_node(code) || code == "LW0605" => Outcome::Declined(why),
             "LW0502" if changes(method, path) => Outcome::Said(Err(unknown(path, why.what()))),
             _ => Outcome::Said(Err(why)),
         }
@@ -289,6 +290,14 @@ mod tests {
             }
         });
         address
+    }
+
+    #[tokio::test]
+    async fn a_node_whose_disk_is_full_keeps_nobody_from_the_others() {
+        let (full, (well, _)) = (refusing("LW0605").await, alive(Duration::ZERO).await);
+        let change = async |api: Api| api.call::<Value>(Method::PUT, "/change", Some(&json!({}))).await;
+        change(of(&[&full, &well])).await.expect("the other one takes it");
+        assert_eq!(change(of(&[&full])).await.expect_err("nobody does").code, "LW0605");
     }
 
     fn of(addresses: &[&String]) -> Api {

@@ -152,7 +152,6 @@ fn set_modes(listing: &ManifestListing, to: &Path) -> Result<(), Diagnostic> {
 
 /// Writes a version into a tar file.
 async fn into_tar(listing: &ManifestListing, to: &Path, contents: Contents<'_>) -> Result<(), Diagnostic> {
-    let open = |place: &Path| std::fs::File::create(place).map_err(failed(place));
     if to == Path::new("-") {
         let out = std::io::stdout().as_fd().try_clone_to_owned().map_err(failed(to))?;
         return pack(listing, out.into(), to, contents).await;
@@ -160,10 +159,11 @@ async fn into_tar(listing: &ManifestListing, to: &Path, contents: Contents<'_>) 
     // Where a name leads elsewhere, the file there is meant; a pipe or a device takes it as it comes.
     let place = std::fs::canonicalize(to).unwrap_or_else(|_| to.to_owned());
     if std::fs::metadata(&place).is_ok_and(|there| !there.is_file()) {
-        return pack(listing, open(&place)?, &place, contents).await;
+        return pack(listing, std::fs::File::create(&place).map_err(failed(&place))?, &place, contents).await;
     }
     let unfinished = Unfinished::beside(&place)?;
-    pack(listing, open(unfinished.path())?, unfinished.path(), contents).await?;
+    // It may hold secrets, and files for their owners alone.
+    pack(listing, create_new(unfinished.path(), 0o600)?, unfinished.path(), contents).await?;
     std::fs::rename(unfinished.path(), &place).map_err(failed(to))
 }
 

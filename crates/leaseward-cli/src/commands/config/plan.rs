@@ -12,6 +12,7 @@ use leaseward_http::model::{
 use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
 
 use super::files::listing;
+use crate::commands::wait::absent;
 use crate::diagnostic::Diagnostic;
 use crate::printer::note;
 use crate::route::Route;
@@ -38,8 +39,7 @@ pub(super) async fn confirm(
     };
     let now = if version == 0 { Vec::new() } else { listing(session, set, version).await?.entries };
     let mut told = told(set, version, &changes(&now, next), policy);
-    if version != 0 {
-        let members: MemberSyncList = session.api.list(Route::set(set)?.then("members")).await?;
+    if let Some(members) = absent(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)? {
         told.extend(edits_lost(&members.items));
     }
     if is_dry_run {
