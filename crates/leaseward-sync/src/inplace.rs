@@ -101,6 +101,11 @@ impl InPlace {
     /// # Errors
     /// [`Error::Busy`] if another process has it open, [`Error::Io`], [`Error::DiskFull`].
     pub fn open(dirs: &SetDirs) -> Result<Self> {
+        Self::open_beside(dirs, &Patterns::default())
+    }
+
+    /// As [`InPlace::open`], where programs write these paths themselves: they may have done so since the death.
+    pub(crate) fn open_beside(dirs: &SetDirs, ignore: &Patterns) -> Result<Self> {
         std::fs::create_dir_all(&dirs.target).map_err(at("make directory", &dirs.target))?;
         std::fs::create_dir_all(&dirs.state_dir).map_err(at("make directory", &dirs.state_dir))?;
         let lock = Lock::take(&dirs.state_dir.join("lock"))?;
@@ -111,7 +116,7 @@ impl InPlace {
             state_dir,
             live: None,
             ready: None,
-            ignore: Patterns::default(),
+            ignore: ignore.clone(),
             owners: Owners::default(),
             reserve: RESERVE_BYTES,
             back: Back::default(),

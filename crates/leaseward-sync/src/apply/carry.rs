@@ -6,7 +6,8 @@
 //! has been at the same path there since: its later word stands, and is not even replaced for a moment that it could miss.
 //! What the file system will not link (protected files of other users, a file with too many names) is moved once the switch is
 //! durable, and what cannot be moved either is said and stays in the old tree.
-//! Left out on purpose: a death between the exchange and the end of this. Then the old tree, which is kept, has it.
+//! Left out on purpose: a death between the exchange and the end of this; a program's first write, in the moment of the exchange, where the new
+//! version brings another file. Then the old tree, which is kept, has it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -75,14 +76,8 @@ impl Carried {
             let Some(to) = below(trees.to, path, |into| into.inode(name))? else { continue };
             let keep = |dir: &Dir| {
                 let Some(stat) = dir.stat(name)?.filter(|stat| kind(stat) != Kind::Directory) else { return Ok(None) };
-                let is_as_put = || {
-                    let found = old
-                        .and_then(|old| old.entry(path))
-                        .map(|was| differs(&was.node, (None, None), (dir, name), &stat, None));
-                    matches!(found, Some(Ok(drift)) if drift != Some(DriftKind::Content))
-                };
                 // One that both trees share is followed, too: its program may replace it at any moment.
-                if dir.inode(name)? != Some(to) && is_as_put() {
+                if dir.inode(name)? != Some(to) && old.is_some_and(|old| is_as_put(old, path, (dir, name), &stat)) {
                     return Ok(None);
                 }
                 self.taken.insert((path.to_owned(), name.to_owned()), Taken { to, directory: false });
@@ -285,11 +280,17 @@ fn is_other(taken: Taken, trees: Trees<'_>, path: &str, dir: &Dir, name: &OsStr,
     }
 }
 
+/// Returns whether what stands at a path has the content that its version put there.
+pub(super) fn is_as_put(version: &Manifest, path: &str, place: (&Dir, &OsStr), stat: &Stat) -> bool {
+    let found = version.entry(path).map(|put| differs(&put.node, (None, None), place, stat, None));
+    matches!(found, Some(Ok(drift)) if drift != Some(DriftKind::Content))
+}
+
 pub(super) fn named(manifest: &Manifest) -> HashSet<&str> {
     manifest.entries.iter().map(|entry| entry.path.as_str()).collect()
 }
 
-/// The new version has a directory where the program has a file, or a file where it has made a directory just now: the version wins. And what a
+/// The new version has a file where the program has made a directory since the plan, or the other way round: the version wins. And what a
 /// program takes away meanwhile is away.
 fn passed_over(done: Result<bool>) -> Result<bool> {
     use std::io::ErrorKind::{AlreadyExists, NotADirectory, NotFound};

@@ -3,12 +3,16 @@
 //! Must stay true: nothing is written here; a target that is somebody else's, or has something mounted in it, is refused before
 //! anything else.
 
-use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
+use std::ffi::OsStr;
 
+use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
+use rustix::fs::Stat;
+
+use super::carry::is_as_put;
 use super::plan::{Lender, Plan, plan, staying, unmet};
 use super::slot::{Standing, root_id};
 use super::{Applier, Names, Needs, drift};
-use crate::dir::{Dir, Kind, is_shut, kind};
+use crate::dir::{Dir, Kind, Parents, is_shut, kind};
 use crate::error::{Error, Result};
 use crate::manifest::check;
 use crate::owner::Owners;
@@ -133,30 +137,18 @@ impl Applier {
         Ok(exists)
     }
 
-    /// Refuses a version that has a file or a link where programs have files in a directory: those could not be taken along.
+    /// Refuses a version that has a file or a link where programs have files in a directory, or a directory where they have a file: those could not be taken along. The way back
+    /// to the version before waits for nobody.
     fn refuse_to_bury(&self, manifest: &Manifest) -> Result<()> {
         let Some(live) = self.live_manifest().filter(|_| !self.ignore.is_empty()) else { return Ok(()) };
         let root = self.parent.child(&self.names.live)?;
-        let is_directory = |entry: &ManifestEntry| matches!(entry.node, ManifestNode::Directory { .. });
-        let may_be_one = |path: &&str| live.entry(path).is_some_and(is_directory) || self.ignore.ignores(path);
-        for above in manifest
-            .entries
-            .iter()
-            .filter(|entry| !is_directory(entry))
-            .map(|entry| entry.path.as_str())
-            .filter(may_be_one)
-        {
-            let dir = match root.child(above) {
-                Err(error) if is_shut(&error) => continue,
-                found => found?,
-            };
-            dir.roam_mount(&mut |path, _, _, stat| {
-                let path = format!("{above}/{path}");
-                match kind(stat) != Kind::Directory && self.ignore.ignores(&path) {
-                    true => Err(Error::TargetNotOurs { path: root.path().join(path) }),
-                    false => Ok(()),
-                }
-            })?;
+        for entry in &manifest.entries {
+            let Some(path) = buried(&root, &live, entry, &self.ignore)? else { continue };
+            let path = root.path().join(path);
+            if self.previous_manifest().is_none_or(|(_, previous)| **previous != *manifest) {
+                return Err(Error::TargetNotOurs { path });
+            }
+            tracing::warn!(path = %path.display(), "the version before has no place for it: it stays in the tree that is kept");
         }
         Ok(())
     }
@@ -179,6 +171,37 @@ impl Applier {
             }
             _ => self.prepare(manifest, &|_| false),
         }
+    }
+}
+
+/// Returns the first file of a program in the live tree for which an entry of the next version leaves no place.
+fn buried(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: &Patterns) -> Result<Option<String>> {
+    let is_directory = |entry: &ManifestEntry| matches!(entry.node, ManifestNode::Directory { .. });
+    let is_a_programs = |path: &str, place: (&Dir, &OsStr), stat: &Stat| {
+        kind(stat) != Kind::Directory && ignore.ignores(path) && !is_as_put(live, path, place, stat)
+    };
+    let at = entry.path.as_str();
+    let mut first = None;
+    let looked = match is_directory(entry) {
+        true if ignore.ignores(at) => Parents::new(root).of(at).and_then(|(dir, name)| {
+            let found = dir.stat(name)?.filter(|stat| is_a_programs(at, (dir, name.as_ref()), stat));
+            first = found.map(|_| at.to_owned());
+            Ok(())
+        }),
+        false if ignore.ignores(at) || live.entry(at).is_some_and(is_directory) => root.child(at).and_then(|below| {
+            below.roam_mount(&mut |path, dir, name, stat| {
+                let path = format!("{at}/{path}");
+                if first.is_none() && is_a_programs(&path, (dir, name), stat) {
+                    first = Some(path);
+                }
+                Ok(())
+            })
+        }),
+        _ => Ok(()),
+    };
+    match looked {
+        Err(error) if !is_shut(&error) => Err(error),
+        _ => Ok(first),
     }
 }
 

@@ -44,6 +44,20 @@ fn a_switch_that_failed_halfway_is_played_when_the_set_is_opened_and_nothing_els
 }
 
 #[test]
+fn what_a_program_wrote_since_is_not_replaced_by_a_switch_that_is_played_later() {
+    let (place, ignore) = (Place::new(), Patterns::new(&["z".to_owned()]).unwrap());
+    let open = || InPlace::open_beside(&place.dirs, &ignore).unwrap().with_reserve(0);
+    let (mut first, two) = (open(), published(&[(SHUT, "2"), ("z", "2")]));
+    place.apply(&mut first, 1, &published(&[("z", "1")])).unwrap();
+    fails_halfway(&place, &mut first, 2, &two);
+    drop(first);
+    fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
+    fs::write(place.dirs.target.join("z"), "its own").unwrap();
+    place.apply(&mut open(), 2, &two).unwrap();
+    place.has(&[(SHUT, "2"), ("z", "its own")]);
+}
+
+#[test]
 fn what_is_staged_for_one_version_is_never_put_for_another_whoever_dies_in_between() {
     for is_unstaged in [false, true] {
         let place = Place::new();

@@ -58,7 +58,11 @@ impl InPlace {
                 None => continue,
                 Some(DriftKind::Missing) => {}
                 Some(DriftKind::Content) if self.is_in_the_way(root, entry)? => return not_ours(),
-                Some(DriftKind::Content) if self.is_a_programs(root, entry)? => continue,
+                Some(DriftKind::Content) if self.is_a_programs(root, entry)? => match entry.node {
+                    // What is below it has no place.
+                    ManifestNode::Directory { .. } => return not_ours(),
+                    _ => continue,
+                },
                 Some(_) if self.is_in_live(&entry.path) || self.is_ours(root, &entry.path)? => {}
                 // A program has made it its own since this version was published.
                 Some(_) if self.ignore.ignores(&entry.path) => continue,
@@ -76,10 +80,9 @@ impl InPlace {
         Ok(changed)
     }
 
-    /// Returns whether a program has written its own file where the version has one that only stands in for it.
+    /// Returns whether a program has written its own file where the version has something.
     fn is_a_programs(&self, root: &Dir, entry: &ManifestEntry) -> Result<bool> {
-        let is_file = !matches!(entry.node, ManifestNode::Directory { .. });
-        Ok(is_file && self.ignore.ignores(&entry.path) && !self.is_ours(root, &entry.path)?)
+        Ok(self.ignore.ignores(&entry.path) && !self.is_ours(root, &entry.path)?)
     }
 
     /// Returns whether a directory in which somebody has something stands where a file of the version belongs.
@@ -208,7 +211,7 @@ impl InPlace {
             let stands = || matches!(Parents::new(root).of(path).and_then(|(dir, name)| dir.stat(name)), Ok(Some(_)));
             match begun.manifest.entry(path) {
                 Some(entry) if difference(root, entry, &begun.manifest, None)? != Some(DriftKind::Content) => {}
-                Some(_) if is_others()? => return not_ours(),
+                Some(entry) if is_others()? || self.is_a_programs(root, entry)? => return not_ours(),
                 Some(_) => by_hand.replaced.extend(self.changed_by_hand(root, path)?),
                 None if matches!(op, Op::RemoveDirectory(_)) || !stands() => {}
                 None if is_others()? => return not_ours(),

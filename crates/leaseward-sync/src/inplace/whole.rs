@@ -63,7 +63,7 @@ impl InPlace {
 ///
 /// # Errors
 /// As [`InPlace::open`].
-pub(crate) fn open_files(dirs: &SetDirs) -> Result<InPlace> {
+pub(crate) fn open_files(dirs: &SetDirs, ignore: &Patterns) -> Result<InPlace> {
     if Applier::was_here(dirs) {
         match Applier::open(dirs) {
             Ok(applier) => from_tree(applier, dirs)?,
@@ -72,7 +72,7 @@ pub(crate) fn open_files(dirs: &SetDirs) -> Result<InPlace> {
             Err(error) => tracing::info!(%error, "what was kept as a whole tree is not known any more"),
         }
     }
-    InPlace::open(dirs)
+    InPlace::open_beside(dirs, ignore)
 }
 
 fn from_tree(applier: Applier, dirs: &SetDirs) -> Result<()> {
@@ -96,7 +96,7 @@ pub(crate) fn open_tree(dirs: &SetDirs, ignore: &Patterns) -> Result<Applier> {
         return Applier::open_beside(dirs, ignore);
     }
     // An interrupted switch is played to its end. What one left that could not be is changed by hand, for whole trees.
-    let mut files = InPlace::open(dirs)?;
+    let mut files = InPlace::open_beside(dirs, ignore)?;
     let live = files.live.clone();
     files.clear_stage()?;
     if let Some((_, manifest)) = &live

@@ -27,7 +27,7 @@ impl Disk {
     pub(crate) fn open(dirs: &SetDirs, layout: Layout, ignore: &Patterns, reserve: u64) -> Result<Self> {
         Ok(match layout {
             Layout::Tree => Self::Tree(Box::new(whole::open_tree(dirs, ignore)?.with_reserve(reserve))),
-            Layout::Files => Self::Files(Box::new(whole::open_files(dirs)?.with_reserve(reserve))),
+            Layout::Files => Self::Files(Box::new(whole::open_files(dirs, ignore)?.with_reserve(reserve))),
         })
     }
 

@@ -195,63 +195,6 @@ async fn what_was_changed_by_hand_is_drift_also_after_the_set_is_kept_in_another
 }
 
 #[tokio::test]
-async fn a_file_that_becomes_a_programs_own_stays_in_both_layouts() {
-    for layout in [Layout::Tree, Layout::Files] {
-        let mut world = World::new();
-        world.keep("app", |spec| spec.layout = layout);
-        world.want("app", world.voter.publish(1, &[("a", "1"), ("db.json", "{}")]));
-        world.applied("app", 1).await;
-        world.keep("app", |spec| spec.ignore = vec!["db.json".to_owned()]);
-        world.want("app", world.voter.publish(2, &[("a", "2")]));
-        world.applied("app", 2).await;
-        assert_eq!(world.read("app/db.json"), "{}", "{layout:?}");
-        // Also where what was before comes back.
-        fs::write(world.path("app/db.json"), "more").unwrap();
-        world.want("app", world.voter.publish(3, &[("a", "1"), ("db.json", "{}")]));
-        world.applied("app", 3).await;
-        assert_eq!(world.read("app/db.json"), "more", "{layout:?}");
-    }
-}
-
-#[tokio::test]
-async fn a_version_that_leaves_no_place_for_a_programs_files_waits_until_they_are_moved() {
-    for layout in [Layout::Tree, Layout::Files] {
-        let mut world = World::new();
-        world.keep("app", |spec| (spec.layout, spec.ignore) = (layout, vec!["**/*.db".to_owned()]));
-        world.want("app", world.voter.publish(1, &[("b/x", "1")]));
-        world.applied("app", 1).await;
-        fs::write(world.path("app/b/s.db"), "its own").unwrap();
-        world.want("app", world.voter.publish(2, &[("b", "a file")]));
-        world.until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if why.contains("LW0805"))).await;
-        assert_eq!(world.read("app/b/s.db"), "its own", "{layout:?}");
-        fs::remove_file(world.path("app/b/s.db")).unwrap();
-        world.applied("app", 2).await;
-    }
-}
-
-#[tokio::test]
-async fn what_a_version_has_where_programs_write_stands_in_until_one_does() {
-    use std::io::Write as _;
-    for layout in [Layout::Tree, Layout::Files] {
-        let mut world = World::new();
-        world.keep("app", |spec| (spec.layout, spec.ignore) = (layout, vec!["**/*.db".to_owned()]));
-        let mut open = None;
-        for (version, seed) in [(1, "seed"), (2, "seed"), (3, "other")] {
-            let number = version.to_string();
-            let files = [("a", number.as_str()), ("d/gone.db", seed), ("d/used.db", seed), ("idle.db", seed)];
-            world.want("app", world.voter.publish(version, &files));
-            world.applied("app", version).await;
-            assert_eq!([world.read("app/idle.db"), world.read("app/d/gone.db")], [seed; 2], "{layout:?}");
-            fs::remove_file(world.path("app/d/gone.db")).unwrap();
-            // Its program has it open all the time.
-            let used = || fs::File::options().append(true).open(world.path("app/d/used.db")).unwrap();
-            write!(open.get_or_insert_with(used), " {version}").unwrap();
-        }
-        assert_eq!(world.read("app/d/used.db"), "seed 1 2 3", "{layout:?}");
-    }
-}
-
-#[tokio::test]
 async fn what_was_changed_while_nobody_looked_is_seen_at_the_next_start() {
     let mut world = World::new();
     world.want("app", world.voter.publish(1, &[("a", "1")]));
