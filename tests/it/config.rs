@@ -73,6 +73,17 @@ async fn a_staged_first_version_that_one_member_refuses_is_live_nowhere() {
 }
 
 #[tokio::test]
+async fn a_server_that_needs_a_first_version_does_not_wait_until_that_has_proven_itself() {
+    let lab = lab(&[String::new(), String::new(), String::new()]).await;
+    lab.works(&["config", "policy", "app", "rollout.canaries=1", "rollout.bake=10m"]);
+    published(&lab, "app", &[("a", "1")]);
+    let file = lab.dir().join("needs.toml");
+    fs::write(&file, "command = [\"sleep\", \"1000\"]\ncandidates = [\"m3\"]\nconfig = [\"app\"]\n").expect("written");
+    lab.works(&["server", "apply", "-f", file.to_str().expect("text")]);
+    assert_eq!([0, 1, 2].map(|machine| here(&lab, machine, "app", "a")), ["1", "", "1"]);
+}
+
+#[tokio::test]
 async fn a_bad_version_stops_at_its_canary_and_everybody_goes_back_by_himself() {
     let lab = lab(&["labels = { role = \"canary\" }".into(), String::new(), String::new()]).await;
     let check = "check.command=[\"sh\", \"-c\", \"! grep -q bad {tree}/app.conf\"]";
@@ -361,6 +372,9 @@ async fn a_secret_is_read_by_its_members_alone() {
     let copy = copy.to_str().expect("text");
     lab.works(&["config", "pull", "vault", "--to", copy, "--key", key]);
     lab.works(&["config", "verify", "vault", "--dir", copy, "--key", key]);
+    let tar = format!("{copy}.tar");
+    lab.works(&["config", "pull", "vault", "--tar", &tar, "--key", key]);
+    assert_eq!(fs::metadata(&tar).expect("it is there").permissions().mode() & 0o077, 0);
     fs::write(keys.path().join("copy/db.conf"), "password = hunter1\n").expect("written");
     let (code, said, _) = lab.run(&["config", "verify", "vault", "--dir", copy, "--key", key]);
     assert!(code == Some(1) && said.contains("content  db.conf"), "{said}");

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leaseward_tests::{Lab, PATIENCE, binary, eventually, free_port, is_root};
+use leaseward_tests::{Lab, PATIENCE, eventually, free_port, is_root};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
@@ -53,10 +53,10 @@ impl Drop for Backend {
 }
 
 /// A program that ends with this value, and everything that it started: the workers of a dead nginx go on.
-struct Program(Child);
+pub(crate) struct Program(Child);
 
 impl Program {
-    fn start(command: &mut Command) -> Self {
+    pub(crate) fn start(command: &mut Command) -> Self {
         use std::os::unix::process::CommandExt as _;
         Self(command.process_group(0).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts"))
     }
@@ -101,7 +101,7 @@ async fn answered(port: u16) -> Result<(String, String), String> {
 }
 
 /// Returns what a machine answers HAProxy's agent check.
-async fn checked(port: u16) -> String {
+pub(crate) async fn checked(port: u16) -> String {
     let mut answer = String::new();
     if let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)).await {
         timeout(PATIENCE, stream.read_to_string(&mut answer)).await.ok();
@@ -224,70 +224,6 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
     let events = lab.list_at(0, "/v1/events?kinds=config&prefix=web").await.unwrap_or_default();
     let drained = events.iter().filter(|event| event["data"]["phase"] == "draining").count();
     assert!(drained >= 12, "each member left its load balancer for each version: {drained}");
-}
-
-#[tokio::test]
-async fn members_that_refused_a_version_take_turns_for_it_and_one_that_dies_in_its_turn_stops_nobody() {
-    let checks: Vec<u16> = (0..3).map(|_| free_port()).collect();
-    let settings: Vec<String> = checks.iter().map(|port| format!("readiness = \"127.0.0.1:{port}\"")).collect();
-    let mut lab = lab(&settings).await;
-    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
-    let out = async || {
-        let mut out = Vec::new();
-        for (machine, port) in checks.iter().enumerate() {
-            out.extend((checked(*port).await == "drain\n").then_some(machine));
-        }
-        out
-    };
-    eventually("all serve", async || out().await.is_empty()).await;
-    let (good, hangs) = (lab.dir().join("good"), lab.dir().join("hangs"));
-    let check = format!("check.command=[\"sh\", \"-c\", \"test -e {} # {{tree}}\"]", good.display());
-    let reload = format!("reload.command=[\"sh\", \"-c\", \"while test -e {}; do sleep 0.05; done\"]", hangs.display());
-    let policy =
-        ["drain=always", "drain_wait=100ms", "rollout.max_unavailable=2", "rollout.max_failed=3", &check, &reload];
-    lab.works(&[&["config", "policy", "app"], &policy[..]].concat());
-    published(&lab, "app", &[("page", "v2")]);
-    lab.until("all refuse it", async |lab| members(lab, "app").await, all_at("rejected", 1, 3)).await;
-    for file in [&hangs, &good] {
-        fs::write(file, "").expect("written");
-    }
-    lab.works(&["config", "sync", "app"]);
-    let waits = async |lab: &Lab| {
-        let leases = lab.list_at(0, "/v1/leases?prefix=config-drain/").await?;
-        (leases.len() == 2 && leases.iter().any(|lease| lease["waiting"].as_array().is_some_and(|all| !all.is_empty())))
-            .then_some(())
-    };
-    lab.until_some("two have their turns, and the third one waits", waits).await;
-    eventually("two are out", async || out().await.len() == 2).await;
-    let first = out().await;
-    for machine in &first {
-        lab.kill_agent(*machine);
-    }
-    fs::remove_file(hangs).expect("removed");
-    let third = (0..3).find(|machine| !first.contains(machine)).expect("one serves");
-    let page = lab.set_dir(third, "app").join("page");
-    eventually("it has its turn", async || fs::read_to_string(&page).is_ok_and(|text| text == "v2")).await;
-}
-
-#[tokio::test]
-async fn a_clone_of_a_member_gets_no_requests_beside_its_original() {
-    let (checks, of_clone) = (free_port(), free_port());
-    let lab = lab(&[format!("readiness = \"127.0.0.1:{checks}\"")]).await;
-    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
-    eventually("the original serves", async || checked(checks).await == "ready up\n").await;
-    // All that says that it was ready before.
-    let data = lab.dir().join("clone/agent");
-    fs::create_dir_all(&data).expect("a directory");
-    fs::copy(lab.dir().join("m1/agent/introduced"), data.join("introduced")).expect("copied");
-    let settings = fs::read_to_string(lab.dir().join("m1.toml")).expect("its settings");
-    let settings = settings
-        .replace("/m1\"", "/clone\"")
-        .replace(&format!("readiness = \"127.0.0.1:{checks}"), &format!("readiness = \"127.0.0.1:{of_clone}"));
-    let file = lab.dir().join("clone.toml");
-    fs::write(&file, settings).expect("written");
-    let _clone = Program::start(Command::new(binary()).args(["agent", "--config"]).arg(file));
-    eventually("no version would reach it", async || checked(of_clone).await == "drain\n").await;
-    assert_eq!(checked(checks).await, "ready up\n");
 }
 
 fn nginx() -> Option<PathBuf> {

@@ -13,6 +13,7 @@ mod config_large;
 mod config_programs;
 mod config_shown;
 mod config_spread;
+mod config_turns;
 mod console;
 mod crash;
 mod demo;

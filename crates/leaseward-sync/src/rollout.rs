@@ -110,7 +110,13 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     let proven = match quiet_for {
         Some(quiet) if quiet >= bake => true,
         Some(quiet) if members.under_way() == 0 && !rollout.released.is_empty() => {
-            return Next::Wait(Some(bake - quiet));
+            // A server that waits for a first version would be given up before its machine's turn.
+            let needing = needing(state, name);
+            let needy = names(unreleased().filter(|member| needing.contains(member.name)));
+            return match members.room(set, 0).min(needy.len()) {
+                0 => Next::Wait(Some(bake - quiet)),
+                room => release(state, name, set, needy.into_iter().take(room).collect()),
+            };
         }
         _ => rollout.released.is_empty(),
     };
@@ -179,6 +185,13 @@ fn next_back(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, 
         false if room > 0 => release(state, name, set, others.into_iter().take(room).collect()),
         _ => Next::Wait(None),
     }
+}
+
+/// Returns the machines that have no version of a set, and a server that needs one.
+fn needing<'a>(state: &'a State, name: &SetName) -> BTreeSet<&'a MachineName> {
+    let servers = state.servers().filter(|(_, server)| server.spec.needs_sets.iter().any(|set| set == name.as_str()));
+    let machines = servers.filter_map(|(_, server)| Some(&server.assignment()?.machine));
+    machines.filter(|machine| state.sync(name, machine).is_none_or(|sync| sync.applied == 0)).collect()
 }
 
 /// Gives these their turn, unless they would leave their load balancers while others are out of them for another set.

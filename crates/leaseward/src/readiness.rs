@@ -49,15 +49,18 @@ pub struct Readiness {
     drained_at: PathBuf,
     /// A file that is there once the machine was ready for the first time.
     introduced_at: PathBuf,
+    /// A file that names the sets which the machine was given while it served, a line each: it does so under its next agent, too.
+    added_at: PathBuf,
 }
 
 #[derive(Debug, Default)]
 struct Now {
     /// Sets that asked the machine to leave.
     out: BTreeSet<SetName>,
-    /// Sets that the machine was given while it served, and for which it has not left yet: only who asks for one of them hears that it
-    /// is not there.
+    /// Sets that the machine was given while it served.
     added: BTreeSet<SetName>,
+    /// Those of them that have no version here: only who asks for one of them hears of that.
+    lacking: BTreeSet<SetName>,
     /// The cluster says that another machine has this one's name: nothing new comes here.
     is_refused: bool,
     /// An operator empties the machine.
@@ -70,7 +73,14 @@ struct Now {
     /// takes nobody out of a load balancer.
     known: Option<BTreeSet<SetName>>,
     /// When each load balancer asked last, and whether it was told to drain then.
-    checkers: BTreeMap<IpAddr, (Instant, bool)>,
+    checkers: BTreeMap<Checker, (Instant, bool)>,
+}
+
+/// Who asks: what watches a load balancer's host by HTTP is not its agent check.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Checker {
+    Agent(IpAddr),
+    Http(IpAddr),
 }
 
 impl Readiness {
@@ -81,8 +91,11 @@ impl Readiness {
         let (drained_at, introduced_at) = (data.join("drained"), data.join("introduced"));
         // Agents of earlier releases did not say so.
         let introduced = introduced_at.exists() || had_sets(&data.join("sync"));
-        let now = Now { drained: drained_at.exists(), introduced, ..Now::default() };
-        Arc::new(Self { now: Mutex::new(now), ports, asked, drained_at, introduced_at })
+        let added_at = data.join("added");
+        let added = std::fs::read_to_string(&added_at).unwrap_or_default();
+        let added = added.lines().filter_map(|name| SetName::new(name).ok()).collect();
+        let now = Now { drained: drained_at.exists(), introduced, added, ..Now::default() };
+        Arc::new(Self { now: Mutex::new(now), ports, asked, drained_at, introduced_at, added_at })
     }
 
     fn now(&self) -> MutexGuard<'_, Now> {
@@ -103,8 +116,10 @@ impl Readiness {
         if !now.introduced || now.sets_ask_until.is_some_and(|until| until > Instant::now()) {
             return Some("the machine is new and has yet to hear what it is to have".to_owned());
         }
-        let counts = |out: &&SetName| set.map_or(!now.added.contains(*out), |set| set == out.as_str());
-        let out: Vec<&str> = now.out.iter().filter(counts).map(SetName::as_str).collect();
+        let out: Vec<&str> = match set {
+            None => now.out.iter().map(SetName::as_str).collect(),
+            Some(set) => now.out.union(&now.lacking).map(SetName::as_str).filter(|out| *out == set).collect(),
+        };
         if !out.is_empty() {
             return Some(format!("config is on its way: {}", out.join(", ")));
         }
@@ -139,7 +154,9 @@ impl Readiness {
         let known: BTreeSet<SetName> = sets.cloned().collect();
         let mut now = self.now();
         now.out.retain(|set| known.contains(set));
+        let added = now.added.clone();
         now.added.retain(|set| known.contains(set));
+        now.lacking.retain(|set| known.contains(set));
         // What an agent hears first may have been due long before it was started.
         if let Some(before) = now.known.take()
             && now.sets_ask_until.is_none()
@@ -149,6 +166,14 @@ impl Readiness {
         now.known = Some(known);
         if !std::mem::replace(&mut now.introduced, true) {
             now.sets_ask_until = Some(Instant::now() + SETS_ASK_WITHIN);
+        }
+        if now.added != added && self.asked {
+            let names: Vec<&str> = now.added.iter().map(SetName::as_str).collect();
+            let text = names.join("\n");
+            drop(now);
+            if let Err(error) = std::fs::write(&self.added_at, text) {
+                warn!(path = %self.added_at.display(), %error, "the next agent here will stay out until it has every set");
+            }
         }
     }
 
@@ -228,7 +253,7 @@ impl Readiness {
         let answer = match path {
             None => {
                 let out = self.tell(None).is_some();
-                self.now().checkers.insert(from, (Instant::now(), out));
+                self.now().checkers.insert(Checker::Agent(from), (Instant::now(), out));
                 // HAProxy's words: a drained server goes on with the sessions that it has.
                 if out { "drain\n".to_owned() } else { "ready up\n".to_owned() }
             }
@@ -237,7 +262,7 @@ impl Readiness {
                 let known = path == "/readyz" || path.starts_with("/readyz?set=");
                 let why = self.tell(set);
                 if set.is_none() {
-                    self.now().checkers.insert(from, (Instant::now(), why.is_some()));
+                    self.now().checkers.insert(Checker::Http(from), (Instant::now(), why.is_some()));
                 }
                 let (status, body) = match why {
                     _ if !known => ("404 Not Found", "ask for /readyz\n".to_owned()),
@@ -297,16 +322,19 @@ impl Readiness {
     /// As [`leaseward_sync::member::Gate::lacks`].
     pub(crate) fn lacks(&self, set: &SetName) -> bool {
         let mut now = self.now();
-        now.out.insert(set.clone());
-        now.added.contains(set)
+        let served = now.added.contains(set);
+        if served {
+            now.out.remove(set);
+            now.lacking.insert(set.clone());
+        } else {
+            now.out.insert(set.clone());
+        }
+        served
     }
 
     /// Takes the machine out because of a set. Returns when its sessions have ended, or after `within`.
     pub(crate) async fn leave(&self, set: &SetName, within: Duration) {
-        let first = {
-            let mut now = self.now();
-            now.added.remove(set) | now.out.insert(set.clone())
-        };
+        let first = self.now().out.insert(set.clone());
         if !self.asked || within.is_zero() {
             return;
         }
@@ -318,7 +346,9 @@ impl Readiness {
 
     /// Puts the machine back, as far as this set is concerned.
     pub(crate) fn come_back(&self, set: &SetName) {
-        if self.now().out.remove(set) {
+        let mut now = self.now();
+        now.lacking.remove(set);
+        if now.out.remove(set) {
             info!(%set, "this machine is ready for its load balancer");
         }
     }
@@ -385,6 +415,8 @@ mod tests {
             }
         };
         timeout(Duration::from_secs(20), told).await.expect("it says so");
+        assert!(!readiness.everybody_knows(), "who asked by HTTP from the same address is another one");
+        assert!(ask(checks, "GET /readyz HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 503"));
         assert!(ask(checks, "GET /readyz?set=app HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 503"));
         assert!(ask(checks, "GET /readyz?set=other HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 200"));
         assert!(ask(checks, "GET / HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 404"));
@@ -410,16 +442,23 @@ mod tests {
 
     #[tokio::test]
     async fn a_machine_that_serves_goes_on_when_it_is_given_a_set_until_it_leaves_for_it() {
-        let (readiness, old, new) = (known(Vec::new()), SetName::new("old").unwrap(), SetName::new("new").unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("introduced"), "").unwrap();
+        let agent = || Readiness::new(Vec::new(), true, dir.path());
+        let (readiness, old, new) = (agent(), SetName::new("old").unwrap(), SetName::new("new").unwrap());
         readiness.has([&old].into_iter());
         assert!(!readiness.lacks(&old) && readiness.why_not(None).is_some(), "it was due when the agent was started");
         readiness.come_back(&old);
         readiness.has([&old, &new].into_iter());
         assert!(readiness.lacks(&new));
+        let next = agent();
+        next.has([&old, &new].into_iter());
+        assert!(next.lacks(&new) && !next.lacks(&old), "the next agent knows");
         assert!(readiness.why_not(None).is_none() && readiness.why_not(Some("new")).is_some());
         readiness.leave(&new, Duration::ZERO).await;
-        readiness.lacks(&new);
-        assert!(readiness.why_not(None).is_some(), "another attempt does not bring it back");
+        assert!(readiness.why_not(None).is_some());
+        readiness.come_back(&new);
+        assert_eq!((readiness.why_not(None), readiness.why_not(Some("new"))), (None, None));
     }
 
     #[test]
@@ -462,7 +501,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_load_balancer_that_has_not_heard_of_it_is_waited_for_within_the_bound() {
         let readiness = known(vec![1]);
-        readiness.now().checkers.insert([127, 0, 0, 1].into(), (Instant::now(), false));
+        readiness.now().checkers.insert(Checker::Agent([127, 0, 0, 1].into()), (Instant::now(), false));
         let set = SetName::new("app").unwrap();
         let began = Instant::now();
         // One that asks no more is forgotten.
@@ -471,7 +510,7 @@ mod tests {
         // And while nobody asks, nobody is known to know.
         readiness.leave(&set, CHECKER_GONE * 2).await;
         assert_eq!(began.elapsed(), CHECKER_GONE / 2 + CHECKER_GONE * 2);
-        readiness.now().checkers.insert([127, 0, 0, 1].into(), (Instant::now(), true));
+        readiness.now().checkers.insert(Checker::Agent([127, 0, 0, 1].into()), (Instant::now(), true));
         let began = Instant::now();
         readiness.leave(&set, CHECKER_GONE).await;
         assert!(began.elapsed() < CHECKER_GONE);

@@ -3,7 +3,7 @@
 //!
 //! Must stay true: a machine that serves leaves for a config set only while it holds a lease `config-drain/N`, of which there are as many as
 //! the set allows machines to be out; it holds one for all its sets, and until its load balancers have heard that it is back. Whoever dies gives
-//! it up with his session.
+//! it up with his session, and whoever was not heard comes back.
 //! Left out on purpose: who goes first, and whether a version goes on at all (`leaseward-sync/rollout.rs`).
 
 use std::sync::{Arc, Weak};
@@ -29,7 +29,19 @@ pub(crate) struct Turns {
     asker: Asker,
     readiness: Arc<Readiness>,
     /// The turn that a set of this machine has.
-    held: Mutex<Weak<DropGuard>>,
+    held: Mutex<Weak<Held>>,
+}
+
+/// A turn of this machine.
+struct Held {
+    lost: CancellationToken,
+    _over: DropGuard,
+}
+
+impl Turn for Held {
+    fn lost(&self) -> Leaving<'_> {
+        Box::pin(self.lost.cancelled())
+    }
 }
 
 #[derive(Clone)]
@@ -43,26 +55,27 @@ impl Turns {
         Self { asker: Asker { cluster: Cluster::with_client(client), machine }, readiness, held: Mutex::default() }
     }
 
-    async fn take(&self, most: u32) -> Option<Turn> {
+    async fn take(&self, most: u32) -> Option<Arc<dyn Turn>> {
         let mut held = self.held.lock().await;
-        if let Some(turn) = held.upgrade() {
+        if let Some(turn) = held.upgrade().filter(|turn| !turn.lost.is_cancelled()) {
             return Some(turn);
         }
-        if !self.readiness.serves() {
+        // Another set may be about to bring it back, as their turn is lost.
+        if !self.readiness.serves() && held.strong_count() == 0 {
             return None;
         }
         let (over, (came, has_come)) = (CancellationToken::new(), oneshot::channel());
-        let turn = Arc::new(over.clone().drop_guard());
+        let ends = over.clone().drop_guard();
         let (asker, readiness) = (self.asker.clone(), Arc::clone(&self.readiness));
         // A task of its own, so that it leaves the queue, or gives the lease back, when nobody waits for it any more.
         tokio::spawn(async move {
             let Some(lease) = asker.wait(most, &over).await else { return };
-            came.send(()).ok();
+            came.send(lease.cancelled()).ok();
             over.cancelled().await;
             timeout(CHECKER_GONE, readiness.is_known_to_be_back()).await.ok();
             drop(lease);
         });
-        has_come.await.ok();
+        let turn = Arc::new(Held { lost: has_come.await.ok()?, _over: ends });
         *held = Arc::downgrade(&turn);
         Some(turn)
     }

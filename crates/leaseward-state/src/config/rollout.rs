@@ -159,8 +159,9 @@ impl State {
         }
         // Who refused it goes on saying why: without the order he would be as if nothing had happened.
         let is_ordered = || rollout.halted.is_none() || self.has_refused(set_name, name, rollout.version);
-        let staged = version(rollout.version).filter(|_| set.spec.rollout.staged && is_ordered());
         let kept = rollout.kept.get(name).copied().unwrap_or(rollout.base);
+        // Who has nothing yet must know that something is coming: his load balancer and his servers wait for it.
+        let staged = version(rollout.version).filter(|_| kept == 0 || set.spec.rollout.staged && is_ordered());
         match (version(kept), staged) {
             (None, None) => None,
             (live, staged) => wanted(live, staged),

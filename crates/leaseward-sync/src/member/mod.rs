@@ -160,8 +160,8 @@ pub trait Source: Send + Sync + 'static {
 
 /// What takes this machine out of its load balancer and puts it back.
 pub trait Gate: Send + Sync + 'static {
-    /// Notes that a set has no version here. Returns true if the machine served before it was given the set, and so goes on until it is
-    /// asked to leave; otherwise it is out from now on.
+    /// Notes that a set has no version here. Returns true if the machine served before it was given the set, and so goes on, or comes
+    /// back, until it is asked to leave; otherwise it is out from now on.
     fn lacks(&self, set: &SetName) -> bool;
 
     /// Waits until the machine may leave: `most` machines are out at a time, one if that is 0. Cancel safe.
@@ -177,11 +177,14 @@ pub trait Gate: Send + Sync + 'static {
     fn come_back(&self, set: &SetName);
 }
 
-/// A machine's turn to be out of its load balancer. The next one has it once all clones are dropped.
-pub type Turn = Arc<dyn std::any::Any + Send + Sync>;
+/// A machine's turn to be out of its load balancer. The next one has it once this is dropped.
+pub trait Turn: Send + Sync {
+    /// Returns when another machine may have it, as this one was not heard. Cancel safe.
+    fn lost(&self) -> Leaving<'_>;
+}
 
 /// A machine that waits for its turn; it gets none if it needs none.
-pub type Turning<'a> = Pin<Box<dyn Future<Output = Option<Turn>> + Send + 'a>>;
+pub type Turning<'a> = Pin<Box<dyn Future<Output = Option<Arc<dyn Turn>>> + Send + 'a>>;
 
 /// A machine that leaves its load balancer.
 pub type Leaving<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;

@@ -138,7 +138,7 @@ pub(crate) struct Now {
     /// The machine served before it was given the set: it has sessions, though it has no version.
     served_before: bool,
     /// Other machines wait while this one is out.
-    turn: Option<Turn>,
+    turn: Option<Arc<dyn Turn>>,
     /// Since when its sessions are waited for, and for which version now.
     leaves: Option<(Instant, WantedVersion)>,
 }
@@ -187,9 +187,7 @@ impl SetTask {
                 let asked = *answered.get_or_insert(want.attempt) != want.attempt;
                 let outcome = self.attempt(want).await;
                 if !matches!(outcome, Ok(Outcome::Superseded)) {
-                    self.come_back_if_of_use();
-                    // Who has to stay out holds nobody else up.
-                    self.now.turn = None;
+                    self.end_turn();
                 }
                 match outcome {
                     Ok(Outcome::Superseded) => {
@@ -338,7 +336,7 @@ impl SetTask {
             return Ok(Outcome::Settled);
         }
         let opened = self.open(want).await?;
-        if !self.is_of_use() && want.spec.drain != DrainRule::Never {
+        if !self.is_of_use() && want.spec.drain != DrainRule::Never && self.now.leaves.is_none() {
             self.lack();
         }
         // The first attempt of this run is no request: it was answered by an earlier one, or there was none.
@@ -430,8 +428,10 @@ impl SetTask {
         let is_news = self.is_news(&prepared, opened).await;
         self.stage(want, &prepared, opened).await?;
         let drains = is_news && self.drains(want);
-        if want.spec.reload.is_some() && is_news || drains {
-            // What comes now may take its time.
+        // What comes now may take its time.
+        if drains {
+            self.report(SyncState::OnDisk { version: goal.number }).await;
+        } else if want.spec.reload.is_some() && is_news {
             self.progress(SyncState::OnDisk { version: goal.number }, goal.number).await;
         }
         if !self.still_wanted(|wanted| wanted.live == Some(goal)) {

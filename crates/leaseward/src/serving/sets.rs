@@ -1,6 +1,6 @@
 //! Whether a server has the config sets that it needs (M18).
 //!
-//! Must stay true: no server starts without a copy of each; an older copy will do if the newest does not come in time; no server waits for
+//! Must stay true: no server starts without a copy of each, unless an operator pins what is there; an older copy will do if the newest does not come in time; no server waits for
 //! ever, as it takes one of the machine's start slots meanwhile, and might run elsewhere.
 
 use std::collections::BTreeMap;
@@ -48,21 +48,29 @@ impl Sets {
 
     /// Returns whether a server can start. Its time runs from the first question under its token.
     pub(super) fn needed_by(&mut self, view: &MachineView, order: &Order, spec: &ServerSpec) -> Needed {
-        let before = self.waiting.remove(&order.server).filter(|(token, _)| *token == order.token);
-        let since = before.map_or_else(Instant::now, |(_, since)| since);
+        if spec.needs_sets.is_empty() {
+            return Needed::Here;
+        }
+        self.waiting.retain(|server, (token, _)| {
+            view.orders.iter().any(|order| (&order.server, order.token) == (server, *token))
+        });
+        let since = self.waiting.get(&order.server).map_or_else(Instant::now, |(_, since)| *since);
         let mut needed = Needed::Here;
         for set in spec.needs_sets.iter().filter_map(|name| SetName::new(name.clone()).ok()) {
-            let wanted = view.sets.get(&set).and_then(|order| order.live).map(|live| live.number);
+            let given = view.sets.get(&set);
+            let wanted = given.and_then(|given| given.live).map(|live| live.number);
             let why = match (self.applied.get(&set), self.refused.get(&set)) {
                 (Some(applied), _) if wanted.is_none_or(|wanted| wanted == *applied) => continue,
+                // An operator answers for what stands there.
+                _ if given.is_some_and(|given| given.live.is_none() && given.staged.is_none()) => continue,
                 _ if since.elapsed() < SETS_WITHIN => None,
                 (Some(_), _) => {
                     warn!(server = %order.server, %set, "an older copy of its config set has to do");
                     continue;
                 }
-                (None, _) if wanted.is_none() => Some("there is no version of it for this machine".to_owned()),
+                (None, _) if given.is_none() => Some("there is no version of it for this machine".to_owned()),
                 (None, Some(why)) => Some(format!("it is refused: {why}")),
-                // A large one takes its time.
+                // A large one takes its time, and a first one may wait for its turn.
                 (None, None) if since.elapsed() < Duration::from_millis(spec.start_timeout_ms) => None,
                 (None, None) => Some("it did not come within the server's start_timeout".to_owned()),
             };
@@ -88,15 +96,19 @@ mod tests {
     use super::*;
 
     /// Returns how it stands at first, after a short wait, and after the start timeout, until it is decided.
-    async fn story(wanted: Option<u64>, applied: u64, state: SyncState) -> Vec<Needed> {
+    async fn story(given: Option<(Option<u64>, Option<u64>)>, applied: u64, state: SyncState) -> Vec<Needed> {
         let set = SetName::new("app").expect("a name");
-        let live = wanted.map(|number| VersionOrder { number, manifest: Digest([0; 32]) });
-        let given = SetOrder { live, staged: None, attempt: 0, spec: Default::default() };
-        let view = MachineView { sets: [(set.clone(), given)].into(), ..MachineView::default() };
-        let start_timeout_ms = 3 * SETS_WITHIN.as_millis() as u64;
-        let spec = ServerSpec { needs_sets: vec!["app".into()], start_timeout_ms, ..ServerSpec::new(["serve"]) };
+        let version = |number| VersionOrder { number, manifest: Digest([0; 32]) };
+        let sets = given.map(|(live, staged)| {
+            let (live, staged) = (live.map(version), staged.map(version));
+            (set.clone(), SetOrder { live, staged, attempt: 0, spec: Default::default() })
+        });
         let server = ServerName::new("pay").expect("a name");
         let order = Order { server, token: FencingToken(7), action: Action::Kill };
+        let view =
+            MachineView { sets: sets.into_iter().collect(), orders: vec![order.clone()], ..MachineView::default() };
+        let start_timeout_ms = 3 * SETS_WITHIN.as_millis() as u64;
+        let spec = ServerSpec { needs_sets: vec!["app".into()], start_timeout_ms, ..ServerSpec::new(["serve"]) };
         let mut sets = Sets::default();
         sets.heard_of(&Report { set, applied, state });
         let mut said = vec![sets.needed_by(&view, &order, &spec)];
@@ -106,6 +118,7 @@ mod tests {
                 said.push(sets.needed_by(&view, &order, &spec));
             }
         }
+        assert_eq!(Some(&sets.needed_by(&view, &order, &spec)), said.last(), "a start that is tried again waits anew");
         said
     }
 
@@ -113,17 +126,15 @@ mod tests {
     async fn a_server_starts_with_some_copy_of_its_set_or_is_told_why_not() {
         use Needed::{Awaited, Here};
         let missing = |why: &str| Needed::Missing(format!("its config set app is not here: {why}"));
-        let (refused, on_disk) =
-            (|| SyncState::Rejected { version: 4, why: "no".into() }, SyncState::OnDisk { version: 4 });
-        assert_eq!(story(Some(4), 4, SyncState::Drifted { paths: Vec::new(), all: 1 }).await, [Here]);
-        assert_eq!(story(None, 3, SyncState::Disabled).await, [Here]);
-        assert_eq!(story(Some(4), 3, refused()).await, [Awaited, Here]);
-        assert_eq!(story(Some(4), 0, refused()).await, [Awaited, missing("it is refused: no")]);
-        assert_eq!(
-            story(None, 0, SyncState::Disabled).await,
-            [Awaited, missing("there is no version of it for this machine")]
-        );
+        let (live, coming, as_is) = (Some((Some(4), None)), Some((None, Some(4))), Some((None, None)));
+        let refused = || SyncState::Rejected { version: 4, why: "no".into() };
+        assert_eq!(story(live, 4, SyncState::Drifted { paths: Vec::new(), all: 1 }).await, [Here]);
+        assert_eq!(story(as_is, 0, SyncState::Disabled).await, [Here]);
+        assert_eq!(story(live, 3, refused()).await, [Awaited, Here]);
+        assert_eq!(story(live, 0, refused()).await, [Awaited, missing("it is refused: no")]);
+        let none = missing("there is no version of it for this machine");
+        assert_eq!(story(None, 0, SyncState::Disabled).await, [Awaited, none]);
         let late = missing("it did not come within the server's start_timeout");
-        assert_eq!(story(Some(4), 0, on_disk).await, [Awaited, Awaited, late]);
+        assert_eq!(story(coming, 0, SyncState::OnDisk { version: 4 }).await, [Awaited, Awaited, late]);
     }
 }

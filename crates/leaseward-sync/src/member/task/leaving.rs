@@ -16,28 +16,54 @@ use crate::member::{Wanted, WantedVersion};
 impl SetTask {
     /// Says that the set has no version here yet.
     pub(super) fn lack(&mut self) {
-        self.now.is_out = true;
-        self.now.served_before |= self.gate.lacks(&self.set);
+        (self.now.is_out, self.now.leaves) = (true, None);
+        self.now.served_before = self.gate.lacks(&self.set);
+    }
+
+    /// Ends the machine's turn after an attempt. One that served without the set goes on without it, or all might follow it out.
+    pub(super) fn end_turn(&mut self) {
+        self.come_back_if_of_use();
+        if self.now.is_out && self.now.served_before {
+            self.lack();
+        }
+        self.now.turn = None;
     }
 
     /// Leaves for a version when it is this machine's turn, and waits for its sessions. Returns false as soon as another one is wanted, or
-    /// nothing any more: what was taken back meanwhile must not become live. If it has left it stays out then, and what was waited counts for the
+    /// nothing any more, or another way to drain: what was taken back meanwhile must not become live. If it has left it stays out then, and what was waited counts for the
     /// next one: somebody may publish more often than sessions end.
     pub(super) async fn leave_for(&mut self, goal: WantedVersion, spec: &SetSpec) -> bool {
         let (mut watching, set) = (self.wanted.clone(), self.set.clone());
-        let is_other = |wanted: &Wanted| wanted.get(&set).and_then(|want| want.live) != Some(goal);
+        let way = |spec: &SetSpec| (spec.drain, spec.rollout.max_unavailable);
+        let is_other = |wanted: &Wanted| {
+            wanted.get(&set).is_none_or(|want| want.live != Some(goal) || way(&want.spec) != way(spec))
+        };
         tokio::select! {
             biased;
             // Without the lock that it returns.
             () = async { drop(watching.wait_for(is_other).await) } => false,
-            () = self.leave(goal, spec) => true,
+            () = self.leave_in_turn(goal, spec) => true,
+        }
+    }
+
+    /// Who loses his turn meanwhile comes back, and waits for another one.
+    async fn leave_in_turn(&mut self, goal: WantedVersion, spec: &SetSpec) {
+        loop {
+            if self.now.turn.is_none() {
+                self.now.turn = self.gate.turn(spec.rollout.max_unavailable).await;
+            }
+            let Some(turn) = self.now.turn.clone() else { return self.leave(goal, spec).await };
+            tokio::select! {
+                biased;
+                () = turn.lost() => self.end_turn(),
+                () = self.leave(goal, spec) => return,
+            }
+            drop(turn);
+            self.report(SyncState::OnDisk { version: goal.number }).await;
         }
     }
 
     async fn leave(&mut self, goal: WantedVersion, spec: &SetSpec) {
-        if self.now.turn.is_none() {
-            self.now.turn = self.gate.turn(spec.rollout.max_unavailable).await;
-        }
         self.report(SyncState::Draining).await;
         // A new machine was never in.
         let within = if self.is_of_use() || self.now.served_before { spec.drain_ms } else { 0 };

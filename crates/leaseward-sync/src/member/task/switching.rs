@@ -131,6 +131,9 @@ impl SetTask {
     ) -> Result<Outcome, Failure> {
         if want.spec.reload.is_some() && Due::of(&self.dirs).is_noted() {
             tracing::info!(set = %self.set, version = goal.number, "its reload was not done to its end: once more");
+            if self.drains(want) && !self.leave_for(goal, &want.spec).await {
+                return Ok(Outcome::Superseded);
+            }
             self.load(want, goal, opened, false).await?;
         }
         self.now.settled = Some(goal);
