@@ -104,7 +104,12 @@ async fn a_machine_that_loses_its_turn_comes_back_and_a_reload_that_is_done_agai
     begun("x").await;
     lab.kill_agent(0);
     lab.start_machine(0);
-    begun("xx").await;
+    // At once, though another one has the turn after its dead agent.
+    let of_another = cluster.lease("config-drain/0").expect("a name").priority(1).acquire();
+    tokio::select! {
+        _ = of_another => panic!("it waits for a turn, half loaded"),
+        () = begun("xx") => {}
+    }
     assert_eq!(checked(checks).await, "drain\n");
     fs::remove_file(hangs).expect("removed");
     says("ready up\n").await;

@@ -107,6 +107,9 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
         };
     }
     let bake = Duration::from_millis(rule.bake_ms);
+    if members.has_lost_first(set) {
+        return Next::Wait(None);
+    }
     let proven = match quiet_for {
         Some(quiet) if quiet >= bake => true,
         Some(quiet) if members.under_way() == 0 && !rollout.released.is_empty() => {
@@ -120,9 +123,6 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
         }
         _ => rollout.released.is_empty(),
     };
-    if members.has_lost_first(set) {
-        return Next::Wait(None);
-    }
     let canaries = members.canaries(rule);
     if canaries.iter().any(|canary| !rollout.released.contains(canary)) {
         let mut waiting = canaries;

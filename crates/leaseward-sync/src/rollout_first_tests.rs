@@ -1,5 +1,9 @@
 //! The first version of a set goes round like any other, and there is no way back from it.
 
+use leaseward_state::ServerName;
+use leaseward_state::command::Assign;
+use leaseward_state::server::{Cause, ServerSpec};
+
 use super::*;
 
 const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
@@ -33,6 +37,25 @@ fn a_first_version_that_its_canary_refuses_stands_still_until_a_better_one_comes
     assert_eq!((cluster.step(0), cluster.step(0)), ("m1".into(), "wait".into()));
     cluster.applied(&["m1"], 2);
     assert_eq!(cluster.step(0), "m2 m3");
+}
+
+#[test]
+fn a_server_that_waits_for_it_cuts_the_bake_short_for_its_machine_unless_the_canary_is_lost() {
+    let rule = RolloutRule { canaries: 1, bake_ms: 100, ..RolloutRule::default() };
+    let mut cluster = Cluster::first(&MACHINES, DrainRule::Never, rule);
+    let server = ServerName::new("pay").unwrap();
+    let spec = Box::new(ServerSpec { needs_sets: vec!["app".into()], ..ServerSpec::new(["serve"]) });
+    cluster.done(Command::PutServer { server: server.clone(), spec, if_version: None });
+    let (machine, session, cause, term) = (name("m3"), cluster.sessions["m3"], Cause::Started, Term(1));
+    cluster.done(Command::Assign(Assign { server, machine, session, after: None, fence: None, cause, term }));
+    assert_eq!(cluster.step(0), "m1");
+    cluster.applied(&["m1"], 1);
+    cluster.lose("m1");
+    assert_eq!(cluster.step(0), "wait");
+    cluster.open("m1");
+    assert_eq!(cluster.step(0), "m3");
+    cluster.applied(&["m3"], 1);
+    assert_eq!(cluster.step(0), "wait 100 ms");
 }
 
 #[test]

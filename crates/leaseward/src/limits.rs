@@ -162,3 +162,6 @@ pub const TURNS_TRIED_MAX: u32 = 8;
 
 /// A machine that could not ask for such a lease asks again after this.
 pub const TURN_AGAIN_AFTER: Duration = Duration::from_millis(500);
+
+/// Nobody gets such a lease for so long after it expired: load balancers stay away from a machine whose agent stands still or is started again.
+pub const TURN_GRACE: Duration = Duration::from_secs(10);

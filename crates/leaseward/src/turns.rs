@@ -21,7 +21,7 @@ use crate::client::Client;
 use crate::cluster::{Cluster, LeaseRequest};
 use crate::error::Result;
 use crate::lease::Lease;
-use crate::limits::{CHECKER_GONE, TURN_AGAIN_AFTER, TURNS_TRIED_MAX};
+use crate::limits::{CHECKER_GONE, TURN_AGAIN_AFTER, TURN_GRACE, TURNS_TRIED_MAX};
 use crate::readiness::Readiness;
 
 /// A machine's place in its load balancers, among the other machines.
@@ -103,7 +103,7 @@ impl Asker {
         let own = u64::from(u32::from_le_bytes([a, b, c, d]));
         let request = |next: u32| -> Result<LeaseRequest> {
             let lease = self.cluster.lease(format!("config-drain/{}", (own + u64::from(next)) % u64::from(most)))?;
-            Ok(lease.owner(self.machine.as_str()).until_cancelled(over.clone()))
+            Ok(lease.owner(self.machine.as_str()).lock_delay(TURN_GRACE).until_cancelled(over.clone()))
         };
         for next in (0..most.min(TURNS_TRIED_MAX)).filter(|_| most > 1) {
             if let Some(lease) = request(next)?.try_acquire().await? {

@@ -93,6 +93,8 @@ pub struct Applier {
     ignore: Patterns,
     owners: Owners,
     ready: Option<Ready>,
+    /// The live version failed its reload: the one before comes back, whatever programs wrote meanwhile.
+    is_going_back: bool,
     /// The next tree, begun before anybody wants one.
     ahead: Option<Ahead>,
     /// From so many files on it pays to begin one.
@@ -174,6 +176,7 @@ impl Applier {
             ignore,
             owners: Owners::default(),
             ready: None,
+            is_going_back: false,
             ahead: None,
             ahead_from: AHEAD_FILES_MIN,
             known: Mutex::default(),
@@ -206,6 +209,11 @@ impl Applier {
                 tracing::warn!(target = %self.names.live, %error, "what was staged for another owner is not removed");
             }
         }
+    }
+
+    /// Says whether what is staged and switched from now on is the way back after a failed reload.
+    pub(crate) fn going_back(&mut self, is: bool) {
+        self.is_going_back = is;
     }
 
     /// Returns the version that is live, as verified when the set was opened or last applied.

@@ -138,14 +138,14 @@ impl Applier {
     }
 
     /// Refuses a version that has a file or a link where programs have files in a directory, or a directory where they have a file: those could not be taken along. The way back
-    /// to the version before waits for nobody.
+    /// after a failed reload waits for nobody.
     fn refuse_to_bury(&self, manifest: &Manifest) -> Result<()> {
         let Some(live) = self.live_manifest().filter(|_| !self.ignore.is_empty()) else { return Ok(()) };
         let root = self.parent.child(&self.names.live)?;
         for entry in &manifest.entries {
             let Some(path) = buried(&root, &live, entry, &self.ignore)? else { continue };
             let path = root.path().join(path);
-            if self.previous_manifest().is_none_or(|(_, previous)| **previous != *manifest) {
+            if !self.is_going_back {
                 return Err(Error::TargetNotOurs { path });
             }
             tracing::warn!(path = %path.display(), "the version before has no place for it: it stays in the tree that is kept");

@@ -45,6 +45,13 @@ impl Disk {
         }
     }
 
+    /// As [`Applier::going_back`]. Single files keep nothing of what they replace, and so make no exception.
+    pub(crate) fn going_back(&mut self, is: bool) {
+        if let Self::Tree(disk) = self {
+            disk.going_back(is);
+        }
+    }
+
     pub(crate) fn live(&self) -> Option<Live> {
         match self {
             Self::Tree(disk) => disk.live(),

@@ -137,6 +137,8 @@ pub(crate) struct Now {
     was_of_use: bool,
     /// The machine served before it was given the set: it has sessions, though it has no version.
     served_before: bool,
+    /// A reload was due when the set was opened, and no attempt has ended since.
+    was_cut_short: bool,
     /// Other machines wait while this one is out.
     turn: Option<Arc<dyn Turn>>,
     /// Since when its sessions are waited for, and for which version now.
@@ -517,6 +519,7 @@ impl SetTask {
         .await?;
         self.now.live = live;
         self.now.was_of_use |= is_half;
+        self.now.was_cut_short = Due::of(&self.dirs).is_noted();
         // What became of it while nobody had it open is not known.
         self.now.astray = true;
         // An earlier run may have left something.

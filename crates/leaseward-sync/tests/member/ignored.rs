@@ -48,6 +48,14 @@ async fn what_a_failed_reload_wrote_is_not_in_the_way_back() {
     world.want("app", world.voter.publish(2, &[("b/x", "1")]));
     let report = world.until(|report| matches!(report.state, SyncState::Rejected { .. })).await;
     assert_eq!((report.applied, world.read("app/b")), (1, "a file".into()));
+
+    // Whoever goes back by himself is told what would be lost.
+    world.keep("app", |spec| spec.reload = None);
+    world.applied("app", 2).await;
+    fs::write(world.path("app/b/s.db"), "its own").unwrap();
+    world.want("app", world.voter.publish(3, &[("b", "a file")]));
+    world.rejected(3).await;
+    assert_eq!(world.read("app/b/s.db"), "its own");
 }
 
 #[tokio::test]

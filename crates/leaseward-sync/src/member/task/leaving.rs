@@ -26,7 +26,7 @@ impl SetTask {
         if self.now.is_out && self.now.served_before {
             self.lack();
         }
-        self.now.turn = None;
+        (self.now.turn, self.now.was_cut_short) = (None, false);
     }
 
     /// Leaves for a version when it is this machine's turn, and waits for its sessions. Returns false as soon as another one is wanted, or

@@ -4,6 +4,7 @@
 //! somebody died in is done again. The way back leads to what was live before, never to an older one.
 
 use std::sync::{Arc, OnceLock, PoisonError};
+use std::time::Duration;
 
 use leaseward_state::config::{Digest, SetStep};
 use tokio::runtime::Handle;
@@ -131,6 +132,11 @@ impl SetTask {
     ) -> Result<Outcome, Failure> {
         if want.spec.reload.is_some() && Due::of(&self.dirs).is_noted() {
             tracing::info!(set = %self.set, version = goal.number, "its reload was not done to its end: once more");
+            if std::mem::take(&mut self.now.was_cut_short) && self.drains(want) {
+                // It was out when the last agent died, and what that left half loaded is to get no requests.
+                self.now.is_out = true;
+                self.gate.leave(&self.set, Duration::ZERO).await;
+            }
             if self.drains(want) && !self.leave_for(goal, &want.spec).await {
                 return Ok(Outcome::Superseded);
             }
@@ -194,9 +200,11 @@ fn go_back(
     failed: u64,
     (before, manifest): (Live, Arc<Spelled>),
 ) -> bool {
+    disk.going_back(true);
     let back = stage_again(disk, (cache, elsewhere), &(before, manifest))
         .and_then(|()| disk.switch())
         .map_err(|error| error.to_string());
+    disk.going_back(false);
     match back.and_then(|_| load(member, disk, before.version, failed)) {
         Ok(()) => {
             tracing::warn!(set = %member.set, version = failed, back_to = before.version, "taken back");
