@@ -135,7 +135,8 @@ async fn is_ended_in_time(gone: &Gone, ttl: Duration) -> bool {
     let stage = Stage::new(None);
     let pids = stage.path().join("pids");
     let stays = "trap '' TERM; while :; do sleep 0.01; done";
-    let hook = format!("(echo $$; sh -c 'echo $$; {stays}' & {stays}) >> {}", pids.display());
+    // No subshell: `$$` would not name it, and nobody would end it.
+    let hook = format!("{{ echo $$; sh -c 'echo $$; {stays}' & {stays}; }} >> {}", pids.display());
     let mut spec = shell("exec sleep 60");
     at_steps(&mut spec, &[HookStep::PreStart], &hook);
     fs::write(stage.path().join("spec.json"), serde_json::to_vec(&spec).unwrap()).unwrap();
