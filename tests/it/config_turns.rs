@@ -4,8 +4,10 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use leaseward_tests::{Lab, PATIENCE, binary, eventually, free_port};
+use tokio::time::Instant;
 
 use crate::config::{all_at, lab, members, published};
 use crate::config_programs::{Program, checked};
@@ -91,8 +93,10 @@ async fn a_machine_that_loses_its_turn_comes_back_and_a_reload_that_is_done_agai
     published(&lab, "app", &[("page", "v2")]);
     says("drain\n").await;
     lab.signal_agent(0, rustix::process::Signal::STOP);
+    let stopped = Instant::now();
     let cluster = leaseward::Cluster::with_client(lab.client());
     let of_another = cluster.lease("config-drain/0").expect("a name").acquire_timeout(PATIENCE).await.expect("it ends");
+    assert!(stopped.elapsed() > Duration::from_secs(10), "its load balancers may still stay away from it");
     lab.signal_agent(0, rustix::process::Signal::CONT);
     says("ready up\n").await;
 
@@ -113,6 +117,29 @@ async fn a_machine_that_loses_its_turn_comes_back_and_a_reload_that_is_done_agai
     assert_eq!(checked(checks).await, "drain\n");
     fs::remove_file(hangs).expect("removed");
     says("ready up\n").await;
+}
+
+#[tokio::test]
+async fn a_set_that_has_no_version_here_is_not_ready_and_a_server_says_that_it_waits_for_it() {
+    let checks = free_port();
+    let lab = lab(&[format!("readiness = \"127.0.0.1:{checks}\"")]).await;
+    lab.works(&["config", "policy", "app", "check.command=[\"sh\", \"-c\", \"grep -q good {tree}/page\"]"]);
+    published(&lab, "app", &[("page", "bad")]);
+    lab.until("it is refused", async |lab| members(lab, "app").await, all_at("rejected", 0, 1)).await;
+    eventually("the set takes nobody out", async || checked(checks).await == "ready up\n").await;
+    let of_set = async || {
+        let http = reqwest::Client::builder().no_proxy().build().expect("a plain client");
+        http.get(format!("http://127.0.0.1:{checks}/readyz?set=app")).send().await.expect("it answers").status()
+    };
+    assert_eq!(of_set().await, 503);
+
+    let file = lab.dir().join("needs.toml");
+    fs::write(&file, "command = [\"sleep\", \"1000\"]\nconfig = [\"app\"]\n").expect("written");
+    lab.works(&["server", "apply", "--no-wait", "-f", file.to_str().expect("text")]);
+    eventually("it says what for", async || lab.run(&["explain", "server/needs"]).1.contains("waits for config/app"))
+        .await;
+    lab.works(&["config", "put", "app", "page", "--text", "good"]);
+    assert_eq!(of_set().await, 200);
 }
 
 #[tokio::test]

@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use leaseward_state::config::SyncState;
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::server::{
     Cause, Failure, FenceLevel, HookStep, ManagerKind, Placement, Readiness, ResourceLimits, Server, ServerSpec, Wanted,
 };
-use leaseward_state::{MachineName, ServerName, State, UnixMillis};
+use leaseward_state::{MachineName, ServerName, SetName, State, UnixMillis};
 
 /// Why a machine is not taken.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -114,6 +115,8 @@ pub struct Choice {
 pub struct Load {
     machines: BTreeMap<MachineName, Carried>,
     starting: BTreeSet<ServerName>,
+    /// Those of them that wait for a config set. They hold up only their like, who would start together with them when it comes.
+    awaiting: BTreeSet<ServerName>,
     /// How long until the first of those that start is late.
     next_late: Option<Duration>,
 }
@@ -148,7 +151,10 @@ impl Load {
                         let left = Duration::from_millis(left);
                         load.next_late = Some(load.next_late.map_or(left, |next| next.min(left)));
                     }
-                    load.add(&at.machine, name, server.spec.weight, is_starting);
+                    match is_starting {
+                        true => load.give(state, &at.machine, name, server),
+                        false => load.add(&at.machine, name, server.spec.weight, false),
+                    }
                     at.moving.as_ref().filter(|moving| moving.machine != at.machine)
                 }
                 Placement::Unplaced { next } => next.as_ref(),
@@ -164,8 +170,11 @@ impl Load {
     }
 
     /// Adds a server that is given to a machine, or sent there.
-    pub fn give(&mut self, machine: &MachineName, name: &ServerName, server: &Server) {
+    pub fn give(&mut self, state: &State, machine: &MachineName, name: &ServerName, server: &Server) {
         self.add(machine, name, server.spec.weight, true);
+        if lacked_sets(state, &server.spec, machine).next().is_some() {
+            self.awaiting.insert(name.clone());
+        }
     }
 
     /// Returns after how long the next of those that start does not count as one any more.
@@ -173,10 +182,14 @@ impl Load {
         self.next_late
     }
 
-    /// Returns how many servers besides this one are on their way up.
-    #[must_use]
-    pub fn starting_besides(&self, name: &ServerName) -> u32 {
-        u32::try_from(self.starting.len() - usize::from(self.starting.contains(name))).unwrap_or(u32::MAX)
+    /// Returns how many servers besides this one are on their way up, and in its way. `awaits`: it would wait for a config set.
+    pub(crate) fn starting_besides(&self, name: &ServerName, awaits: bool) -> u32 {
+        self.in_the_way(&self.starting, name, awaits)
+    }
+
+    fn in_the_way(&self, starting: &BTreeSet<ServerName>, name: &ServerName, awaits: bool) -> u32 {
+        let others = starting.iter().filter(|other| *other != name && (awaits || !self.awaiting.contains(*other)));
+        u32::try_from(others.count()).unwrap_or(u32::MAX)
     }
 
     fn add(&mut self, machine: &MachineName, name: &ServerName, weight: u32, is_starting: bool) {
@@ -196,7 +209,6 @@ impl Load {
         if carried.servers.remove(name) {
             carried.weight = carried.weight.saturating_sub(server.spec.weight);
         }
-        carried.starting.remove(name);
         carried.coming.remove(name);
         carried
     }
@@ -277,6 +289,8 @@ pub fn choose(state: &State, load: &Load, name: &ServerName, server: &Server) ->
             choice.unfit.extend(choice.fit.drain(..).map(failed).map(|(why, machine)| (machine, why)));
         }
     }
+    // There it would wait in vain, and fail.
+    choice.fit.sort_by_key(|machine| lacked_sets(state, &server.spec, machine).any(|set| !comes(state, &set, machine)));
     if let Some(heir) = server.heir()
         && let Some(place) = choice.fit.iter().position(|machine| *machine == heir.machine)
     {
@@ -291,6 +305,24 @@ pub fn choose(state: &State, load: &Load, name: &ServerName, server: &Server) ->
         choice.fit[..=place].rotate_right(1);
     }
     choice
+}
+
+/// Returns the config sets that a server would wait for on a machine: no version of them is there, and no operator answers for what is.
+pub(crate) fn lacked_sets<'a>(
+    state: &'a State,
+    spec: &'a ServerSpec,
+    machine: &'a MachineName,
+) -> impl Iterator<Item = SetName> + 'a {
+    let sets = spec.needs_sets.iter().filter_map(|set| SetName::new(set.clone()).ok());
+    sets.filter(|set| {
+        state.sync(set, machine).is_none_or(|sync| sync.applied == 0 && sync.state != SyncState::Disabled)
+    })
+}
+
+/// Returns whether a machine is to get a config set, and has not refused it.
+fn comes(state: &State, set: &SetName, machine: &MachineName) -> bool {
+    let is_refused = state.sync(set, machine).is_some_and(|sync| matches!(sync.state, SyncState::Rejected { .. }));
+    !is_refused && state.wanted_sets(machine).any(|(wanted, _)| wanted == set)
 }
 
 /// Returns the machines that may run a server, best first; `None` if all may.
@@ -382,7 +414,8 @@ fn fitness(
     let slots = machine.profile.start_slots;
     // One that runs had better go on until those that were sent there before are up.
     let before = if server.assignment().is_some() { carried.coming.len() } else { 0 };
-    if slots > 0 && carried.starting.len() + before >= slots as usize {
+    let awaits = lacked_sets(state, &server.spec, name).next().is_some();
+    if slots > 0 && load.in_the_way(&carried.starting, server_name, awaits) as usize + before >= slots as usize {
         return Err(Unfit::Busy(slots));
     }
     Ok(())

@@ -14,7 +14,7 @@ use leaseward_state::server::{Cause, Expired, Failure, FenceProof, Placement, Se
 use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Term, UnixMillis};
 
 use crate::limits::{BRAKE_WINDOW, LOST_TOGETHER_MS};
-use crate::placement::{Load, Unfit, choose};
+use crate::placement::{Load, Unfit, choose, lacked_sets};
 
 /// What the master saw with its own clock, in its present reign.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -228,13 +228,14 @@ fn place(
         }
         return;
     }
+    let choice = choose(state, load, name, server);
+    let awaits = choice.fit.first().is_some_and(|machine| lacked_sets(state, &server.spec, machine).next().is_some());
     let most = state.policy().concurrent_starts;
-    if most > 0 && load.starting_besides(name) >= most {
+    if most > 0 && load.starting_besides(name, awaits) >= most {
         plan.waiting.insert(name.clone(), format!("{most} servers are on their way up, as many as may be at a time"));
         plan.look_when_one_is_late(load);
         return;
     }
-    let choice = choose(state, load, name, server);
     if choice.unfit.values().any(|why| matches!(why, Unfit::Busy(_))) {
         plan.look_when_one_is_late(load);
     }
@@ -251,7 +252,7 @@ fn place(
         plan.waiting.insert(name.clone(), nowhere(choice.unfit.iter()));
         return;
     };
-    load.give(machine, name, server);
+    load.give(state, machine, name, server);
     plan.commands.push(Command::Assign(Assign {
         server: name.clone(),
         machine: machine.clone(),

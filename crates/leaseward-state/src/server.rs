@@ -297,7 +297,7 @@ pub enum ServerStatus {
     },
     /// It is being stopped.
     Stopping,
-    /// Its surroundings are being made ready: mounts, addresses, hooks.
+    /// Its surroundings are being made ready: config sets, mounts, addresses, hooks.
     Preparing {
         /// Which of them.
         step: String,

@@ -12,11 +12,18 @@ use crate::space::Space;
 /// The result of everything in this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+fn room(free: u64, floor: u64) -> String {
+    match (free, floor) {
+        (0, 0) => "its file system, or the quota there, is full".to_owned(),
+        _ => format!("{free} bytes free, {floor} must stay free"),
+    }
+}
+
 /// Why something could not be done with a config set or a blob.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The disk is full, or would fall below the free space that must stay. Nothing half-written was left.
-    #[error("no space left for {}: {free} bytes free, {floor} must stay free", path.display())]
+    #[error("no space left for {}: {}", path.display(), room(*free, *floor))]
     DiskFull {
         /// What was to be written.
         path: PathBuf,

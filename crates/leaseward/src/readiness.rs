@@ -59,7 +59,7 @@ struct Now {
     out: BTreeSet<SetName>,
     /// Sets that the machine was given while it served.
     added: BTreeSet<SetName>,
-    /// Those of them that have no version here: only who asks for one of them hears of that.
+    /// Sets that have no version here: only who asks for one of them hears of that.
     lacking: BTreeSet<SetName>,
     /// The cluster says that another machine has this one's name: nothing new comes here.
     is_refused: bool,
@@ -325,11 +325,19 @@ impl Readiness {
         let served = now.added.contains(set);
         if served {
             now.out.remove(set);
-            now.lacking.insert(set.clone());
         } else {
             now.out.insert(set.clone());
         }
         served
+    }
+
+    /// As [`leaseward_sync::member::Gate::has_version`].
+    pub(crate) fn has_version(&self, set: &SetName, has: bool) {
+        if has {
+            self.now().lacking.remove(set);
+        } else {
+            self.now().lacking.insert(set.clone());
+        }
     }
 
     /// Takes the machine out because of a set. Returns when its sessions have ended, or after `within`.
@@ -346,9 +354,7 @@ impl Readiness {
 
     /// Puts the machine back, as far as this set is concerned.
     pub(crate) fn come_back(&self, set: &SetName) {
-        let mut now = self.now();
-        now.lacking.remove(set);
-        if now.out.remove(set) {
+        if self.now().out.remove(set) {
             info!(%set, "this machine is ready for its load balancer");
         }
     }
@@ -451,6 +457,7 @@ mod tests {
         readiness.come_back(&old);
         readiness.has([&old, &new].into_iter());
         assert!(readiness.lacks(&new));
+        readiness.has_version(&new, false);
         let next = agent();
         next.has([&old, &new].into_iter());
         assert!(next.lacks(&new) && !next.lacks(&old), "the next agent knows");
@@ -458,6 +465,7 @@ mod tests {
         readiness.leave(&new, Duration::ZERO).await;
         assert!(readiness.why_not(None).is_some());
         readiness.come_back(&new);
+        readiness.has_version(&new, true);
         assert_eq!((readiness.why_not(None), readiness.why_not(Some("new"))), (None, None));
     }
 

@@ -357,8 +357,16 @@ impl Serving<'_> {
         if put_off.is_some_and(|until| Instant::now() < until) {
             return;
         }
+        let say = |step| {
+            let report = ServerReport::Status { status: ServerStatus::Preparing { step }, restarts: 0 };
+            let command = Command::ReportServer { server: order.server.clone(), token: order.token, report };
+            self.reports.try_send(command).ok();
+        };
         let needed = here.sets.needed_by(view, order, spec);
-        if needed == Needed::Awaited {
+        if let Needed::Awaited { set, is_new } = &needed {
+            if *is_new {
+                say(format!("waits for config/{set}"));
+            }
             return;
         }
         here.busy.insert(order.server.clone());
@@ -368,12 +376,9 @@ impl Serving<'_> {
             steps.spawn(std::future::ready(Step::Started { order: order.clone(), outcome }));
             return;
         }
-        let status = preparing(spec).map(|step| ServerStatus::Preparing { step });
         // Said once, however often it is tried.
-        if let Some(status) = status.filter(|_| put_off.is_none()) {
-            let report = ServerReport::Status { status, restarts: 0 };
-            let command = Command::ReportServer { server: order.server.clone(), token: order.token, report };
-            self.reports.try_send(command).ok();
+        if let Some(step) = preparing(spec).filter(|_| put_off.is_none()) {
+            say(step);
         }
         let (supervisor, standing) = (self.supervisor.clone(), self.keeper.standing());
         self.keeper.renew_now();

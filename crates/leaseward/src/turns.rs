@@ -119,6 +119,10 @@ impl Gate for Turns {
         self.readiness.lacks(set)
     }
 
+    fn has_version(&self, set: &SetName, has: bool) {
+        self.readiness.has_version(set, has);
+    }
+
     fn turn(&self, most: u32) -> Turning<'_> {
         Box::pin(self.take(most.max(1)))
     }

@@ -123,7 +123,7 @@ fn prepare(
         return;
     }
     let Some(machine) = choice.fit.first().filter(|machine| **machine != assignment.machine) else { return };
-    load.give(machine, name, server);
+    load.give(state, machine, name, server);
     let (server, token, machine) = (name.clone(), assignment.token, machine.clone());
     plan.commands.push(Command::Prepare { server, token, machine, term });
 }
@@ -174,7 +174,7 @@ pub(super) fn of_assigned(
             // It is its turn next.
             _ if under_way => {}
             Some(to) => {
-                load.give(to, name, server);
+                load.give(state, to, name, server);
                 plan.commands.push(relocate(to.clone(), Cause::Drained));
             }
             None => {
@@ -192,7 +192,7 @@ pub(super) fn of_assigned(
         if !could_go(state, load, name, server, to) {
             return;
         }
-        load.give(to, name, server);
+        load.give(state, to, name, server);
         plan.commands.push(relocate(to.clone(), Cause::FailedBack));
     } else {
         plan.look_again(due - now);

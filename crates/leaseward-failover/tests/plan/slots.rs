@@ -1,6 +1,7 @@
 //! How much a machine carries, and how many servers are on their way up at a time.
 
 use expect_test::expect;
+use leaseward_state::config::SyncState;
 use leaseward_state::server::{Failback, Wanted};
 
 use crate::care::{check, of, settle};
@@ -198,4 +199,35 @@ fn those_that_return_by_themselves_do_so_as_they_can_be_started() {
     settle(&mut world, &["a", "b"]);
     world.machine_again("m1");
     check(&mut world, &expect!["relocate a to m1 (FailedBack)\n"]);
+}
+
+#[test]
+fn servers_that_wait_for_a_config_set_hold_up_only_their_like() {
+    for is_of_cluster in [false, true] {
+        let mut world = of(&[]);
+        world.machine_with("m1", |profile| profile.start_slots = if is_of_cluster { 0 } else { 1 });
+        world.policy(|policy| policy.concurrent_starts = u32::from(is_of_cluster));
+        for name in ["a", "b"] {
+            world.server(name, |spec| spec.needs_sets = vec!["app".into()]);
+        }
+        world.server("c", |_| ());
+        world.carry_out();
+        assert_eq!(["a", "b", "c"].map(|name| world.at(name).is_some()), [true, false, true]);
+        // Once it is there, the first one starts, and takes a slot as any other.
+        world.ready("c");
+        world.server("d", |_| ());
+        world.set_is("m1", 1, SyncState::Applied);
+        world.carry_out();
+        assert_eq!(["b", "d"].map(|name| world.at(name)), [None, None]);
+    }
+}
+
+#[test]
+fn a_machine_that_refuses_a_servers_config_set_is_taken_last_and_one_that_fetches_it_in_its_turn() {
+    let mut world = of(&["m1", "m2"]);
+    world.server("a", |spec| (spec.needs_sets, spec.candidates) = (vec!["app".into()], machines(&["m1", "m2"])));
+    world.set_is("m2", 1, SyncState::Applied);
+    check(&mut world, &expect!["assign a to m1 (Started)\n"]);
+    world.set_is("m1", 0, SyncState::Rejected { version: 1, why: "no".into() });
+    check(&mut world, &expect!["assign a to m2 (Started)\n"]);
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use leaseward_failover::foresee::foresee;
 use leaseward_failover::plan::{Observed, Plan, plan};
 use leaseward_failover::sane::misfit;
-use leaseward_state::command::{OpenMachine, ServerReport};
+use leaseward_state::command::{OpenMachine, PublishSet, ServerReport};
+use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::policy::{Pause, Policy};
 use leaseward_state::server::{
@@ -15,7 +16,7 @@ use leaseward_state::server::{
 };
 use leaseward_state::session::Incarnation;
 use leaseward_state::{
-    ClusterMillis, Command, Entry, FencingToken, MachineName, Reply, ServerName, State, Term, UnixMillis,
+    ClusterMillis, Command, Entry, FencingToken, MachineName, Reply, ServerName, SetName, State, Term, UnixMillis,
 };
 
 #[derive(Clone, Default)]
@@ -147,6 +148,17 @@ impl World {
         let lacking = lacking.map(str::to_owned);
         let report = Command::ReportPrepared { machine: machine(at), server: server(name), token, lacking };
         assert_eq!(self.apply(report), Reply::Done);
+    }
+
+    /// Has a machine say how far it is with the config set `app`, which is published if it never was.
+    pub(crate) fn set_is(&mut self, at: &str, applied: u64, state: SyncState) {
+        let set = SetName::new("app").unwrap();
+        if self.state.set(&set).is_none() {
+            let (set, manifest) = (set.clone(), Digest([7; 32]));
+            let sets = vec![PublishSet { set, parent: None, manifest, files: 1, bytes: 1, delta: None }];
+            self.apply(Command::Publish { sets, author: "ann".into(), message: String::new() });
+        }
+        self.apply(Command::ReportSync { machine: machine(at), sets: vec![(set, applied, state)] });
     }
 
     pub(crate) fn cordon(&mut self, name: &str, why: &str) {

@@ -209,7 +209,7 @@ impl State {
                 RolloutChange::Resumed(by.to_owned())
             }
             Steer::Abort if self.feature_level >= DRAINS_IN_TURN && set.is_way_back(rollout.version) => {
-                let why = "it is what everybody goes back to already, one after another; to finish it is to have them do so at once";
+                let why = "it is what everybody goes back to already, one after another";
                 return Err(Refusal::Invalid(why.to_owned()));
             }
             Steer::Abort if self.feature_level >= FIRST_GOES_ROUND && rollout.base == 0 => {

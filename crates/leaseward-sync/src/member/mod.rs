@@ -164,6 +164,11 @@ pub trait Gate: Send + Sync + 'static {
     /// back, until it is asked to leave; otherwise it is out from now on.
     fn lacks(&self, set: &SetName) -> bool;
 
+    /// Notes whether programs have had a version of a set here, for whoever asks about that set alone: whether it drains or not.
+    fn has_version(&self, set: &SetName, has: bool) {
+        let _ = (set, has);
+    }
+
     /// Waits until the machine may leave: `most` machines are out at a time, one if that is 0. Cancel safe.
     fn turn(&self, most: u32) -> Turning<'_> {
         let _ = most;

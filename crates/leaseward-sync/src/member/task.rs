@@ -338,7 +338,9 @@ impl SetTask {
             return Ok(Outcome::Settled);
         }
         let opened = self.open(want).await?;
-        if !self.is_of_use() && want.spec.drain != DrainRule::Never && self.now.leaves.is_none() {
+        let is_of_use = self.is_of_use();
+        self.gate.has_version(&self.set, is_of_use);
+        if !is_of_use && want.spec.drain != DrainRule::Never && self.now.leaves.is_none() {
             self.lack();
         }
         // The first attempt of this run is no request: it was answered by an earlier one, or there was none.

@@ -1,7 +1,7 @@
 //! Whether a server has the config sets that it needs (M18).
 //!
 //! Must stay true: no server starts without a copy of each, unless an operator pins what is there; an older copy will do if the newest does not come in time; no server waits for
-//! ever, as it takes one of the machine's start slots meanwhile, and might run elsewhere.
+//! ever, as it might run elsewhere.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,14 +23,25 @@ pub(super) struct Sets {
     /// The version on this disk. Changed by hand, or while a newer one is refused, it is there all the same.
     applied: BTreeMap<SetName, u64>,
     refused: BTreeMap<SetName, String>,
-    waiting: BTreeMap<ServerName, (FencingToken, Instant)>,
+    waiting: BTreeMap<ServerName, Waited>,
+}
+
+/// Under which token a server waits, since when, and for which set it did so last.
+struct Waited {
+    token: FencingToken,
+    since: Instant,
+    set: SetName,
 }
 
 /// How it stands with the sets of a server.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Needed {
     Here,
-    Awaited,
+    /// This one is waited for; `is_new` the first time that it is.
+    Awaited {
+        set: SetName,
+        is_new: bool,
+    },
     /// One will not come in time, and why.
     Missing(String),
 }
@@ -51,10 +62,11 @@ impl Sets {
         if spec.needs_sets.is_empty() {
             return Needed::Here;
         }
-        self.waiting.retain(|server, (token, _)| {
-            view.orders.iter().any(|order| (&order.server, order.token) == (server, *token))
+        self.waiting.retain(|server, waited| {
+            view.orders.iter().any(|order| (&order.server, order.token) == (server, waited.token))
         });
-        let since = self.waiting.get(&order.server).map_or_else(Instant::now, |(_, since)| *since);
+        let waited = self.waiting.get(&order.server);
+        let since = waited.map_or_else(Instant::now, |waited| waited.since);
         let mut needed = Needed::Here;
         for set in spec.needs_sets.iter().filter_map(|name| SetName::new(name.clone()).ok()) {
             let given = view.sets.get(&set);
@@ -76,11 +88,11 @@ impl Sets {
             };
             match why {
                 Some(why) => return Needed::Missing(format!("its config set {set} is not here: {why}")),
-                None => needed = Needed::Awaited,
+                None => needed = Needed::Awaited { is_new: waited.is_none_or(|waited| waited.set != set), set },
             }
         }
-        if needed == Needed::Awaited {
-            self.waiting.insert(order.server.clone(), (order.token, since));
+        if let Needed::Awaited { set, .. } = &needed {
+            self.waiting.insert(order.server.clone(), Waited { token: order.token, since, set: set.clone() });
         }
         needed
     }
@@ -113,7 +125,7 @@ mod tests {
         sets.heard_of(&Report { set, applied, state });
         let mut said = vec![sets.needed_by(&view, &order, &spec)];
         for wait in [SETS_WITHIN, 2 * SETS_WITHIN] {
-            if said.last() == Some(&Needed::Awaited) {
+            if matches!(said.last(), Some(Needed::Awaited { .. })) {
                 advance(wait).await;
                 said.push(sets.needed_by(&view, &order, &spec));
             }
@@ -124,17 +136,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_server_starts_with_some_copy_of_its_set_or_is_told_why_not() {
-        use Needed::{Awaited, Here};
+        use Needed::Here;
+        let awaited = |is_new| Needed::Awaited { set: SetName::new("app").expect("a name"), is_new };
         let missing = |why: &str| Needed::Missing(format!("its config set app is not here: {why}"));
         let (live, coming, as_is) = (Some((Some(4), None)), Some((None, Some(4))), Some((None, None)));
         let refused = || SyncState::Rejected { version: 4, why: "no".into() };
         assert_eq!(story(live, 4, SyncState::Drifted { paths: Vec::new(), all: 1 }).await, [Here]);
         assert_eq!(story(as_is, 0, SyncState::Disabled).await, [Here]);
-        assert_eq!(story(live, 3, refused()).await, [Awaited, Here]);
-        assert_eq!(story(live, 0, refused()).await, [Awaited, missing("it is refused: no")]);
+        assert_eq!(story(live, 3, refused()).await, [awaited(true), Here]);
+        assert_eq!(story(live, 0, refused()).await, [awaited(true), missing("it is refused: no")]);
         let none = missing("there is no version of it for this machine");
-        assert_eq!(story(None, 0, SyncState::Disabled).await, [Awaited, none]);
+        assert_eq!(story(None, 0, SyncState::Disabled).await, [awaited(true), none]);
         let late = missing("it did not come within the server's start_timeout");
-        assert_eq!(story(coming, 0, SyncState::OnDisk { version: 4 }).await, [Awaited, Awaited, late]);
+        assert_eq!(story(coming, 0, SyncState::OnDisk { version: 4 }).await, [awaited(true), awaited(false), late]);
     }
 }

@@ -75,11 +75,14 @@ impl SetTask {
     /// Returns whether programs have had a version here, and so the machine has its place in its load balancer: also while only half of one
     /// stands there, as a disk refused the rest. A first version counts once it is loaded.
     pub(super) fn is_of_use(&mut self) -> bool {
+        if self.now.was_of_use {
+            return true;
+        }
         let due = Due::of(&self.dirs);
         // Nobody is to load it any more where the set has no reload now.
         let is_loaded =
             !due.is_noted() || due.before().is_some() || self.still_wanted(|want| want.spec.reload.is_none());
-        self.now.was_of_use |= self.now.live.is_some() && is_loaded;
+        self.now.was_of_use = self.now.live.is_some() && is_loaded;
         self.now.was_of_use
     }
 
