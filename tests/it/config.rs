@@ -379,10 +379,18 @@ async fn a_secret_is_read_by_its_members_alone() {
     let (code, said, _) = lab.run(&["config", "verify", "vault", "--dir", copy, "--key", key]);
     assert!(code == Some(1) && said.contains("content  db.conf"), "{said}");
     let mut edited = lab.command(&["config", "edit", "vault", "db.conf", "--yes", "--key", key]);
-    let edited = edited.env_remove("VISUAL").env("EDITOR", "sed -i s/password/word/").output().expect("it runs");
+    let edited = edited.env("VISUAL", "").env("EDITOR", "sed -i s/password/word/").output().expect("it runs");
     let said = [edited.stdout, edited.stderr].map(|said| String::from_utf8_lossy(&said).into_owned()).concat();
     assert!(said.contains("db.conf is encrypted, and changes") && !said.contains("hunter"), "{said}");
     lab.until("it is edited", async |lab| Some(here(lab, 0, "vault", "db.conf")), "word = hunter2\n".into()).await;
+    // Without the key it comes out encrypted, and is not encrypted once more.
+    lab.works(&["config", "pull", "vault", "--to", &format!("{copy}.sealed")]);
+    let again = |set, key: &[&str]| {
+        lab.run(&[&["config", "publish", set, "--no-wait", "--from", &format!("{copy}.sealed")], key].concat())
+    };
+    assert!(again("open", &[]).2.contains("these files are encrypted"));
+    assert_eq!(again("vault", &["--key", key]).0, Some(0));
+    assert_eq!(lab.works(&["config", "get", "vault", "db.conf", "--key", key]), "word = hunter2\n");
     // Nothing that any node wrote, but the member's own target, holds the word.
     let target = lab.set_dir(0, "vault");
     let mut left = vec![lab.dir().to_owned()];

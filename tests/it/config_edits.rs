@@ -191,6 +191,28 @@ async fn adoption_removes_nothing_that_nobody_removed() {
 }
 
 #[tokio::test]
+async fn a_directory_that_was_emptied_empties_nobody_elses_unless_that_is_meant() {
+    let lab = lab(2).await;
+    lab.works(&["config", "policy", "app", "drift=adopt", "ignore=[\"*.pid\"]", "quota=100"]);
+    for path in ["app.pid", "app.conf"] {
+        lab.works(&["config", "put", "app", path, "--text", path]);
+    }
+    let says = async |why: &str| {
+        eventually(why, async || lab.run(&["config", "monitor", "app", "-o", "json"]).1.contains(why)).await;
+    };
+    fs::write(lab.set_dir(0, "app").join("app.conf"), [b'x'; 500]).expect("written");
+    says("not adopted: it has 500 bytes, and its quota is 100").await;
+    fs::remove_file(lab.set_dir(0, "app").join("app.conf")).expect("removed");
+    says("not adopted: nothing is left").await;
+    let publish = ["config", "publish", "app", "--from-member", "m1", "--if-version", "2"];
+    let why = String::from_utf8_lossy(&lab.cli(&publish).stderr).into_owned();
+    assert!(why.contains("--yes"), "{why}");
+    assert_eq!(here(&lab, 1, "app.conf"), "app.conf");
+    lab.works(&publish);
+    assert!(!lab.set_dir(1, "app").join("app.conf").exists());
+}
+
+#[tokio::test]
 async fn what_cannot_be_adopted_keeps_nobody_elses_change_away() {
     let lab = lab(2).await;
     lab.works(&["config", "policy", "app", "drift=adopt", "scan_each=200ms"]);

@@ -3,14 +3,74 @@
 //! A real load balancer under load is in `config_programs.rs`.
 
 use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use leaseward::Lease;
 use leaseward_tests::{Lab, PATIENCE, binary, eventually, free_port};
 use tokio::time::Instant;
 
 use crate::config::{all_at, lab, members, published};
 use crate::config_programs::{Program, checked};
+
+/// A reload that notes each run in a file, and lasts while another one is there.
+struct Reload {
+    runs: PathBuf,
+    hangs: PathBuf,
+    fails: PathBuf,
+}
+
+impl Reload {
+    /// Gives it to a set that always drains.
+    fn of_app(lab: &Lab) -> Self {
+        let [runs, hangs, fails] = ["runs", "hangs", "fails"].map(|name| lab.dir().join(name));
+        let script = format!(
+            "printf x >> {}; while test -e {}; do sleep 0.05; done; ! test -e {}",
+            runs.display(),
+            hangs.display(),
+            fails.display()
+        );
+        let reload = format!("reload.command=[\"sh\", \"-c\", \"{script}\"]");
+        lab.works(&["config", "policy", "app", "drain=always", "drain_wait=100ms", &reload]);
+        Self { runs, hangs, fails }
+    }
+
+    fn times(&self) -> usize {
+        fs::read(&self.runs).map_or(0, |runs| runs.len())
+    }
+
+    async fn has_begun(&self, times: usize) {
+        eventually("it reloads", async || self.times() >= times).await;
+    }
+}
+
+/// Returns one machine with a load balancer's port, on which it says that it is ready.
+async fn serving() -> (Lab, u16) {
+    let checks = free_port();
+    let lab = lab(&[format!("readiness = \"127.0.0.1:{checks}\"")]).await;
+    eventually("it serves", async || checked(checks).await == "ready up\n").await;
+    (lab, checks)
+}
+
+/// Takes a turn, as another machine would.
+async fn turn(lab: &Lab, number: u32) -> Lease {
+    let cluster = leaseward::Cluster::with_client(lab.client());
+    cluster
+        .lease(format!("config-drain/{number}"))
+        .expect("a name")
+        .acquire_timeout(PATIENCE)
+        .await
+        .expect("it is free")
+}
+
+async fn until_one_waits_for_a_turn(lab: &Lab) {
+    let waits = async |lab: &Lab| {
+        let leases = lab.list_at(0, "/v1/leases?prefix=config-drain/").await?;
+        leases.iter().any(|lease| lease["waiting"].as_array().is_some_and(|all| !all.is_empty())).then_some(())
+    };
+    lab.until_some("it waits for a turn", waits).await;
+}
 
 #[tokio::test]
 async fn members_that_refused_a_version_take_turns_for_it_and_one_that_dies_in_its_turn_stops_nobody() {
@@ -84,12 +144,10 @@ async fn a_machine_that_loses_its_turn_comes_back_and_a_reload_that_is_done_agai
     lab.works(&["config", "put", "app", "page", "--text", "v1"]);
     let says = async |word: &str| eventually(word, async || checked(checks).await == word).await;
     says("ready up\n").await;
-    let (hangs, reloads) = (lab.dir().join("hangs"), lab.dir().join("reloads"));
-    fs::write(&hangs, "").expect("written");
-    let reload = format!("printf x >> {}; while test -e {}; do sleep 0.05; done", reloads.display(), hangs.display());
-    let reload = format!("reload.command=[\"sh\", \"-c\", \"{reload}\"]");
+    let reload = Reload::of_app(&lab);
+    fs::write(&reload.hangs, "").expect("written");
     // Without `session_ports` all of the wait is taken.
-    lab.works(&["config", "policy", "app", "drain=always", "drain_wait=10m", &reload]);
+    lab.works(&["config", "policy", "app", "drain_wait=10m"]);
     published(&lab, "app", &[("page", "v2")]);
     says("drain\n").await;
     lab.signal_agent(0, rustix::process::Signal::STOP);
@@ -102,21 +160,108 @@ async fn a_machine_that_loses_its_turn_comes_back_and_a_reload_that_is_done_agai
 
     lab.works(&["config", "policy", "app", "drain_wait=100ms", "rollout.max_unavailable=1"]);
     of_another.release().await.expect("given back");
-    let begun = async |times: &str| {
-        eventually("it reloads", async || fs::read_to_string(&reloads).is_ok_and(|text| text == times)).await;
-    };
-    begun("x").await;
+    reload.has_begun(1).await;
     lab.kill_agent(0);
     lab.start_machine(0);
     // At once, though another one has the turn after its dead agent.
     let of_another = cluster.lease("config-drain/0").expect("a name").priority(1).acquire();
     tokio::select! {
         _ = of_another => panic!("it waits for a turn, half loaded"),
-        () = begun("xx") => {}
+        () = reload.has_begun(2) => {}
     }
     assert_eq!(checked(checks).await, "drain\n");
-    fs::remove_file(hangs).expect("removed");
+    fs::remove_file(&reload.hangs).expect("removed");
     says("ready up\n").await;
+}
+
+#[tokio::test]
+async fn a_repair_waits_for_whichever_turn_is_free_first_and_is_drained_for() {
+    let (lab, checks) = serving().await;
+    let reload = Reload::of_app(&lab);
+    lab.works(&["config", "policy", "app", "drift=repair", "rollout.max_unavailable=2"]);
+    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
+    for free in [0, 1] {
+        eventually("it serves", async || checked(checks).await == "ready up\n").await;
+        let (first, stays, before) = (turn(&lab, free).await, turn(&lab, 1 - free).await, reload.times());
+        fs::write(&reload.hangs, "").expect("written");
+        fs::write(lab.set_dir(0, "app").join("page"), "by hand").expect("written");
+        until_one_waits_for_a_turn(&lab).await;
+        assert_eq!(reload.times(), before);
+        first.release().await.expect("given back");
+        reload.has_begun(before + 1).await;
+        assert_eq!(checked(checks).await, "drain\n");
+        fs::remove_file(&reload.hangs).expect("removed");
+        stays.release().await.expect("given back");
+    }
+}
+
+#[tokio::test]
+async fn a_reload_that_failed_is_done_again_in_a_turn_also_by_the_next_agent() {
+    let (mut lab, checks) = serving().await;
+    let reload = Reload::of_app(&lab);
+    fs::write(&reload.fails, "").expect("written");
+    published(&lab, "app", &[("page", "v1")]);
+    reload.has_begun(1).await;
+    eventually("it goes on without the set", async || checked(checks).await == "ready up\n").await;
+    let of_another = turn(&lab, 0).await;
+    lab.kill_agent(0);
+    let before = reload.times();
+    lab.start_machine(0);
+    let waits = async |lab: &Lab| {
+        let leases = lab.list_at(0, "/v1/leases?prefix=config-drain/").await?;
+        (checked(checks).await == "ready up\n" && leases[0]["waiting"].as_array()?.len() == 1).then_some(())
+    };
+    lab.until_some("it serves, and waits for a turn", waits).await;
+    assert_eq!(reload.times(), before);
+    drop(of_another);
+}
+
+#[tokio::test]
+async fn the_version_that_stays_is_loaded_again_in_a_turn_after_the_way_back_failed() {
+    let (lab, checks) = serving().await;
+    let reload = Reload::of_app(&lab);
+    lab.works(&["config", "policy", "app", "scan_each=200ms"]);
+    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
+    fs::write(&reload.fails, "").expect("written");
+    published(&lab, "app", &[("page", "v2")]);
+    reload.has_begun(3).await;
+    eventually("it serves in between", async || checked(checks).await == "ready up\n").await;
+    let of_another = tokio::select! {
+        lease = turn(&lab, 0) => lease,
+        () = eventually("never", async || checked(checks).await == "never") => unreachable!("it only asks"),
+    };
+    until_one_waits_for_a_turn(&lab).await;
+    let before = reload.times();
+    fs::write(&reload.hangs, "").expect("written");
+    of_another.release().await.expect("given back");
+    reload.has_begun(before + 1).await;
+    assert_eq!(checked(checks).await, "drain\n");
+    assert_eq!(members(&lab, "app").await, Some(all_at("rejected", 1, 1)));
+    fs::remove_file(&reload.hangs).expect("removed");
+}
+
+#[tokio::test]
+async fn a_machine_whose_agent_died_in_a_reload_stays_out_though_another_version_is_wanted() {
+    let (mut lab, checks) = serving().await;
+    let reload = Reload::of_app(&lab);
+    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
+    eventually("it serves", async || checked(checks).await == "ready up\n").await;
+    fs::write(&reload.hangs, "").expect("written");
+    published(&lab, "app", &[("page", "v2")]);
+    reload.has_begun(2).await;
+    lab.kill_agent(0);
+    published(&lab, "app", &[("page", "v3")]);
+    lab.works(&["config", "rollout", "app", "finish"]);
+    let cluster = leaseward::Cluster::with_client(lab.client());
+    let of_another = cluster.lease("config-drain/0").expect("a name").priority(1).acquire();
+    lab.start_machine(0);
+    tokio::select! {
+        _ = of_another => panic!("it waits for a turn, half loaded"),
+        () = reload.has_begun(3) => {}
+    }
+    assert_eq!(checked(checks).await, "drain\n");
+    fs::remove_file(&reload.hangs).expect("removed");
+    eventually("it serves", async || checked(checks).await == "ready up\n").await;
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@
 //! all below it.
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
+use leaseward_state::config::{Manifest, ManifestNode};
 
 use crate::error::{Error, Result};
 
@@ -53,6 +54,14 @@ impl Patterns {
         }
         let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
         ends.into_iter().any(|end| self.set.is_match(&path[..end]))
+    }
+
+    /// Returns the paths and sizes of a tree's regular files that are not ignored.
+    pub fn other_files<'a>(&'a self, tree: &'a Manifest) -> impl Iterator<Item = (&'a str, u64)> {
+        tree.entries.iter().filter_map(|entry| match entry.node {
+            ManifestNode::File { size, .. } if !self.ignores(&entry.path) => Some((entry.path.as_str(), size)),
+            _ => None,
+        })
     }
 }
 

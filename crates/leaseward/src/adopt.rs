@@ -226,16 +226,17 @@ async fn take(
     head: u64,
 ) -> Result<u64> {
     let named = content.adopt(set, machine).await?;
-    let base = {
+    let (base, ignore) = {
         let state = Arc::clone(&replica.published().borrow().state);
-        state.set(set).and_then(|set| set.newest()).map(|newest| (newest.number, newest.manifest))
+        let base = state.set(set).and_then(|set| set.newest()).map(|newest| (newest.number, newest.manifest));
+        (base, state.set(set).and_then(|set| Patterns::new(&set.spec.ignore).ok()).unwrap_or_default())
     };
-    let ready = content.ready(Some(base), named).await?;
-    if ready.files == 0 {
+    if ignore.other_files(&*content.manifest(named).await?).next().is_none() {
         // A disk that was not mounted, or a slip of somebody's hand: everybody's files would go.
         let why = format!("nothing is left of config/{set}: publish it from there yourself if that is meant");
         return Err(Error::Failed { code: "LW0101".to_owned(), why });
     }
+    let ready = content.ready(Some(base), named).await?;
     let publish = PublishSet {
         set: set.clone(),
         parent: Some(head),

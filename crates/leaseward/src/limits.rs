@@ -154,10 +154,16 @@ pub const CHECKS_AT_ONCE: usize = 256;
 /// A load balancer that did not ask for so long asks no more.
 pub const CHECKER_GONE: Duration = Duration::from_secs(15);
 
+/// A load balancer that asks by HTTP stays away after so many refusals in a row: HAProxy's `fall` and Kubernetes' `failureThreshold`.
+pub const PROBES_TO_FALL: u32 = 3;
+
+/// It comes back after so many good answers: HAProxy's `rise`.
+pub const PROBES_TO_RISE: u32 = 2;
+
 /// How often a machine that leaves its load balancer looks whether its sessions have ended.
 pub const SESSIONS_LOOK_EACH: Duration = Duration::from_millis(50);
 
-/// Of the leases under which machines leave their load balancers so many are tried, an entry each, before a machine stands in line for one.
+/// Of the leases under which machines leave their load balancers so many are tried, an entry each, before a machine stands in line for all of these.
 pub const TURNS_TRIED_MAX: u32 = 8;
 
 /// A machine that could not ask for such a lease asks again after this.

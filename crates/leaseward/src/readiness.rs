@@ -4,10 +4,12 @@
 //! is none of this machine's any more, and as long as an operator drains it, whoever starts its agent again meanwhile; a new machine
 //! says it until it has heard what it is to have, and has it; one that serves goes on when it is given another set, until that asks it to
 //! leave; who waits for its sessions to end begins to count
-//! only after each load balancer that asks has heard of it.
+//! only after each load balancer that asks has heard of it (`readiness/checkers.rs`).
 //! Left out on purpose: which sets ask for it, and when (`leaseward-sync`); whose turn it is (`turns.rs`).
 
-use std::collections::{BTreeMap, BTreeSet};
+mod checkers;
+
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,8 +23,9 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
+use self::checkers::{Checker, Checkers};
 use crate::client::Client;
-use crate::limits::{CHECKER_GONE, CHECKS_AT_ONCE, SESSIONS_LOOK_EACH};
+use crate::limits::{CHECKS_AT_ONCE, SESSIONS_LOOK_EACH};
 
 /// A load balancer that says nothing first gets the agent check's answer after this.
 const SPEAKS_WITHIN: Duration = Duration::from_millis(50);
@@ -51,6 +54,8 @@ pub struct Readiness {
     introduced_at: PathBuf,
     /// A file that names the sets which the machine was given while it served, a line each: it does so under its next agent, too.
     added_at: PathBuf,
+    /// One that names all its sets: what is given while no agent runs is given to a machine that serves, too.
+    known_at: PathBuf,
 }
 
 #[derive(Debug, Default)]
@@ -72,15 +77,9 @@ struct Now {
     /// The sets that this machine is to have; `None` until a voter said it. Without any, all are taken for known: an outage
     /// takes nobody out of a load balancer.
     known: Option<BTreeSet<SetName>>,
-    /// When each load balancer asked last, and whether it was told to drain then.
-    checkers: BTreeMap<Checker, (Instant, bool)>,
-}
-
-/// Who asks: what watches a load balancer's host by HTTP is not its agent check.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Checker {
-    Agent(IpAddr),
-    Http(IpAddr),
+    /// The sets that the last agent here knew of, if the machine was ready by then.
+    known_before: Option<BTreeSet<SetName>>,
+    checkers: Checkers,
 }
 
 impl Readiness {
@@ -91,11 +90,11 @@ impl Readiness {
         let (drained_at, introduced_at) = (data.join("drained"), data.join("introduced"));
         // Agents of earlier releases did not say so.
         let introduced = introduced_at.exists() || had_sets(&data.join("sync"));
-        let added_at = data.join("added");
-        let added = std::fs::read_to_string(&added_at).unwrap_or_default();
-        let added = added.lines().filter_map(|name| SetName::new(name).ok()).collect();
-        let now = Now { drained: drained_at.exists(), introduced, added, ..Now::default() };
-        Arc::new(Self { now: Mutex::new(now), ports, asked, drained_at, introduced_at, added_at })
+        let (added_at, known_at) = (data.join("added"), data.join("known"));
+        let (added, known_before) =
+            (read_sets(&added_at).unwrap_or_default(), read_sets(&known_at).filter(|_| introduced));
+        let now = Now { drained: drained_at.exists(), introduced, added, known_before, ..Now::default() };
+        Arc::new(Self { now: Mutex::new(now), ports, asked, drained_at, introduced_at, added_at, known_at })
     }
 
     fn now(&self) -> MutexGuard<'_, Now> {
@@ -157,22 +156,22 @@ impl Readiness {
         let added = now.added.clone();
         now.added.retain(|set| known.contains(set));
         now.lacking.retain(|set| known.contains(set));
-        // What an agent hears first may have been due long before it was started.
-        if let Some(before) = now.known.take()
+        // Where nothing was noted, what an agent hears first may have been due long before it was started.
+        let before = now.known.replace(known.clone()).or_else(|| now.known_before.take());
+        if let Some(before) = &before
             && now.sets_ask_until.is_none()
         {
-            now.added.extend(known.difference(&before).cloned());
+            now.added.extend(known.difference(before).cloned());
         }
-        now.known = Some(known);
         if !std::mem::replace(&mut now.introduced, true) {
             now.sets_ask_until = Some(Instant::now() + SETS_ASK_WITHIN);
         }
-        if now.added != added && self.asked {
-            let names: Vec<&str> = now.added.iter().map(SetName::as_str).collect();
-            let text = names.join("\n");
-            drop(now);
-            if let Err(error) = std::fs::write(&self.added_at, text) {
-                warn!(path = %self.added_at.display(), %error, "the next agent here will stay out until it has every set");
+        let notes = [(&self.added_at, Some(added), now.added.clone()), (&self.known_at, before, known)];
+        drop(now);
+        for (path, _, sets) in notes.iter().filter(|(_, was, is)| self.asked && was.as_ref() != Some(is)) {
+            let names: Vec<&str> = sets.iter().map(SetName::as_str).collect();
+            if let Err(error) = std::fs::write(path, names.join("\n")) {
+                warn!(path = %path.display(), %error, "the next agent here may stay out until it has every set");
             }
         }
     }
@@ -253,7 +252,7 @@ impl Readiness {
         let answer = match path {
             None => {
                 let out = self.tell(None).is_some();
-                self.now().checkers.insert(Checker::Agent(from), (Instant::now(), out));
+                self.now().checkers.told(Checker::Agent(from), out);
                 // HAProxy's words: a drained server goes on with the sessions that it has.
                 if out { "drain\n".to_owned() } else { "ready up\n".to_owned() }
             }
@@ -261,8 +260,11 @@ impl Readiness {
                 let set = path.split_once("?set=").map(|(_, set)| set);
                 let known = path == "/readyz" || path.starts_with("/readyz?set=");
                 let why = self.tell(set);
-                if set.is_none() {
-                    self.now().checkers.insert(Checker::Http(from), (Instant::now(), why.is_some()));
+                if known
+                    && set.is_none_or(|set| self.knows(set))
+                    && let Ok(about) = set.map(SetName::new).transpose()
+                {
+                    self.now().checkers.told(Checker::Http(from, about), why.is_some());
                 }
                 let (status, body) = match why {
                     _ if !known => ("404 Not Found", "ask for /readyz\n".to_owned()),
@@ -283,16 +285,8 @@ impl Readiness {
         stream.shutdown().await.ok();
     }
 
-    /// Returns whether each load balancer that asks has heard that this machine drains. One that has not asked yet may
-    /// send requests all the same: until somebody has, nobody knows.
-    fn everybody_knows(&self) -> bool {
-        let mut now = self.now();
-        now.checkers.retain(|_, (asked, _)| asked.elapsed() < CHECKER_GONE);
-        !now.checkers.is_empty() && now.checkers.values().all(|(_, told)| *told)
-    }
-
-    async fn sessions_end(&self) {
-        while !self.everybody_knows() {
+    async fn sessions_end(&self, set: &SetName) {
+        while !self.now().checkers.stay_away(set) {
             sleep(SESSIONS_LOOK_EACH).await;
         }
         // The answer is on its way, and a request that was sent just before it, too.
@@ -313,8 +307,7 @@ impl Readiness {
 
     /// Waits until each load balancer that was told to drain has heard otherwise, unless the machine stays out. Cancel safe.
     pub(crate) async fn is_known_to_be_back(&self) {
-        let drains = |(asked, told): &(Instant, bool)| *told && asked.elapsed() < CHECKER_GONE;
-        while self.serves() && self.now().checkers.values().any(drains) {
+        while self.serves() && !self.now().checkers.are_back() {
             sleep(SESSIONS_LOOK_EACH).await;
         }
     }
@@ -349,7 +342,7 @@ impl Readiness {
         if first {
             info!(%set, "this machine leaves its load balancer");
         }
-        timeout(within, self.sessions_end()).await.ok();
+        timeout(within, self.sessions_end(set)).await.ok();
     }
 
     /// Puts the machine back, as far as this set is concerned.
@@ -358,6 +351,10 @@ impl Readiness {
             info!(%set, "this machine is ready for its load balancer");
         }
     }
+}
+
+fn read_sets(path: &Path) -> Option<BTreeSet<SetName>> {
+    Some(std::fs::read_to_string(path).ok()?.lines().filter_map(|name| SetName::new(name).ok()).collect())
 }
 
 /// Returns how many connections to these ports of this machine are open.
@@ -381,6 +378,7 @@ fn open_in(table: &Path, ports: &[u16]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::{CHECKER_GONE, PROBES_TO_FALL};
 
     /// A machine that has heard before what it is to have.
     fn known(ports: Vec<u16>) -> Arc<Readiness> {
@@ -421,9 +419,11 @@ mod tests {
             }
         };
         timeout(Duration::from_secs(20), told).await.expect("it says so");
-        assert!(!readiness.everybody_knows(), "who asked by HTTP from the same address is another one");
-        assert!(ask(checks, "GET /readyz HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 503"));
-        assert!(ask(checks, "GET /readyz?set=app HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 503"));
+        assert!(!readiness.now().checkers.stay_away(&set), "who asked by HTTP from the same address is another one");
+        for _ in 0..PROBES_TO_FALL {
+            assert!(ask(checks, "GET /readyz?set=app HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 503"));
+            assert!(ask(checks, "GET /readyz HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 503"));
+        }
         assert!(ask(checks, "GET /readyz?set=other HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 200"));
         assert!(ask(checks, "GET / HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 404"));
         // As soon as it is known which sets there are, a typo is none of them.
@@ -459,8 +459,10 @@ mod tests {
         assert!(readiness.lacks(&new));
         readiness.has_version(&new, false);
         let next = agent();
-        next.has([&old, &new].into_iter());
+        let meanwhile = SetName::new("meanwhile").unwrap();
+        next.has([&old, &new, &meanwhile].into_iter());
         assert!(next.lacks(&new) && !next.lacks(&old), "the next agent knows");
+        assert!(next.lacks(&meanwhile), "it served while no agent ran, too");
         assert!(readiness.why_not(None).is_none() && readiness.why_not(Some("new")).is_some());
         readiness.leave(&new, Duration::ZERO).await;
         assert!(readiness.why_not(None).is_some());
@@ -509,7 +511,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_load_balancer_that_has_not_heard_of_it_is_waited_for_within_the_bound() {
         let readiness = known(vec![1]);
-        readiness.now().checkers.insert(Checker::Agent([127, 0, 0, 1].into()), (Instant::now(), false));
+        readiness.now().checkers.told(Checker::Agent([127, 0, 0, 1].into()), false);
         let set = SetName::new("app").unwrap();
         let began = Instant::now();
         // One that asks no more is forgotten.
@@ -518,7 +520,7 @@ mod tests {
         // And while nobody asks, nobody is known to know.
         readiness.leave(&set, CHECKER_GONE * 2).await;
         assert_eq!(began.elapsed(), CHECKER_GONE / 2 + CHECKER_GONE * 2);
-        readiness.now().checkers.insert(Checker::Agent([127, 0, 0, 1].into()), (Instant::now(), true));
+        readiness.now().checkers.told(Checker::Agent([127, 0, 0, 1].into()), true);
         let began = Instant::now();
         readiness.leave(&set, CHECKER_GONE).await;
         assert!(began.elapsed() < CHECKER_GONE);

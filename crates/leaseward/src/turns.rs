@@ -13,13 +13,14 @@ use leaseward_state::{MachineName, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::member::{Gate, Leaving, Turn, Turning};
 use tokio::sync::{Mutex, oneshot};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, warn};
 
 use crate::client::Client;
 use crate::cluster::{Cluster, LeaseRequest};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::lease::Lease;
 use crate::limits::{CHECKER_GONE, TURN_AGAIN_AFTER, TURN_GRACE, TURNS_TRIED_MAX};
 use crate::readiness::Readiness;
@@ -101,16 +102,26 @@ impl Asker {
         // Machines begin at different ones, so that few ask in vain.
         let [a, b, c, d, ..] = digest_of(self.machine.as_str().as_bytes()).0;
         let own = u64::from(u32::from_le_bytes([a, b, c, d]));
+        let waits = over.child_token();
         let request = |next: u32| -> Result<LeaseRequest> {
             let lease = self.cluster.lease(format!("config-drain/{}", (own + u64::from(next)) % u64::from(most)))?;
-            Ok(lease.owner(self.machine.as_str()).lock_delay(TURN_GRACE).until_cancelled(over.clone()))
+            Ok(lease.owner(self.machine.as_str()).lock_delay(TURN_GRACE).until_cancelled(waits.clone()))
         };
         for next in (0..most.min(TURNS_TRIED_MAX)).filter(|_| most > 1) {
             if let Some(lease) = request(next)?.try_acquire().await? {
                 return Ok(lease);
             }
         }
-        request(0)?.acquire().await
+        // In each line, as the machine before it in one of them may hang.
+        let mut lines = JoinSet::new();
+        for next in 0..most.min(TURNS_TRIED_MAX) {
+            lines.spawn(request(next)?.acquire());
+        }
+        let first = lines.join_next().await;
+        // The others leave their lines, or give back what they got meanwhile.
+        waits.cancel();
+        lines.detach_all();
+        first.and_then(Result::ok).unwrap_or(Err(Error::NotGranted))
     }
 }
 

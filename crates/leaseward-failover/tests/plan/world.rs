@@ -152,7 +152,7 @@ impl World {
 
     /// Has a machine say how far it is with the config set `app`, which is published if it never was.
     pub(crate) fn set_is(&mut self, at: &str, applied: u64, state: SyncState) {
-        let set = SetName::new("app").unwrap();
+        let set = SetName::new("app").expect("a name");
         if self.state.set(&set).is_none() {
             let (set, manifest) = (set.clone(), Digest([7; 32]));
             let sets = vec![PublishSet { set, parent: None, manifest, files: 1, bytes: 1, delta: None }];

@@ -451,6 +451,14 @@ pub struct AdoptFiles {
     /// Why.
     #[serde(default)]
     pub message: String,
+    /// It is meant that no file is left there, and every member loses his.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_empty: bool,
+}
+
+impl AdoptFiles {
+    /// How the refusal of an empty tree ends.
+    pub const UNLESS_MEANT: &'static str = "; say `may_be_empty` if that is meant";
 }
 
 /// Returns the paths of a tree as the API shows them.

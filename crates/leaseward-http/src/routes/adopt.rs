@@ -1,10 +1,12 @@
 //! What stands on a member's disk becomes the next version of a set, changed by hand or not.
 //!
-//! Must stay true: a version that somebody published since the one that the member has is never overwritten.
+//! Must stay true: a version that somebody published since the one that the member has is never overwritten; a directory that
+//! was emptied there empties nobody else's unless that is meant.
 
 use axum::extract::{Path, State};
 use axum::response::Response;
 use leaseward_state::{MachineName, Refusal, SetName};
+use leaseward_sync::patterns::Patterns;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -12,8 +14,8 @@ use crate::answer::{At, Fault};
 use crate::api::Api;
 use crate::ask::{Body, Nothing, Params, Write, name};
 use crate::model::{AdoptFiles, ConfigVersion};
-use crate::problem;
-use crate::routes::publish::{again, commit, content};
+use crate::problem::{self, Code};
+use crate::routes::publish::{again, commit, content, manifest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(adopt))
@@ -51,6 +53,11 @@ async fn adopt(
     // What this node knew before the disk was read: a version since then is a conflict.
     let head = state.set(&set).map_or(0, |found| found.head);
     let named = api.content.adopt(set.clone(), machine.clone()).await.map_err(content)?;
+    let ignore = state.set(&set).and_then(|found| Patterns::new(&found.spec.ignore).ok()).unwrap_or_default();
+    if !body.may_be_empty && ignore.other_files(&manifest(&api, named).await?).next().is_none() {
+        let detail = format!("no file of config/{set} is left on {machine}{}", AdoptFiles::UNLESS_MEANT);
+        return Err(problem::of(Code::Invalid, detail).into());
+    }
     let message = if body.message.is_empty() { format!("as it stands on {machine}") } else { body.message };
     // Somebody else's version since would be lost: that is a conflict.
     commit(&api, &write, &set, Some(parent.unwrap_or(head)), named, body.author, message).await

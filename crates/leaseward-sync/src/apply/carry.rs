@@ -301,7 +301,7 @@ fn passed_over(done: Result<bool>) -> Result<bool> {
 }
 
 /// Returns what is found in the directory of a path; nothing where there is none.
-fn below<T>(tree: &Dir, path: &str, find: impl FnOnce(&Dir) -> Result<Option<T>>) -> Result<Option<T>> {
+pub(super) fn below<T>(tree: &Dir, path: &str, find: impl FnOnce(&Dir) -> Result<Option<T>>) -> Result<Option<T>> {
     match Parents::new(tree).of(path).and_then(|(dir, _)| find(dir)) {
         // A link stands in the way.
         Err(Error::IllegalTree { .. }) => Ok(None),
@@ -401,7 +401,7 @@ fn take_away(trees: Trees<'_>, path: &str, name: &OsStr, taken: Taken, steps: &m
 }
 
 /// Makes the directories above `path` as they are in `from`, where they are missing.
-pub(super) fn make_parents(from: &Dir, to: &Dir, path: &str) -> Result<()> {
+pub(crate) fn make_parents(from: &Dir, to: &Dir, path: &str) -> Result<()> {
     for (end, _) in path.match_indices('/') {
         let above = &path[..end];
         let mut parents = Parents::new(to);

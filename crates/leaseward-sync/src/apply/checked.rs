@@ -8,10 +8,12 @@ use std::collections::{BTreeSet, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::io::Read as _;
 
+use leaseward_state::config::ManifestNode;
 use rustix::fs::{Mode, Stat};
 
 use super::Applier;
-use super::carry::{like, make_parents, named};
+use super::carry::{below, is_as_put, like, make_parents, named};
+use super::record::Stamp;
 use super::unlocked::unlocked;
 use crate::dir::{CHANGEABLE, Dir, Kind, Parents, give, kind, link_target};
 use crate::error::{Result, at};
@@ -29,14 +31,19 @@ impl Applier {
             // Whoever checks it may write to it.
             ready.expected.look = None;
         }
-        let Some(ready) = self.ready.as_ref().filter(|ready| ready.exists && !self.ignore.is_empty()) else {
+        if self.ignore.is_empty() {
             return Ok(None);
-        };
+        }
+        self.set_stand_ins_aside()?;
+        let Some(ready) = self.ready.as_ref().filter(|ready| ready.exists) else { return Ok(None) };
         let (from, to) = (self.parent.child(&self.names.live)?, self.parent.child(&self.names.next)?);
-        let named = named(&ready.manifest);
+        let mut named = named(&ready.manifest);
+        for entry in &ready.aside {
+            named.remove(ready.manifest.entries[*entry].path.as_str());
+        }
         let free = free(&self.parent, self.parent.path(), self.reserve)?;
         let mut bytes = LENT_BYTES_MAX.min(free.bytes / 2);
-        let (mut top, mut below) = (String::new(), 0);
+        let (mut top, mut in_top) = (String::new(), 0);
         let (mut left_out, mut first) = (0, None);
         from.roam_mount(&mut |path, dir, name, stat| {
             if named.contains(path) || !self.ignore.ignores(path) {
@@ -44,10 +51,10 @@ impl Applier {
             }
             // Each by itself, so that a cache leaves room for the certificates that come after it.
             match path.strip_prefix(top.as_str()).is_some_and(|rest| rest.starts_with('/')) {
-                true => below += 1,
-                false => (top, below) = (path.to_owned(), 0),
+                true => in_top += 1,
+                false => (top, in_top) = (path.to_owned(), 0),
             }
-            let copied = below <= LENT_BELOW_MAX
+            let copied = in_top <= LENT_BELOW_MAX
                 && make_parents(&from, &to, path)
                     .and_then(|()| {
                         let mut parents = Parents::new(&to);
@@ -64,20 +71,73 @@ impl Applier {
         Ok(first.map(|first| (left_out, first)))
     }
 
+    /// Moves out of the tree that is ready what only stands in for a file that a program has written: that one will be live.
+    fn set_stand_ins_aside(&mut self) -> Result<()> {
+        let Some(old) = self.live_manifest() else { return Ok(()) };
+        self.clear(&self.names.gone.clone())?;
+        let Some(ready) = self.ready.as_mut().filter(|ready| ready.exists) else { return Ok(()) };
+        let (from, to) = (self.parent.child(&self.names.live)?, self.parent.child(&self.names.next)?);
+        let mut aside = None;
+        for (i, entry) in ready.manifest.entries.iter().enumerate() {
+            let path = entry.path.as_str();
+            if matches!(entry.node, ManifestNode::Directory { .. }) || !self.ignore.ignores(path) {
+                continue;
+            }
+            let name = OsStr::new(path.rsplit('/').next().unwrap_or(path));
+            let is_own =
+                |dir: &Dir, stat: &Stat| kind(stat) != Kind::Directory && !is_as_put(&old, path, (dir, name), stat);
+            if below(&from, path, |dir| Ok(dir.stat(name)?.filter(|stat| is_own(dir, stat))))?.is_none() {
+                continue;
+            }
+            let aside = match &aside {
+                Some(aside) => aside,
+                None => aside.insert(self.parent.mkdir(&self.names.gone)?),
+            };
+            let mut parents = Parents::new(&to);
+            let (dir, _) = parents.of(path)?;
+            unlocked(&to, path, || shift((dir, name), (aside, i.to_string().as_ref()), &mut ready.expected.stamps))?;
+            ready.aside.push(i);
+        }
+        Ok(())
+    }
+
     /// Removes from the tree that is ready whatever was not published: what was lent, and what the check left there.
     ///
     /// # Errors
     /// [`crate::Error::Io`]; then the tree must not become live.
-    pub(crate) fn take_back_own(&self) -> Result<()> {
-        let Some(ready) = &self.ready else { return Ok(()) };
+    pub(crate) fn take_back_own(&mut self) -> Result<()> {
+        let Some(ready) = &mut self.ready else { return Ok(()) };
         let root = self.parent.child(&self.names.next)?;
         let mut touched = BTreeSet::new();
+        let above = |path: &str| path.rsplit_once('/').map_or_else(String::new, |(above, _)| above.to_owned());
+        for i in std::mem::take(&mut ready.aside) {
+            let (path, aside) = (&ready.manifest.entries[i].path, self.parent.child(&self.names.gone)?);
+            let mut parents = Parents::new(&root);
+            let (dir, name) = parents.of(path)?;
+            unlocked(&root, path, || {
+                dir.remove_tree(name)?;
+                shift((&aside, i.to_string().as_ref()), (dir, name.as_ref()), &mut ready.expected.stamps)
+            })?;
+            touched.insert(above(path));
+        }
         for (path, name) in others(&root, &named(&ready.manifest))? {
             unlocked(&root, &path, || Parents::new(&root).of(&path)?.0.remove_tree(&name))?;
-            touched.insert(path.rsplit_once('/').map_or_else(String::new, |(above, _)| above.to_owned()));
+            touched.insert(above(&path));
         }
         touched.iter().try_for_each(|path| if path.is_empty() { root.sync() } else { root.child(path)?.sync() })
     }
+}
+
+/// Gives a file another name. That moves its ctime, which is noted in `stamps` unless somebody else was at it.
+fn shift((from, name): (&Dir, &OsStr), (to, other): (&Dir, &OsStr), stamps: &mut [Stamp]) -> Result<()> {
+    let before = from.stat(name)?.as_ref().map(Stamp::of);
+    from.move_to(name, to, other)?;
+    if let (Some(before), Some(after)) = (before, to.stat(other)?.as_ref().map(Stamp::of))
+        && after.same_data(&before)
+    {
+        stamps.iter_mut().filter(|stamp| **stamp == before).for_each(|stamp| *stamp = after);
+    }
+    Ok(())
 }
 
 /// Makes a copy under the same name, of so many bytes at most; returns whether there is one.

@@ -35,6 +35,7 @@ use self::ahead::Ahead;
 pub use self::build::Applied;
 use self::build::Build;
 pub(crate) use self::build::{Given, Source};
+pub(crate) use self::carry::make_parents;
 pub(crate) use self::drift::differs;
 pub use self::drift::{Drift, DriftKind};
 pub(crate) use self::hand_over::refuse_others;
@@ -119,6 +120,8 @@ struct Ready {
     expected: Expected,
     exists: bool,
     done: Applied,
+    /// Entries that are out of it while it is checked, as programs have their own.
+    aside: Vec<usize>,
 }
 
 /// The names in the parent directory.
@@ -531,7 +534,7 @@ impl Applier {
         let expected = build.run(manifest)?;
         let done = build.done;
         self.slots.settle(staged);
-        self.ready = Some(Ready { wanted, manifest: Arc::clone(manifest), expected, exists, done });
+        self.ready = Some(Ready { wanted, manifest: Arc::clone(manifest), expected, exists, done, aside: Vec::new() });
         Ok(())
     }
 

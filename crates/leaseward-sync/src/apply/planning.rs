@@ -188,7 +188,8 @@ fn buried(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: &Patterns)
             first = found.map(|_| at.to_owned());
             Ok(())
         }),
-        false if ignore.ignores(at) || live.entry(at).is_some_and(is_directory) => root.child(at).and_then(|below| {
+        // Programs make directories of their own, and keep those that a version took away.
+        false if ignore.ignores(at) || live.entry(at).is_none_or(is_directory) => root.child(at).and_then(|below| {
             below.roam_mount(&mut |path, dir, name, stat| {
                 let path = format!("{at}/{path}");
                 if first.is_none() && is_a_programs(&path, (dir, name), stat) {

@@ -24,7 +24,7 @@ use crate::{Spelled, mounts};
 impl Applier {
     /// Makes what is ready live: looks at it once more, exchanges the trees, keeps the old one, and syncs the names.
     pub(super) fn switch_to_ready(&mut self) -> Result<Applied> {
-        let Some(Ready { wanted, manifest, mut expected, exists, done }) = self.ready.take() else {
+        let Some(Ready { wanted, manifest, mut expected, exists, done, .. }) = self.ready.take() else {
             return Err(self.changed(&self.names.next));
         };
         self.refuse_mounts()?;

@@ -5,14 +5,14 @@
 //! known under the other layout, too, so that files which somebody changed by hand meanwhile are drift and not somebody else's.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use leaseward_state::config::ManifestNode;
 
 use super::journal::{Op, encode_version, read_version, write_durably};
 use super::{InPlace, LIVE, PREVIOUS, STAGE};
 use crate::SetDirs;
-use crate::apply::{Applier, refuse_others};
+use crate::apply::{Applier, make_parents, refuse_others};
 use crate::dir::{Dir, Parents};
 use crate::error::{Error, Result};
 use crate::patterns::Patterns;
@@ -21,7 +21,7 @@ use crate::patterns::Patterns;
 const WHOLE: &str = "whole";
 
 impl InPlace {
-    /// Makes a tree of what is staged: new files by another name, and links to those that stay where they are.
+    /// Makes a tree of what is staged: new files by another name, and links to those that stay where they are, or are programs' own.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`], [`Error::Changed`] if nothing is staged.
@@ -55,7 +55,36 @@ impl InPlace {
                 },
             }
         }
+        self.link_own(&whole)?;
         Ok(whole.path().to_owned())
+    }
+
+    /// Gives a tree links to what programs have written themselves and it has not.
+    fn link_own(&self, whole: &Dir) -> Result<()> {
+        if self.ignore.is_empty() {
+            return Ok(());
+        }
+        let (root, mut own) = (self.root()?, Vec::<String>::new());
+        root.roam_mount(&mut |path, _, _, _| {
+            let is_below = |top: &str| Path::new(path).starts_with(top);
+            let is_new = !is_below(STAGE) && !own.last().is_some_and(|last| is_below(last));
+            if is_new && self.ignore.ignores(path) && whole.path().join(path).symlink_metadata().is_err() {
+                own.push(path.to_owned());
+            }
+            Ok(())
+        })?;
+        for path in own {
+            let there = self.target.join(&path);
+            let linked = make_parents(&root, whole, &path).and_then(|()| {
+                let mut parents = Parents::new(whole);
+                let (dir, name) = parents.of(&path)?;
+                dir.symlink(&there.to_string_lossy(), name)
+            });
+            if let Err(error) = linked {
+                tracing::info!(path = %there.display(), %error, "the check will not find it");
+            }
+        }
+        Ok(())
     }
 }
 

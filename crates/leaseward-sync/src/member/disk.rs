@@ -182,7 +182,7 @@ impl Disk {
         }
     }
 
-    /// Gives what is staged, for a check, what programs write themselves. Single files have it beside them. Returns how many paths are
+    /// Gives what is staged, for a check, what programs write themselves. Single files have links to it. Returns how many paths are
     /// not there, and the first of them.
     pub(crate) fn lend_own(&mut self) -> Result<Option<(usize, String)>> {
         match self {
@@ -192,7 +192,7 @@ impl Disk {
     }
 
     /// Makes what is staged what was published again, after a check.
-    pub(crate) fn take_back_own(&self) -> Result<()> {
+    pub(crate) fn take_back_own(&mut self) -> Result<()> {
         match self {
             Self::Tree(disk) => disk.take_back_own(),
             Self::Files(_) => Ok(()),

@@ -137,7 +137,7 @@ pub(crate) struct Now {
     was_of_use: bool,
     /// The machine served before it was given the set: it has sessions, though it has no version.
     served_before: bool,
-    /// A reload was due when the set was opened, and no attempt has ended since.
+    /// The last agent died in a reload for which the machine was out, and no reload or attempt has ended since: it stays out.
     was_cut_short: bool,
     /// Other machines wait while this one is out.
     turn: Option<Arc<dyn Turn>>,
@@ -343,6 +343,11 @@ impl SetTask {
         if !is_of_use && want.spec.drain != DrainRule::Never && self.now.leaves.is_none() {
             self.lack();
         }
+        if self.now.was_cut_short {
+            // What that left half loaded is to get no requests, whichever version is wanted by now.
+            self.now.is_out = true;
+            self.gate.leave(&self.set, Duration::ZERO).await;
+        }
         // The first attempt of this run is no request: it was answered by an earlier one, or there was none.
         let asked = self.now.attempt.replace(want.attempt).is_some_and(|last| last != want.attempt);
         if asked {
@@ -441,7 +446,7 @@ impl SetTask {
         if !self.still_wanted(|wanted| wanted.live == Some(goal)) {
             return Ok(Outcome::Superseded);
         }
-        if drains && !self.leave_for(goal, &want.spec).await {
+        if drains && !self.leave_for(goal, want).await {
             return Ok(Outcome::Superseded);
         }
         let switched = match is_news {
@@ -521,7 +526,7 @@ impl SetTask {
         .await?;
         self.now.live = live;
         self.now.was_of_use |= is_half;
-        self.now.was_cut_short = Due::of(&self.dirs).is_noted();
+        self.now.was_cut_short = Due::of(&self.dirs).was_cut_short();
         // What became of it while nobody had it open is not known.
         self.now.astray = true;
         // An earlier run may have left something.

@@ -79,3 +79,40 @@ async fn what_a_version_has_where_programs_write_stands_in_until_one_does() {
         assert_eq!(world.read("app/d/used.db"), "seed 1 2 3", "{layout:?}");
     }
 }
+
+#[tokio::test]
+async fn a_programs_own_directory_is_not_buried_either() {
+    for layout in [Layout::Tree, Layout::Files] {
+        let mut world = World::new();
+        world.keep("app", |spec| (spec.layout, spec.ignore) = (layout, vec!["**/*.db".to_owned()]));
+        world.want("app", world.voter.publish(1, &[("a", "1")]));
+        world.applied("app", 1).await;
+        fs::create_dir(world.path("app/b")).unwrap();
+        fs::write(world.path("app/b/s.db"), "its own").unwrap();
+        world.want("app", world.voter.publish(2, &[("b", "a file")]));
+        world.until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if why.contains("LW0805"))).await;
+        assert_eq!(world.read("app/b/s.db"), "its own", "{layout:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_check_sees_what_will_be_live_of_programs_files_and_of_those_that_stand_in() {
+    for layout in [Layout::Tree, Layout::Files] {
+        let mut world = World::new();
+        world.keep("app", |spec| (spec.layout, spec.ignore) = (layout, vec!["**/*.pem".to_owned()]));
+        let files = |seed| [("a", seed), ("d/idle.pem", seed), ("d/used.pem", seed)];
+        world.want("app", world.voter.publish(1, &files("1")));
+        world.applied("app", 1).await;
+        fs::create_dir(world.path("app/more")).unwrap();
+        for path in ["app/d/used.pem", "app/more/new.pem"] {
+            fs::write(world.path(path), "real").unwrap();
+        }
+        let runs = world.path("runs");
+        let check = "cd {tree} && test $(cat d/idle.pem d/used.pem more/new.pem) = 2realreal && printf x >>";
+        world.keep("app", |spec| spec.check = script(&format!("{check} {}", runs.display())));
+        world.want("app", world.voter.publish(2, &files("2")));
+        world.applied("app", 2).await;
+        assert_eq!([world.read("app/d/idle.pem"), world.read("app/d/used.pem")], ["2", "real"], "{layout:?}");
+        assert_eq!(world.read("runs"), "x", "what was out of the tree for the check is no reason to make it anew");
+    }
+}

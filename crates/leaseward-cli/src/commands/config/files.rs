@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use similar::TextDiff;
 
 use super::contents::{file, key_of};
-use super::sealing::{Sealing, fits, seal_change};
+use super::sealing::{Sealing, fits, refuse_sealed, seal_change};
 use super::together::{self, Part};
 use super::{contents, copies, plan, spread, tarred, version_columns};
 use crate::args::{PublishArguments, PutArguments};
@@ -92,17 +92,27 @@ pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> R
             publish_dir(session, &set, &unpacked, key, message, if_version).await?
         }
         (None, None, Some(machine)) => {
-            let hint = format!("leaseward config publish {set} --from-member {machine} --if-version N");
-            let ask = AdoptFiles { machine, parent: if_version, author: person(), message };
-            let adopted = session.api.call(Method::POST, Route::set(&set)?.then("adopt"), Some(&ask)).await;
-            adopted.map_err(|error| match error.code == "LW0412" {
-                true => error.hint(format!("{hint}      what stands there takes the place of vN")),
-                false => error,
-            })?
+            let ask = AdoptFiles { machine, parent: if_version, author: person(), message, may_be_empty: false };
+            adopt(session, &set, ask).await?
         }
         (None, None, None) => return Err(Diagnostic::new("LW0104", "nothing says what to publish")),
     };
     published(session, &set, &version).await
+}
+
+async fn adopt(session: &Session, set: &str, mut ask: AdoptFiles) -> Result<ConfigVersion, Diagnostic> {
+    let route = || Route::set(set).map(|route| route.then("adopt"));
+    let mut adopted = session.api.call(Method::POST, route()?, Some(&ask)).await;
+    if adopted.as_ref().is_err_and(|error| error.to_string().contains(AdoptFiles::UNLESS_MEANT)) {
+        confirm_empty(session, set).await?;
+        ask.may_be_empty = true;
+        adopted = session.api.call(Method::POST, route()?, Some(&ask)).await;
+    }
+    let hint = format!("leaseward config publish {set} --from-member {} --if-version N", ask.machine);
+    adopted.map_err(|error| match error.code == "LW0412" {
+        true => error.hint(format!("{hint}      what stands there takes the place of vN")),
+        false => error,
+    })
 }
 
 /// Says that a version is committed, and waits until it is live.
@@ -164,6 +174,9 @@ pub(super) async fn prepared(
         }
     };
     let prepared = Prepared::of(&session.api, set, tree).await?;
+    if sealed.is_none() {
+        refuse_sealed(set, from, prepared.tree())?;
+    }
     note!("{set}: {}", prepared.summary());
     say_ignored(set, prepared.tree(), &policy);
     if prepared.is_empty() {
@@ -289,7 +302,8 @@ pub(super) async fn edit(
 ) -> Result<(), Diagnostic> {
     let key = key_of(key)?;
     fits(set, &policy(session, set).await?, key.as_ref())?;
-    let editor = ["VISUAL", "EDITOR"].iter().find_map(|name| std::env::var(name).ok()).unwrap_or_else(|| "vi".into());
+    let named = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
+    let editor = named("VISUAL").or_else(|| named("EDITOR")).unwrap_or_else(|| "vi".into());
     let api = &session.api;
     let lease = format!("config-edit/{set}");
     let (lease_route, _) = (Route::lease(&lease)?, Route::file(set, 0, path)?);

@@ -3,16 +3,21 @@
 //! Must stay true: nothing plain of a set with a key leaves this machine, and nothing that no member could open; memory for
 //! one file. How a file is encrypted is in `leaseward_sync::secret`.
 
+use std::fs::File;
+use std::io::Read as _;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use leaseward_http::model::{FileChange, SetPolicy};
+use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_sync::limits::RENDERED_BYTES_MAX;
-use leaseward_sync::secret::Key;
+use leaseward_sync::secret::{Key, MORE_BYTES, is_sealed};
 
 use super::copies::{refused, write_new};
 use super::files::failed;
 use crate::diagnostic::Diagnostic;
+
+const PULL_PLAIN: &str = "leaseward config pull SET --key FILE      gives them plain";
 
 /// Refuses what would stand readable on every voter, or what no member could open, before anything is sent.
 pub(super) fn fits(set: &str, policy: &SetPolicy, key: Option<&Key>) -> Result<(), Diagnostic> {
@@ -34,6 +39,21 @@ pub(super) fn fits(set: &str, policy: &SetPolicy, key: Option<&Key>) -> Result<(
         ),
         _ => Ok(()),
     }
+}
+
+/// Refuses a tree of which every file is encrypted, for a set without a key. Single ones may be: somebody keeps them so.
+pub(super) fn refuse_sealed(set: &str, from: &Path, tree: &Manifest) -> Result<(), Diagnostic> {
+    let begins_sealed = |path: &str| {
+        let mut first = [0; MORE_BYTES as usize];
+        File::open(from.join(path)).and_then(|mut file| file.read_exact(&mut first)).is_ok() && is_sealed(&first)
+    };
+    let mut files = tree.entries.iter().filter(|entry| matches!(entry.node, ManifestNode::File { .. })).peekable();
+    if files.peek().is_none() || !files.all(|entry| begins_sealed(&entry.path)) {
+        return Ok(());
+    }
+    let why =
+        format!("config/{set} names no key, and these files are encrypted: its members would have them as they are");
+    Err(Diagnostic::new("LW0101", why).hint(PULL_PLAIN))
 }
 
 /// A directory that is being encrypted.
@@ -71,7 +91,7 @@ impl<'a> Sealing<'a> {
                 return Err(Diagnostic::new("LW0804", why));
             } else {
                 self.count(entry.metadata().map_err(failed(&here))?.len())?;
-                let sealed = self.key.seal(&path, std::fs::read(&here).map_err(failed(&here))?).map_err(refused)?;
+                let sealed = sealed_once(self.key, &path, std::fs::read(&here).map_err(failed(&here))?)?;
                 write_new(&there, &sealed, 0o600)?;
                 if self.policy.xattrs {
                     leaseward_sync::copy_xattrs(&here, &there).map_err(refused)?;
@@ -94,6 +114,14 @@ impl<'a> Sealing<'a> {
     }
 }
 
+/// Returns a file encrypted. One that was pulled without its key is so already: members would open it once, and load ciphertext.
+fn sealed_once(key: &Key, path: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, Diagnostic> {
+    if is_sealed(&bytes) {
+        bytes = key.open(path, bytes).map_err(|error| refused(error).hint(PULL_PLAIN))?;
+    }
+    key.seal(path, bytes).map_err(refused)
+}
+
 /// Encrypts what a file says from now on.
 pub(super) fn seal_change(key: &Key, change: &mut FileChange) -> Result<(), Diagnostic> {
     use base64::Engine as _;
@@ -105,7 +133,7 @@ pub(super) fn seal_change(key: &Key, change: &mut FileChange) -> Result<(), Diag
             .map_err(|error| Diagnostic::new("LW0104", format!("`base64` of {}: {error}", change.path)))?,
         (None, None) => return Ok(()),
     };
-    let sealed = key.seal(&change.path, plain).map_err(refused)?;
+    let sealed = sealed_once(key, &change.path, plain)?;
     change.base64 = Some(base64.encode(sealed));
     Ok(())
 }

@@ -14,6 +14,9 @@ use crate::error::{Result, at};
 
 const NAME: &str = "reload-due";
 
+/// An empty file that is there while a reload runs for which the machine has left its load balancer.
+const OUT: &str = "reload-out";
+
 pub(super) struct Due {
     state_dir: PathBuf,
 }
@@ -42,6 +45,20 @@ impl Due {
     pub(super) fn note(&self, before: Option<Live>) -> Result<()> {
         let text = before.map_or_else(String::new, |live| format!("{} {}\n", live.version, live.manifest));
         Dir::open(&self.state_dir)?.write_durably(NAME, &[text.as_bytes()])
+    }
+
+    /// Notes whether a reload runs for which the machine is out. Not durably: after a power cut nothing is half loaded.
+    pub(super) fn note_out(&self, is_out: bool) {
+        let path = self.state_dir.join(OUT);
+        let noted = if is_out { std::fs::write(&path, "") } else { std::fs::remove_file(&path) };
+        if let Some(error) = noted.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
+            tracing::debug!(path = %path.display(), %error, "the next agent may not know whether a reload was cut short");
+        }
+    }
+
+    /// Returns whether an agent died in a reload while its machine was out. One that failed is due, too, and was not cut short.
+    pub(super) fn was_cut_short(&self) -> bool {
+        self.is_noted() && self.state_dir.join(OUT).exists()
     }
 
     /// Forgets it. Lost in a power cut, this costs another reload.

@@ -1,7 +1,7 @@
 //! The machine's place in its load balancer: when a set takes it out, and when it comes back.
 //!
 //! Must stay true: a machine that has never had a version is of no use yet, unless it served before it was given the set; one that is of
-//! use is taken out for no longer than a version needs, and only in its turn.
+//! use is taken out for no longer than a version needs, and only in its turn; so it is for a repair, and for a reload that is done again.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::SetTask;
 use super::due::Due;
-use crate::member::{Wanted, WantedVersion};
+use crate::member::{Wanted, WantedSet, WantedVersion};
 
 impl SetTask {
     /// Says that the set has no version here yet.
@@ -22,22 +22,25 @@ impl SetTask {
 
     /// Ends the machine's turn after an attempt. One that served without the set goes on without it, or all might follow it out.
     pub(super) fn end_turn(&mut self) {
+        if std::mem::take(&mut self.now.was_cut_short) {
+            Due::of(&self.dirs).note_out(false);
+        }
         self.come_back_if_of_use();
         if self.now.is_out && self.now.served_before {
             self.lack();
         }
-        (self.now.turn, self.now.was_cut_short) = (None, false);
+        self.now.turn = None;
     }
 
     /// Leaves for a version when it is this machine's turn, and waits for its sessions. Returns false as soon as another one is wanted, or
     /// nothing any more, or another way to drain: what was taken back meanwhile must not become live. If it has left it stays out then, and what was waited counts for the
     /// next one: somebody may publish more often than sessions end.
-    pub(super) async fn leave_for(&mut self, goal: WantedVersion, spec: &SetSpec) -> bool {
+    pub(super) async fn leave_for(&mut self, goal: WantedVersion, want: &WantedSet) -> bool {
+        let spec = &*want.spec;
         let (mut watching, set) = (self.wanted.clone(), self.set.clone());
         let way = |spec: &SetSpec| (spec.drain, spec.rollout.max_unavailable);
-        let is_other = |wanted: &Wanted| {
-            wanted.get(&set).is_none_or(|want| want.live != Some(goal) || way(&want.spec) != way(spec))
-        };
+        let is_other =
+            |wanted: &Wanted| wanted.get(&set).is_none_or(|now| now.live != want.live || way(&now.spec) != way(spec));
         tokio::select! {
             biased;
             // Without the lock that it returns.
@@ -59,17 +62,24 @@ impl SetTask {
                 () = self.leave(goal, spec) => return,
             }
             drop(turn);
-            self.report(SyncState::OnDisk { version: goal.number }).await;
+            self.report_unless_refused(SyncState::OnDisk { version: goal.number }, goal).await;
         }
     }
 
     async fn leave(&mut self, goal: WantedVersion, spec: &SetSpec) {
-        self.report(SyncState::Draining).await;
+        self.report_unless_refused(SyncState::Draining, goal).await;
         // A new machine was never in.
         let within = if self.is_of_use() || self.now.served_before { spec.drain_ms } else { 0 };
         let since = self.now.leaves.map_or_else(Instant::now, |(since, _)| since);
         (self.now.leaves, self.now.is_out) = (Some((since, goal)), true);
         self.gate.leave(&self.set, Duration::from_millis(within).saturating_sub(since.elapsed())).await;
+    }
+
+    /// A refusal goes on being what is said while the version that stays is loaded again.
+    async fn report_unless_refused(&mut self, state: SyncState, goal: WantedVersion) {
+        if !self.is_beside_refusal(goal.number) {
+            self.report(state).await;
+        }
     }
 
     /// Returns whether programs have had a version here, and so the machine has its place in its load balancer: also while only half of one
@@ -87,7 +97,7 @@ impl SetTask {
     }
 
     pub(super) fn come_back_if_of_use(&mut self) {
-        if self.is_of_use() {
+        if self.is_of_use() && !self.now.was_cut_short {
             self.come_back();
         }
     }

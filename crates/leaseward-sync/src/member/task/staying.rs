@@ -87,7 +87,8 @@ impl SetTask {
         let is_wrong = !drifts.is_empty() || self.now.live.is_none();
         self.now.stays.wrong = drifts.first().map(|first| {
             let (files, number, path, what) = (drifts.len(), live.version, &first.path, first.kind.word());
-            format!("v{number} stays live, and {files} of its files were changed by hand: {path} {what}")
+            let waits = if want.spec.drift == DriftRule::Adopt { "; not adopted over a newer version" } else { "" };
+            format!("v{number} stays live, and {files} of its files were changed by hand: {path} {what}{waits}")
         });
         let is_given_away = self.now.is_given_away && drifts.iter().all(|drift| drift.kind == DriftKind::Owner);
         let asks = deep || is_due || is_given_away || want.spec.drift == DriftRule::Repair;
@@ -96,10 +97,14 @@ impl SetTask {
         let can = !is_wrong || want.spec.key.is_none() && (is_due || !due.is_noted());
         if (is_wrong || is_due) && asks && can && (deep || self.now.repairs.undone(REPAIR_PAUSE_MAX).is_none()) {
             let goal = WantedVersion { number: live.version, manifest: live.manifest };
+            if self.drains(want) && !self.leave_for(goal, want).await {
+                return self.end_turn();
+            }
             let done = match is_wrong {
                 true => self.restore(want, goal, &opened).await,
                 false => self.load(want, goal, &opened, false).await,
             };
+            self.end_turn();
             self.listen(&opened).await;
             self.now.stays.half = Some(live).filter(|_| self.now.live.is_none());
             if let Err(failure) = done {

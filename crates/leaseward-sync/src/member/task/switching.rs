@@ -4,7 +4,6 @@
 //! somebody died in is done again. The way back leads to what was live before, never to an older one.
 
 use std::sync::{Arc, OnceLock, PoisonError};
-use std::time::Duration;
 
 use leaseward_state::config::{Digest, SetStep};
 use tokio::runtime::Handle;
@@ -74,6 +73,10 @@ impl SetTask {
         let running = member.running.clone();
         let before = self.now.live.map_or(0, |live| live.version);
         let elsewhere = self.elsewhere(want);
+        let is_out = self.now.leaves.is_some() && want.spec.reload.is_some();
+        if is_out {
+            due.note_out(true);
+        }
         let done = blocking(move || {
             let mut disk = working.disk.lock().unwrap_or_else(PoisonError::into_inner);
             let reloads = member.spec.reload.is_some();
@@ -95,6 +98,9 @@ impl SetTask {
             Ok(Err(Error::ReloadFailed { why, stays }))
         });
         let done = self.telling(&running, goal.number, done).await;
+        if std::mem::take(&mut self.now.was_cut_short) || is_out {
+            Due::of(&self.dirs).note_out(false);
+        }
         // What could be switched and what not is the disk's to say.
         let live = opened.with(|disk| Ok(disk.live())).await?;
         self.now.live = live;
@@ -132,12 +138,7 @@ impl SetTask {
     ) -> Result<Outcome, Failure> {
         if want.spec.reload.is_some() && Due::of(&self.dirs).is_noted() {
             tracing::info!(set = %self.set, version = goal.number, "its reload was not done to its end: once more");
-            if std::mem::take(&mut self.now.was_cut_short) && self.drains(want) {
-                // It was out when the last agent died, and what that left half loaded is to get no requests.
-                self.now.is_out = true;
-                self.gate.leave(&self.set, Duration::ZERO).await;
-            }
-            if self.drains(want) && !self.leave_for(goal, &want.spec).await {
+            if self.drains(want) && !self.leave_for(goal, want).await {
                 return Ok(Outcome::Superseded);
             }
             self.load(want, goal, opened, false).await?;

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
 use leaseward_state::config::spec::DriftRule;
-use leaseward_state::config::{DriftedPath, ManifestNode, SyncState};
+use leaseward_state::config::{DriftedPath, SyncState};
 use leaseward_state::token::UnixMillis;
 use tokio::time::timeout;
 
@@ -22,6 +22,7 @@ use crate::member::fetch::{Failure, blocking, drop_leftovers, way_back};
 use crate::member::hear::Watch;
 use crate::member::witness::{Doer, names};
 use crate::member::{WantedSet, WantedVersion};
+use crate::patterns::Patterns;
 use crate::render;
 use crate::tree::scan_some;
 
@@ -138,23 +139,26 @@ impl SetTask {
         if render::is_needed(&want.spec) {
             return Some("not adopted: it is made from what was published: publish its sources instead".to_owned());
         }
-        let missing = drifts.iter().filter(|drift| drift.kind == DriftKind::Missing);
-        let missing: BTreeSet<String> = missing.map(|drift| drift.path.clone()).collect();
-        let stays = move |disk: &mut Disk| {
-            let tree = disk.whole().map(|(_, tree)| tree);
-            let mut files = tree.iter().flat_map(|tree| &tree.entries).filter(|entry| !missing.contains(&entry.path));
-            Ok(files.any(|entry| matches!(entry.node, ManifestNode::File { .. })))
-        };
-        let comes = drifts.iter().any(|drift| drift.kind == DriftKind::Extra);
-        if !comes && !opened.with(stays).await.unwrap_or(true) {
-            return Some("not adopted: nothing is left: publish it from there if that is meant".to_owned());
-        }
+        let tree = opened.with(|disk| Ok(disk.whole())).await.ok()??.1;
         // With the directories above them: a tree without those is none.
         let paths = drifts.iter().flat_map(|drift| Path::new(&drift.path).ancestors());
         let changed: BTreeSet<String> = paths.map(|path| path.to_string_lossy().into_owned()).collect();
-        let (target, xattrs) = (self.dirs.target.clone(), want.spec.xattrs);
-        let scanned = blocking(move || scan_some(&target, xattrs, &|path| changed.contains(path)).map(drop)).await;
-        scanned.err().map(|error| format!("not adopted: {}: {error}", error.code()))
+        let (target, spec) = (self.dirs.target.clone(), Arc::clone(&want.spec));
+        let why = blocking(move || {
+            let ignore = Patterns::new(&spec.ignore)?;
+            let found = scan_some(&target, spec.xattrs, &|path| changed.contains(path))?;
+            let stay = ignore.other_files(&tree).filter(|(path, _)| !changed.contains(*path));
+            let sizes = stay.chain(ignore.other_files(found.spelled())).map(|(_, size)| size);
+            Ok(match (sizes.reduce(u64::saturating_add), spec.quota_bytes) {
+                (None, _) => Some("nothing is left: publish it from there if that is meant".to_owned()),
+                (Some(bytes), Some(quota)) if bytes > quota => {
+                    Some(format!("it has {bytes} bytes, and its quota is {quota}"))
+                }
+                _ => None,
+            })
+        });
+        let why = why.await.unwrap_or_else(|error| Some(format!("{}: {error}", error.code())))?;
+        Some(format!("not adopted: {why}"))
     }
 
     /// Returns what is said of differences, with the reason why they are not adopted, or not put right if that was tried.
@@ -171,7 +175,12 @@ impl SetTask {
     ) -> Result<(), Failure> {
         let Some(prepared) = self.fetch(want, goal, opened).await? else { return Ok(()) };
         self.stage(want, &prepared, opened).await?;
-        if let Outcome::Superseded = self.switch_or_again(want, goal, opened).await? {
+        let switched = match !self.drains(want) || self.leave_for(goal, want).await {
+            true => self.switch_or_again(want, goal, opened).await,
+            false => Ok(Outcome::Superseded),
+        };
+        self.end_turn();
+        if let Outcome::Superseded = switched? {
             return Ok(());
         }
         self.now.settled = Some(goal);
