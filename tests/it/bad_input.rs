@@ -306,6 +306,8 @@ async fn a_full_disk_refuses_what_it_cannot_keep_and_loses_nothing() {
     for _ in 0..10 {
         eventually("writes are taken again", async || acquire(&lab, &mut held).status.success()).await;
     }
+    let (code, status, _) = lab.run(&["status"]);
+    assert!(code == Some(1) && status.contains("the disk of node n3 is full"), "{status}");
     let large = lab.dir().join("large");
     fs::create_dir_all(&large).expect("a directory");
     for i in 0..24_u8 {

@@ -201,7 +201,7 @@ async fn a_directory_that_was_emptied_empties_nobody_elses_unless_that_is_meant(
         eventually(why, async || lab.run(&["config", "monitor", "app", "-o", "json"]).1.contains(why)).await;
     };
     fs::write(lab.set_dir(0, "app").join("app.conf"), [b'x'; 500]).expect("written");
-    says("not adopted: it has 500 bytes, and its quota is 100").await;
+    says("not adopted: it has 507 bytes, and its quota is 100").await;
     fs::remove_file(lab.set_dir(0, "app").join("app.conf")).expect("removed");
     says("not adopted: nothing is left").await;
     let publish = ["config", "publish", "app", "--from-member", "m1", "--if-version", "2"];

@@ -265,6 +265,41 @@ async fn a_machine_whose_agent_died_in_a_reload_stays_out_though_another_version
 }
 
 #[tokio::test]
+async fn a_reload_that_was_cut_short_is_done_again_though_the_next_version_is_refused() {
+    let (mut lab, checks) = serving().await;
+    let reload = Reload::of_app(&lab);
+    lab.works(&["config", "policy", "app", "check.command=[\"sh\", \"-c\", \"! grep -q bad {tree}/page\"]"]);
+    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
+    fs::write(&reload.hangs, "").expect("written");
+    published(&lab, "app", &[("page", "v2")]);
+    reload.has_begun(2).await;
+    lab.kill_agent(0);
+    published(&lab, "app", &[("page", "bad")]);
+    lab.works(&["config", "rollout", "app", "finish"]);
+    lab.start_machine(0);
+    reload.has_begun(3).await;
+    assert_eq!(checked(checks).await, "drain\n");
+    fs::remove_file(&reload.hangs).expect("removed");
+    eventually("it serves", async || checked(checks).await == "ready up\n").await;
+}
+
+#[tokio::test]
+async fn a_repair_that_waits_goes_by_the_policy_as_it_is_then() {
+    let (lab, _) = serving().await;
+    let _reload = Reload::of_app(&lab);
+    lab.works(&["config", "policy", "app", "drift=repair"]);
+    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
+    let (of_another, own) = (turn(&lab, 0).await, lab.set_dir(0, "app").join("state.db"));
+    fs::write(&own, "its own").expect("written");
+    until_one_waits_for_a_turn(&lab).await;
+    lab.works(&["config", "policy", "app", "ignore=[\"*.db\"]"]);
+    lab.until("nothing is left to repair", async |lab| members(lab, "app").await, all_at("applied", 1, 1)).await;
+    of_another.release().await.expect("given back");
+    lab.works(&["config", "put", "app", "page", "--text", "v2"]);
+    assert!(own.exists());
+}
+
+#[tokio::test]
 async fn a_set_that_has_no_version_here_is_not_ready_and_a_server_says_that_it_waits_for_it() {
     let checks = free_port();
     let lab = lab(&[format!("readiness = \"127.0.0.1:{checks}\"")]).await;

@@ -58,6 +58,8 @@ pub enum Unfit {
     Manager,
     /// It is run by a control script, which brings up nothing around a server.
     Surrounded,
+    /// It has no version of a config set that the server needs, and is not to get one, or has refused it.
+    Set(SetName),
     /// The server is not allowed there.
     NotCandidate,
     /// The server does not leave its machine by itself.
@@ -95,6 +97,7 @@ impl fmt::Display for Unfit {
             Self::Surrounded => f.write_str(
                 "its control script brings up no addresses, mounts, hooks or limits, and the server needs some",
             ),
+            Self::Set(set) => write!(f, "config/{set} is not there, and no version of it is on its way"),
             Self::NotCandidate => f.write_str("it is not one of the server's candidates"),
             Self::Pinned(machine) => write!(f, "the server waits for {machine}: it does not migrate by itself"),
         }
@@ -272,6 +275,17 @@ pub fn choose(state: &State, load: &Load, name: &ServerName, server: &Server) ->
         let cordoned = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Cordoned(_)));
         choice.fit = cordoned.map(|(machine, _)| machine).filter(may).cloned().collect();
     }
+    if choice.fit.is_empty() && !choice.unfit.values().any(Unfit::is_passing) && server.assignment().is_none() {
+        // Its agent may have a copy that the cluster has forgotten. Nothing that runs is stopped for that hope.
+        let bare = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Set(_)));
+        let bare: Vec<_> = bare.map(|(machine, _)| machine.clone()).collect();
+        for machine in bare {
+            match free_slot(state, load, name, server, &machine) {
+                Ok(()) => choice.fit.push(machine),
+                Err(why) => drop(choice.unfit.insert(machine, why)),
+            }
+        }
+    }
     let window = state.now().0.saturating_sub(server.spec.restart.per_ms);
     let is_recent = |failure: &&Failure| failure.at.0 >= window && !failure.machine_lost;
     let failed = server.failures.last().filter(is_recent).is_some_and(|last| Some(last.token) == server.last_token);
@@ -289,8 +303,6 @@ pub fn choose(state: &State, load: &Load, name: &ServerName, server: &Server) ->
             choice.unfit.extend(choice.fit.drain(..).map(failed).map(|(why, machine)| (machine, why)));
         }
     }
-    // There it would wait in vain, and fail.
-    choice.fit.sort_by_key(|machine| lacked_sets(state, &server.spec, machine).any(|set| !comes(state, &set, machine)));
     if let Some(heir) = server.heir()
         && let Some(place) = choice.fit.iter().position(|machine| *machine == heir.machine)
     {
@@ -410,8 +422,23 @@ fn fitness(
     if failed > server.spec.restart.in_place as usize {
         return Err(Unfit::FailedThere(failed as u32));
     }
+    let is_there = server.assignment().is_some_and(|at| at.machine == *name);
+    if let Some(set) = lacked_sets(state, &server.spec, name).find(|set| !is_there && !comes(state, set, name)) {
+        return Err(Unfit::Set(set));
+    }
     // Last: what passes by itself is said only where nothing else is in the way.
-    let slots = machine.profile.start_slots;
+    free_slot(state, load, server_name, server, name)
+}
+
+fn free_slot(
+    state: &State,
+    load: &Load,
+    server_name: &ServerName,
+    server: &Server,
+    name: &MachineName,
+) -> Result<(), Unfit> {
+    let slots = state.machine(name).ok_or(Unfit::Unknown)?.profile.start_slots;
+    let carried = load.besides(name, server_name, server);
     // One that runs had better go on until those that were sent there before are up.
     let before = if server.assignment().is_some() { carried.coming.len() } else { 0 };
     let awaits = lacked_sets(state, &server.spec, name).next().is_some();

@@ -349,6 +349,12 @@ impl Replica {
         self.shared.status()
     }
 
+    /// Returns whether this node's disk was too full for proposals when it looked last.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        self.shared.disk_full.load(Ordering::Relaxed)
+    }
+
     /// Returns how long the log has waited for its disk since this process began, all its syncs together.
     #[must_use]
     pub fn log_sync_time(&self) -> Duration {

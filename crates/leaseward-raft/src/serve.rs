@@ -140,6 +140,7 @@ impl Shared {
         match ask {
             Ask::Recall { node, .. } => Answer::Recalled { acknowledged: self.memory.acknowledged(node) },
             Ask::Ping => Answer::Done,
+            Ask::Full => Answer::Yes(self.disk_full.load(Ordering::Relaxed)),
             Ask::Status => Answer::Status(Box::new(self.status())),
             Ask::MissingBlobs(digests) => match self.blobs.get() {
                 Some(blobs) => Answer::Missing(blobs.missing(&digests).await),
@@ -236,6 +237,7 @@ impl Shared {
             }
             Ask::Recall { .. }
             | Ask::Status
+            | Ask::Full
             | Ask::MissingBlobs(_)
             | Ask::GetBlob(_)
             | Ask::PutBlobs(_)

@@ -244,7 +244,7 @@ fn the_wire() {
         Ask::Propose(_), Ask::Renew(_), Ask::ReadPoint, Ask::View { .. }, Ask::Join { .. }, Ask::Members(_),
         Ask::Status, Ask::MissingBlobs(_), Ask::GetBlob(_), Ask::PutBlobs(_), Ask::Ping,
         Ask::Questions { .. }, Ask::Answered { .. }, Ask::Told { .. }, Ask::GetFrames(_), Ask::PutFrames(_),
-        Ask::Delta { .. }, Ask::Set { .. }, Ask::Drained { .. }, Ask::PutDelta(_));
+        Ask::Delta { .. }, Ask::Set { .. }, Ask::Drained { .. }, Ask::PutDelta(_), Ask::Full);
     check_enum!("answer", samples::answers(), Answer:
         Answer::Appended(_), Answer::Voted { .. }, Answer::Yes(_), Answer::Recalled { .. }, Answer::SnapshotAt(_),
         Answer::Done, Answer::SnapshotInstalled { .. }, Answer::Proposed(_), Answer::Renewed(_), Answer::ReadPoint(_),

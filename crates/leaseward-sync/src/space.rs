@@ -29,10 +29,19 @@ impl fmt::Display for Space {
 /// for at most a twentieth of the file system.
 pub(crate) fn free(fd: impl AsFd, path: &Path, reserve: u64) -> Result<Space> {
     let stat = rustix::fs::fstatvfs(fd).map_err(error::at("ask for free space", path))?;
-    let reserve = reserve.min(stat.f_blocks.saturating_mul(stat.f_frsize) / RESERVE_ONE_IN);
+    let reserve = at_most(reserve, &stat);
     let bytes = stat.f_bavail.saturating_mul(stat.f_frsize).saturating_sub(reserve);
     let inodes = if stat.f_files == 0 { u64::MAX } else { stat.f_favail };
     Ok(Space { bytes, inodes })
+}
+
+/// Returns how much of `reserve` counts on the file system of `path`.
+pub(crate) fn reserve_at(path: &Path, reserve: u64) -> Result<u64> {
+    Ok(at_most(reserve, &rustix::fs::statvfs(path).map_err(error::at("ask for free space", path))?))
+}
+
+fn at_most(reserve: u64, stat: &rustix::fs::StatVfs) -> u64 {
+    reserve.min(stat.f_blocks.saturating_mul(stat.f_frsize) / RESERVE_ONE_IN)
 }
 
 /// Returns an error unless `need` fits into the file system of `at`, and leaves the reserve there.

@@ -56,6 +56,8 @@ pub struct Readiness {
     added_at: PathBuf,
     /// One that names all its sets: what is given while no agent runs is given to a machine that serves, too.
     known_at: PathBuf,
+    /// One that names those for which it is out as they have no version here: no voter may be there to tell the next agent.
+    bare_at: PathBuf,
 }
 
 #[derive(Debug, Default)]
@@ -79,6 +81,10 @@ struct Now {
     known: Option<BTreeSet<SetName>>,
     /// The sets that the last agent here knew of, if the machine was ready by then.
     known_before: Option<BTreeSet<SetName>>,
+    /// Sets that kept the machine out under the last agent, until this one has looked at them.
+    bare_before: BTreeSet<SetName>,
+    /// What is noted for the next one.
+    bare: BTreeSet<SetName>,
     checkers: Checkers,
 }
 
@@ -93,8 +99,18 @@ impl Readiness {
         let (added_at, known_at) = (data.join("added"), data.join("known"));
         let (added, known_before) =
             (read_sets(&added_at).unwrap_or_default(), read_sets(&known_at).filter(|_| introduced));
-        let now = Now { drained: drained_at.exists(), introduced, added, known_before, ..Now::default() };
-        Arc::new(Self { now: Mutex::new(now), ports, asked, drained_at, introduced_at, added_at, known_at })
+        let bare_at = data.join("bare");
+        let bare = read_sets(&bare_at).unwrap_or_default();
+        let now = Now {
+            drained: drained_at.exists(),
+            introduced,
+            added,
+            known_before,
+            bare_before: bare.clone(),
+            bare,
+            ..Now::default()
+        };
+        Arc::new(Self { now: Mutex::new(now), ports, asked, drained_at, introduced_at, added_at, known_at, bare_at })
     }
 
     fn now(&self) -> MutexGuard<'_, Now> {
@@ -115,9 +131,10 @@ impl Readiness {
         if !now.introduced || now.sets_ask_until.is_some_and(|until| until > Instant::now()) {
             return Some("the machine is new and has yet to hear what it is to have".to_owned());
         }
+        let out = now.out.union(&now.bare_before);
         let out: Vec<&str> = match set {
-            None => now.out.iter().map(SetName::as_str).collect(),
-            Some(set) => now.out.union(&now.lacking).map(SetName::as_str).filter(|out| *out == set).collect(),
+            None => out.map(SetName::as_str).collect(),
+            Some(set) => out.chain(&now.lacking).map(SetName::as_str).filter(|out| *out == set).take(1).collect(),
         };
         if !out.is_empty() {
             return Some(format!("config is on its way: {}", out.join(", ")));
@@ -156,6 +173,7 @@ impl Readiness {
         let added = now.added.clone();
         now.added.retain(|set| known.contains(set));
         now.lacking.retain(|set| known.contains(set));
+        now.bare_before.retain(|set| known.contains(set));
         // Where nothing was noted, what an agent hears first may have been due long before it was started.
         let before = now.known.replace(known.clone()).or_else(|| now.known_before.take());
         if let Some(before) = &before
@@ -169,10 +187,18 @@ impl Readiness {
         let notes = [(&self.added_at, Some(added), now.added.clone()), (&self.known_at, before, known)];
         drop(now);
         for (path, _, sets) in notes.iter().filter(|(_, was, is)| self.asked && was.as_ref() != Some(is)) {
-            let names: Vec<&str> = sets.iter().map(SetName::as_str).collect();
-            if let Err(error) = std::fs::write(path, names.join("\n")) {
-                warn!(path = %path.display(), %error, "the next agent here may stay out until it has every set");
-            }
+            write_sets(path, sets);
+        }
+        self.note_bare();
+    }
+
+    /// Notes for the next agent which sets keep the machine out for want of a version.
+    fn note_bare(&self) {
+        let mut now = self.now();
+        let bare = now.out.intersection(&now.lacking).chain(&now.bare_before).cloned().collect();
+        if self.asked && now.bare != bare {
+            write_sets(&self.bare_at, &bare);
+            now.bare = bare;
         }
     }
 
@@ -300,14 +326,18 @@ impl Readiness {
         }
     }
 
-    /// Returns whether load balancers may be sending requests here.
-    pub(crate) fn serves(&self) -> bool {
-        self.asked && self.why_not(None).is_none()
+    /// Returns whether load balancers may be sending requests here that would stay away for this set: some ask about it alone.
+    pub(crate) fn serves(&self, set: &SetName) -> bool {
+        self.asked && (self.why_not(None).is_none() || self.why_not(Some(set.as_str())).is_none())
     }
 
     /// Waits until each load balancer that was told to drain has heard otherwise, unless the machine stays out. Cancel safe.
     pub(crate) async fn is_known_to_be_back(&self) {
-        while self.serves() && !self.now().checkers.are_back() {
+        loop {
+            let away = self.now().checkers.not_back();
+            if away.iter().all(|about| self.why_not(about.as_ref().map(SetName::as_str)).is_some()) {
+                return;
+            }
             sleep(SESSIONS_LOOK_EACH).await;
         }
     }
@@ -321,16 +351,22 @@ impl Readiness {
         } else {
             now.out.insert(set.clone());
         }
+        drop(now);
+        self.note_bare();
         served
     }
 
     /// As [`leaseward_sync::member::Gate::has_version`].
     pub(crate) fn has_version(&self, set: &SetName, has: bool) {
+        let mut now = self.now();
+        now.bare_before.remove(set);
         if has {
-            self.now().lacking.remove(set);
+            now.lacking.remove(set);
         } else {
-            self.now().lacking.insert(set.clone());
+            now.lacking.insert(set.clone());
         }
+        drop(now);
+        self.note_bare();
     }
 
     /// Takes the machine out because of a set. Returns when its sessions have ended, or after `within`.
@@ -350,6 +386,14 @@ impl Readiness {
         if self.now().out.remove(set) {
             info!(%set, "this machine is ready for its load balancer");
         }
+        self.note_bare();
+    }
+}
+
+fn write_sets(path: &Path, sets: &BTreeSet<SetName>) {
+    let names: Vec<&str> = sets.iter().map(SetName::as_str).collect();
+    if let Err(error) = std::fs::write(path, names.join("\n")) {
+        warn!(path = %path.display(), %error, "the next agent here will not know at once whether the machine is ready");
     }
 }
 
@@ -469,6 +513,25 @@ mod tests {
         readiness.come_back(&new);
         readiness.has_version(&new, true);
         assert_eq!((readiness.why_not(None), readiness.why_not(Some("new"))), (None, None));
+    }
+
+    #[test]
+    fn a_set_without_a_version_keeps_the_machine_out_under_its_next_agent_and_others_serve_meanwhile() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("introduced"), "").unwrap();
+        let agent = || Readiness::new(Vec::new(), true, dir.path());
+        let (readiness, app, bare) = (agent(), SetName::new("app").unwrap(), SetName::new("bare").unwrap());
+        readiness.has([&app, &bare].into_iter());
+        readiness.has_version(&bare, false);
+        readiness.lacks(&bare);
+        assert!(
+            readiness.serves(&app) && !readiness.serves(&bare),
+            "who asks about the other one alone sends requests"
+        );
+        let next = agent();
+        assert!(next.why_not(None).is_some() && next.why_not(Some("bare")).is_some(), "no voter has said anything");
+        next.has_version(&bare, true);
+        assert_eq!((next.why_not(None), agent().why_not(None)), (None, None));
     }
 
     #[test]

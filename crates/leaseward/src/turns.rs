@@ -56,13 +56,13 @@ impl Turns {
         Self { asker: Asker { cluster: Cluster::with_client(client), machine }, readiness, held: Mutex::default() }
     }
 
-    async fn take(&self, most: u32) -> Option<Arc<dyn Turn>> {
+    async fn take(&self, set: &SetName, most: u32) -> Option<Arc<dyn Turn>> {
         let mut held = self.held.lock().await;
         if let Some(turn) = held.upgrade().filter(|turn| !turn.lost.is_cancelled()) {
             return Some(turn);
         }
         // Another set may be about to bring it back, as their turn is lost.
-        if !self.readiness.serves() && held.strong_count() == 0 {
+        if !self.readiness.serves(set) && held.strong_count() == 0 {
             return None;
         }
         let (over, (came, has_come)) = (CancellationToken::new(), oneshot::channel());
@@ -134,8 +134,8 @@ impl Gate for Turns {
         self.readiness.has_version(set, has);
     }
 
-    fn turn(&self, most: u32) -> Turning<'_> {
-        Box::pin(self.take(most.max(1)))
+    fn turn<'a>(&'a self, set: &'a SetName, most: u32) -> Turning<'a> {
+        Box::pin(self.take(set, most.max(1)))
     }
 
     fn leave<'a>(&'a self, set: &'a SetName, within: Duration) -> Leaving<'a> {

@@ -1,6 +1,7 @@
 //! How much a machine carries, and how many servers are on their way up at a time.
 
 use expect_test::expect;
+use leaseward_state::Term;
 use leaseward_state::config::SyncState;
 use leaseward_state::server::{Failback, Wanted};
 
@@ -230,4 +231,10 @@ fn a_machine_that_refuses_a_servers_config_set_is_taken_last_and_one_that_fetche
     check(&mut world, &expect!["assign a to m1 (Started)\n"]);
     world.set_is("m1", 0, SyncState::Rejected { version: 1, why: "no".into() });
     check(&mut world, &expect!["assign a to m2 (Started)\n"]);
+    // And nothing that runs is stopped to be sent there.
+    settle(&mut world, &["a"]);
+    world.drain("m2", "new disk");
+    assert!(world.plan(Term(1)).commands.is_empty());
+    world.set_is("m1", 1, SyncState::Applied);
+    assert!(!world.plan(Term(1)).commands.is_empty());
 }

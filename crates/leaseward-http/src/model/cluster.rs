@@ -104,6 +104,9 @@ pub struct Node {
     /// Who answers at its address instead, if somebody else does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instead: Option<String>,
+    /// Its disk is too full for config and for proposals.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disk_full: bool,
     /// Where peers reach it.
     pub peer_address: String,
     /// Where its API is.

@@ -157,6 +157,9 @@ fn warnings(state: &Clustered, voters: &[Node], others: &[Node]) -> Vec<String> 
             (None, None) => warnings.push(format!("voter {} does not answer", node.name)),
         }
     }
+    for node in voters.iter().chain(others).filter(|node| node.disk_full) {
+        warnings.push(format!("the disk of node {} is full: it takes no config and cannot lead (LW0605)", node.name));
+    }
     if let [alone] = voters
         && others.iter().any(|node| !node.up)
     {
@@ -246,6 +249,7 @@ mod tests {
             feature_level: None,
             quarantined: None,
             instead: None,
+            disk_full: false,
             peer_address: String::new(),
             api_address: String::new(),
             answered_in: None,

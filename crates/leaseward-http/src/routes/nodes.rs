@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{Answer, Ask, MemberChange, Purpose};
 use leaseward_raft::{NodeId, Standing};
+use leaseward_state::apply::feature::NODES_SAY_FULL;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
@@ -59,16 +60,28 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
             let begun = Instant::now();
             let answer = replica.ask(id, Purpose::Control, &Ask::Status, STATUS_WITHIN).await;
             match answer {
-                Ok(Answer::Status(status)) => (id, Ok((*status, begun.elapsed()))),
+                Ok(Answer::Status(status)) => {
+                    let took = begun.elapsed();
+                    let is_full = status.feature_level >= NODES_SAY_FULL
+                        && matches!(
+                            replica.ask(id, Purpose::Control, &Ask::Full, STATUS_WITHIN).await,
+                            Ok(Answer::Yes(true))
+                        );
+                    (id, Ok((*status, took, is_full)))
+                }
                 Err(CallError::Refused { code, why }) if code == "LW0602" => (id, Err(Some(why))),
                 _ => (id, Err(None)),
             }
         });
     }
     let (mut statuses, mut instead) = (Vec::new(), BTreeMap::new());
+    let mut full = BTreeMap::from([(own.node, api.replica.is_disk_full())]);
     for (id, said) in asked.join_all().await {
         match said {
-            Ok((status, took)) => statuses.push((id, status, took)),
+            Ok((status, took, is_full)) => {
+                statuses.push((id, status, took));
+                full.insert(id, is_full);
+            }
             Err(Some(why)) => _ = instead.insert(id, why),
             Err(None) => {}
         }
@@ -93,6 +106,7 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
                 feature_level: status.map(|status| status.feature_level),
                 quarantined: status.and_then(|status| status.quarantined.clone()),
                 instead: instead.get(id).cloned(),
+                disk_full: full.get(id) == Some(&true),
                 peer_address: info.peer_address.clone(),
                 api_address: info.api_address.clone(),
                 answered_in: found.map(|(.., took)| Duration::from(*took)),

@@ -339,6 +339,8 @@ pub enum Ask {
     },
     /// Keep the manifest and the chunks that this delta makes of what you have. They are durable as those of [`Ask::PutFrames`] are.
     PutDelta(SharedBytes),
+    /// Is your disk too full to take proposals and content?
+    Full,
 }
 
 impl Ask {
@@ -455,7 +457,7 @@ pub enum Answer {
         /// If so: how long before this answer the voter last gave its word to a leader.
         heard_ago: HeardAgo,
     },
-    /// To [`Ask::PreVote`], [`Ask::Confirm`] and [`Ask::Drained`]: yes or no.
+    /// To [`Ask::PreVote`], [`Ask::Confirm`], [`Ask::Drained`] and [`Ask::Full`]: yes or no.
     Yes(bool),
     /// To [`Ask::Recall`]: the greatest index that it is known to have acknowledged.
     Recalled {

@@ -62,6 +62,7 @@ pub(crate) fn asks() -> Vec<Ask> {
         Ask::Set { set: set(), known: Some(Revision(7)) },
         Ask::Drained { machine: machine(), known: true },
         Ask::PutDelta(vec![8].into()),
+        Ask::Full,
     ]
 }
 

@@ -12,7 +12,7 @@ use crate::refusal::Refusal;
 use crate::state::State;
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 11;
+pub const FEATURE_LEVEL: u32 = 12;
 
 /// From this level on an agent's session is superseded, and its sweep believed, by those that come after the last one only
 /// ([`crate::session::Incarnation::follows`]). Earlier releases drew their instances by lot.
@@ -64,6 +64,10 @@ pub(crate) const SCRIPTS_KEEP_NO_SETS: u32 = 7;
 /// From this level on voters give each other a version that is too large for its entry as a delta. Earlier releases cannot read the
 /// request to take one.
 pub const DELTAS_BETWEEN_VOTERS: u32 = 8;
+
+/// A node that can read this level can be asked whether its disk is full, whatever the level of the cluster. Earlier releases cannot read
+/// the question.
+pub const NODES_SAY_FULL: u32 = 12;
 
 /// From this level on deltas are made in parts. Earlier releases cannot read those.
 pub const DELTAS_IN_PARTS: u32 = 9;

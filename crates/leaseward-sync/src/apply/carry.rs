@@ -401,7 +401,7 @@ fn take_away(trees: Trees<'_>, path: &str, name: &OsStr, taken: Taken, steps: &m
 }
 
 /// Makes the directories above `path` as they are in `from`, where they are missing.
-pub(crate) fn make_parents(from: &Dir, to: &Dir, path: &str) -> Result<()> {
+pub(super) fn make_parents(from: &Dir, to: &Dir, path: &str) -> Result<()> {
     for (end, _) in path.match_indices('/') {
         let above = &path[..end];
         let mut parents = Parents::new(to);

@@ -41,34 +41,10 @@ impl Applier {
         for entry in &ready.aside {
             named.remove(ready.manifest.entries[*entry].path.as_str());
         }
-        let free = free(&self.parent, self.parent.path(), self.reserve)?;
-        let mut bytes = LENT_BYTES_MAX.min(free.bytes / 2);
-        let (mut top, mut in_top) = (String::new(), 0);
-        let (mut left_out, mut first) = (0, None);
-        from.roam_mount(&mut |path, dir, name, stat| {
-            if named.contains(path) || !self.ignore.ignores(path) {
-                return Ok(());
-            }
-            // Each by itself, so that a cache leaves room for the certificates that come after it.
-            match path.strip_prefix(top.as_str()).is_some_and(|rest| rest.starts_with('/')) {
-                true => in_top += 1,
-                false => (top, in_top) = (path.to_owned(), 0),
-            }
-            let copied = in_top <= LENT_BELOW_MAX
-                && make_parents(&from, &to, path)
-                    .and_then(|()| {
-                        let mut parents = Parents::new(&to);
-                        let (into, _) = parents.of(path)?;
-                        unlocked(&to, path, || copy((dir, name, stat), into, &mut bytes))
-                    })
-                    .unwrap_or(false);
-            if !copied {
-                left_out += 1;
-                first.get_or_insert_with(|| path.to_owned());
-            }
-            Ok(())
-        })?;
-        Ok(first.map(|first| (left_out, first)))
+        let lacks = lend(&from, &to, self.reserve, &|path| !named.contains(path) && self.ignore.ignores(path));
+        // Better than nothing, where a program's file is too large or not ours to read.
+        self.put_stand_ins_back(|there| there.is_none())?;
+        lacks
     }
 
     /// Moves out of the tree that is ready what only stands in for a file that a program has written: that one will be live.
@@ -101,31 +77,76 @@ impl Applier {
         Ok(())
     }
 
+    /// Puts back those that are aside, where `gives_way` says so of what stands in their place.
+    fn put_stand_ins_back(&mut self, gives_way: impl Fn(Option<Stat>) -> bool) -> Result<()> {
+        let Some(ready) = self.ready.as_mut().filter(|ready| !ready.aside.is_empty()) else { return Ok(()) };
+        let (root, aside) = (self.parent.child(&self.names.next)?, self.parent.child(&self.names.gone)?);
+        for i in &ready.aside {
+            let (path, number, mut parents) = (&ready.manifest.entries[*i].path, i.to_string(), Parents::new(&root));
+            let (dir, name) = parents.of(path)?;
+            if aside.stat(&number)?.is_some() && gives_way(dir.stat(name)?) {
+                unlocked(&root, path, || {
+                    dir.remove_tree(name)?;
+                    shift((&aside, number.as_ref()), (dir, name.as_ref()), &mut ready.expected.stamps)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
     /// Removes from the tree that is ready whatever was not published: what was lent, and what the check left there.
     ///
     /// # Errors
     /// [`crate::Error::Io`]; then the tree must not become live.
     pub(crate) fn take_back_own(&mut self) -> Result<()> {
-        let Some(ready) = &mut self.ready else { return Ok(()) };
+        self.put_stand_ins_back(|_| true)?;
+        let Some(ready) = &self.ready else { return Ok(()) };
         let root = self.parent.child(&self.names.next)?;
-        let mut touched = BTreeSet::new();
         let above = |path: &str| path.rsplit_once('/').map_or_else(String::new, |(above, _)| above.to_owned());
-        for i in std::mem::take(&mut ready.aside) {
-            let (path, aside) = (&ready.manifest.entries[i].path, self.parent.child(&self.names.gone)?);
-            let mut parents = Parents::new(&root);
-            let (dir, name) = parents.of(path)?;
-            unlocked(&root, path, || {
-                dir.remove_tree(name)?;
-                shift((&aside, i.to_string().as_ref()), (dir, name.as_ref()), &mut ready.expected.stamps)
-            })?;
-            touched.insert(above(path));
-        }
+        let mut touched: BTreeSet<_> = ready.aside.iter().map(|i| above(&ready.manifest.entries[*i].path)).collect();
         for (path, name) in others(&root, &named(&ready.manifest))? {
             unlocked(&root, &path, || Parents::new(&root).of(&path)?.0.remove_tree(&name))?;
             touched.insert(above(&path));
         }
         touched.iter().try_for_each(|path| if path.is_empty() { root.sync() } else { root.child(path)?.sync() })
     }
+}
+
+/// Copies into `to` what programs have in `from`, as far as it is little. Returns how many paths are not there, and the first of them.
+pub(crate) fn lend(
+    from: &Dir,
+    to: &Dir,
+    reserve: u64,
+    is_own: &dyn Fn(&str) -> bool,
+) -> Result<Option<(usize, String)>> {
+    let free = free(to, to.path(), reserve)?;
+    let mut bytes = LENT_BYTES_MAX.min(free.bytes / 2);
+    let (mut top, mut in_top) = (String::new(), 0);
+    let (mut left_out, mut first) = (0, None);
+    from.roam_mount(&mut |path, dir, name, stat| {
+        if !is_own(path) {
+            return Ok(());
+        }
+        // Each by itself, so that a cache leaves room for the certificates that come after it.
+        match path.strip_prefix(top.as_str()).is_some_and(|rest| rest.starts_with('/')) {
+            true => in_top += 1,
+            false => (top, in_top) = (path.to_owned(), 0),
+        }
+        let copied = in_top <= LENT_BELOW_MAX
+            && make_parents(from, to, path)
+                .and_then(|()| {
+                    let mut parents = Parents::new(to);
+                    let (into, _) = parents.of(path)?;
+                    unlocked(to, path, || copy((dir, name, stat), into, &mut bytes))
+                })
+                .unwrap_or(false);
+        if !copied {
+            left_out += 1;
+            first.get_or_insert_with(|| path.to_owned());
+        }
+        Ok(())
+    })?;
+    Ok(first.map(|first| (left_out, first)))
 }
 
 /// Gives a file another name. That moves its ctime, which is noted in `stamps` unless somebody else was at it.

@@ -35,7 +35,7 @@ use self::ahead::Ahead;
 pub use self::build::Applied;
 use self::build::Build;
 pub(crate) use self::build::{Given, Source};
-pub(crate) use self::carry::make_parents;
+pub(crate) use self::checked::lend;
 pub(crate) use self::drift::differs;
 pub use self::drift::{Drift, DriftKind};
 pub(crate) use self::hand_over::refuse_others;
@@ -120,7 +120,7 @@ struct Ready {
     expected: Expected,
     exists: bool,
     done: Applied,
-    /// Entries that are out of it while it is checked, as programs have their own.
+    /// Entries that were put out of it for its check, as programs have their own.
     aside: Vec<usize>,
 }
 

@@ -1,18 +1,18 @@
 //! A version of single files as a whole tree, for those who want to see it before it is live; and a set that was kept as whole
 //! trees, or is from now on.
 //!
-//! Must stay true: nothing here replaces or removes a file of the set, and no content is copied; what was known to be live is
+//! Must stay true: nothing here replaces or removes a file of the set, and nothing that a check writes reaches what programs write themselves; what was known to be live is
 //! known under the other layout, too, so that files which somebody changed by hand meanwhile are drift and not somebody else's.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use leaseward_state::config::ManifestNode;
+use leaseward_state::config::{ManifestEntry, ManifestNode};
 
 use super::journal::{Op, encode_version, read_version, write_durably};
 use super::{InPlace, LIVE, PREVIOUS, STAGE};
 use crate::SetDirs;
-use crate::apply::{Applier, make_parents, refuse_others};
+use crate::apply::{Applier, lend, refuse_others};
 use crate::dir::{Dir, Parents};
 use crate::error::{Error, Result};
 use crate::patterns::Patterns;
@@ -21,13 +21,20 @@ use crate::patterns::Patterns;
 const WHOLE: &str = "whole";
 
 impl InPlace {
-    /// Makes a tree of what is staged: new files by another name, and links to those that stay where they are, or are programs' own.
+    /// Returns where what is staged stands as a whole, once [`InPlace::show_whole`] has put it there.
+    pub(crate) fn staged_tree(&self) -> PathBuf {
+        self.target.join(STAGE).join(WHOLE)
+    }
+
+    /// Makes a tree of what is staged: new files by another name, links to those that stay where they are, and copies of what programs
+    /// write themselves. Returns how many of these are not there, and the first of them.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`], [`Error::Changed`] if nothing is staged.
-    pub(crate) fn staged_tree(&self) -> Result<PathBuf> {
+    pub(crate) fn show_whole(&self) -> Result<Option<(usize, String)>> {
         let Some(ready) = &self.ready else { return Err(Error::Changed { path: self.target.clone() }) };
-        let stage = self.root()?.child(STAGE)?;
+        let root = self.root()?;
+        let stage = root.child(STAGE)?;
         stage.remove_tree(WHOLE)?;
         let whole = stage.mkdir(WHOLE)?;
         let put: BTreeMap<&str, u64> = ready
@@ -39,52 +46,41 @@ impl InPlace {
             })
             .collect();
         let mut parents = Parents::new(&whole);
-        for entry in &ready.manifest.entries {
+        let mut show = |entry: &ManifestEntry| {
             let (dir, name) = parents.of(&entry.path)?;
-            match &entry.node {
-                ManifestNode::Directory { .. } => drop(dir.mkdir(name)?),
-                ManifestNode::Symlink { target } => dir.symlink(target, name)?,
-                ManifestNode::File { .. } => match put.get(entry.path.as_str()) {
-                    Some(number) if dir.hard_link(name, &stage, number.to_string())? => {}
-                    Some(_) => return Err(Error::Changed { path: stage.path().to_owned() }),
-                    None => {
-                        let there = self.target.join(&entry.path);
-                        let text = there.to_str().ok_or_else(|| Error::illegal(&there, "its name is not UTF-8"))?;
-                        dir.symlink(text, name)?;
-                    }
-                },
+            match (&entry.node, put.get(entry.path.as_str())) {
+                (ManifestNode::Directory { .. }, _) => dir.mkdir(name).map(drop),
+                (ManifestNode::Symlink { target }, _) => dir.symlink(target, name),
+                (_, Some(number)) if dir.hard_link(name, &stage, number.to_string())? => Ok(()),
+                (_, Some(_)) => Err(Error::Changed { path: stage.path().to_owned() }),
+                (_, None) => {
+                    let there = self.target.join(&entry.path);
+                    dir.symlink(there.to_str().ok_or_else(|| Error::illegal(&there, "its name is not UTF-8"))?, name)
+                }
             }
+        };
+        let (own, others): (Vec<_>, Vec<_>) = ready.manifest.entries.iter().partition(|entry| {
+            let stays = !matches!(entry.node, ManifestNode::Directory { .. }) && !put.contains_key(entry.path.as_str());
+            stays && self.ignore.ignores(&entry.path)
+        });
+        others.into_iter().try_for_each(&mut show)?;
+        if self.ignore.is_empty() {
+            return Ok(None);
         }
-        self.link_own(&whole)?;
-        Ok(whole.path().to_owned())
+        let is_missing = |path: &str| whole.path().join(path).symlink_metadata().is_err();
+        let is_own = |path: &str| !Path::new(path).starts_with(STAGE) && self.ignore.ignores(path) && is_missing(path);
+        let lacks = lend(&root, &whole, self.reserve, &is_own)?;
+        // What could not be copied stays like any other file of the version.
+        own.into_iter().filter(|entry| is_missing(&entry.path)).try_for_each(show)?;
+        Ok(lacks)
     }
 
-    /// Gives a tree links to what programs have written themselves and it has not.
-    fn link_own(&self, whole: &Dir) -> Result<()> {
-        if self.ignore.is_empty() {
-            return Ok(());
-        }
-        let (root, mut own) = (self.root()?, Vec::<String>::new());
-        root.roam_mount(&mut |path, _, _, _| {
-            let is_below = |top: &str| Path::new(path).starts_with(top);
-            let is_new = !is_below(STAGE) && !own.last().is_some_and(|last| is_below(last));
-            if is_new && self.ignore.ignores(path) && whole.path().join(path).symlink_metadata().is_err() {
-                own.push(path.to_owned());
-            }
-            Ok(())
-        })?;
-        for path in own {
-            let there = self.target.join(&path);
-            let linked = make_parents(&root, whole, &path).and_then(|()| {
-                let mut parents = Parents::new(whole);
-                let (dir, name) = parents.of(&path)?;
-                dir.symlink(&there.to_string_lossy(), name)
-            });
-            if let Err(error) = linked {
-                tracing::info!(path = %there.display(), %error, "the check will not find it");
-            }
-        }
-        Ok(())
+    /// Removes that tree, and with it the copies.
+    ///
+    /// # Errors
+    /// [`Error::Io`].
+    pub(crate) fn hide_whole(&self) -> Result<()> {
+        self.root()?.child(STAGE)?.remove_tree(WHOLE)
     }
 }
 

@@ -50,9 +50,11 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// Opens the cache with its files at `dir`; writing them leaves so many bytes free on the file system.
+    /// Opens the cache with its files at `dir`; writing them leaves so many bytes free on the file system, or as few as trees do on a
+    /// small one.
     pub(crate) fn open(dir: &Path, floor: u64, room: Arc<Room>) -> Result<Self> {
-        Ok(Self { files: BlobStore::open_cache(dir)?.with_floor(floor), held: Mutex::default(), room })
+        let files = BlobStore::open_cache(dir)?.with_floor(crate::space::reserve_at(dir, floor)?);
+        Ok(Self { files, held: Mutex::default(), room })
     }
 
     /// Returns its files.

@@ -178,16 +178,16 @@ impl Disk {
             Self::Tree(disk) => {
                 disk.staged().map(|(_, path)| path).ok_or_else(|| Error::Changed { path: self.target() })
             }
-            Self::Files(disk) => disk.staged_tree(),
+            Self::Files(disk) => Ok(disk.staged_tree()),
         }
     }
 
-    /// Gives what is staged, for a check, what programs write themselves. Single files have links to it. Returns how many paths are
+    /// Gives what is staged, for a check, what programs write themselves. Single files are made a whole tree for it. Returns how many paths are
     /// not there, and the first of them.
     pub(crate) fn lend_own(&mut self) -> Result<Option<(usize, String)>> {
         match self {
             Self::Tree(disk) => disk.lend_own(),
-            Self::Files(_) => Ok(None),
+            Self::Files(disk) => disk.show_whole(),
         }
     }
 
@@ -195,7 +195,7 @@ impl Disk {
     pub(crate) fn take_back_own(&mut self) -> Result<()> {
         match self {
             Self::Tree(disk) => disk.take_back_own(),
-            Self::Files(_) => Ok(()),
+            Self::Files(disk) => disk.hide_whole(),
         }
     }
 

@@ -169,9 +169,9 @@ pub trait Gate: Send + Sync + 'static {
         let _ = (set, has);
     }
 
-    /// Waits until the machine may leave: `most` machines are out at a time, one if that is 0. Cancel safe.
-    fn turn(&self, most: u32) -> Turning<'_> {
-        let _ = most;
+    /// Waits until the machine may leave for a set: `most` machines are out at a time, one if that is 0. Cancel safe.
+    fn turn<'a>(&'a self, set: &'a SetName, most: u32) -> Turning<'a> {
+        let _ = (set, most);
         Box::pin(async { None })
     }
 

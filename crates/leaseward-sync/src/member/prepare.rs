@@ -163,6 +163,8 @@ impl Prepared {
             Ok(Some((all, first))) => {
                 format!("; it did not find {all} of the paths that programs write themselves: {first} …")
             }
+            // Without it there is no tree to check.
+            Err(error) if !disk.is_whole() => return disk.unstage().and(Err(error)),
             Err(error) => format!("; it did not find what programs write themselves: {error}"),
         };
         let checked = if disk.is_whole() || run.names_tree() {

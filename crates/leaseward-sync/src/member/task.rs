@@ -137,8 +137,10 @@ pub(crate) struct Now {
     was_of_use: bool,
     /// The machine served before it was given the set: it has sessions, though it has no version.
     served_before: bool,
-    /// The last agent died in a reload for which the machine was out, and no reload or attempt has ended since: it stays out.
+    /// The last agent died in a reload for which the machine was out, and none has ended since: it stays out.
     was_cut_short: bool,
+    /// How often the machine has left for a reload that failed.
+    in_vain: Pace,
     /// Other machines wait while this one is out.
     turn: Option<Arc<dyn Turn>>,
     /// Since when its sessions are waited for, and for which version now.
@@ -191,6 +193,9 @@ impl SetTask {
                 if !matches!(outcome, Ok(Outcome::Superseded)) {
                     self.end_turn();
                 }
+                if matches!(outcome, Ok(Outcome::Settled | Outcome::NotRepaired(_))) {
+                    self.forget_cut_short();
+                }
                 match outcome {
                     Ok(Outcome::Superseded) => {
                         pause = RETRY_FIRST;
@@ -221,6 +226,7 @@ impl SetTask {
                         is_refused = matches!(failure, Failure::Local(_));
                         if is_refused {
                             self.look_after_what_stays(want, asked).await;
+                            self.forget_cut_short();
                             answered = Some(want.attempt);
                             look = Some(Duration::from_millis(want.spec.scan_each_ms));
                         }
@@ -234,7 +240,7 @@ impl SetTask {
                 }
             }
             pause = if again.is_some() { (pause * 2).min(RETRY_LONGEST) } else { RETRY_FIRST };
-            let again = again.map(|pause| Instant::now() + pause);
+            let again = again.map(|pause| Instant::now() + pause.max(self.rests_for().unwrap_or_default()));
             loop {
                 let next_look = look.map(|each| Instant::now() + each);
                 match self.wait(want.as_ref(), again, next_look).await {

@@ -347,3 +347,14 @@ async fn of_a_large_file_that_is_replaced_where_it_stands_only_what_changed_is_f
     let came = world.voter.given.lock().unwrap().len() - before;
     assert!(came <= 3, "the manifest and what is around the change: {came}");
 }
+
+#[tokio::test]
+async fn single_files_are_replaced_on_a_disk_that_is_smaller_than_the_reserve() {
+    let Some(disk) = SmallDisk::new("size=20m") else { return };
+    let mut world = World::at(tempfile::tempdir_in(disk.path()).unwrap());
+    world.keep("app", |spec| spec.layout = Layout::Files);
+    for version in [1, 2] {
+        world.want("app", world.voter.publish(version, &[("a", &noise(version as usize, 1 << 20))]));
+        world.applied("app", version).await;
+    }
+}

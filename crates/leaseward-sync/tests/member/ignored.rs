@@ -108,11 +108,17 @@ async fn a_check_sees_what_will_be_live_of_programs_files_and_of_those_that_stan
             fs::write(world.path(path), "real").unwrap();
         }
         let runs = world.path("runs");
-        let check = "cd {tree} && test $(cat d/idle.pem d/used.pem more/new.pem) = 2realreal && printf x >>";
+        let check = "cd {tree} && test $(cat d/idle.pem d/used.pem more/new.pem) = 2realreal && echo no | tee d/used.pem more/new.pem && printf x >>";
         world.keep("app", |spec| spec.check = script(&format!("{check} {}", runs.display())));
         world.want("app", world.voter.publish(2, &files("2")));
         world.applied("app", 2).await;
         assert_eq!([world.read("app/d/idle.pem"), world.read("app/d/used.pem")], ["2", "real"], "{layout:?}");
+        assert_eq!(world.read("app/more/new.pem"), "real", "{layout:?}: the check writes to copies");
         assert_eq!(world.read("runs"), "x", "what was out of the tree for the check is no reason to make it anew");
+        // Where no copy can be made, something stands there all the same.
+        fs::File::options().write(true).open(world.path("app/d/used.pem")).unwrap().set_len(1 << 30).unwrap();
+        world.keep("app", |spec| spec.check = script("test -e {tree}/d/used.pem"));
+        world.want("app", world.voter.publish(3, &files("3")));
+        world.applied("app", 3).await;
     }
 }

@@ -64,10 +64,16 @@ impl Checkers {
         hearing.peek().is_some() && hearing.all(|(checker, heard)| heard.drain && heard.times >= checker.acts_after().0)
     }
 
-    /// Returns whether all that were told to drain send requests again.
-    pub(super) fn are_back(&self) -> bool {
-        let mut drained = self.asking().filter(|(_, heard)| heard.has_drained);
-        drained.all(|(checker, heard)| !heard.drain && heard.times >= checker.acts_after().1)
+    /// Returns what those ask about that were told to drain and send no requests yet: a set, or the machine.
+    pub(super) fn not_back(&self) -> Vec<Option<SetName>> {
+        let away = self
+            .asking()
+            .filter(|(checker, heard)| heard.has_drained && (heard.drain || heard.times < checker.acts_after().1));
+        let about = |checker: &Checker| match checker {
+            Checker::Agent(_) => None,
+            Checker::Http(_, set) => set.clone(),
+        };
+        away.map(|(checker, _)| about(checker)).collect()
     }
 }
 
@@ -85,13 +91,13 @@ mod tests {
             assert!(!checkers.stay_away(&app), "nobody has asked who would hear of it");
             let mut tell = |drain| {
                 checkers.told(of(about), drain);
-                (checkers.stay_away(&app), checkers.are_back())
+                (checkers.stay_away(&app), checkers.not_back().is_empty())
             };
             let (serves, unsure, away) = ((false, true), (false, false), (true, false));
             assert_eq!([false, true, true, true].map(&mut tell), [serves, unsure, unsure, away]);
             assert_eq!([false, false, true].map(&mut tell), [unsure, serves, unsure]);
             tokio::time::advance(CHECKER_GONE).await;
-            assert!(checkers.are_back());
+            assert!(checkers.not_back().is_empty());
         }
     }
 }

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::SetTask;
 use super::due::Due;
+use crate::limits::REPAIR_PAUSE_MAX;
 use crate::member::{Wanted, WantedSet, WantedVersion};
 
 impl SetTask {
@@ -20,11 +21,21 @@ impl SetTask {
         self.now.served_before = self.gate.lacks(&self.set);
     }
 
-    /// Ends the machine's turn after an attempt. One that served without the set goes on without it, or all might follow it out.
-    pub(super) fn end_turn(&mut self) {
+    /// Gives up waiting for the reload that the last agent died in: it was done, or cannot be.
+    pub(super) fn forget_cut_short(&mut self) {
         if std::mem::take(&mut self.now.was_cut_short) {
             Due::of(&self.dirs).note_out(false);
+            self.end_turn();
         }
+    }
+
+    /// Returns for how long the machine does not leave again for a reload that fails each time.
+    pub(super) fn rests_for(&mut self) -> Option<Duration> {
+        self.now.in_vain.undone(REPAIR_PAUSE_MAX)
+    }
+
+    /// Ends the machine's turn after an attempt. One that served without the set goes on without it, or all might follow it out.
+    pub(super) fn end_turn(&mut self) {
         self.come_back_if_of_use();
         if self.now.is_out && self.now.served_before {
             self.lack();
@@ -33,14 +44,13 @@ impl SetTask {
     }
 
     /// Leaves for a version when it is this machine's turn, and waits for its sessions. Returns false as soon as another one is wanted, or
-    /// nothing any more, or another way to drain: what was taken back meanwhile must not become live. If it has left it stays out then, and what was waited counts for the
+    /// nothing any more, or the policy is another one: what was taken back meanwhile must not become live, nor what is ignored by now be removed. If it has left it stays out then, and what was waited counts for the
     /// next one: somebody may publish more often than sessions end.
     pub(super) async fn leave_for(&mut self, goal: WantedVersion, want: &WantedSet) -> bool {
         let spec = &*want.spec;
         let (mut watching, set) = (self.wanted.clone(), self.set.clone());
-        let way = |spec: &SetSpec| (spec.drain, spec.rollout.max_unavailable);
         let is_other =
-            |wanted: &Wanted| wanted.get(&set).is_none_or(|now| now.live != want.live || way(&now.spec) != way(spec));
+            |wanted: &Wanted| wanted.get(&set).is_none_or(|now| now.live != want.live || now.spec != want.spec);
         tokio::select! {
             biased;
             // Without the lock that it returns.
@@ -53,7 +63,7 @@ impl SetTask {
     async fn leave_in_turn(&mut self, goal: WantedVersion, spec: &SetSpec) {
         loop {
             if self.now.turn.is_none() {
-                self.now.turn = self.gate.turn(spec.rollout.max_unavailable).await;
+                self.now.turn = self.gate.turn(&self.set, spec.rollout.max_unavailable).await;
             }
             let Some(turn) = self.now.turn.clone() else { return self.leave(goal, spec).await };
             tokio::select! {

@@ -1,7 +1,7 @@
 //! What stays live while another version is refused here is looked after all the same.
 //!
 //! Must stay true: what is refused is not tried again for that, and goes on being what is said; a version that no program ever
-//! loaded is not loaded for it; nothing of a secret is said; what stands there of a set that was forgotten is nobody's.
+//! loaded is not loaded for it, unless an agent died while it was; nothing of a secret is said; what stands there of a set that was forgotten is nobody's.
 
 use std::sync::PoisonError;
 
@@ -83,7 +83,7 @@ impl SetTask {
         };
         self.now.astray = !drifts.is_empty();
         let due = Due::of(&self.dirs);
-        let is_due = want.spec.reload.is_some() && due.before() == Some(live);
+        let is_due = want.spec.reload.is_some() && (due.before() == Some(live) || self.now.was_cut_short);
         let is_wrong = !drifts.is_empty() || self.now.live.is_none();
         self.now.stays.wrong = drifts.first().map(|first| {
             let (files, number, path, what) = (drifts.len(), live.version, &first.path, first.kind.word());
@@ -95,7 +95,11 @@ impl SetTask {
         // What was opened for this machine alone is nowhere else, and nothing that names it may be said. And what was never loaded is not
         // loaded for this.
         let can = !is_wrong || want.spec.key.is_none() && (is_due || !due.is_noted());
-        if (is_wrong || is_due) && asks && can && (deep || self.now.repairs.undone(REPAIR_PAUSE_MAX).is_none()) {
+        if (is_wrong || is_due)
+            && asks
+            && can
+            && (deep || self.now.repairs.undone(REPAIR_PAUSE_MAX).or(self.rests_for()).is_none())
+        {
             let goal = WantedVersion { number: live.version, manifest: live.manifest };
             if self.drains(want) && !self.leave_for(goal, want).await {
                 return self.end_turn();

@@ -4,6 +4,7 @@
 //! somebody died in is done again. The way back leads to what was live before, never to an older one.
 
 use std::sync::{Arc, OnceLock, PoisonError};
+use std::time::Duration;
 
 use leaseward_state::config::{Digest, SetStep};
 use tokio::runtime::Handle;
@@ -20,6 +21,7 @@ use crate::member::disk::Disk;
 use crate::member::fetch::{Failure, blocking, fetch_now};
 use crate::member::prepare::{Member, environment};
 use crate::member::{WantedSet, WantedVersion};
+use crate::pace::Pace;
 use crate::program::Run;
 
 impl SetTask {
@@ -100,6 +102,13 @@ impl SetTask {
         let done = self.telling(&running, goal.number, done).await;
         if std::mem::take(&mut self.now.was_cut_short) || is_out {
             Due::of(&self.dirs).note_out(false);
+        }
+        match &done {
+            Ok(Err(_)) if is_out => {
+                self.now.in_vain.done();
+                self.now.in_vain.undone(Duration::ZERO);
+            }
+            _ => self.now.in_vain = Pace::default(),
         }
         // What could be switched and what not is the disk's to say.
         let live = opened.with(|disk| Ok(disk.live())).await?;

@@ -149,7 +149,9 @@ impl SetTask {
             let found = scan_some(&target, spec.xattrs, &|path| changed.contains(path))?;
             let stay = ignore.other_files(&tree).filter(|(path, _)| !changed.contains(*path));
             let sizes = stay.chain(ignore.other_files(found.spelled())).map(|(_, size)| size);
-            Ok(match (sizes.reduce(u64::saturating_add), spec.quota_bytes) {
+            // What stands in for programs' files stays in the version.
+            let stand_in = tree.totals().1 - ignore.other_files(&tree).map(|(_, size)| size).sum::<u64>();
+            Ok(match (sizes.reduce(u64::saturating_add).map(|bytes| bytes + stand_in), spec.quota_bytes) {
                 (None, _) => Some("nothing is left: publish it from there if that is meant".to_owned()),
                 (Some(bytes), Some(quota)) if bytes > quota => {
                     Some(format!("it has {bytes} bytes, and its quota is {quota}"))
