@@ -220,6 +220,27 @@ impl Load {
 /// Returns where a server could go now.
 #[must_use]
 pub fn choose(state: &State, load: &Load, name: &ServerName, server: &Server) -> Choice {
+    let is_there = |machine: &MachineName| server.assignment().is_some_and(|at| at.machine == *machine);
+    let in_vain = |machine: &MachineName| {
+        lacked_sets(state, &server.spec, machine).find(|set| !is_there(machine) && !comes(state, set, machine))
+    };
+    let choice = choose_by(state, load, name, server, &in_vain);
+    let is_nowhere = choice.fit.is_empty() && !choice.unfit.values().any(Unfit::is_passing);
+    if is_nowhere && server.assignment().is_none() && choice.unfit.values().any(|why| matches!(why, Unfit::Set(_))) {
+        // An agent may have a copy that the cluster has forgotten. Nothing that runs is stopped for that hope.
+        return choose_by(state, load, name, server, &|_| None);
+    }
+    choice
+}
+
+/// `in_vain` names a config set that the server would wait for in vain on a machine.
+fn choose_by(
+    state: &State,
+    load: &Load,
+    name: &ServerName,
+    server: &Server,
+    in_vain: &dyn Fn(&MachineName) -> Option<SetName>,
+) -> Choice {
     let mut choice = Choice::default();
     // Someone said where to, or the machine is back: it has everything the server needs at hand.
     let sent = match &server.placement {
@@ -244,6 +265,12 @@ pub fn choose(state: &State, load: &Load, name: &ServerName, server: &Server) ->
             Some(pinned) => Err(Unfit::Pinned(pinned.clone())),
             None if stays == Some(&machine) => fitness(state, load, name, server, &machine, |cordon| !cordon.drains),
             None => fitness(state, load, name, server, &machine, |_| false),
+        };
+        let fit = match (fit, in_vain(&machine)) {
+            (Ok(()) | Err(Unfit::Busy(_) | Unfit::FailedThere(_) | Unfit::Suspected), Some(set)) => {
+                Err(Unfit::Set(set))
+            }
+            (fit, _) => fit,
         };
         match fit {
             Ok(()) => choice.fit.push(machine),
@@ -270,21 +297,10 @@ pub fn choose(state: &State, load: &Load, name: &ServerName, server: &Server) ->
         // And better where it may be lost once more.
         let may = |machine: &&MachineName| {
             let is_better_than_none = |cordon: &Cordon| cordon.quarantine || stays == Some(*machine);
-            fitness(state, load, name, server, machine, is_better_than_none).is_ok()
+            fitness(state, load, name, server, machine, is_better_than_none).is_ok() && in_vain(machine).is_none()
         };
         let cordoned = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Cordoned(_)));
         choice.fit = cordoned.map(|(machine, _)| machine).filter(may).cloned().collect();
-    }
-    if choice.fit.is_empty() && !choice.unfit.values().any(Unfit::is_passing) && server.assignment().is_none() {
-        // Its agent may have a copy that the cluster has forgotten. Nothing that runs is stopped for that hope.
-        let bare = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Set(_)));
-        let bare: Vec<_> = bare.map(|(machine, _)| machine.clone()).collect();
-        for machine in bare {
-            match free_slot(state, load, name, server, &machine) {
-                Ok(()) => choice.fit.push(machine),
-                Err(why) => drop(choice.unfit.insert(machine, why)),
-            }
-        }
     }
     let window = state.now().0.saturating_sub(server.spec.restart.per_ms);
     let is_recent = |failure: &&Failure| failure.at.0 >= window && !failure.machine_lost;
@@ -422,23 +438,8 @@ fn fitness(
     if failed > server.spec.restart.in_place as usize {
         return Err(Unfit::FailedThere(failed as u32));
     }
-    let is_there = server.assignment().is_some_and(|at| at.machine == *name);
-    if let Some(set) = lacked_sets(state, &server.spec, name).find(|set| !is_there && !comes(state, set, name)) {
-        return Err(Unfit::Set(set));
-    }
     // Last: what passes by itself is said only where nothing else is in the way.
-    free_slot(state, load, server_name, server, name)
-}
-
-fn free_slot(
-    state: &State,
-    load: &Load,
-    server_name: &ServerName,
-    server: &Server,
-    name: &MachineName,
-) -> Result<(), Unfit> {
-    let slots = state.machine(name).ok_or(Unfit::Unknown)?.profile.start_slots;
-    let carried = load.besides(name, server_name, server);
+    let slots = machine.profile.start_slots;
     // One that runs had better go on until those that were sent there before are up.
     let before = if server.assignment().is_some() { carried.coming.len() } else { 0 };
     let awaits = lacked_sets(state, &server.spec, name).next().is_some();

@@ -268,6 +268,9 @@ impl InPlace {
     /// [`Error::NotEnoughSpace`], [`Error::TargetNotOurs`], [`Error::OtherFileSystem`], [`Error::IllegalTree`], [`Error::Io`].
     pub fn needs(&self, manifest: &Manifest) -> Result<crate::Needs> {
         check(manifest)?;
+        if manifest.entry(STAGE).is_some() {
+            return Err(Error::illegal(self.target.join(STAGE), "new files wait under this name"));
+        }
         let root = self.root()?;
         let mut needs = crate::Needs::default();
         let mut seen = BTreeSet::new();

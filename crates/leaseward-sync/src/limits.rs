@@ -248,7 +248,7 @@ pub(crate) const WITNESS_RESTS: Duration = Duration::from_millis(20);
 pub(crate) const LASTS_FROM: Duration = Duration::from_secs(10);
 
 /// So often in a row what did not last is done again at once; from then on there are pauses, each twice as long.
-pub(crate) const UNDONE_AT_ONCE: u32 = 5;
+pub const UNDONE_AT_ONCE: u32 = 5;
 
 /// The longest of these pauses before files are put right again.
 pub(crate) const REPAIR_PAUSE_MAX: Duration = Duration::from_mins(5);

@@ -238,3 +238,21 @@ fn a_machine_that_refuses_a_servers_config_set_is_taken_last_and_one_that_fetche
     world.set_is("m1", 1, SyncState::Applied);
     assert!(!world.plan(Term(1)).commands.is_empty());
 }
+
+#[test]
+fn where_no_machine_is_known_to_have_its_config_set_a_server_goes_round_its_candidates_as_any_other() {
+    let mut world = of(&["m1", "m2"]);
+    world.server("a", |spec| {
+        (spec.needs_sets, spec.candidates) = (vec!["app".into()], machines(&["m2", "m1"]));
+        spec.restart.in_place = 0;
+    });
+    world.carry_out();
+    assert_eq!(world.at("a").as_deref(), Some("m2"));
+    world.not_started("a");
+    world.carry_out();
+    assert_eq!(world.at("a").as_deref(), Some("m1"));
+    // Where it failed is better than nowhere, but not for one that runs.
+    world.ready("a");
+    world.drain("m1", "new disk");
+    assert!(world.plan(Term(1)).commands.is_empty());
+}

@@ -17,7 +17,7 @@ use super::record::Stamp;
 use super::unlocked::unlocked;
 use crate::dir::{CHANGEABLE, Dir, Kind, Parents, give, kind, link_target};
 use crate::error::{Result, at};
-use crate::limits::{LENT_BELOW_MAX, LENT_BYTES_MAX};
+use crate::limits::{BLOCK_BYTES, LENT_BELOW_MAX, LENT_BYTES_MAX};
 use crate::space::free;
 
 impl Applier {
@@ -120,7 +120,8 @@ pub(crate) fn lend(
     is_own: &dyn Fn(&str) -> bool,
 ) -> Result<Option<(usize, String)>> {
     let free = free(to, to.path(), reserve)?;
-    let mut bytes = LENT_BYTES_MAX.min(free.bytes / 2);
+    // Each takes a block at least, so this leaves half of the inodes, too.
+    let mut bytes = LENT_BYTES_MAX.min(free.bytes / 2).min((free.inodes / 2).saturating_mul(BLOCK_BYTES));
     let (mut top, mut in_top) = (String::new(), 0);
     let (mut left_out, mut first) = (0, None);
     from.roam_mount(&mut |path, dir, name, stat| {
@@ -164,6 +165,9 @@ fn shift((from, name): (&Dir, &OsStr), (to, other): (&Dir, &OsStr), stamps: &mut
 /// Makes a copy under the same name, of so many bytes at most; returns whether there is one.
 fn copy((dir, name, stat): (&Dir, &OsStr, &Stat), into: &Dir, bytes: &mut u64) -> Result<bool> {
     let Some(part) = name.to_str() else { return Ok(false) };
+    let size = if kind(stat) == Kind::File { stat.st_size as u64 } else { 0 };
+    let Some(left) = bytes.checked_sub(size.max(1).next_multiple_of(BLOCK_BYTES)) else { return Ok(false) };
+    *bytes = left;
     match kind(stat) {
         Kind::Directory => {
             let made = into.mkdir(part)?;
@@ -172,18 +176,16 @@ fn copy((dir, name, stat): (&Dir, &OsStr, &Stat), into: &Dir, bytes: &mut u64) -
             made.set_mode(stat.st_mode & 0o7777 | CHANGEABLE)?;
         }
         Kind::Symlink => into.symlink(&link_target(dir, name)?, part)?,
-        Kind::File if stat.st_size as u64 <= *bytes => {
-            let size = stat.st_size as u64;
+        Kind::File => {
             let path = into.path().join(part);
             let (file, mut copy) = (dir.file(name)?, into.create(part)?);
-            *bytes -= size;
             std::io::copy(&mut file.take(size), &mut copy).map_err(at("copy", &path))?;
             // Only root may give it away; others read what they could read before.
             give(&copy, stat.st_uid, stat.st_gid, &path).ok();
             rustix::fs::fchmod(&copy, Mode::from_raw_mode(stat.st_mode & 0o7777))
                 .map_err(at("set the mode of", &path))?;
         }
-        Kind::File | Kind::Special => return Ok(false),
+        Kind::Special => return Ok(false),
     }
     Ok(true)
 }

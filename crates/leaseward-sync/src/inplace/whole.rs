@@ -13,7 +13,7 @@ use super::journal::{Op, encode_version, read_version, write_durably};
 use super::{InPlace, LIVE, PREVIOUS, STAGE};
 use crate::SetDirs;
 use crate::apply::{Applier, lend, refuse_others};
-use crate::dir::{Dir, Parents};
+use crate::dir::{Dir, Kind, Parents, kind};
 use crate::error::{Error, Result};
 use crate::patterns::Patterns;
 
@@ -46,7 +46,7 @@ impl InPlace {
             })
             .collect();
         let mut parents = Parents::new(&whole);
-        let mut show = |entry: &ManifestEntry| {
+        let show = |entry: &ManifestEntry| {
             let (dir, name) = parents.of(&entry.path)?;
             match (&entry.node, put.get(entry.path.as_str())) {
                 (ManifestNode::Directory { .. }, _) => dir.mkdir(name).map(drop),
@@ -63,16 +63,36 @@ impl InPlace {
             let stays = !matches!(entry.node, ManifestNode::Directory { .. }) && !put.contains_key(entry.path.as_str());
             stays && self.ignore.ignores(&entry.path)
         });
-        others.into_iter().try_for_each(&mut show)?;
+        others.into_iter().try_for_each(show)?;
         if self.ignore.is_empty() {
             return Ok(None);
         }
         let is_missing = |path: &str| whole.path().join(path).symlink_metadata().is_err();
         let is_own = |path: &str| !Path::new(path).starts_with(STAGE) && self.ignore.ignores(path) && is_missing(path);
         let lacks = lend(&root, &whole, self.reserve, &is_own)?;
-        // What could not be copied stays like any other file of the version.
-        own.into_iter().filter(|entry| is_missing(&entry.path)).try_for_each(show)?;
+        // A link would let the check write to what could not be copied.
+        for entry in own.into_iter().filter(|entry| is_missing(&entry.path)) {
+            let (dir, name) = parents.of(&entry.path)?;
+            dir.create(name)?;
+        }
+        self.point_links_out(&whole)?;
         Ok(lacks)
+    }
+
+    /// Has programs' links that lead out of the set, or to others' files, lead there from that tree, too: it stands elsewhere.
+    fn point_links_out(&self, whole: &Dir) -> Result<()> {
+        whole.roam_mount(&mut |path, dir, name, stat| {
+            let there = self.target.join(path);
+            let is_own = kind(stat) == Kind::Symlink && self.ignore.ignores(path);
+            if let (true, Some(name), Some(text)) = (is_own, name.to_str(), there.to_str())
+                && !whole.path().join(path).exists()
+                && there.exists()
+            {
+                dir.unlink(name)?;
+                dir.symlink(text, name)?;
+            }
+            Ok(())
+        })
     }
 
     /// Removes that tree, and with it the copies.

@@ -224,9 +224,14 @@ impl SetTask {
                         self.now.has_failed = true;
                         self.failed(want, &failure).await;
                         is_refused = matches!(failure, Failure::Local(_));
+                        if is_refused || self.now.was_cut_short {
+                            self.look_after_what_stays(want, asked && is_refused).await;
+                            // Otherwise it was called off, and is for the next attempt.
+                            if self.still_wanted(|now| now == want) {
+                                self.forget_cut_short();
+                            }
+                        }
                         if is_refused {
-                            self.look_after_what_stays(want, asked).await;
-                            self.forget_cut_short();
                             answered = Some(want.attempt);
                             look = Some(Duration::from_millis(want.spec.scan_each_ms));
                         }

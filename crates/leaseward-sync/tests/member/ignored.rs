@@ -117,8 +117,36 @@ async fn a_check_sees_what_will_be_live_of_programs_files_and_of_those_that_stan
         assert_eq!(world.read("runs"), "x", "what was out of the tree for the check is no reason to make it anew");
         // Where no copy can be made, something stands there all the same.
         fs::File::options().write(true).open(world.path("app/d/used.pem")).unwrap().set_len(1 << 30).unwrap();
-        world.keep("app", |spec| spec.check = script("test -e {tree}/d/used.pem"));
+        world.keep("app", |spec| {
+            spec.check = script("test -e {tree}/d/used.pem && echo no > {tree}/d/used.pem && test -s {tree}/out.pem")
+        });
+        std::os::unix::fs::symlink("../runs", world.path("app/out.pem")).unwrap();
         world.want("app", world.voter.publish(3, &files("3")));
         world.applied("app", 3).await;
+        assert_eq!(fs::metadata(world.path("app/d/used.pem")).unwrap().len(), 1 << 30, "{layout:?}");
     }
+}
+
+#[tokio::test]
+async fn copies_for_a_check_leave_room_on_the_disk_however_small_they_are() {
+    let Some(disk) = crate::small_disk::SmallDisk::new("size=4m") else { return };
+    let mut world = World::at(tempfile::tempdir_in(disk.path()).unwrap());
+    world.keep("app", |spec| spec.ignore = vec!["*.sess".to_owned()]);
+    world.want("app", world.voter.publish(1, &[("a", "1")]));
+    world.applied("app", 1).await;
+    for i in 0..600 {
+        fs::write(world.path(&format!("app/{i}.sess")), "x").unwrap();
+    }
+    let check = format!("head -c 400000 /dev/zero > {}", world.path("of-others").display());
+    world.keep("app", |spec| spec.check = script(&format!("{check} # {{tree}}")));
+    world.want("app", world.voter.publish(2, &[("a", "2")]));
+    world.applied("app", 2).await;
+}
+
+#[tokio::test]
+async fn a_version_with_the_name_under_which_single_files_wait_is_refused() {
+    let mut world = World::new();
+    world.keep("app", |spec| spec.layout = Layout::Files);
+    world.want("app", world.voter.publish(1, &[(".leaseward-stage/x", "1")]));
+    assert!(world.rejected(1).await.starts_with("LW0804"));
 }

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use leaseward_state::config::SyncState;
 use leaseward_state::config::spec::{DrainRule, Layout};
+use leaseward_sync::limits::UNDONE_AT_ONCE;
 
 use super::world::*;
 use super::{hook, script};
@@ -227,4 +229,40 @@ async fn a_machine_whose_disk_refuses_a_version_halfway_comes_back_into_its_load
     ioctl_setflags(&file, usual).unwrap();
     came_back.unwrap();
     world.applied("app", 2).await;
+}
+
+#[tokio::test]
+async fn a_reload_that_was_cut_short_is_done_again_though_nobody_gives_the_next_version() {
+    let mut world = World::new();
+    let reload = script(&format!("cat $LEASEWARD_TARGET/a >> {}", world.path("loaded").display()));
+    world.keep("app", |spec| (spec.reload, spec.drain) = (reload, DrainRule::Always));
+    world.want("app", world.voter.publish(1, &[("a", "1")]));
+    world.applied("app", 1).await;
+    world.stop().await;
+    // As a death in it leaves them.
+    for note in ["reload-due", "reload-out"] {
+        fs::write(world.temp.path().join("state/sets/app").join(note), "").unwrap();
+    }
+    let two = world.voter.publish(2, &[("a", "2")]);
+    world.voter.blobs.lock().unwrap().remove(&two.manifest);
+    world.want("app", two);
+    world.start();
+    world.until_file("loaded", "11").await;
+    world.gate.opens().await;
+}
+
+#[tokio::test]
+async fn a_machine_whose_reload_fails_each_time_leaves_ever_more_seldom_and_not_twice_for_each_try() {
+    let mut world = World::new();
+    let (runs, fails) = (world.path("runs"), world.path("fails"));
+    let reload = script(&format!("printf x >> {}; ! test -e {}", runs.display(), fails.display()));
+    world.keep("app", |spec| (spec.reload, spec.drain, spec.scan_each_ms) = (reload, DrainRule::Always, 10));
+    world.want("app", world.voter.publish(1, &[("a", "1")]));
+    world.applied("app", 1).await;
+    fs::write(fails, "").unwrap();
+    let began = tokio::time::Instant::now();
+    world.want("app", world.voter.publish(2, &[("a", "2")]));
+    // Those of v1, of v2 and of the way back, and so many more that pauses of one and of two seconds lie between.
+    world.until_file("runs", &"x".repeat(4 + UNDONE_AT_ONCE as usize)).await;
+    assert!(began.elapsed() > Duration::from_secs(2), "{:?}", began.elapsed());
 }

@@ -11,6 +11,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 
 use leaseward_state::config::Xattrs;
+use leaseward_sync::limits::DEPTH_MAX;
 use leaseward_sync::write_xattrs;
 
 use super::copies::{refused, set_mode};
@@ -133,7 +134,7 @@ fn look(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
     // Whatever came so far and is no directory.
     let mut files = BTreeSet::new();
     for entry in archive.entries()? {
-        let entry = entry?;
+        let mut entry = entry?;
         let path = entry.path_bytes().into_owned();
         let refuse = |why: &str| {
             let path = String::from_utf8_lossy(&path);
@@ -148,11 +149,21 @@ fn look(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
         if !is_known && !kind.is_contiguous() && !kind.is_gnu_sparse() {
             return refuse("it is neither a file nor a directory nor a link");
         }
+        // The crate would unpack the list of its pieces in its place.
+        let mut said = entry.pax_extensions()?.into_iter().flatten().flatten();
+        if said.any(|line| line.key_bytes().starts_with(b"GNU.sparse.")) {
+            return refuse(
+                "it is a sparse file in the pax format: write the tar file without `--sparse`, or with `--format=gnu`",
+            );
+        }
         let is_special = entry.header().mode().is_ok_and(|mode| mode & 0o7000 != 0);
         if (kind.is_file() || kind.is_dir()) && is_special {
             return refuse("it has a setuid, setgid or sticky bit");
         }
         let Some(place) = unpacked(&path) else { return refuse("its path leads out of the tar file, or is not UTF-8") };
+        if place.matches('/').count() > DEPTH_MAX {
+            return refuse("it lies too deep");
+        }
         if place.match_indices('/').any(|(end, _)| files.contains(&place[..end])) {
             return refuse("it stands below a link or a file");
         }
@@ -351,6 +362,20 @@ mod tests {
         for to in ["/a", "../a", "other"] {
             assert!(said(&[("a", Regular, ""), ("b", Link, to)]).unwrap_err().starts_with("b cannot be"), "{to}");
         }
+    }
+
+    #[test]
+    fn a_sparse_file_that_would_be_unpacked_as_something_else_is_refused_and_so_is_a_path_without_end() {
+        let why = |path: &str, line: (&str, &[u8])| {
+            let mut archive = tar::Builder::new(Vec::new());
+            archive.append_pax_extensions([line]).unwrap();
+            let mut header = tar::Header::new_gnu();
+            header.set_size(0);
+            archive.append_data(&mut header, path, std::io::empty()).unwrap();
+            look(archive.into_inner().unwrap().as_slice()).unwrap().unwrap_err().to_string()
+        };
+        assert!(why("f", ("GNU.sparse.size", b"5242884")).contains("sparse"));
+        assert!(why(&format!("{}f", "d/".repeat(DEPTH_MAX + 1)), ("comment", b"")).contains("too deep"));
     }
 
     #[test]

@@ -104,7 +104,8 @@ impl SetTask {
             Due::of(&self.dirs).note_out(false);
         }
         match &done {
-            Ok(Err(_)) if is_out => {
+            // Not where the version before was loaded in its place.
+            Ok(Err(_)) if is_out && Due::of(&self.dirs).is_noted() => {
                 self.now.in_vain.done();
                 self.now.in_vain.undone(Duration::ZERO);
             }
