@@ -352,6 +352,8 @@ async fn of_a_large_file_that_is_replaced_where_it_stands_only_what_changed_is_f
 async fn single_files_are_replaced_on_a_disk_that_is_smaller_than_the_reserve() {
     let Some(disk) = SmallDisk::new("size=20m") else { return };
     let mut world = World::at(tempfile::tempdir_in(disk.path()).unwrap());
+    world.stop().await;
+    world.start_with(leaseward_sync::member::MemberConfig { reserve_bytes: 64 << 20, ..world.config() });
     world.keep("app", |spec| spec.layout = Layout::Files);
     for version in [1, 2] {
         world.want("app", world.voter.publish(version, &[("a", &noise(version as usize, 1 << 20))]));
