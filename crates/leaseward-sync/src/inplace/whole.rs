@@ -86,13 +86,19 @@ impl InPlace {
             let is_own = kind(stat) == Kind::Symlink && self.ignore.ignores(path);
             if let (true, Some(name), Some(text)) = (is_own, name.to_str(), there.to_str())
                 && !whole.path().join(path).exists()
-                && there.exists()
+                && there.canonicalize().is_ok_and(|to| self.is_of_others(&to))
             {
                 dir.unlink(name)?;
                 dir.symlink(text, name)?;
             }
             Ok(())
         })
+    }
+
+    /// Returns whether a path is neither the set's nor a program's own: of those the check is to find what will be live, or a copy.
+    fn is_of_others(&self, path: &Path) -> bool {
+        let Some(inside) = path.strip_prefix(&self.target).ok().and_then(Path::to_str) else { return true };
+        !self.ignore.ignores(inside) && self.live.as_ref().is_none_or(|(_, live)| live.entry(inside).is_none())
     }
 
     /// Removes that tree, and with it the copies.

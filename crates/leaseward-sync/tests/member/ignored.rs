@@ -150,3 +150,17 @@ async fn a_version_with_the_name_under_which_single_files_wait_is_refused() {
     world.want("app", world.voter.publish(1, &[(".leaseward-stage/x", "1")]));
     assert!(world.rejected(1).await.starts_with("LW0804"));
 }
+
+#[tokio::test]
+async fn a_check_sees_that_a_programs_link_would_lead_nowhere() {
+    for layout in [Layout::Tree, Layout::Files] {
+        let mut world = World::new();
+        world.keep("app", |spec| (spec.layout, spec.ignore) = (layout, vec!["enabled".to_owned()]));
+        world.want("app", world.voter.publish(1, &[("a", "1"), ("site", "1")]));
+        world.applied("app", 1).await;
+        std::os::unix::fs::symlink("site", world.path("app/enabled")).unwrap();
+        world.keep("app", |spec| spec.check = script("cat {tree}/enabled"));
+        world.want("app", world.voter.publish(2, &[("a", "2")]));
+        assert!(world.rejected(2).await.starts_with("LW0811"), "{layout:?}");
+    }
+}

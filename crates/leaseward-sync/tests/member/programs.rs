@@ -247,7 +247,8 @@ async fn a_reload_that_was_cut_short_is_done_again_though_nobody_gives_the_next_
     world.voter.blobs.lock().unwrap().remove(&two.manifest);
     world.want("app", two);
     world.start();
-    world.until_file("loaded", "11").await;
+    world.applied("app", 1).await;
+    assert_eq!(world.read("loaded"), "11");
     world.gate.opens().await;
 }
 

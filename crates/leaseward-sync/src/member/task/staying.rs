@@ -118,6 +118,10 @@ impl SetTask {
                 tracing::info!(set = %self.set, version = live.version, "put right, while another version is refused");
                 (self.now.stays.wrong, self.now.astray, self.now.is_given_away) = (None, false, false);
                 self.now.repairs.done();
+                if self.now.stays.refusal.is_none() {
+                    // Nobody gives the next version yet: that its reload runs is not to be the last word.
+                    self.report(SyncState::Applied).await;
+                }
                 self.finish(&opened, None).await;
             }
         }
