@@ -118,7 +118,7 @@ async fn a_check_sees_what_will_be_live_of_programs_files_and_of_those_that_stan
         // Where no copy can be made, something stands there all the same.
         fs::File::options().write(true).open(world.path("app/d/used.pem")).unwrap().set_len(1 << 30).unwrap();
         world.keep("app", |spec| {
-            spec.check = script("test -e {tree}/d/used.pem && echo no > {tree}/d/used.pem && test -s {tree}/out.pem")
+            spec.check = script("test -e {tree}/d/used.pem && echo no > {tree}/d/used.pem && test -s {tree}/out.pem");
         });
         std::os::unix::fs::symlink("../runs", world.path("app/out.pem")).unwrap();
         world.want("app", world.voter.publish(3, &files("3")));
