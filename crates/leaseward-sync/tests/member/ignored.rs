@@ -117,9 +117,10 @@ async fn a_check_sees_what_will_be_live_of_programs_files_and_of_those_that_stan
         assert_eq!(world.read("runs"), "x", "what was out of the tree for the check is no reason to make it anew");
         // Where no copy can be made, something stands there all the same.
         fs::File::options().write(true).open(world.path("app/d/used.pem")).unwrap().set_len(1 << 30).unwrap();
-        world.keep("app", |spec| {
-            spec.check = script("test -e {tree}/d/used.pem && echo no > {tree}/d/used.pem && test -s {tree}/out.pem");
-        });
+        // In a whole tree that is the version's own file, which only root's checks may write to.
+        let writes = if layout == Layout::Files { "echo no >" } else { "test -s" };
+        let check = format!("test -e {{tree}}/d/used.pem && {writes} {{tree}}/d/used.pem && test -s {{tree}}/out.pem");
+        world.keep("app", |spec| spec.check = script(&check));
         std::os::unix::fs::symlink("../runs", world.path("app/out.pem")).unwrap();
         world.want("app", world.voter.publish(3, &files("3")));
         world.applied("app", 3).await;
