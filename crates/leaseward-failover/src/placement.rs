@@ -175,7 +175,7 @@ impl Load {
     /// Adds a server that is given to a machine, or sent there.
     pub fn give(&mut self, state: &State, machine: &MachineName, name: &ServerName, server: &Server) {
         self.add(machine, name, server.spec.weight, true);
-        if lacked_sets(state, &server.spec, machine).next().is_some() {
+        if awaits_set(state, &server.spec, machine) {
             self.awaiting.insert(name.clone());
         }
     }
@@ -335,8 +335,13 @@ fn choose_by(
     choice
 }
 
+/// Returns whether a server could not start on a machine at once, for want of a config set.
+pub(crate) fn awaits_set(state: &State, spec: &ServerSpec, machine: &MachineName) -> bool {
+    lacked_sets(state, spec, machine).next().is_some()
+}
+
 /// Returns the config sets that a server would wait for on a machine: no version of them is there, and no operator answers for what is.
-pub(crate) fn lacked_sets<'a>(
+fn lacked_sets<'a>(
     state: &'a State,
     spec: &'a ServerSpec,
     machine: &'a MachineName,
@@ -442,7 +447,7 @@ fn fitness(
     let slots = machine.profile.start_slots;
     // One that runs had better go on until those that were sent there before are up.
     let before = if server.assignment().is_some() { carried.coming.len() } else { 0 };
-    let awaits = lacked_sets(state, &server.spec, name).next().is_some();
+    let awaits = awaits_set(state, &server.spec, name);
     if slots > 0 && load.in_the_way(&carried.starting, server_name, awaits) as usize + before >= slots as usize {
         return Err(Unfit::Busy(slots));
     }

@@ -14,7 +14,7 @@ use leaseward_state::server::{Cause, Expired, Failure, FenceProof, Placement, Se
 use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Term, UnixMillis};
 
 use crate::limits::{BRAKE_WINDOW, LOST_TOGETHER_MS};
-use crate::placement::{Load, Unfit, choose, lacked_sets};
+use crate::placement::{Load, Unfit, awaits_set, choose};
 
 /// What the master saw with its own clock, in its present reign.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -229,7 +229,7 @@ fn place(
         return;
     }
     let choice = choose(state, load, name, server);
-    let awaits = choice.fit.first().is_some_and(|machine| lacked_sets(state, &server.spec, machine).next().is_some());
+    let awaits = choice.fit.first().is_some_and(|machine| awaits_set(state, &server.spec, machine));
     let most = state.policy().concurrent_starts;
     if most > 0 && load.starting_besides(name, awaits) >= most {
         plan.waiting.insert(name.clone(), format!("{most} servers are on their way up, as many as may be at a time"));

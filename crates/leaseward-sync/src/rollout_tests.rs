@@ -167,6 +167,8 @@ impl Cluster {
     }
 }
 
+#[path = "rollout_drain_tests.rs"]
+mod drains;
 #[path = "rollout_first_tests.rs"]
 mod first;
 
@@ -370,29 +372,6 @@ fn a_first_batch_of_everybody_ends_though_one_of_it_is_lost() {
 }
 
 #[test]
-fn of_two_sets_that_drain_one_takes_machines_out_at_a_time_but_for_those_that_are_out() {
-    let rollout = RolloutRule { max_unavailable: 1, ..RolloutRule::default() };
-    let spec = SetSpec { rollout: rollout.clone(), drain: DrainRule::Always, ..SetSpec::default() };
-    let mut cluster = Cluster::new(&["a", "b"], rollout);
-    cluster.done(Command::PutSet { set: app(), spec: Box::new(spec.clone()), if_version: None });
-    let web = SetName::new("web").unwrap();
-    cluster.set = web.clone();
-    cluster.begin(&["a", "b"], spec);
-    cluster.set = app();
-    assert_eq!(cluster.step(0), "a");
-    cluster.set = web.clone();
-    assert_eq!(cluster.step(0), "a", "it is out anyway");
-    cluster.applied(&["a"], 2);
-    assert_eq!(cluster.step(0), "wait", "b would leave while a is out for the other set");
-    let set = cluster.state.set(&web).unwrap();
-    assert_eq!(waits_for(&cluster.state, &web, set, set.rollout.as_ref().unwrap()), BTreeSet::from([name("a")]));
-    cluster.set = app();
-    cluster.applied(&["a"], 2);
-    cluster.set = web;
-    assert_eq!(cluster.step(0), "b");
-}
-
-#[test]
 fn machines_that_are_away_do_not_stop_it_and_take_their_share_of_the_room() {
     let rule = RolloutRule { canaries: 1, max_unavailable: 2, ..RolloutRule::default() };
     let mut cluster = Cluster::new(&["a", "b", "c", "d"], rule);
@@ -404,16 +383,6 @@ fn machines_that_are_away_do_not_stop_it_and_take_their_share_of_the_room() {
     assert_eq!(cluster.step(0), "d", "both are: it goes on, one at a time");
     cluster.applied(&["d"], 2);
     assert_eq!(cluster.step(0), "finish");
-}
-
-#[test]
-fn machines_that_an_operator_drained_take_their_share_of_the_room() {
-    let machines = ["a", "b", "c"];
-    let mut cluster =
-        Cluster::draining(&machines, &machines, RolloutRule { max_unavailable: 2, ..RolloutRule::default() });
-    let cordon = Cordon { why: "firmware".into(), drains: true, quarantine: false, until: None };
-    cluster.done(Command::Cordon { machine: name("c"), cordon: Some(cordon) });
-    assert_eq!((cluster.step(0), cluster.step(0)), ("a".into(), "wait".into()), "b is the last one that serves");
 }
 
 #[test]
@@ -477,123 +446,6 @@ fn every_rule_comes_to_its_end_whatever_order_members_answer_in() {
         }
         assert!(over, "seed {seed} never ends");
     }
-}
-
-#[test]
-fn machines_that_leave_their_load_balancers_do_so_in_turn_also_on_the_way_back() {
-    let machines = ["m1", "m2", "m3", "m4"];
-    let rollout = RolloutRule { bake_ms: 100, ..RolloutRule::default() };
-    let mut cluster = Cluster::draining(&machines, &machines, rollout);
-    for machine in &machines[..3] {
-        assert_eq!((cluster.step(500), cluster.step(500)), ((*machine).to_owned(), "wait".to_owned()));
-        cluster.applied(&[machine], 2);
-    }
-    let steer = Steer::Abort;
-    cluster.done(Command::SteerRollout { set: cluster.set.clone(), version: 2, steer, by: "ann".into() });
-    assert_eq!(cluster.step(0), "m4", "it has what everybody comes back to");
-    // Whoever fails, or takes long with what he has anyway, is in nobody's way.
-    assert_eq!((cluster.step(0), cluster.step(0)), ("m1".into(), "wait".into()));
-    cluster.applied(&["m4"], 3);
-    cluster.report("m1", 2, SyncState::Rejected { version: 3, why: "no".into() });
-    assert_eq!(cluster.step(0), "m2");
-    cluster.applied(&["m2"], 3);
-    assert_eq!(cluster.step(0), "m3");
-    cluster.lose("m3");
-    assert_eq!((cluster.step(0), cluster.step(0)), ("finish".into(), "over".into()));
-}
-
-#[test]
-fn an_order_that_nobody_asked_for_is_stopped_by_nobody() {
-    let machines = ["m1", "m2", "m3", "m4"];
-    let mut cluster = Cluster::draining(&machines, &machines[..3], RolloutRule::default());
-    assert_eq!(cluster.step(0), "m4", "it has none at all");
-    cluster.applied(&["m4"], 2);
-    assert_eq!(cluster.step(0), "m1");
-    cluster.refuses("m1");
-    assert_eq!(cluster.step(0), "m2");
-    cluster.lose("m2");
-    assert_eq!((cluster.step(0), cluster.step(0)), ("m3".into(), "wait".into()));
-    cluster.applied(&["m3"], 2);
-    assert_eq!((cluster.step(0), cluster.step(0)), ("finish".into(), "over".into()));
-
-    // What nobody takes is no machine's fault.
-    cluster.open("m2");
-    cluster.applied(&machines, 2);
-    cluster.publish();
-    for machine in ["m1", "m2"] {
-        assert_eq!(cluster.step(0), machine);
-        cluster.report(machine, 2, SyncState::Rejected { version: 3, why: "no".into() });
-    }
-    assert!(cluster.step(0).starts_with("halt: 2 of its members refused it"));
-}
-
-#[test]
-fn who_has_what_was_being_taken_back_gets_the_next_version_first() {
-    let machines = ["m1", "m2", "m3"];
-    let rollout = RolloutRule { canaries: 1, bake_ms: 60_000, ..RolloutRule::default() };
-    let mut cluster = Cluster::draining(&machines, &machines, rollout);
-    for machine in ["m1", "m2"] {
-        assert_eq!(cluster.step(60_000), machine);
-        cluster.applied(&[machine], 2);
-    }
-    let steer = Steer::Abort;
-    cluster.done(Command::SteerRollout { set: cluster.set.clone(), version: 2, steer, by: "ann".into() });
-    cluster.publish();
-    assert_eq!((cluster.step(0), cluster.step(0)), ("m1".into(), "wait".into()));
-    cluster.applied(&["m1"], 4);
-    assert_eq!(cluster.step(0), "m2", "it does not wait until the canary has proven itself");
-    cluster.applied(&["m2"], 4);
-    assert_eq!(cluster.step(0), "wait 60000 ms");
-    assert_eq!(cluster.step(60_000), "m3");
-}
-
-#[test]
-fn versions_that_come_one_upon_another_take_no_more_machines_out_than_one() {
-    let machines = ["m1", "m2", "m3"];
-    let mut cluster = Cluster::draining(&machines, &machines, RolloutRule::default());
-    assert_eq!(cluster.step(0), "m1");
-    for version in 3..6 {
-        cluster.report("m1", 1, SyncState::Draining);
-        cluster.publish();
-        assert_eq!((cluster.step(0), cluster.step(0)), ("m1".into(), "wait".into()), "it is out for v{version}");
-    }
-    cluster.applied(&["m1"], 5);
-    assert_eq!((cluster.step(0), cluster.step(0)), ("m2".into(), "wait".into()));
-}
-
-#[test]
-fn a_canary_does_not_leave_while_another_machine_is_out_for_the_version_before() {
-    let rollout = RolloutRule { canaries: 1, bake_ms: 100, ..RolloutRule::default() };
-    let mut cluster = Cluster::draining(&["a", "b"], &["a", "b"], rollout);
-    assert_eq!(cluster.step(0), "a");
-    cluster.applied(&["a"], 2);
-    assert_eq!(cluster.step(100), "b");
-    cluster.report("b", 1, SyncState::Draining);
-    cluster.publish();
-    assert_eq!(cluster.step(0), "wait", "nobody would be left");
-    cluster.applied(&["b"], 2);
-    assert_eq!((cluster.step(0), cluster.step(0)), ("a".into(), "wait".into()));
-    cluster.applied(&["a"], 3);
-    assert_eq!((cluster.step(40), cluster.step(100)), ("wait 60 ms".into(), "b".into()));
-}
-
-#[test]
-fn who_was_about_to_take_what_is_taken_back_is_out_and_counts() {
-    let machines = ["m1", "m2", "m3"];
-    let mut cluster = Cluster::draining(&machines, &machines, RolloutRule::default());
-    assert_eq!(cluster.step(0), "m1");
-    cluster.applied(&["m1"], 2);
-    assert_eq!(cluster.step(0), "m2");
-    let (command, elapsed_ms, timeout_ms) = ("reload".to_owned(), 0, 1);
-    cluster.report("m2", 1, SyncState::Running { version: 2, step: SetStep::Reload, command, elapsed_ms, timeout_ms });
-    let steer = Steer::Abort;
-    cluster.done(Command::SteerRollout { set: cluster.set.clone(), version: 2, steer, by: "ann".into() });
-    assert_eq!((cluster.step(0), cluster.step(0)), ("m2 m3".into(), "wait".into()), "m2 is out");
-    // Its reload ended after all.
-    cluster.applied(&["m2"], 2);
-    assert_eq!(cluster.step(0), "wait");
-    cluster.applied(&["m2", "m3"], 3);
-    assert_eq!(cluster.step(0), "m1");
 }
 
 #[test]

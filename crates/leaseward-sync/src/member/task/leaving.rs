@@ -44,8 +44,8 @@ impl SetTask {
     }
 
     /// Leaves for a version when it is this machine's turn, and waits for its sessions. Returns false as soon as another one is wanted, or
-    /// nothing any more, or the policy is another one: what was taken back meanwhile must not become live, nor what is ignored by now be removed. If it has left it stays out then, and what was waited counts for the
-    /// next one: somebody may publish more often than sessions end.
+    /// nothing any more, or the policy is another one: what was taken back meanwhile must not become live, nor what is ignored by now be removed.
+    /// If it has left it stays out then, and what was waited counts for the next one: somebody may publish more often than sessions end.
     pub(super) async fn leave_for(&mut self, goal: WantedVersion, want: &WantedSet) -> bool {
         let spec = &*want.spec;
         let (mut watching, set) = (self.wanted.clone(), self.set.clone());

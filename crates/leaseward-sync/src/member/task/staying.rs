@@ -1,7 +1,8 @@
 //! What stays live while another version is refused here is looked after all the same.
 //!
 //! Must stay true: what is refused is not tried again for that, and goes on being what is said; a version that no program ever
-//! loaded is not loaded for it, unless an agent died while it was; nothing of a secret is said; what stands there of a set that was forgotten is nobody's.
+//! loaded is not loaded for it, unless an agent died while it was;
+//! nothing of a secret is said; what stands there of a set that was forgotten is nobody's.
 
 use std::sync::PoisonError;
 

@@ -107,6 +107,7 @@ impl SetTask {
             // Not where the version before was loaded in its place.
             Ok(Err(_)) if is_out && Due::of(&self.dirs).is_noted() => {
                 self.now.in_vain.done();
+                // Counted now: whoever asks after a long pause would take it for something that lasted.
                 self.now.in_vain.undone(Duration::ZERO);
             }
             _ => self.now.in_vain = Pace::default(),
