@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use leaseward_tests::binary;
 use leaseward_tests::hosts::{CLIENT, HOSTS, Hosts, Setup};
 use rand::RngCore as _;
+use rustix::process::Signal;
 
 use crate::machines::hosts;
 
@@ -90,6 +91,28 @@ async fn each_chunk_crosses_the_cable_of_each_voter_once_and_of_an_edit_only_wha
         let most = if away.is_some() { 0.65 } else { 0.35 };
         assert!(beside.voters.iter().all(|(received, _)| *received < most), "edits are a delta beside what none holds");
     }
+}
+
+/// A quorum does not wait for it: it learns of each version, and so does its member, while it is still being given that.
+#[tokio::test]
+async fn a_slow_cable_carries_each_chunk_once_and_its_voter_goes_on_without_a_giver_that_stands_still() {
+    let Some(mut hosts) = hosts(Setup::default()).await else { return };
+    hosts.lead(1).await;
+    // One sending takes longer than a giver may be quiet.
+    hosts.network().set_rate_to(HOSTS[2], Some(14_000));
+    let first = publish(&mut hosts, 30 << 10, None).await;
+    assert!(first.voters[2].0 < 1.15, "once");
+    add_file(&hosts, "new", FILES * FILE_BYTES / 4);
+    let beside = publish(&mut hosts, 1 << 10, None).await;
+    assert!(beside.voters[2].0 < 0.35, "the delta once, and what is new");
+
+    add_file(&hosts, "last", FILES * FILE_BYTES / 2);
+    hosts.must(&["config", "publish", "noise", "--no-wait", "--from", source(&hosts).to_str().expect("text")]);
+    hosts.signal_all(0, Signal::STOP);
+    let live = hosts.dir().join(HOSTS[2]).join("sets/noise/last");
+    assert!(!live.exists(), "it was still being given");
+    hosts.network().set_rate_to(HOSTS[2], None);
+    hosts.until("its member has it", async |_| live.exists()).await;
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ pub type Frames = Vec<(Digest, SharedBytes)>;
 
 /// The content store of this node, for peers and clients that ask.
 pub trait Blobs: Send + Sync + 'static {
-    /// Returns those that are not here durably; makes durable what is here.
+    /// Returns those that are not here durably; makes durable what is here. Whoever asks is expected to give the others.
     fn missing<'a>(&'a self, digests: &'a [Digest]) -> Later<'a, Vec<Digest>>;
 
     /// Returns a blob's plain bytes, verified.

@@ -14,6 +14,8 @@ mod outbox;
 pub mod transport;
 pub mod wire;
 
+pub use heard::BytesHeard;
+
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 /// Returns whether an address is one of this machine: then it can be listened on.

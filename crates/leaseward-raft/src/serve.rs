@@ -21,6 +21,7 @@ use tracing::warn;
 use crate::background;
 use crate::limits::SNAPSHOT_PIECE_BYTES;
 use crate::machine::Published;
+use crate::net::BytesHeard;
 use crate::net::listener::Serve;
 use crate::net::wire::{
     Answer, Appended, Ask, Hello, MachineView, Outcome, PROTOCOL, Purpose, SetOrder, SetView, VersionOrder, Welcome,
@@ -115,6 +116,11 @@ impl Serve for Server {
             (Some(shared), Some(node)) => shared.memory.hear(node, hello.instance, Instant::now()),
             _ => true,
         }
+    }
+
+    fn counter(&self, hello: &Hello) -> BytesHeard {
+        let shared = self.0.upgrade().filter(|_| hello.purpose == Purpose::Bulk);
+        shared.map(|shared| shared.bulk_heard.clone()).unwrap_or_default()
     }
 
     fn gone(&self, hello: &Hello) {

@@ -22,9 +22,9 @@ use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{Certificate, FenceLevel};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{Command, MachineName, Revision, ServerName, SessionId, SetName};
+use leaseward_sync::Facts;
 use leaseward_sync::member::{Member, MemberConfig, Wanted};
 use leaseward_sync::secret::Keys;
-use leaseward_sync::{BlobStore, Facts};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -33,6 +33,7 @@ use tracing::{debug, info, warn};
 
 use crate::client::Client;
 use crate::clock::Moment;
+use crate::content::Arrivals;
 use crate::error::{Error, Result};
 use crate::keeper::{Keeper, Standing};
 use crate::limits::{REPORTS_WAITING_MAX, TTL};
@@ -100,8 +101,8 @@ pub struct AgentConfig {
     /// For so long servers are renewed while a config set comes to its end, after the agent was told to stop. Whoever does that waits a
     /// little longer: a watchdog is to be asleep by then.
     pub renewed_while_stopping: Duration,
-    /// What the voter of this process holds, if there is one: what is there is not fetched.
-    pub blobs: Option<Arc<BlobStore>>,
+    /// What the voter of this process holds, if there is one: what is there or on its way there is not fetched.
+    pub blobs: Option<Arrivals>,
 }
 
 impl AgentConfig {

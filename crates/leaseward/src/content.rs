@@ -5,8 +5,10 @@
 //! published goes into its entry, or is put on a quorum first, and the proof is asked for again before the commit.
 //!
 //! `ready.rs` prepares a commit, `quorum.rs` gives voters what is too large for it, `forward.rs` begins with that early, `held.rs` knows what may
-//! build on deltas alone, `deltas.rs` gives members what changed, `catch_up.rs` makes what was committed and forgets what nothing names.
+//! build on deltas alone, `deltas.rs` gives members what changed, `catch_up.rs` makes what was committed and forgets what nothing names,
+//! `arrivals.rs` sees to it that only one of them brings each blob.
 
+mod arrivals;
 mod catch_up;
 mod deltas;
 mod forward;
@@ -28,11 +30,12 @@ use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{SetName, State};
 use leaseward_sync::delta::Delta;
 use leaseward_sync::limits::{FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
-use leaseward_sync::{BlobStore, Spelled};
+use leaseward_sync::{BlobStore, DigestSet, Spelled};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
 
+pub use self::arrivals::Arrivals;
 use self::deltas::Deltas;
 use self::forward::Backlogs;
 use self::held::Held;
@@ -49,6 +52,7 @@ pub(crate) struct LocalBlobs {
     store: Arc<BlobStore>,
     promises: Arc<Promises>,
     deltas: Arc<Deltas>,
+    arrivals: Arrivals,
     published: watch::Receiver<Published>,
     asked: Arc<Notify>,
 }
@@ -59,9 +63,14 @@ impl Blobs for LocalBlobs {
         // Before they are looked for: what is said to be here stays.
         self.promises.keep(&digests);
         Box::pin(async move {
-            let all = digests.clone();
+            let (all, _at_work) = (digests.clone(), self.arrivals.at_work());
+            // Before they are looked for, too: none of them is fetched from then on.
+            self.arrivals.expect(&all).await;
             let look = move || store.settle().map(|()| store.missing(&digests));
-            spawn_blocking(look).await.ok().and_then(Result::ok).unwrap_or(all)
+            let Ok(Ok(missing)) = spawn_blocking(look).await else { return all };
+            let to_come: DigestSet = missing.iter().copied().collect();
+            self.arrivals.expect_no_more(all.iter().filter(|digest| !to_come.contains(digest)));
+            missing
         })
     }
 
@@ -103,12 +112,16 @@ impl Blobs for LocalBlobs {
     fn put_frames(&self, frames: Frames) -> Later<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
         self.promises.keep(frames.iter().map(|(digest, _)| digest));
-        Box::pin(async move { answered(spawn_blocking(move || store.put_checked(&frames)).await) })
+        Box::pin(async move {
+            let _at_work = self.arrivals.at_work();
+            answered(spawn_blocking(move || store.put_checked(&frames)).await)
+        })
     }
 
     fn put_delta(&self, delta: SharedBytes) -> Later<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
         Box::pin(async move {
+            let _at_work = self.arrivals.at_work();
             let (turn, deltas) = (self.deltas.turn().await, Arc::clone(&self.deltas));
             let make = move || {
                 // It goes on if whoever gave it has gone.
@@ -184,6 +197,7 @@ pub struct QuorumContent {
     recent: Arc<Mutex<Recent>>,
     held: Arc<Held>,
     backlogs: Arc<Backlogs>,
+    arrivals: Arrivals,
     /// The revision up to which all was made here that can be, or was waited for in vain.
     made_up_to: Arc<AtomicU64>,
     /// The states of which backups are being made.
@@ -195,6 +209,7 @@ impl QuorumContent {
     #[must_use]
     pub fn new(replica: Replica, store: Arc<BlobStore>) -> Self {
         Self {
+            arrivals: Arrivals::new(Arc::clone(&store), replica.bulk_heard()),
             replica,
             store,
             promises: Arc::default(),
@@ -221,6 +236,7 @@ impl QuorumContent {
             store: Arc::clone(&self.store),
             promises: Arc::clone(&self.promises),
             deltas: Arc::clone(&self.deltas),
+            arrivals: self.arrivals.clone(),
             published: self.replica.published(),
             asked: Arc::clone(&self.asked),
         }
@@ -235,6 +251,12 @@ impl QuorumContent {
     #[must_use]
     pub fn store(&self) -> &Arc<BlobStore> {
         &self.store
+    }
+
+    /// Returns that store with what is on its way there, for a member in this process.
+    #[must_use]
+    pub fn arrivals(&self) -> &Arrivals {
+        &self.arrivals
     }
 
     /// Does something with the store, where it may block.
@@ -390,6 +412,17 @@ impl QuorumContent {
                 Some(Err(error)) => return Err(Error::Failed { code: "LW0604".into(), why: error.to_string() }),
             }
         }
+    }
+
+    /// As [`QuorumContent::fetch`]; what another voter is giving this one is waited for instead.
+    async fn fetch_unless_given(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
+        // Its own first: a giver may wait for these before he goes on.
+        let (claim, given) = self.arrivals.claim(digests);
+        let mut missing = self.fetch(claim.digests.clone()).await?;
+        drop(claim);
+        let claim = self.arrivals.claim_rest(given).await;
+        missing.extend(self.fetch(claim.digests.clone()).await?);
+        Ok(missing)
     }
 
     /// As [`QuorumContent::fetch`]; what nobody gives may have to be made here first.

@@ -38,7 +38,7 @@ pub mod voter;
 pub use agent::{Agent, AgentConfig};
 pub use cluster::{Builder, Cluster, LeaseRequest};
 pub use config_watch::{ConfigVersion, ConfigWatch};
-pub use content::{QuorumContent, Ready};
+pub use content::{Arrivals, QuorumContent, Ready};
 pub use error::{Error, LeaseLost, LostReason, Result};
 pub use lease::Lease;
 pub use leaseward_state::{FencingToken, LeaseName, MachineName, ServerName, SetName};

@@ -102,6 +102,21 @@ pub const FORWARDED_AT_ONCE: usize = 512;
 /// Blobs that wait to be forwarded to one voter: 4 MiB of names. Others are sent before their commit.
 pub const FORWARDED_WAITING_MAX: usize = 128 << 10;
 
+/// Whoever gives a voter blobs has gone if he sends less than [`GIVER_BYTES_MIN`] in this time, and waits for nothing: the voter fetches them.
+pub const GIVER_QUIET_MAX: Duration = Duration::from_secs(2);
+
+/// Far more than the signs of life on a connection in that time.
+pub const GIVER_BYTES_MIN: u64 = 4 << 10;
+
+/// Nobody waits for blobs on their way to a voter if none of them came for so long: as long as a member waits for some megabytes.
+pub const ARRIVAL_STALLED_MAX: Duration = Duration::from_secs(20);
+
+/// How often he looks.
+pub const ARRIVAL_LOOK_EACH: Duration = Duration::from_millis(10);
+
+/// A voter asks for what it lacks of a version within this after its member found that out, unless it has older ones to fetch.
+pub const VOTER_ASKS_WITHIN: Duration = Duration::from_millis(500);
+
 /// Manifests that a voter keeps as it read them.
 pub const RECENT_KEPT: usize = 3;
 

@@ -14,12 +14,12 @@ use leaseward_raft::net::is_here;
 use leaseward_raft::net::wire::{Answer, Ask};
 use leaseward_state::SetName;
 use leaseward_state::config::Digest;
-use leaseward_sync::BlobStore;
-use leaseward_sync::member::{Blob, FetchError, Fetching, FetchingDelta, FetchingMany, GivenBy, Source};
+use leaseward_sync::member::{Blob, FetchError, Fetching, FetchingDelta, FetchingMany, GivenBy, Source, Waiting};
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use crate::client::Client;
+use crate::content::Arrivals;
 use crate::limits::{ATTEMPT, DELTA_WITHIN, REFUSED_FOR, SILENT_LOOK_EACH};
 
 /// One question for blobs: as long as some megabytes take on a slow link.
@@ -32,7 +32,7 @@ const DEAD_WITHIN: Duration = Duration::from_millis(250);
 pub(crate) struct FromVoters {
     client: Client,
     /// What the voter of this process holds, if there is one.
-    here: Option<Arc<BlobStore>>,
+    here: Option<Arrivals>,
     voters: Mutex<BTreeMap<String, Arc<Voter>>>,
 }
 
@@ -118,7 +118,7 @@ impl FromVoters {
     }
 
     /// Returns them, with what a voter of this process holds.
-    pub(crate) fn beside(self, here: Option<Arc<BlobStore>>) -> Self {
+    pub(crate) fn beside(self, here: Option<Arrivals>) -> Self {
         Self { here, ..self }
     }
 
@@ -221,11 +221,19 @@ impl Source for FromVoters {
     }
 
     fn is_here(&self, digest: Digest) -> bool {
-        self.here.as_ref().is_some_and(|store| store.lacking(&[digest]).is_empty())
+        self.here.as_ref().is_some_and(|here| here.store().lacking(&[digest]).is_empty())
+    }
+
+    fn wait_here<'a>(&'a self, digests: Vec<Digest>, came: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
+        Box::pin(async move {
+            if let Some(here) = &self.here {
+                here.watch(digests, came).await;
+            }
+        })
     }
 
     fn read_here(&self, digest: Digest) -> Option<Blob> {
-        let read = self.here.as_ref()?.get_stored(digest);
+        let read = self.here.as_ref()?.store().get_stored(digest);
         // It was collected since, or is damaged: others are asked.
         let frame = read.inspect_err(|error| debug!(%digest, %error, "the voter here cannot give it")).ok()?;
         Some(Blob::Frame(frame.into()))
@@ -240,6 +248,9 @@ impl Source for FromVoters {
 
     fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> FetchingDelta<'a> {
         Box::pin(async move {
+            if let Some(here) = self.here.as_ref().filter(|here| here.brings(&[next])) {
+                here.watch(vec![next], |_| ()).await;
+            }
             let mut may_lag = base != leaseward_sync::empty_tree();
             for voter in self.voters(0) {
                 let ask = Ask::Delta { set: set.clone(), base, next };

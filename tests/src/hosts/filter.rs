@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::net::IpAddr;
 use std::process::{Command, Stdio};
 
-use super::network::{LINK, Network};
+use super::network::{LINK, Network, SWITCH};
 
 /// What a host does not hear.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,21 +54,29 @@ impl Network {
     /// # Panics
     /// If `tc` is not there.
     pub fn set_rate(&self, host: &str, kilobits: Option<u32>) {
-        let space = self.space(host);
-        let mut tc = Command::new("tc");
-        tc.args(["-n", &space, "qdisc"]);
-        match kilobits {
-            Some(rate) => {
-                tc.args(["replace", "dev", LINK, "root", "tbf", "rate", &format!("{rate}kbit")]);
-                tc.args(["burst", "16kb", "latency", "400ms"]);
-            }
-            None => {
-                tc.args(["del", "dev", LINK, "root"]).stderr(Stdio::null());
-            }
-        }
-        let status = tc.status().expect("iproute2 is installed");
-        assert!(status.success() || kilobits.is_none(), "tc refuses a rate");
+        shape(&self.space(host), LINK, kilobits);
     }
+
+    /// As [`Network::set_rate`], for what is sent to a host.
+    pub fn set_rate_to(&self, host: &str, kilobits: Option<u32>) {
+        shape(&self.space(SWITCH), host, kilobits);
+    }
+}
+
+fn shape(space: &str, link: &str, kilobits: Option<u32>) {
+    let mut tc = Command::new("tc");
+    tc.args(["-n", space, "qdisc"]);
+    match kilobits {
+        Some(rate) => {
+            tc.args(["replace", "dev", link, "root", "tbf", "rate", &format!("{rate}kbit")]);
+            tc.args(["burst", "16kb", "latency", "400ms"]);
+        }
+        None => {
+            tc.args(["del", "dev", link, "root"]).stderr(Stdio::null());
+        }
+    }
+    let status = tc.status().expect("iproute2 is installed");
+    assert!(status.success() || kilobits.is_none(), "tc refuses a rate");
 }
 
 #[cfg(test)]

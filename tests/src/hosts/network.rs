@@ -25,7 +25,7 @@ use crate::{PATIENCE, end_child, signal};
 pub(super) const LINK: &str = "eth0";
 
 /// Where the cables meet; no host.
-const SWITCH: &str = "switch";
+pub(super) const SWITCH: &str = "switch";
 
 /// Namespaces with a bridge between them.
 #[derive(Debug)]

@@ -50,7 +50,7 @@ pub(crate) async fn run(settings: Settings, file: &Path) -> Result<(), Diagnosti
     });
     if settings.is_machine() {
         let mut config = agent_config(&settings)?;
-        config.blobs = voter.as_ref().map(|voter| Arc::clone(voter.content().store()));
+        config.blobs = voter.as_ref().map(|voter| voter.content().arrivals().clone());
         answer_load_balancers(&settings, &config, &mut tasks).await?;
         let mut addresses = settings.cluster.join.clone();
         if voter.is_some() {

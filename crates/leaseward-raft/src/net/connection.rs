@@ -15,7 +15,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::limits::{HELLO_TIMEOUT, SPEAK_EACH};
 use crate::net::frame::{self, FrameError};
-use crate::net::heard::{Heard, Listening};
+use crate::net::heard::{BytesHeard, Listening};
 use crate::net::outbox::{Outbox, outbox};
 use crate::net::transport::Transport;
 use crate::net::wire::{Answer, Ask, Hello, Welcome};
@@ -68,7 +68,7 @@ struct Shared {
     waiting: Waiting,
     next: AtomicU64,
     closed: watch::Sender<bool>,
-    heard: Heard,
+    heard: BytesHeard,
     tasks: Vec<AbortHandle>,
     kind: crate::codec::Kind,
     node: NodeId,
@@ -106,7 +106,7 @@ impl Connection {
         let close = watch::Sender::new(false);
         let waiting: Waiting = Arc::new(Mutex::new(Some(BTreeMap::new())));
 
-        let heard = Heard::default();
+        let heard = BytesHeard::default();
         let read = Listening::to(read, heard.clone());
         let (pending, close_reader) = (Arc::clone(&waiting), close.clone());
         let reader = tokio::spawn(async move {

@@ -20,10 +20,12 @@ use crate::limits::{QUIET_BEFORE_ASKING, SENT_AT_LEAST_PER_MILLI, SILENT_AFTER};
 
 /// How many bytes came in. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Heard(Arc<AtomicU64>);
+pub struct BytesHeard(Arc<AtomicU64>);
 
-impl Heard {
-    fn bytes(&self) -> u64 {
+impl BytesHeard {
+    /// Returns how many so far.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
@@ -48,11 +50,11 @@ impl Heard {
 /// A stream that counts what it reads.
 pub(crate) struct Listening<R> {
     stream: R,
-    heard: Heard,
+    heard: BytesHeard,
 }
 
 impl<R> Listening<R> {
-    pub(crate) fn to(stream: R, heard: Heard) -> Self {
+    pub(crate) fn to(stream: R, heard: BytesHeard) -> Self {
         Self { stream, heard }
     }
 }
@@ -81,7 +83,7 @@ mod tests {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
         let (mut near, far) = tokio::io::duplex(64);
-        let heard = Heard::default();
+        let heard = BytesHeard::default();
         let mut listening = Listening::to(far, heard.clone());
         let mut buffer = [0; 3];
         for (some, all) in [(1, 1), (2, 3), (3, 6)] {
@@ -98,10 +100,10 @@ mod tests {
     /// Returns after how long a silence is found while `say` speaks and `word` is what is answered.
     async fn found<F: Future<Output = ()>>(
         sent: usize,
-        say: impl AsyncFnOnce(&Heard),
-        word: impl Fn(Heard, Duration) -> F,
+        say: impl AsyncFnOnce(&BytesHeard),
+        word: impl Fn(BytesHeard, Duration) -> F,
     ) -> Option<Duration> {
-        let (heard, began) = (Heard::default(), Instant::now());
+        let (heard, began) = (BytesHeard::default(), Instant::now());
         let silence = timeout(LONG, heard.silence(sent, |patience| word(heard.clone(), patience)));
         let speaking = async {
             say(&heard).await;
@@ -113,7 +115,7 @@ mod tests {
         }
     }
 
-    async fn nothing(_: Heard, patience: Duration) {
+    async fn nothing(_: BytesHeard, patience: Duration) {
         sleep(patience).await;
     }
 
@@ -128,12 +130,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_moves_a_byte_now_and_then_is_slow_and_not_silent() {
-        let trickle = async |heard: &Heard| loop {
+        let trickle = async |heard: &BytesHeard| loop {
             sleep(Duration::from_millis(900)).await;
             heard.0.fetch_add(1, Ordering::Relaxed);
         };
         assert_eq!(found(0, trickle, nothing).await, None);
-        let until_it_stops = async |heard: &Heard| {
+        let until_it_stops = async |heard: &BytesHeard| {
             for _ in 0..10 {
                 sleep(Duration::from_millis(900)).await;
                 heard.0.fetch_add(1, Ordering::Relaxed);
@@ -145,7 +147,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_gives_a_word_is_busy_and_not_silent() {
-        let word = async |heard: Heard, _: Duration| {
+        let word = async |heard: BytesHeard, _: Duration| {
             sleep(Duration::from_millis(600)).await;
             heard.0.fetch_add(30, Ordering::Relaxed);
         };

@@ -12,6 +12,7 @@ use tracing::{debug, warn};
 
 use crate::limits::{CONNECTIONS_MAX, CONTENT_ANSWERS_MAX, HELLO_TIMEOUT, REQUESTS_PER_CONNECTION_MAX};
 use crate::net::frame::{self, FrameError};
+use crate::net::heard::{BytesHeard, Listening};
 use crate::net::inbox::{Common, Inbox};
 use crate::net::outbox::outbox;
 use crate::net::transport::{Duplex, Listener};
@@ -27,6 +28,12 @@ pub trait Serve: Send + Sync + 'static {
 
     /// Learns that something was said. Returns whether we still talk to whoever said it.
     fn hears(&self, hello: &Hello) -> bool;
+
+    /// Returns where the bytes are counted that come in on a connection.
+    fn counter(&self, hello: &Hello) -> BytesHeard {
+        let _ = hello;
+        BytesHeard::default()
+    }
 
     /// Learns that a connection is over.
     fn gone(&self, hello: &Hello);
@@ -110,7 +117,7 @@ async fn exchange<S: Serve>(
     let (read, write) = split(stream);
     // There may be thousands of clients, who ask little; what is larger goes around the buffer.
     let capacity = if hello.node.is_some() { 64 << 10 } else { 4 << 10 };
-    let mut read = BufReader::with_capacity(capacity, read);
+    let mut read = BufReader::with_capacity(capacity, Listening::to(read, serve.counter(&hello)));
     let (answers, queue) = outbox();
     let mut tasks = JoinSet::new();
     tasks.spawn(queue.write_to(write));

@@ -5,7 +5,7 @@
 //! Bounded: so many questions at one time, each for so many bytes; a delta within its own limits; and what waits here for its tree never takes
 //! the room of that: what does not fit is fetched when the tree needs it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -147,8 +147,35 @@ impl Fetch {
             Ok((pieces.len() == all, pieces))
         };
         let (is_all, pieces) = blocking(look).await?;
-        self.all(pieces).await?;
+        self.all(self.after_voter_here(pieces).await?).await?;
         Ok((tree, is_all))
+    }
+
+    /// Waits while this machine's voter gets these pieces, and returns those that must be fetched all the same. Cancel safe.
+    async fn after_voter_here(&self, mut pieces: Vec<Piece>) -> Result<Vec<Piece>, Error> {
+        if pieces.is_empty() {
+            return Ok(pieces);
+        }
+        let sizes: BTreeMap<Digest, u64> = pieces.iter().map(|piece| (piece.digest, piece.size.into())).collect();
+        let Progress { done, total } = &*self.progress;
+        let before = done.load(Ordering::Relaxed);
+        total.fetch_add(bytes(&pieces), Ordering::Relaxed);
+        let came = |came: &[Digest]| {
+            done.fetch_add(came.iter().filter_map(|digest| sizes.get(digest)).sum(), Ordering::Relaxed);
+        };
+        self.source.wait_here(sizes.keys().copied().collect(), &came).await;
+        let (fetch, all) = (self.clone(), bytes(&pieces));
+        let left = blocking(move || {
+            if fetch.can_rely_on_here() {
+                pieces.retain(|piece| !fetch.source.is_here(piece.digest));
+            }
+            Ok(pieces)
+        });
+        let left = left.await?;
+        // What is left is counted when it is fetched.
+        done.store(before + all - bytes(&left), Ordering::Relaxed);
+        total.fetch_sub(bytes(&left), Ordering::Relaxed);
+        Ok(left)
     }
 
     /// Returns the first of these pieces, as many as may wait here for a tree that takes so much space.
@@ -334,7 +361,6 @@ impl Fetch {
 
     /// Fetches all of `pieces`. Cancel safe: what came stays.
     async fn all(&self, pieces: Vec<Piece>) -> Result<(), Failure> {
-        let bytes = |pieces: &[Piece]| pieces.iter().map(|piece| u64::from(piece.size)).sum::<u64>();
         self.progress.total.fetch_add(bytes(&pieces), Ordering::Relaxed);
         let mut running: JoinSet<Result<(), Failure>> = JoinSet::new();
         let mut waiting = batches(pieces, FRAMES_BYTES_MAX / 2).into_iter().enumerate();
@@ -441,6 +467,10 @@ pub(crate) fn way_back(disk: &Disk) -> BTreeSet<Digest> {
 struct Piece {
     digest: Digest,
     size: u32,
+}
+
+fn bytes(pieces: &[Piece]) -> u64 {
+    pieces.iter().map(|piece| u64::from(piece.size)).sum()
 }
 
 /// Cuts what is wanted into questions of about so many plain bytes, in order.

@@ -115,6 +115,9 @@ pub type FetchingMany<'a> = Pin<Box<dyn Future<Output = Result<GivenBy<Vec<(Dige
 /// A delta under way. Dropping it gives it up.
 pub type FetchingDelta<'a> = Pin<Box<dyn Future<Output = Option<GivenBy<SharedBytes>>> + Send + 'a>>;
 
+/// The wait for what comes anyway.
+pub type Waiting<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+
 /// Where blobs come from: any voter, nearest first. Everything must end in bounded time and be cancel safe, since a newer
 /// version ends it.
 pub trait Source: Send + Sync + 'static {
@@ -138,6 +141,12 @@ pub trait Source: Send + Sync + 'static {
     fn is_here(&self, digest: Digest) -> bool {
         let _ = digest;
         false
+    }
+
+    /// Waits for those of these blobs that come to this machine anyway, and tells `came` of them as they do. Cancel safe.
+    fn wait_here<'a>(&'a self, digests: Vec<Digest>, came: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
+        let _ = (digests, came);
+        Box::pin(async {})
     }
 
     /// Returns a blob that this machine holds, if it still does; nobody has looked at it yet. Blocks on the disk.

@@ -163,6 +163,7 @@ impl QuorumContent {
     /// Makes a version that was committed without this voter out of `base`, which is complete here, if another one gives the delta. What
     /// is not made is left to be fetched. Who does not answer is taken from `givers`: many versions may have been missed.
     async fn ask_for_delta(&self, givers: &mut Vec<NodeId>, set: &SetName, base: Digest, next: Digest) {
+        let _claim = self.arrivals.claim_rest(vec![next]).await;
         // It may have been given one.
         drop(self.deltas.turn().await);
         if self.lacking(&[next]).await.is_empty() {
@@ -206,6 +207,7 @@ impl QuorumContent {
         }
         let had_manifest = self.lacking(&[version.manifest]).await.is_empty();
         if !had_manifest {
+            self.fetch_unless_given(vec![version.manifest]).await?;
             // Kept here, and not only known.
             self.get_now(version.manifest).await?;
             came += 1;
@@ -223,7 +225,7 @@ impl QuorumContent {
         let fetched = lacking.len();
         came += fetched;
         // What nobody gives may still be made from the delta, though the manifest was here.
-        let missing = self.fetch(lacking).await?;
+        let missing = self.fetch_unless_given(lacking).await?;
         if let Some(first) = missing.first() {
             let Some(delta) = &version.delta else { return Err(super::nobody_has(&missing, fetched, *first)) };
             let (bytes, next) = (delta.bytes.clone(), version.manifest);
