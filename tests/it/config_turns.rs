@@ -265,6 +265,23 @@ async fn a_machine_whose_agent_died_in_a_reload_stays_out_though_another_version
 }
 
 #[tokio::test]
+async fn a_set_that_is_removed_keeps_its_machine_out_until_its_reload_is_over_and_no_longer() {
+    let (lab, checks) = serving().await;
+    let reload = Reload::of_app(&lab);
+    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
+    fs::write(&reload.hangs, "").expect("written");
+    published(&lab, "app", &[("page", "v2")]);
+    reload.has_begun(2).await;
+    lab.works(&["config", "rm", "app"]);
+    // Once it has a later one, the machine has heard of that.
+    lab.works(&["config", "policy", "later", "drain=never"]);
+    lab.works(&["config", "put", "later", "page", "--text", "v1"]);
+    assert_eq!(checked(checks).await, "drain\n");
+    fs::remove_file(&reload.hangs).expect("removed");
+    eventually("it serves", async || checked(checks).await == "ready up\n").await;
+}
+
+#[tokio::test]
 async fn a_reload_that_was_cut_short_is_done_again_though_the_next_version_is_refused() {
     let (mut lab, checks) = serving().await;
     let reload = Reload::of_app(&lab);

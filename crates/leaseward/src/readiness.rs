@@ -1,7 +1,7 @@
 //! Whether this machine should get requests, as load balancers ask: HAProxy's agent check and an HTTP probe, on one port.
 //!
-//! Must stay true: a machine says `drain` from the moment that a set asks it to leave until that set lets it come back, or
-//! is none of this machine's any more, and as long as an operator drains it, whoever starts its agent again meanwhile; a new machine
+//! Must stay true: a machine says `drain` from the moment that a set asks it to leave until that set lets it come back,
+//! and as long as an operator drains it, whoever starts its agent again meanwhile; a new machine
 //! says it until it has heard what it is to have, and has it; one that serves goes on when it is given another set, until that asks it to
 //! leave; who waits for its sessions to end begins to count
 //! only after each load balancer that asks has heard of it (`readiness/checkers.rs`).
@@ -165,11 +165,10 @@ impl Readiness {
         }
     }
 
-    /// Says which sets this machine is to have from now on. Others keep it out no longer.
+    /// Says which sets this machine is to have from now on. Each other one lets it come back by itself: it may be in a reload.
     pub fn has<'a>(&self, sets: impl Iterator<Item = &'a SetName>) {
         let known: BTreeSet<SetName> = sets.cloned().collect();
         let mut now = self.now();
-        now.out.retain(|set| known.contains(set));
         let added = now.added.clone();
         now.added.retain(|set| known.contains(set));
         now.lacking.retain(|set| known.contains(set));
@@ -481,11 +480,6 @@ mod tests {
         timeout(Duration::from_secs(20), leaving).await.expect("its sessions ended").unwrap();
         assert!(readiness.why_not(None).is_some(), "it stays out until the set lets it come back");
         readiness.come_back(&set);
-        assert_eq!(ask(checks, "").await, "ready up\n");
-        // One that is removed lets nobody wait for it.
-        readiness.leave(&set, Duration::ZERO).await;
-        assert_eq!(ask(checks, "").await, "drain\n");
-        readiness.has([SetName::new("third").unwrap()].iter());
         assert_eq!(ask(checks, "").await, "ready up\n");
         serving.abort();
     }
