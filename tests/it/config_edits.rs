@@ -207,9 +207,27 @@ async fn a_directory_that_was_emptied_empties_nobody_elses_unless_that_is_meant(
     let publish = ["config", "publish", "app", "--from-member", "m1", "--if-version", "2"];
     let why = String::from_utf8_lossy(&lab.cli(&publish).stderr).into_owned();
     assert!(why.contains("--yes"), "{why}");
+    let left = lab.set_dir(0, "app");
+    let as_it_is = ["config", "publish", "app", "--from", text(&left)];
+    let why = String::from_utf8_lossy(&lab.cli(&as_it_is).stderr).into_owned();
+    assert!(why.contains("--yes"), "{why}");
     assert_eq!(here(&lab, 1, "app.conf"), "app.conf");
     lab.works(&publish);
     assert!(!lab.set_dir(1, "app").join("app.conf").exists());
+    assert!(lab.cli(&as_it_is).status.success(), "nothing is lost any more");
+}
+
+#[tokio::test]
+async fn a_publisher_that_is_killed_leaves_nothing_of_its_tar_file() {
+    let lab = lab(0).await;
+    let temporary = lab.dir().join("temporary");
+    fs::create_dir(&temporary).expect("a directory");
+    let mut command = lab.command(&["config", "publish", "app", "--tar", "-"]);
+    let mut publisher = command.env("TMPDIR", &temporary).stdin(Stdio::piped()).spawn().expect("it starts");
+    let spooled = temporary.join(format!("leaseward-{}-0/standard-input.tar", publisher.id()));
+    eventually("it reads", async || spooled.exists()).await;
+    publisher.kill().and_then(|()| publisher.wait()).expect("it ends");
+    eventually("nothing is left", async || fs::read_dir(&temporary).expect("it is there").next().is_none()).await;
 }
 
 #[tokio::test]

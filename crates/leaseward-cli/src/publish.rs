@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use leaseward_http::model::{ConfigSet, ConfigVersion, MissingBlobs, Publish, PublishSize};
-use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
+use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use leaseward_sync::patch::Part;
 use leaseward_sync::{DigestSet, Scanned, digest_of, frame, scan_again, scan_some};
@@ -139,12 +139,6 @@ impl Prepared {
     /// Returns what the directory holds.
     pub(crate) fn tree(&self) -> &Manifest {
         self.scanned.manifest()
-    }
-
-    /// Returns whether there is nothing in it but directories.
-    pub(crate) fn is_empty(&self) -> bool {
-        let entries = &self.scanned.manifest().entries;
-        entries.iter().all(|entry| matches!(entry.node, ManifestNode::Directory { .. }))
     }
 
     /// Says what there is to send.

@@ -1,15 +1,30 @@
-//! What is being made beside the place where it belongs.
+//! What is being made beside the place where it belongs, or only for a while.
 //!
-//! Must stay true: under its own name it is whole, or it is not there.
+//! Must stay true: under its own name it is whole, or it is not there. Under the other one nothing stays, whichever signal ends this
+//! program: it may be large, or hold secrets. Left out on purpose: a power cut, and a machine without a shell.
 
-use std::fs;
+use std::fs::{self, DirBuilder};
+use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 
 use crate::diagnostic::Diagnostic;
 
+/// Removes `$0` once its standard input has ended. A tar file may have directories that their owner must not write to.
+const SWEEP: &str = r#"read -r _; find "$0" -type d ! -perm -700 -exec chmod u+rwx {} \; ; rm -rf "$0""#;
+
+/// Names that are tried for a temporary directory: earlier processes had this one's number.
+const NAMES_TRIED: u32 = 1_000;
+
 /// A file or a directory that is gone unless it got its name.
 #[derive(Debug)]
-pub(crate) struct Unfinished(PathBuf);
+pub(crate) struct Unfinished {
+    path: PathBuf,
+    /// A process that outlives this one. A handler of signals would race with whoever still writes there, and never hear SIGKILL.
+    sweeper: Option<Child>,
+}
 
 impl Unfinished {
     /// Returns where something is made that gets this name.
@@ -17,23 +32,58 @@ impl Unfinished {
         let name = place.file_name().ok_or_else(|| {
             Diagnostic::new("LW0104", format!("{} is no name of a file or a directory", place.display()))
         })?;
-        Ok(Self(place.with_file_name(format!(".{}.{}.tmp", name.to_string_lossy(), std::process::id()))))
+        Ok(Self::at(place.with_file_name(format!(".{}.{}.tmp", name.to_string_lossy(), std::process::id()))))
     }
 
     /// Returns where something is made that goes into this directory.
     pub(crate) fn within(dir: &Path) -> Self {
-        Self(dir.join(format!(".{}.tmp", std::process::id())))
+        Self::at(dir.join(format!(".{}.tmp", std::process::id())))
+    }
+
+    /// Makes a directory that never gets a name, for its owner alone.
+    pub(crate) fn temporary() -> Result<Self, Diagnostic> {
+        private_dir().map(Self::at)
+    }
+
+    fn at(path: PathBuf) -> Self {
+        let sweep = |whole: PathBuf| {
+            let mut command = Command::new("sh");
+            // Out of reach of the terminal's signals.
+            command.args(["-c", SWEEP]).arg(whole).process_group(0);
+            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+        };
+        Self { sweeper: std::path::absolute(&path).and_then(sweep).ok(), path }
     }
 
     /// Returns where it is made.
     pub(crate) fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 }
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
         // After it got its name nothing is there. What cannot be removed is seen by its name.
-        let _ = fs::remove_file(&self.0).or_else(|_| fs::remove_dir_all(&self.0));
+        let removed = fs::remove_file(&self.path).or_else(|_| fs::remove_dir_all(&self.path));
+        if let Some(sweeper) = &mut self.sweeper {
+            if removed.err().is_none_or(|error| error.kind() == ErrorKind::NotFound) {
+                sweeper.kill().ok();
+            }
+            sweeper.wait().ok();
+        }
     }
+}
+
+/// Makes a new directory among the system's temporary ones, for its owner alone.
+pub(crate) fn private_dir() -> Result<PathBuf, Diagnostic> {
+    let base = std::env::temp_dir();
+    for attempt in 0..NAMES_TRIED {
+        let path = base.join(format!("leaseward-{}-{attempt}", std::process::id()));
+        match DirBuilder::new().mode(0o700).create(&path) {
+            Ok(()) => return Ok(path),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(Diagnostic::new("LW0104", format!("{}: {error}", path.display()))),
+        }
+    }
+    Err(Diagnostic::new("LW0600", format!("no directory can be made in {}", base.display())))
 }

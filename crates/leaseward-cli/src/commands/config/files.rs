@@ -26,6 +26,7 @@ use crate::printer::{self, Output, column, field, line, note, one_line, wide};
 use crate::publish::{Prepared, Tree};
 use crate::route::Route;
 use crate::session::{Session, person};
+use crate::unfinished::{Unfinished, private_dir};
 
 /// The time to live of the lease under which a file is edited; it is renewed while the editor is open.
 const EDIT_TTL: &str = "30s";
@@ -86,8 +87,8 @@ pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> R
         }
         (Some(from), _, _) => publish_dir(session, &set, &from, key, message, if_version).await?,
         (None, Some(tar), _) => {
-            let temp = Temporary::new()?;
-            let (unpacked, tar) = (temp.0.join("tree"), tarred::spooled(tar, &temp.0)?);
+            let temp = Unfinished::temporary()?;
+            let (unpacked, tar) = (temp.path().join("tree"), tarred::spooled(tar, temp.path())?);
             tarred::unpack(&tar, &unpacked, policy(session, &set).await?.xattrs)?;
             publish_dir(session, &set, &unpacked, key, message, if_version).await?
         }
@@ -153,7 +154,7 @@ pub(super) async fn prepared(
     set: &str,
     from: &Path,
     key: Option<PathBuf>,
-) -> Result<(Prepared, Option<Temporary>), Diagnostic> {
+) -> Result<(Prepared, Option<Unfinished>), Diagnostic> {
     let asked = policy(session, set);
     let (tree, sealed, policy) = match key_of(key)? {
         None => {
@@ -165,10 +166,10 @@ pub(super) async fn prepared(
             (tree, None, policy)
         }
         Some(key) => {
-            let temp = Temporary::new()?;
+            let temp = Unfinished::temporary()?;
             let policy = asked.await?;
             fits(set, &policy, Some(&key))?;
-            let to = temp.0.join("tree");
+            let to = temp.path().join("tree");
             Sealing::of(&key, &policy).directory(from, &to, "")?;
             (Tree::of(&to, policy.xattrs).await?, Some(temp), policy)
         }
@@ -178,36 +179,59 @@ pub(super) async fn prepared(
         refuse_sealed(set, from, prepared.tree())?;
     }
     note!("{set}: {}", prepared.summary());
-    say_ignored(set, prepared.tree(), &policy);
-    if prepared.is_empty() {
+    let ignore = Patterns::new(&policy.ignore).unwrap_or_default();
+    say_ignored(set, prepared.tree(), &ignore);
+    if files(prepared.tree()).next().is_none() {
         confirm_empty(session, set).await?;
     } else {
+        if files(prepared.tree()).all(|path| ignore.ignores(path)) {
+            confirm_only_ignored(session, set, &ignore).await?;
+        }
         plan::confirm(session, set, prepared.tree(), &policy).await?;
     }
     Ok((prepared, sealed))
 }
 
-/// Says which files of a version members may not take: a directory that is in use has what its programs wrote.
-fn say_ignored(set: &str, tree: &Manifest, policy: &SetPolicy) {
-    let ignore = Patterns::new(&policy.ignore).unwrap_or_default();
+/// Returns the paths of all but directories.
+fn files(tree: &Manifest) -> impl Iterator<Item = &str> {
     let files = tree.entries.iter().filter(|entry| !matches!(entry.node, ManifestNode::Directory { .. }));
-    let mut ignored = files.filter(|entry| ignore.ignores(&entry.path));
-    if let Some(first) = ignored.next() {
-        let (path, all) = (&first.path, ignored.count() + 1);
+    files.map(|entry| entry.path.as_str())
+}
+
+/// Says which files of a version members may not take: a directory that is in use has what its programs wrote.
+fn say_ignored(set: &str, tree: &Manifest, ignore: &Patterns) {
+    let mut ignored = files(tree).filter(|path| ignore.ignores(path));
+    if let Some(path) = ignored.next() {
+        let all = ignored.count() + 1;
         note!(
             "{set}: {all} of them match `ignore`, first {path}: a member whose program has written its own keeps that"
         );
     }
 }
 
+/// Returns the version that the next one takes the place of.
+async fn replaced(session: &Session, set: &str) -> Result<Option<ConfigVersion>, Diagnostic> {
+    match session.api.get::<ConfigSet>(Route::set(set)?).await {
+        Err(error) if error.code == "LW0404" => Ok(None),
+        found => Ok(found?.newest),
+    }
+}
+
+/// As [`confirm_empty`], where a program has written its own files into that directory since.
+async fn confirm_only_ignored(session: &Session, set: &str, ignore: &Patterns) -> Result<(), Diagnostic> {
+    let Some(ConfigVersion { version, .. }) = replaced(session, set).await? else { return Ok(()) };
+    let entries = listing(session, set, version).await?.entries;
+    match entries.iter().filter(|entry| entry.kind != FileKind::Directory && !ignore.ignores(&entry.path)).count() {
+        0 => Ok(()),
+        lost => session.confirm(&format!(
+            "Every file in what is published matches `ignore`, and every member of {set} loses the {lost} others of v{version}."
+        )),
+    }
+}
+
 /// Asks whether nothing is to take the place of something: a directory that was not mounted looks so.
 async fn confirm_empty(session: &Session, set: &str) -> Result<(), Diagnostic> {
-    let newest = match session.api.get::<ConfigSet>(Route::set(set)?).await {
-        Ok(found) => found.newest,
-        Err(error) if error.code == "LW0404" => None,
-        Err(error) => return Err(error),
-    };
-    match newest.filter(|newest| newest.files > 0) {
+    match replaced(session, set).await?.filter(|newest| newest.files > 0) {
         Some(newest) => session.confirm(&format!(
             "There is no file in what is published, and every member of {set} loses the {} of v{}.",
             newest.files, newest.version
@@ -375,21 +399,27 @@ async fn edit_held(
         let none = || Diagnostic::new("LW0804", format!("{path} is encrypted, and {set} names no key any more"));
         before = contents::opened(Some(key.ok_or_else(none)?), path, before)?;
     }
-    let temp = Temporary::new()?;
-    let draft = temp.0.join(Path::new(path).file_name().unwrap_or_default());
-    copies::write_new(&draft, &before, 0o600)?;
-    let done = edit_draft(session, (set, version), (path, key), message, editor, (&draft, &before), fence).await;
+    // It outlives a terminal that is closed: what was written there is nowhere else.
+    let dir = private_dir()?;
+    let draft = dir.join(Path::new(path).file_name().unwrap_or_default());
+    let done = match copies::write_new(&draft, &before, 0o600) {
+        Ok(()) => edit_draft(session, (set, version), (path, key), message, editor, (&draft, &before), fence).await,
+        Err(error) => {
+            std::fs::remove_dir_all(&dir).ok();
+            return Err(error);
+        }
+    };
     let is_written = match std::fs::read(&draft) {
         Ok(now) => now != before,
         Err(error) => error.kind() != ErrorKind::NotFound,
     };
     match done {
-        // It is nowhere else.
-        Err(error) if is_written => {
-            temp.keep();
-            Err(error.hint(format!("what you wrote is kept in {}", draft.display())))
+        Err(error) if is_written => Err(error.hint(format!("what you wrote is kept in {}", draft.display()))),
+        done => {
+            // What cannot be removed is the system's to clean.
+            std::fs::remove_dir_all(&dir).ok();
+            done
         }
-        done => done,
     }
 }
 
@@ -498,41 +528,6 @@ fn text_diff(path: &str, old: &[u8], new: &[u8]) -> String {
             TextDiff::from_lines(old, new).unified_diff().context_radius(2).missing_newline_hint(false).to_string()
         }
         _ => format!("  {path} is not text: {} bytes, {} bytes before\n", new.len(), old.len()),
-    }
-}
-
-/// A directory that goes away with this value.
-pub(super) struct Temporary(PathBuf);
-
-impl Temporary {
-    fn new() -> Result<Self, Diagnostic> {
-        let base = std::env::temp_dir();
-        for attempt in 0..1000u32 {
-            let path = base.join(format!("leaseward-{}-{attempt}", std::process::id()));
-            let made = std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700).create(&path);
-            match made {
-                Ok(()) => return Ok(Self(path)),
-                Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-                Err(error) => return Err(failed(&path)(error)),
-            }
-        }
-        Err(Diagnostic::new("LW0600", format!("no directory can be made in {}", base.display())))
-    }
-}
-
-impl Temporary {
-    /// Leaves it where it is.
-    fn keep(mut self) {
-        self.0 = PathBuf::new();
-    }
-}
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        if !self.0.as_os_str().is_empty() {
-            // What cannot be removed is the system's to clean.
-            let _ = std::fs::remove_dir_all(&self.0);
-        }
     }
 }
 

@@ -93,9 +93,10 @@ pub(super) fn spooled(tar: PathBuf, dir: &Path) -> Result<PathBuf, Diagnostic> {
 pub(super) fn unpack(tar: &Path, to: &Path, xattrs: bool) -> Result<(), Diagnostic> {
     let open = || std::fs::File::open(tar).map(std::io::BufReader::new).map_err(failed(tar));
     look(open()?).map_err(|error| damaged(tar, error))??;
+    misread(open()?).map_err(|error| damaged(tar, error))?.map_or(Ok(()), Err)?;
     std::fs::create_dir(to).map_err(failed(to))?;
     // Nothing is written outside: the crate refuses paths that lead out.
-    tar::Archive::new(open()?).unpack(to).map_err(failed(tar))?;
+    tar::Archive::new(open()?).unpack(to).map_err(with_cause).map_err(failed(tar))?;
     if !xattrs {
         return Ok(());
     }
@@ -128,18 +129,46 @@ fn damaged(tar: &Path, error: io::Error) -> Diagnostic {
     Diagnostic::new("LW0804", format!("{} is no whole tar file: {why}", tar.display())).hint(hint)
 }
 
+/// The crate says what it did, and keeps why that failed to itself.
+fn with_cause(error: io::Error) -> io::Error {
+    let cause = std::iter::successors(std::error::Error::source(&error), |cause| cause.source()).last();
+    cause.map(|cause| format!("{error}: {cause}")).map_or(error, io::Error::other)
+}
+
+fn cannot_be(path: &[u8], why: &str) -> Diagnostic {
+    Diagnostic::new("LW0804", format!("{} cannot be in a config set: {why}", String::from_utf8_lossy(path)))
+}
+
+/// Returns the refusal of a file of whose extended header the crate would make something else than was meant.
+fn misread(tar: impl Read) -> io::Result<Option<Diagnostic>> {
+    let mut refusal = None;
+    each_header(tar, |path, _, lines| {
+        // It takes them for lines of text, up to the first empty one.
+        let mut unread = lines
+            .iter()
+            .skip_while(|(_, value)| !value.ends_with(b"\n") && !value.windows(2).any(|two| two == b"\n\n"));
+        let why = if lines.iter().any(|(keyword, _)| keyword.starts_with(b"GNU.sparse.")) {
+            // It would unpack the list of its pieces in its place.
+            "it is a sparse file in the pax format: write the tar file without `--sparse`, or with `--format=gnu`"
+        } else if unread.any(|(keyword, _)| matches!(&keyword[..], b"path" | b"linkpath" | b"size")) {
+            "its name or size stands behind an empty line of an extended header: write the tar file with `--format=gnu`"
+        } else {
+            return;
+        };
+        refusal.get_or_insert_with(|| cannot_be(path, why));
+    })?;
+    Ok(refusal)
+}
+
 /// Refuses what would be left out or made into something else: whoever publishes a tar file gets all of it, or nothing.
 fn look(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
     let mut archive = tar::Archive::new(tar);
     // Whatever came so far and is no directory.
     let mut files = BTreeSet::new();
     for entry in archive.entries()? {
-        let mut entry = entry?;
+        let entry = entry?;
         let path = entry.path_bytes().into_owned();
-        let refuse = |why: &str| {
-            let path = String::from_utf8_lossy(&path);
-            Ok(Err(Diagnostic::new("LW0804", format!("{path} cannot be in a config set: {why}"))))
-        };
+        let refuse = |why: &str| Ok(Err(cannot_be(&path, why)));
         let kind = entry.header().entry_type();
         let is_known = kind.is_file()
             || kind.is_dir()
@@ -148,13 +177,6 @@ fn look(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
             || kind.is_pax_global_extensions();
         if !is_known && !kind.is_contiguous() && !kind.is_gnu_sparse() {
             return refuse("it is neither a file nor a directory nor a link");
-        }
-        // The crate would unpack the list of its pieces in its place.
-        let mut said = entry.pax_extensions()?.into_iter().flatten().flatten();
-        if said.any(|line| line.key_bytes().starts_with(b"GNU.sparse.")) {
-            return refuse(
-                "it is a sparse file in the pax format: write the tar file without `--sparse`, or with `--format=gnu`",
-            );
         }
         let is_special = entry.header().mode().is_ok_and(|mode| mode & 0o7000 != 0);
         if (kind.is_file() || kind.is_dir()) && is_special {
@@ -192,44 +214,59 @@ fn ends(mut tar: impl Read) -> io::Result<bool> {
     }
 }
 
-/// Returns the extended attributes that any program may set, of all files of a tar file. The crate's own reader of such
-/// lines ends a value at its first line break.
+/// Returns the extended attributes that any program may set, of all files of a tar file.
 fn attributes(tar: impl Read) -> io::Result<BTreeMap<String, Xattrs>> {
     let mut found = BTreeMap::new();
-    let (mut lines, mut long_path) = (Vec::new(), None);
-    for entry in tar::Archive::new(tar).entries()?.raw(true) {
-        let mut entry = entry?;
-        let kind = entry.header().entry_type();
+    each_header(tar, |path, kind, lines| {
+        let xattrs = lines.into_iter().filter_map(|(keyword, value)| Some((attribute(&keyword)?, value))).collect();
+        if let Some(path) = unpacked(path).filter(|_| kind.is_file()) {
+            // The last file of a name is the one that stays.
+            found.insert(path, xattrs);
+        }
+    })?;
+    Ok(found)
+}
+
+/// Keywords with their values.
+type Lines = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// Tells of each path of a tar file that [`look`] has passed, with the lines of its extended header. The crate's own reader of these ends a value
+/// at its first line break, and its raw entries lose their way in a sparse file of many pieces.
+fn each_header(mut tar: impl Read, mut tell: impl FnMut(&[u8], tar::EntryType, Lines)) -> io::Result<()> {
+    let (mut lines, mut long_path) = (Lines::new(), None);
+    let mut header = tar::Header::new_old();
+    loop {
+        tar.read_exact(header.as_mut_bytes())?;
+        if *header.as_bytes() == [0; BLOCK_BYTES] {
+            return Ok(());
+        }
+        let kind = header.entry_type();
+        let mut has_more = kind.is_gnu_sparse() && header.as_gnu().is_some_and(tar::GnuHeader::is_extended);
+        while has_more {
+            let mut pieces = tar::GnuExtSparseHeader::new();
+            tar.read_exact(pieces.as_mut_bytes())?;
+            has_more = pieces.is_extended();
+        }
+        let (mut size, mut bytes) = (header.entry_size()?, Vec::new());
         if kind.is_pax_local_extensions() || kind.is_gnu_longname() {
-            let mut bytes = Vec::new();
-            entry.by_ref().take(EXTENSIONS_BYTES_MAX).read_to_end(&mut bytes)?;
+            tar.by_ref().take(size.min(EXTENSIONS_BYTES_MAX)).read_to_end(&mut bytes)?;
             match kind.is_gnu_longname() {
                 true => long_path = Some(bytes.split(|byte| *byte == 0).next().unwrap_or_default().to_vec()),
                 false => lines = extensions(&bytes)?,
             }
-            continue;
+        } else if !kind.is_gnu_longlink() && !kind.is_pax_global_extensions() {
+            let said = |what: &[u8]| lines.iter().rfind(|(keyword, _)| keyword == what).map(|(_, value)| value.clone());
+            size = said(b"size").and_then(|text| String::from_utf8(text).ok()?.parse().ok()).unwrap_or(size);
+            let path = long_path.take().or_else(|| said(b"path")).unwrap_or_else(|| header.path_bytes().into_owned());
+            tell(&path, kind, std::mem::take(&mut lines));
         }
-        if kind.is_gnu_longlink() || kind.is_pax_global_extensions() {
-            continue;
-        }
-        let said: BTreeMap<Vec<u8>, Vec<u8>> = std::mem::take(&mut lines).into_iter().collect();
-        let long_path = long_path.take();
-        let path = long_path.or_else(|| said.get(b"path".as_slice()).cloned());
-        let path = path.unwrap_or_else(|| entry.path_bytes().into_owned());
-        let xattrs: Xattrs =
-            said.into_iter().filter_map(|(keyword, value)| Some((attribute(&keyword)?, value))).collect();
-        if let Some(path) = unpacked(&path)
-            && kind.is_file()
-        {
-            // The last file of a name is the one that stays.
-            found.insert(path, xattrs);
-        }
+        let rest = size.checked_next_multiple_of(BLOCK_BYTES as u64).unwrap_or(size) - bytes.len() as u64;
+        io::copy(&mut tar.by_ref().take(rest), &mut io::sink())?;
     }
-    Ok(found)
 }
 
 /// Returns what the lines of an extended header say.
-fn extensions(mut bytes: &[u8]) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+fn extensions(mut bytes: &[u8]) -> io::Result<Lines> {
     let bad = || std::io::Error::new(std::io::ErrorKind::InvalidData, "an extended header is damaged");
     let mut said = Vec::new();
     while !bytes.is_empty() {
@@ -330,6 +367,48 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_line_in_an_attribute_hides_nothing_and_a_failure_has_its_cause() {
+        let temp = tempfile::tempdir().unwrap();
+        let said = |name: &str, (keyword, value): (&str, &str)| {
+            let mut archive = tar::Builder::new(Vec::new());
+            archive
+                .append_pax_extensions([("SCHILY.xattr.user.a", &b"a\n\nb"[..]), (keyword, value.as_bytes())])
+                .unwrap();
+            let mut header = tar::Header::new_ustar();
+            header.set_size(0);
+            archive.append_data(&mut header, name, io::empty()).unwrap();
+            let tar = temp.path().join("x.tar");
+            std::fs::write(&tar, archive.into_inner().unwrap()).unwrap();
+            unpack(&tar, &temp.path().join(keyword), false).map_err(|error| error.to_string())
+        };
+        assert_eq!(said("a", ("mtime", "1")), Ok(()));
+        assert!(said("a", ("GNU.sparse.major", "1")).unwrap_err().contains("sparse"));
+        assert!(said("cut-of", ("path", "cut-off")).unwrap_err().contains("cut-off cannot be"));
+
+        let mut archive = tar::Builder::new(Vec::new());
+        let mut header = tar::Header::new_gnu();
+        header.set_size(0);
+        archive.append_data(&mut header, "n".repeat(300), io::empty()).unwrap();
+        std::fs::write(temp.path().join("y.tar"), archive.into_inner().unwrap()).unwrap();
+        let why = unpack(&temp.path().join("y.tar"), &temp.path().join("long"), false).unwrap_err().to_string();
+        assert!(why.contains("too long"), "{why}");
+    }
+
+    #[test]
+    fn a_sparse_file_of_many_pieces_is_taken_in_the_format_of_gnu() {
+        use std::os::unix::fs::FileExt as _;
+        let temp = tempfile::tempdir().unwrap();
+        let [holes, tar, to] = ["holes", "x.tar", "to"].map(|name| temp.path().join(name));
+        let file = std::fs::File::create(&holes).unwrap();
+        (1..40).for_each(|piece| file.write_all_at(b"piece", piece << 16).unwrap());
+        let mut archive = tar::Builder::new(Vec::new());
+        ["a", "b"].iter().for_each(|name| archive.append_path_with_name(&holes, name).unwrap());
+        std::fs::write(&tar, archive.into_inner().unwrap()).unwrap();
+        unpack(&tar, &to, true).unwrap();
+        assert!(std::fs::read(to.join("b")).unwrap() == std::fs::read(holes).unwrap());
+    }
+
+    #[test]
     fn what_is_no_whole_tar_file_is_told_apart() {
         let temp = tempfile::tempdir().unwrap();
         let (tar, to) = (temp.path().join("x.tar"), temp.path().join("to"));
@@ -372,7 +451,8 @@ mod tests {
             let mut header = tar::Header::new_gnu();
             header.set_size(0);
             archive.append_data(&mut header, path, std::io::empty()).unwrap();
-            look(archive.into_inner().unwrap().as_slice()).unwrap().unwrap_err().to_string()
+            let tar = archive.into_inner().unwrap();
+            look(tar.as_slice()).unwrap().err().or_else(|| misread(tar.as_slice()).unwrap()).unwrap().to_string()
         };
         assert!(why("f", ("GNU.sparse.size", b"5242884")).contains("sparse"));
         assert!(why(&format!("{}f", "d/".repeat(DEPTH_MAX + 1)), ("comment", b"")).contains("too deep"));
