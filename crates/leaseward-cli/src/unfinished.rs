@@ -13,7 +13,8 @@ use std::process::{Child, Command, Stdio};
 use crate::diagnostic::Diagnostic;
 
 /// Removes `$0` once its standard input has ended. A tar file may have directories that their owner must not write to.
-const SWEEP: &str = r#"read -r _; find "$0" -type d ! -perm -700 -exec chmod u+rwx {} \; ; rm -rf "$0""#;
+const SWEEP: &str =
+    r#"trap '' HUP INT TERM; read -r _; find "$0" -type d ! -perm -700 -exec chmod u+rwx {} \; ; rm -rf "$0""#;
 
 /// Names that are tried for a temporary directory: earlier processes had this one's number.
 const NAMES_TRIED: u32 = 1_000;

@@ -1,8 +1,7 @@
-//! Extended attributes in tar files, and files out of them.
+//! Files out of tar files, and what the tar crate cannot put into them: extended attributes, and content that comes in pieces.
 //!
-//! Must stay true: nothing is unpacked outside the directory that was named, and nothing of a tar file that was cut off;
-//! attributes are what GNU tar makes with
-//! `--xattrs`, `SCHILY.xattr.*`, and only those that any program may set are taken.
+//! Must stay true: nothing is unpacked outside the directory that was named, and nothing of a tar file that was cut off; nothing
+//! under another name than tar lists. Attributes are what GNU tar makes with `--xattrs`, `SCHILY.xattr.*`, and only those that any program may set are taken.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
@@ -78,25 +77,27 @@ impl<W: Write> FileInside<'_, W> {
     }
 }
 
-/// Returns where a tar file stands that can be read twice: standard input, which is `-`, is written into `dir`.
+/// Returns where a tar file stands that can be read twice: a pipe, or standard input, which is `-`, is written into `dir`.
 pub(super) fn spooled(tar: PathBuf, dir: &Path) -> Result<PathBuf, Diagnostic> {
-    if tar != Path::new("-") {
-        return Ok(tar);
-    }
+    let mut stream: Box<dyn Read> = match tar == Path::new("-") {
+        true => Box::new(io::stdin().lock()),
+        false if tar.is_file() => return Ok(tar),
+        false => Box::new(std::fs::File::open(&tar).map_err(failed(&tar))?),
+    };
     let place = dir.join("standard-input.tar");
     let mut file = std::fs::File::create(&place).map_err(failed(&place))?;
-    io::copy(&mut io::stdin().lock(), &mut file).map_err(failed(Path::new("standard input")))?;
+    io::copy(&mut stream, &mut file).map_err(failed(&tar))?;
     Ok(place)
 }
 
 /// Unpacks a tar file into a new directory, with the extended attributes of its files if they are wanted.
 pub(super) fn unpack(tar: &Path, to: &Path, xattrs: bool) -> Result<(), Diagnostic> {
     let open = || std::fs::File::open(tar).map(std::io::BufReader::new).map_err(failed(tar));
-    look(open()?).map_err(|error| damaged(tar, error))??;
-    misread(open()?).map_err(|error| damaged(tar, error))?.map_or(Ok(()), Err)?;
+    let mut seen = Vec::new();
+    look(open()?, &mut seen).map_err(|error| damaged(tar, error))??;
+    misread(open()?, seen).map_err(|error| damaged(tar, error))?.map_or(Ok(()), Err)?;
     std::fs::create_dir(to).map_err(failed(to))?;
-    // Nothing is written outside: the crate refuses paths that lead out.
-    tar::Archive::new(open()?).unpack(to).map_err(with_cause).map_err(failed(tar))?;
+    write_out(open()?, to).map_err(with_cause).map_err(failed(tar))?;
     if !xattrs {
         return Ok(());
     }
@@ -139,29 +140,76 @@ fn cannot_be(path: &[u8], why: &str) -> Diagnostic {
     Diagnostic::new("LW0804", format!("{} cannot be in a config set: {why}", String::from_utf8_lossy(path)))
 }
 
-/// Returns the refusal of a file of whose extended header the crate would make something else than was meant.
-fn misread(tar: impl Read) -> io::Result<Option<Diagnostic>> {
-    let mut refusal = None;
-    each_header(tar, |path, _, lines| {
-        // It takes them for lines of text, up to the first empty one.
-        let mut unread = lines
-            .iter()
-            .skip_while(|(_, value)| !value.ends_with(b"\n") && !value.windows(2).any(|two| two == b"\n\n"));
+/// Returns the refusal of a file of whose extended header the crate would make something else than was meant: it takes that for lines of text,
+/// so a line break in a value ends a name, or begins another one. `seen` is what it made of them.
+fn misread(tar: impl Read, seen: Vec<Named>) -> io::Result<Option<Diagnostic>> {
+    let (mut seen, mut refusal) = (seen.into_iter(), None);
+    each_header(tar, |named, _, lines| {
         let why = if lines.iter().any(|(keyword, _)| keyword.starts_with(b"GNU.sparse.")) {
             // It would unpack the list of its pieces in its place.
-            "it is a sparse file in the pax format: write the tar file without `--sparse`, or with `--format=gnu`"
-        } else if unread.any(|(keyword, _)| matches!(&keyword[..], b"path" | b"linkpath" | b"size")) {
-            "its name or size stands behind an empty line of an extended header: write the tar file with `--format=gnu`"
+            "it is a sparse file in the pax format"
+        } else if seen.next().as_ref() != Some(&named) {
+            "its extended header has a line break"
         } else {
             return;
         };
-        refusal.get_or_insert_with(|| cannot_be(path, why));
+        let hint = "tar --format=gnu      or, of bsdtar, --format=gnutar";
+        refusal.get_or_insert_with(|| cannot_be(&named.path, why).hint(hint));
     })?;
     Ok(refusal)
 }
 
+/// What an extended header may say of a path.
+#[derive(Debug, PartialEq, Eq)]
+struct Named {
+    path: Vec<u8>,
+    link: Option<Vec<u8>>,
+    /// None of a sparse file.
+    size: Option<u64>,
+}
+
+/// Returns whether it is a directory, if only by the slash of old tar files.
+fn is_directory(entry: &tar::Entry<'_, impl Read>) -> bool {
+    let header = entry.header();
+    header.entry_type().is_dir()
+        || header.entry_type().is_file() && header.as_ustar().is_none() && entry.path_bytes().ends_with(b"/")
+}
+
+/// Unpacks what [`look`] has passed. Nothing is written outside: the crate refuses paths that lead out.
+fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
+    let mut archive = tar::Archive::new(tar);
+    let mut directories = BTreeMap::new();
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let (kind, path) = (entry.header().entry_type(), unpacked(&entry.path_bytes()).unwrap_or_default());
+        if kind.is_pax_global_extensions() || path.is_empty() {
+            continue;
+        }
+        for (end, _) in path.match_indices('/') {
+            // Not by the umask of whoever publishes.
+            directories.entry(path[..end].to_owned()).or_insert(0o755);
+        }
+        if is_directory(&entry) {
+            std::fs::create_dir_all(to.join(&path))?;
+            directories.insert(path, entry.header().mode()? & 0o777);
+            continue;
+        }
+        // Of a file that was named twice, GNU tar makes a link to itself, or to its other name once more.
+        if kind.is_hard_link() {
+            if entry.link_name_bytes().and_then(|link| unpacked(&link)).is_some_and(|link| link == path) {
+                continue;
+            }
+            std::fs::remove_file(to.join(&path)).ok();
+        }
+        entry.unpack_in(to)?;
+    }
+    // The deepest first: a mode may forbid to go on below.
+    let set = |(path, mode)| std::fs::set_permissions(to.join(path), std::fs::Permissions::from_mode(mode));
+    directories.into_iter().rev().try_for_each(set)
+}
+
 /// Refuses what would be left out or made into something else: whoever publishes a tar file gets all of it, or nothing.
-fn look(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
+fn look(tar: impl Read, seen: &mut Vec<Named>) -> io::Result<Result<(), Diagnostic>> {
     let mut archive = tar::Archive::new(tar);
     // Whatever came so far and is no directory.
     let mut files = BTreeSet::new();
@@ -193,9 +241,16 @@ fn look(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
         if kind.is_hard_link() && !entry.link_name_bytes().is_some_and(|to| is_inside(&to)) {
             return refuse("it is a hard link to something that the tar file does not have");
         }
-        if !kind.is_dir() && !kind.is_pax_global_extensions() {
-            files.insert(place);
+        if kind.is_pax_global_extensions() {
+            continue;
         }
+        if !is_directory(&entry) {
+            files.insert(place);
+        } else if files.contains(&place) {
+            return refuse("it is a directory, and was a link or a file before");
+        }
+        let (link, size) = (entry.link_name_bytes().map(Vec::from), (!kind.is_gnu_sparse()).then(|| entry.size()));
+        seen.push(Named { path, link, size });
     }
     if ends(archive.into_inner())? {
         return Ok(Ok(()));
@@ -217,9 +272,9 @@ fn ends(mut tar: impl Read) -> io::Result<bool> {
 /// Returns the extended attributes that any program may set, of all files of a tar file.
 fn attributes(tar: impl Read) -> io::Result<BTreeMap<String, Xattrs>> {
     let mut found = BTreeMap::new();
-    each_header(tar, |path, kind, lines| {
+    each_header(tar, |named, kind, lines| {
         let xattrs = lines.into_iter().filter_map(|(keyword, value)| Some((attribute(&keyword)?, value))).collect();
-        if let Some(path) = unpacked(path).filter(|_| kind.is_file()) {
+        if let Some(path) = unpacked(&named.path).filter(|_| kind.is_file()) {
             // The last file of a name is the one that stays.
             found.insert(path, xattrs);
         }
@@ -232,8 +287,8 @@ type Lines = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Tells of each path of a tar file that [`look`] has passed, with the lines of its extended header. The crate's own reader of these ends a value
 /// at its first line break, and its raw entries lose their way in a sparse file of many pieces.
-fn each_header(mut tar: impl Read, mut tell: impl FnMut(&[u8], tar::EntryType, Lines)) -> io::Result<()> {
-    let (mut lines, mut long_path) = (Lines::new(), None);
+fn each_header(mut tar: impl Read, mut tell: impl FnMut(Named, tar::EntryType, Lines)) -> io::Result<()> {
+    let (mut lines, mut long_path, mut long_link) = (Lines::new(), None, None);
     let mut header = tar::Header::new_old();
     loop {
         tar.read_exact(header.as_mut_bytes())?;
@@ -248,17 +303,21 @@ fn each_header(mut tar: impl Read, mut tell: impl FnMut(&[u8], tar::EntryType, L
             has_more = pieces.is_extended();
         }
         let (mut size, mut bytes) = (header.entry_size()?, Vec::new());
-        if kind.is_pax_local_extensions() || kind.is_gnu_longname() {
+        if kind.is_pax_local_extensions() || kind.is_gnu_longname() || kind.is_gnu_longlink() {
             tar.by_ref().take(size.min(EXTENSIONS_BYTES_MAX)).read_to_end(&mut bytes)?;
-            match kind.is_gnu_longname() {
-                true => long_path = Some(bytes.split(|byte| *byte == 0).next().unwrap_or_default().to_vec()),
-                false => lines = extensions(&bytes)?,
+            let name = bytes.split(|byte| *byte == 0).next().map(Vec::from);
+            match kind {
+                tar::EntryType::GNULongName => long_path = name,
+                tar::EntryType::GNULongLink => long_link = name,
+                _ => lines = extensions(&bytes)?,
             }
-        } else if !kind.is_gnu_longlink() && !kind.is_pax_global_extensions() {
+        } else if !kind.is_pax_global_extensions() {
             let said = |what: &[u8]| lines.iter().rfind(|(keyword, _)| keyword == what).map(|(_, value)| value.clone());
             size = said(b"size").and_then(|text| String::from_utf8(text).ok()?.parse().ok()).unwrap_or(size);
             let path = long_path.take().or_else(|| said(b"path")).unwrap_or_else(|| header.path_bytes().into_owned());
-            tell(&path, kind, std::mem::take(&mut lines));
+            let link =
+                long_link.take().or_else(|| said(b"linkpath")).or_else(|| header.link_name_bytes().map(Vec::from));
+            tell(Named { path, link, size: (!kind.is_gnu_sparse()).then_some(size) }, kind, std::mem::take(&mut lines));
         }
         let rest = size.checked_next_multiple_of(BLOCK_BYTES as u64).unwrap_or(size) - bytes.len() as u64;
         io::copy(&mut tar.by_ref().take(rest), &mut io::sink())?;
@@ -308,181 +367,5 @@ fn attribute(keyword: &[u8]) -> Option<String> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn attributes_come_back_from_a_tar_file_as_they_went_in() {
-        let long = format!("{}/file", "deep".repeat(40));
-        let want = BTreeMap::from([
-            ("a".to_owned(), Xattrs::from([("user.origin".into(), b"m1".to_vec()), ("user.a=b%3D".into(), vec![])])),
-            ("b".to_owned(), Xattrs::from([("user.bytes".into(), b"\n15 path=c\n\0\xff=".to_vec())])),
-            ("c".to_owned(), Xattrs::new()),
-            (long, Xattrs::from([("user.long".into(), vec![b'x'; 2000])])),
-        ]);
-        let mut archive = tar::Builder::new(Vec::new());
-        for (path, xattrs) in &want {
-            append_xattrs(&mut archive, xattrs).unwrap();
-            let mut header = tar::Header::new_gnu();
-            header.set_size(2);
-            archive.append_data(&mut header, path, b"hi".as_slice()).unwrap();
-        }
-        assert_eq!(attributes(archive.into_inner().unwrap().as_slice()).unwrap(), want);
-    }
-
-    #[test]
-    fn attributes_of_the_system_and_damaged_headers_are_not_taken() {
-        assert_eq!(attribute(b"SCHILY.xattr.security.selinux"), None);
-        assert_eq!(attribute(b"SCHILY.acl.access"), None);
-        assert_eq!(attribute(b"SCHILY.xattr.user.a"), Some("user.a".into()));
-        assert_eq!(extensions(b"9 path=a\n").unwrap(), [(b"path".to_vec(), b"a".to_vec())]);
-        for bad in [b"11 path=a\n".as_slice(), b"x path=a\n", b"9 pathaa\n", b"9 path=aa", b"0 =\n", b"1 \n"] {
-            assert!(extensions(bad).is_err(), "{}", String::from_utf8_lossy(bad));
-        }
-        assert_eq!(
-            (unpacked(b"./a//b"), unpacked(b"/a"), unpacked(b"a/../b")),
-            (Some("a/b".into()), Some("a".into()), None)
-        );
-    }
-
-    #[test]
-    fn a_tar_file_that_was_cut_off_is_refused_wherever_it_ends() {
-        let mut archive = tar::Builder::new(Vec::new());
-        for path in ["a", "b"] {
-            let mut header = tar::Header::new_gnu();
-            header.set_size(2);
-            archive.append_data(&mut header, path, b"hi".as_slice()).unwrap();
-        }
-        let whole = archive.into_inner().unwrap();
-        let is_taken = |bytes: &[u8]| matches!(look(bytes), Ok(Ok(())));
-        assert_eq!(whole.len(), 6 * BLOCK_BYTES);
-        for blocks in 0..6 {
-            assert!(!is_taken(&whole[..blocks * BLOCK_BYTES]), "{blocks} blocks");
-            assert!(!is_taken(&whole[..blocks * BLOCK_BYTES + 100]), "{blocks} blocks and a piece");
-        }
-        // Tools fill up to the size of a record.
-        assert!(is_taken(&whole) && is_taken(&[whole.as_slice(), &[0; 7168]].concat()));
-        let alone = [&whole[..5 * BLOCK_BYTES], &whole[..BLOCK_BYTES]].concat();
-        assert!(!is_taken(&alone), "one block of zeros ends nothing");
-    }
-
-    #[test]
-    fn an_empty_line_in_an_attribute_hides_nothing_and_a_failure_has_its_cause() {
-        let temp = tempfile::tempdir().unwrap();
-        let said = |name: &str, (keyword, value): (&str, &str)| {
-            let mut archive = tar::Builder::new(Vec::new());
-            archive
-                .append_pax_extensions([("SCHILY.xattr.user.a", &b"a\n\nb"[..]), (keyword, value.as_bytes())])
-                .unwrap();
-            let mut header = tar::Header::new_ustar();
-            header.set_size(0);
-            archive.append_data(&mut header, name, io::empty()).unwrap();
-            let tar = temp.path().join("x.tar");
-            std::fs::write(&tar, archive.into_inner().unwrap()).unwrap();
-            unpack(&tar, &temp.path().join(keyword), false).map_err(|error| error.to_string())
-        };
-        assert_eq!(said("a", ("mtime", "1")), Ok(()));
-        assert!(said("a", ("GNU.sparse.major", "1")).unwrap_err().contains("sparse"));
-        assert!(said("cut-of", ("path", "cut-off")).unwrap_err().contains("cut-off cannot be"));
-
-        let mut archive = tar::Builder::new(Vec::new());
-        let mut header = tar::Header::new_gnu();
-        header.set_size(0);
-        archive.append_data(&mut header, "n".repeat(300), io::empty()).unwrap();
-        std::fs::write(temp.path().join("y.tar"), archive.into_inner().unwrap()).unwrap();
-        let why = unpack(&temp.path().join("y.tar"), &temp.path().join("long"), false).unwrap_err().to_string();
-        assert!(why.contains("too long"), "{why}");
-    }
-
-    #[test]
-    fn a_sparse_file_of_many_pieces_is_taken_in_the_format_of_gnu() {
-        use std::os::unix::fs::FileExt as _;
-        let temp = tempfile::tempdir().unwrap();
-        let [holes, tar, to] = ["holes", "x.tar", "to"].map(|name| temp.path().join(name));
-        let file = std::fs::File::create(&holes).unwrap();
-        (1..40).for_each(|piece| file.write_all_at(b"piece", piece << 16).unwrap());
-        let mut archive = tar::Builder::new(Vec::new());
-        ["a", "b"].iter().for_each(|name| archive.append_path_with_name(&holes, name).unwrap());
-        std::fs::write(&tar, archive.into_inner().unwrap()).unwrap();
-        unpack(&tar, &to, true).unwrap();
-        assert!(std::fs::read(to.join("b")).unwrap() == std::fs::read(holes).unwrap());
-    }
-
-    #[test]
-    fn what_is_no_whole_tar_file_is_told_apart() {
-        let temp = tempfile::tempdir().unwrap();
-        let (tar, to) = (temp.path().join("x.tar"), temp.path().join("to"));
-        let said = |bytes: &[u8]| {
-            std::fs::write(&tar, bytes).unwrap();
-            let error = unpack(&tar, &to, false).unwrap_err();
-            assert_eq!(error.code, "LW0804");
-            error.to_string()
-        };
-        assert!(said(&[&GZIP[..], &[8; 600]].concat()).contains("compressed"));
-        assert!(said(&[7; 700]).contains("no whole tar file"));
-    }
-
-    #[test]
-    fn links_that_would_reach_elsewhere_are_refused_by_name() {
-        use tar::EntryType::{Link, Regular, Symlink};
-        let said = |entries: &[(&str, tar::EntryType, &str)]| {
-            let mut archive = tar::Builder::new(Vec::new());
-            for (path, kind, to) in entries {
-                let mut header = tar::Header::new_gnu();
-                header.set_entry_type(*kind);
-                header.set_size(0);
-                header.set_link_name_literal(to).unwrap();
-                archive.append_data(&mut header, path, std::io::empty()).unwrap();
-            }
-            look(archive.into_inner().unwrap().as_slice()).unwrap().map_err(|error| error.what().to_owned())
-        };
-        assert_eq!(said(&[("a", Regular, ""), ("b", Link, "./a"), ("c", Symlink, "a")]), Ok(()));
-        assert!(said(&[("l", Symlink, "d"), ("l/x", Regular, "")]).unwrap_err().starts_with("l/x cannot be"));
-        for to in ["/a", "../a", "other"] {
-            assert!(said(&[("a", Regular, ""), ("b", Link, to)]).unwrap_err().starts_with("b cannot be"), "{to}");
-        }
-    }
-
-    #[test]
-    fn a_sparse_file_that_would_be_unpacked_as_something_else_is_refused_and_so_is_a_path_without_end() {
-        let why = |path: &str, line: (&str, &[u8])| {
-            let mut archive = tar::Builder::new(Vec::new());
-            archive.append_pax_extensions([line]).unwrap();
-            let mut header = tar::Header::new_gnu();
-            header.set_size(0);
-            archive.append_data(&mut header, path, std::io::empty()).unwrap();
-            let tar = archive.into_inner().unwrap();
-            look(tar.as_slice()).unwrap().err().or_else(|| misread(tar.as_slice()).unwrap()).unwrap().to_string()
-        };
-        assert!(why("f", ("GNU.sparse.size", b"5242884")).contains("sparse"));
-        assert!(why(&format!("{}f", "d/".repeat(DEPTH_MAX + 1)), ("comment", b"")).contains("too deep"));
-    }
-
-    #[test]
-    fn what_would_be_left_out_or_made_into_something_else_is_refused() {
-        let archive = |path: &str, kind: tar::EntryType| {
-            let mut archive = tar::Builder::new(Vec::new());
-            let mut header = tar::Header::new_gnu();
-            header.set_entry_type(kind);
-            header.set_size(0);
-            // The crate itself would not write such paths.
-            header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
-            header.set_cksum();
-            archive.append(&header, std::io::empty()).unwrap();
-            archive.into_inner().unwrap()
-        };
-        let said = |path, kind| look(archive(path, kind).as_slice()).unwrap().map_err(|error| error.to_string());
-        use tar::EntryType::{Block, Char, Directory, Fifo, Regular};
-        assert_eq!((said("a/b", Regular), said("./a/", Directory)), (Ok(()), Ok(())));
-        let mut setuid = archive("a", Regular);
-        let mut header = tar::Header::from_byte_slice(&setuid[..BLOCK_BYTES]).clone();
-        header.set_mode(0o4755);
-        header.set_cksum();
-        setuid[..BLOCK_BYTES].copy_from_slice(header.as_bytes());
-        assert!(look(setuid.as_slice()).unwrap().unwrap_err().to_string().contains("setuid"));
-        for (path, kind) in [("../a", Regular), ("a/../../b", Regular), ("a", Char), ("a", Block), ("a", Fifo)] {
-            let why = said(path, kind).unwrap_err();
-            assert!(why.contains(path) && why.contains("cannot be in a config set"), "{why}");
-        }
-    }
-}
+#[path = "tarred_tests.rs"]
+mod tests;

@@ -1,0 +1,203 @@
+//! Tar files as tools write them, damaged ones, and hostile ones.
+
+use super::*;
+
+fn look(tar: &[u8]) -> io::Result<Result<(), Diagnostic>> {
+    super::look(tar, &mut Vec::new())
+}
+
+#[test]
+fn what_tar_itself_writes_is_taken_from_a_pipe_with_files_named_twice_and_directories_not_named() {
+    let temp = tempfile::tempdir().unwrap();
+    for format in ["v7", "gnu", "pax"] {
+        let dir = temp.path().join(format);
+        std::fs::create_dir_all(dir.join("from/d/e")).unwrap();
+        let script = "echo a > d/e/a; ln d/e/a d/e/b; chmod 700 d; chmod 750 d/e; mkfifo ../pipe; echo; \
+                          tar cf ../pipe --format=$0 d/e d/e/a d/e/b";
+        let mut tar = std::process::Command::new("sh");
+        tar.args(["-c", script, format]).current_dir(dir.join("from")).stdout(std::process::Stdio::piped());
+        let mut tar = tar.spawn().unwrap();
+        tar.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        unpack(&spooled(dir.join("pipe"), &dir).unwrap(), &dir.join("to"), false).unwrap();
+        assert!(tar.wait().unwrap().success());
+        assert_eq!(std::fs::read(dir.join("to/d/e/b")).unwrap(), b"a\n", "{format}");
+        let mode = |path| dir.join(path).metadata().unwrap().permissions().mode() & 0o777;
+        assert_eq!((mode("to/d"), mode("to/d/e")), (0o755, 0o750), "{format}");
+    }
+}
+
+#[test]
+fn attributes_come_back_from_a_tar_file_as_they_went_in() {
+    let long = format!("{}/file", "deep".repeat(40));
+    let want = BTreeMap::from([
+        ("a".to_owned(), Xattrs::from([("user.origin".into(), b"m1".to_vec()), ("user.a=b%3D".into(), vec![])])),
+        ("b".to_owned(), Xattrs::from([("user.bytes".into(), b"\n15 path=c\n\0\xff=".to_vec())])),
+        ("c".to_owned(), Xattrs::new()),
+        (long, Xattrs::from([("user.long".into(), vec![b'x'; 2000])])),
+    ]);
+    let mut archive = tar::Builder::new(Vec::new());
+    for (path, xattrs) in &want {
+        append_xattrs(&mut archive, xattrs).unwrap();
+        let mut header = tar::Header::new_gnu();
+        header.set_size(2);
+        archive.append_data(&mut header, path, b"hi".as_slice()).unwrap();
+    }
+    assert_eq!(attributes(archive.into_inner().unwrap().as_slice()).unwrap(), want);
+}
+
+#[test]
+fn attributes_of_the_system_and_damaged_headers_are_not_taken() {
+    assert_eq!(attribute(b"SCHILY.xattr.security.selinux"), None);
+    assert_eq!(attribute(b"SCHILY.acl.access"), None);
+    assert_eq!(attribute(b"SCHILY.xattr.user.a"), Some("user.a".into()));
+    assert_eq!(extensions(b"9 path=a\n").unwrap(), [(b"path".to_vec(), b"a".to_vec())]);
+    for bad in [b"11 path=a\n".as_slice(), b"x path=a\n", b"9 pathaa\n", b"9 path=aa", b"0 =\n", b"1 \n"] {
+        assert!(extensions(bad).is_err(), "{}", String::from_utf8_lossy(bad));
+    }
+    assert_eq!(
+        (unpacked(b"./a//b"), unpacked(b"/a"), unpacked(b"a/../b")),
+        (Some("a/b".into()), Some("a".into()), None)
+    );
+}
+
+#[test]
+fn a_tar_file_that_was_cut_off_is_refused_wherever_it_ends() {
+    let mut archive = tar::Builder::new(Vec::new());
+    for path in ["a", "b"] {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(2);
+        archive.append_data(&mut header, path, b"hi".as_slice()).unwrap();
+    }
+    let whole = archive.into_inner().unwrap();
+    let is_taken = |bytes: &[u8]| matches!(look(bytes), Ok(Ok(())));
+    assert_eq!(whole.len(), 6 * BLOCK_BYTES);
+    for blocks in 0..6 {
+        assert!(!is_taken(&whole[..blocks * BLOCK_BYTES]), "{blocks} blocks");
+        assert!(!is_taken(&whole[..blocks * BLOCK_BYTES + 100]), "{blocks} blocks and a piece");
+    }
+    // Tools fill up to the size of a record.
+    assert!(is_taken(&whole) && is_taken(&[whole.as_slice(), &[0; 7168]].concat()));
+    let alone = [&whole[..5 * BLOCK_BYTES], &whole[..BLOCK_BYTES]].concat();
+    assert!(!is_taken(&alone), "one block of zeros ends nothing");
+}
+
+#[test]
+fn an_empty_line_in_an_attribute_hides_nothing_and_a_failure_has_its_cause() {
+    let temp = tempfile::tempdir().unwrap();
+    let said = |name: &str, (keyword, value): (&str, &str)| {
+        let mut archive = tar::Builder::new(Vec::new());
+        archive.append_pax_extensions([("SCHILY.xattr.user.a", &b"a\n\nb"[..]), (keyword, value.as_bytes())]).unwrap();
+        let mut header = tar::Header::new_ustar();
+        header.set_size(0);
+        archive.append_data(&mut header, name, io::empty()).unwrap();
+        let tar = temp.path().join("x.tar");
+        std::fs::write(&tar, archive.into_inner().unwrap()).unwrap();
+        unpack(&tar, &temp.path().join(keyword), false).map_err(|error| error.to_string())
+    };
+    assert_eq!(said("a", ("mtime", "1")), Ok(()));
+    assert!(said("a", ("GNU.sparse.major", "1")).unwrap_err().contains("sparse"));
+    assert!(said("cut-of", ("path", "cut-off")).unwrap_err().contains("cut-off cannot be"));
+
+    let mut archive = tar::Builder::new(Vec::new());
+    let mut header = tar::Header::new_gnu();
+    header.set_size(0);
+    archive.append_data(&mut header, "n".repeat(300), io::empty()).unwrap();
+    std::fs::write(temp.path().join("y.tar"), archive.into_inner().unwrap()).unwrap();
+    let why = unpack(&temp.path().join("y.tar"), &temp.path().join("long"), false).unwrap_err().to_string();
+    assert!(why.contains("too long"), "{why}");
+}
+
+#[test]
+fn a_sparse_file_of_many_pieces_is_taken_in_the_format_of_gnu() {
+    use std::os::unix::fs::FileExt as _;
+    let temp = tempfile::tempdir().unwrap();
+    let [holes, tar, to] = ["holes", "x.tar", "to"].map(|name| temp.path().join(name));
+    let file = std::fs::File::create(&holes).unwrap();
+    (1..40).for_each(|piece| file.write_all_at(b"piece", piece << 16).unwrap());
+    let mut archive = tar::Builder::new(Vec::new());
+    ["a", "b"].iter().for_each(|name| archive.append_path_with_name(&holes, name).unwrap());
+    std::fs::write(&tar, archive.into_inner().unwrap()).unwrap();
+    unpack(&tar, &to, true).unwrap();
+    assert!(std::fs::read(to.join("b")).unwrap() == std::fs::read(holes).unwrap());
+}
+
+#[test]
+fn what_is_no_whole_tar_file_is_told_apart() {
+    let temp = tempfile::tempdir().unwrap();
+    let (tar, to) = (temp.path().join("x.tar"), temp.path().join("to"));
+    let said = |bytes: &[u8]| {
+        std::fs::write(&tar, bytes).unwrap();
+        let error = unpack(&tar, &to, false).unwrap_err();
+        assert_eq!(error.code, "LW0804");
+        error.to_string()
+    };
+    assert!(said(&[&GZIP[..], &[8; 600]].concat()).contains("compressed"));
+    assert!(said(&[7; 700]).contains("no whole tar file"));
+}
+
+#[test]
+fn links_that_would_reach_elsewhere_are_refused_by_name() {
+    use tar::EntryType::{Link, Regular, Symlink};
+    let said = |entries: &[(&str, tar::EntryType, &str)]| {
+        let mut archive = tar::Builder::new(Vec::new());
+        for (path, kind, to) in entries {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(*kind);
+            header.set_size(0);
+            header.set_link_name_literal(to).unwrap();
+            archive.append_data(&mut header, path, std::io::empty()).unwrap();
+        }
+        look(archive.into_inner().unwrap().as_slice()).unwrap().map_err(|error| error.what().to_owned())
+    };
+    assert_eq!(said(&[("a", Regular, ""), ("b", Link, "./a"), ("c", Symlink, "a")]), Ok(()));
+    assert!(said(&[("l", Symlink, "d"), ("l/x", Regular, "")]).unwrap_err().starts_with("l/x cannot be"));
+    for to in ["/a", "../a", "other"] {
+        assert!(said(&[("a", Regular, ""), ("b", Link, to)]).unwrap_err().starts_with("b cannot be"), "{to}");
+    }
+}
+
+#[test]
+fn a_sparse_file_that_would_be_unpacked_as_something_else_is_refused_and_so_is_a_path_without_end() {
+    let why = |path: &str, line: (&str, &[u8])| {
+        let mut archive = tar::Builder::new(Vec::new());
+        archive.append_pax_extensions([line]).unwrap();
+        let mut header = tar::Header::new_gnu();
+        header.set_size(0);
+        archive.append_data(&mut header, path, std::io::empty()).unwrap();
+        let (tar, mut seen) = (archive.into_inner().unwrap(), Vec::new());
+        let refusal = super::look(tar.as_slice(), &mut seen).unwrap().err();
+        refusal.or_else(|| misread(tar.as_slice(), seen).unwrap()).unwrap().to_string()
+    };
+    assert!(why("a", ("SCHILY.xattr.user.n", b"x\n13 path=evil\nx")).contains("a cannot be"));
+    assert!(why("cut", ("path", b"cut\noff")).contains("line break"));
+    assert!(why("f", ("GNU.sparse.size", b"5242884")).contains("sparse"));
+    assert!(why(&format!("{}f", "d/".repeat(DEPTH_MAX + 1)), ("comment", b"")).contains("too deep"));
+}
+
+#[test]
+fn what_would_be_left_out_or_made_into_something_else_is_refused() {
+    let archive = |path: &str, kind: tar::EntryType| {
+        let mut archive = tar::Builder::new(Vec::new());
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(kind);
+        header.set_size(0);
+        // The crate itself would not write such paths.
+        header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
+        header.set_cksum();
+        archive.append(&header, std::io::empty()).unwrap();
+        archive.into_inner().unwrap()
+    };
+    let said = |path, kind| look(archive(path, kind).as_slice()).unwrap().map_err(|error| error.to_string());
+    use tar::EntryType::{Block, Char, Directory, Fifo, Regular};
+    assert_eq!((said("a/b", Regular), said("./a/", Directory)), (Ok(()), Ok(())));
+    let mut setuid = archive("a", Regular);
+    let mut header = tar::Header::from_byte_slice(&setuid[..BLOCK_BYTES]).clone();
+    header.set_mode(0o4755);
+    header.set_cksum();
+    setuid[..BLOCK_BYTES].copy_from_slice(header.as_bytes());
+    assert!(look(setuid.as_slice()).unwrap().unwrap_err().to_string().contains("setuid"));
+    for (path, kind) in [("../a", Regular), ("a/../../b", Regular), ("a", Char), ("a", Block), ("a", Fifo)] {
+        let why = said(path, kind).unwrap_err();
+        assert!(why.contains(path) && why.contains("cannot be in a config set"), "{why}");
+    }
+}
