@@ -359,7 +359,8 @@ impl Readiness {
     pub(crate) fn has_version(&self, set: &SetName, has: bool) {
         let mut now = self.now();
         now.bare_before.remove(set);
-        if has {
+        // The last word of a set may come after it was removed.
+        if has || now.known.as_ref().is_some_and(|known| !known.contains(set)) {
             now.lacking.remove(set);
         } else {
             now.lacking.insert(set.clone());
@@ -475,6 +476,8 @@ mod tests {
             let answer = ask(checks, &format!("GET /readyz?set={name} HTTP/1.0\r\n\r\n")).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{name}: {answer}");
         }
+        readiness.has_version(&SetName::new("other").unwrap(), false);
+        assert_eq!(readiness.why_not(Some("other")), None, "it was removed");
         assert!(!leaving.is_finished(), "a session is open");
         drop((session, accepted));
         timeout(Duration::from_secs(20), leaving).await.expect("its sessions ended").unwrap();

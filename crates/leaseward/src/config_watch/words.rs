@@ -50,7 +50,7 @@ impl Words {
 
     /// A version has the file that the program knows.
     pub(crate) fn unchanged(&mut self, version: u64) {
-        if version < self.same {
+        if version < self.same || self.given == 0 {
             (self.given, self.spoke_of, self.before) = (version, 0, 0);
         }
         (self.same, self.refused) = (version, None);
@@ -96,10 +96,10 @@ impl Words {
     }
 
     /// Numbers go back where a set was forgotten and made anew, and where an operator pins everybody: what was given before
-    /// has no number any more that says something.
+    /// has no number any more that says something. What the program said of its file stands: that may come again.
     fn look_back(&mut self, version: u64) {
         if version < self.same {
-            *self = Self { given: 0, same: 0, word: Word::None, spoke_of: 0, before: 0, refused: None };
+            (self.given, self.same, self.spoke_of, self.before, self.refused) = (0, 0, 0, 0, None);
         }
     }
 
@@ -218,6 +218,20 @@ mod tests {
         words.begin_anew();
         words.unreadable(7, "x".into());
         assert_eq!(heard(&words), (0, refused(7, "x")));
+    }
+
+    #[test]
+    fn what_was_said_of_a_file_outlasts_a_pin_to_a_version_that_cannot_be_read() {
+        let mut words = Words::beginning(2);
+        words.unreadable(1, "x".into());
+        assert_eq!(heard(&words), (0, refused(1, "x")));
+        words.unchanged(2);
+        assert_eq!(heard(&words), (2, None));
+        words.rejected(2, "no".into());
+        words.unreadable(1, "x".into());
+        assert_eq!(heard(&words), (0, refused(1, "x")));
+        words.unchanged(2);
+        assert_eq!(heard(&words), (0, refused(2, "no")));
     }
 
     #[test]
