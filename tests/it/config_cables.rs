@@ -101,10 +101,22 @@ async fn a_slow_cable_carries_each_chunk_once_and_its_voter_goes_on_without_a_gi
     // One sending takes longer than a giver may be quiet.
     hosts.network().set_rate_to(HOSTS[2], Some(14_000));
     let first = publish(&mut hosts, 30 << 10, None).await;
-    assert!(first.voters[2].0 < 1.15, "once");
+    assert!(first.voters[2].0 < 1.3, "once, but for an answer of 4 MiB that its giver did not wait for");
     add_file(&hosts, "new", FILES * FILE_BYTES / 4);
     let beside = publish(&mut hosts, 1 << 10, None).await;
-    assert!(beside.voters[2].0 < 0.35, "the delta once, and what is new");
+    assert!(beside.voters[2].0 < 0.5, "the delta once, and what is new");
+
+    let before = hosts.network().carried(HOSTS[2]).0;
+    for round in 0..5 {
+        add_file(&hosts, &format!("more-{round}"), FILES * FILE_BYTES / 10);
+        hosts.must(&["config", "publish", "noise", "--no-wait", "--from", source(&hosts).to_str().expect("text")]);
+    }
+    hosts
+        .until("its member has them", async |hosts| hosts.dir().join(HOSTS[2]).join("sets/noise/more-4").exists())
+        .await;
+    let share = (hosts.network().carried(HOSTS[2]).0 - before) as f64 / (FILES * FILE_BYTES / 2) as f64;
+    println!("in a row: {share:.3}");
+    assert!(share < 1.5, "later versions do not send again what is on its way: {share}");
 
     add_file(&hosts, "last", FILES * FILE_BYTES / 2);
     hosts.must(&["config", "publish", "noise", "--no-wait", "--from", source(&hosts).to_str().expect("text")]);

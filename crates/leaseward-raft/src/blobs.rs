@@ -10,16 +10,28 @@ use leaseward_state::SetName;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 
+use crate::net::BytesHeard;
+use crate::types::NodeId;
+
 /// A boxed answer, so that blob stores can be traded at run time.
 pub type Later<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Blobs in their stored form, each with its name.
 pub type Frames = Vec<(Digest, SharedBytes)>;
 
+/// Another node that gives this one blobs.
+#[derive(Debug, Clone)]
+pub struct Giver {
+    /// Which one.
+    pub node: NodeId,
+    /// What it sends on the connections that it opened for what is large. A question of megabytes is a long silence to whoever only answers it.
+    pub heard: BytesHeard,
+}
+
 /// The content store of this node, for peers and clients that ask.
 pub trait Blobs: Send + Sync + 'static {
-    /// Returns those that are not here durably; makes durable what is here. Whoever asks is expected to give the others.
-    fn missing<'a>(&'a self, digests: &'a [Digest]) -> Later<'a, Vec<Digest>>;
+    /// Returns those that are not here durably; makes durable what is here. A node that asks is expected to give the others.
+    fn missing<'a>(&'a self, from: Option<Giver>, digests: &'a [Digest]) -> Later<'a, Vec<Digest>>;
 
     /// Returns a blob's plain bytes, verified.
     fn get(&self, digest: Digest) -> Later<'_, Option<Vec<u8>>>;
@@ -37,13 +49,13 @@ pub trait Blobs: Send + Sync + 'static {
     ///
     /// # Errors
     /// A stable code and a reason.
-    fn put_frames(&self, frames: Frames) -> Later<'_, Result<(), (String, String)>>;
+    fn put_frames(&self, from: Option<Giver>, frames: Frames) -> Later<'_, Result<(), (String, String)>>;
 
     /// Keeps what a delta makes of blobs that are here, verified; [`Blobs::missing`] makes it durable.
     ///
     /// # Errors
     /// A stable code and a reason.
-    fn put_delta(&self, delta: SharedBytes) -> Later<'_, Result<(), (String, String)>>;
+    fn put_delta(&self, from: Option<Giver>, delta: SharedBytes) -> Later<'_, Result<(), (String, String)>>;
 
     /// Returns what makes the manifest `next` and its chunks out of `base`, if that is known or soon made.
     fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> Later<'a, Option<SharedBytes>>;

@@ -53,7 +53,7 @@ pub mod types;
 mod upgrade;
 pub mod wal;
 
-pub use blobs::{Blobs, Frames, Later};
+pub use blobs::{Blobs, Frames, Giver, Later};
 pub use forward::Internal;
 pub use machine::Published;
 pub use replica::{Replica, Start, StartError};

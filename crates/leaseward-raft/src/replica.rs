@@ -143,7 +143,7 @@ pub(crate) struct Shared {
     pub(crate) core: OnceLock<Core>,
     pub(crate) quarantined: Mutex<Option<String>>,
     pub(crate) disk_full: AtomicBool,
-    pub(crate) bulk_heard: BytesHeard,
+    pub(crate) bulk_heard: Mutex<BTreeMap<NodeId, BytesHeard>>,
     pub(crate) sequence: std::sync::atomic::AtomicU64,
     /// What people ask machines that speak with this node.
     pub(crate) questions: Questions,
@@ -231,7 +231,7 @@ impl Replica {
             core: OnceLock::new(),
             quarantined: Mutex::new(None),
             disk_full: AtomicBool::new(false),
-            bulk_heard: BytesHeard::default(),
+            bulk_heard: Mutex::default(),
             sequence: std::sync::atomic::AtomicU64::new(1),
             questions: Questions::default(),
             published,
@@ -260,12 +260,6 @@ impl Replica {
     /// Gives the node the blobs that it serves. Only the first call counts.
     pub fn serve_blobs(&self, blobs: Arc<dyn Blobs>) {
         self.shared.blobs.set(blobs).ok();
-    }
-
-    /// Returns the count of the bytes that other nodes send on the connections that they opened for what is large.
-    #[must_use]
-    pub fn bulk_heard(&self) -> BytesHeard {
-        self.shared.bulk_heard.clone()
     }
 
     /// Says that the content of every config version up to this revision is in the store of this node: it may vote.

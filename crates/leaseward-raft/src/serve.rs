@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::background;
+use crate::blobs::Giver;
 use crate::limits::SNAPSHOT_PIECE_BYTES;
 use crate::machine::Published;
 use crate::net::BytesHeard;
@@ -119,8 +120,7 @@ impl Serve for Server {
     }
 
     fn counter(&self, hello: &Hello) -> BytesHeard {
-        let shared = self.0.upgrade().filter(|_| hello.purpose == Purpose::Bulk);
-        shared.map(|shared| shared.bulk_heard.clone()).unwrap_or_default()
+        self.0.upgrade().and_then(|shared| shared.giver(hello)).map(|giver| giver.heard).unwrap_or_default()
     }
 
     fn gone(&self, hello: &Hello) {
@@ -131,6 +131,13 @@ impl Serve for Server {
 }
 
 impl Shared {
+    /// Returns who gives blobs on such a connection, if anybody does.
+    fn giver(&self, hello: &Hello) -> Option<Giver> {
+        let node = hello.node.filter(|_| hello.purpose == Purpose::Bulk)?;
+        let mut all = self.bulk_heard.lock().expect("no holder of this lock panics");
+        Some(Giver { node, heard: all.entry(node).or_default().clone() })
+    }
+
     /// Returns whether somebody who is no node asks for what only the API gives, by roles: machines and programs speak for
     /// themselves here.
     fn asks_too_much(&self, ask: &Ask) -> bool {
@@ -149,7 +156,7 @@ impl Shared {
             Ask::Full => Answer::Yes(self.disk_full.load(Ordering::Relaxed)),
             Ask::Status => Answer::Status(Box::new(self.status())),
             Ask::MissingBlobs(digests) => match self.blobs.get() {
-                Some(blobs) => Answer::Missing(blobs.missing(&digests).await),
+                Some(blobs) => Answer::Missing(blobs.missing(self.giver(from), &digests).await),
                 None => failed("LW0801", "this node keeps no blobs"),
             },
             Ask::GetBlob(digest) => match self.blobs.get() {
@@ -164,8 +171,10 @@ impl Shared {
                 }
                 None => Answer::Frames { frames: Vec::new(), lacking: digests },
             },
-            Ask::PutFrames(frames) => kept(self.blobs.get().map(|blobs| blobs.put_frames(frames))).await,
-            Ask::PutDelta(delta) => kept(self.blobs.get().map(|blobs| blobs.put_delta(delta))).await,
+            Ask::PutFrames(frames) => {
+                kept(self.blobs.get().map(|blobs| blobs.put_frames(self.giver(from), frames))).await
+            }
+            Ask::PutDelta(delta) => kept(self.blobs.get().map(|blobs| blobs.put_delta(self.giver(from), delta))).await,
             Ask::Delta { set, base, next } => match self.blobs.get() {
                 Some(blobs) => Answer::Delta(blobs.delta(&set, base, next).await),
                 None => Answer::Delta(None),

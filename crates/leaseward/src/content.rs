@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use leaseward_raft::machine::Published;
 use leaseward_raft::net::wire::{Answer, Ask, Purpose};
-use leaseward_raft::{Blobs, Frames, Later, NodeId, Replica};
+use leaseward_raft::{Blobs, Frames, Giver, Later, NodeId, Replica};
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{SetName, State};
@@ -40,6 +40,7 @@ use self::deltas::Deltas;
 use self::forward::Backlogs;
 use self::held::Held;
 use self::promises::Promises;
+use self::quorum::Givings;
 pub use self::ready::Ready;
 use crate::error::{Error, Result};
 use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN, PROMISED_FOR, RECENT_ENTRIES_MAX, RECENT_KEPT, SENDINGS_AT_ONCE};
@@ -58,18 +59,18 @@ pub(crate) struct LocalBlobs {
 }
 
 impl Blobs for LocalBlobs {
-    fn missing<'a>(&'a self, digests: &'a [Digest]) -> Later<'a, Vec<Digest>> {
+    fn missing<'a>(&'a self, from: Option<Giver>, digests: &'a [Digest]) -> Later<'a, Vec<Digest>> {
         let (store, digests) = (Arc::clone(&self.store), digests.to_vec());
         // Before they are looked for: what is said to be here stays.
         self.promises.keep(&digests);
         Box::pin(async move {
-            let (all, _at_work) = (digests.clone(), self.arrivals.at_work());
-            // Before they are looked for, too: none of them is fetched from then on.
-            self.arrivals.expect(&all).await;
+            let (all, giving) = (digests.clone(), self.arrivals.giving(from));
+            // Before they are looked for, too: none of them is asked for from then on.
+            giving.expect(&all).await;
             let look = move || store.settle().map(|()| store.missing(&digests));
             let Ok(Ok(missing)) = spawn_blocking(look).await else { return all };
             let to_come: DigestSet = missing.iter().copied().collect();
-            self.arrivals.expect_no_more(all.iter().filter(|digest| !to_come.contains(digest)));
+            giving.expect_no_more(all.iter().filter(|digest| !to_come.contains(digest)));
             missing
         })
     }
@@ -109,19 +110,19 @@ impl Blobs for LocalBlobs {
         })
     }
 
-    fn put_frames(&self, frames: Frames) -> Later<'_, Result<(), (String, String)>> {
+    fn put_frames(&self, from: Option<Giver>, frames: Frames) -> Later<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
         self.promises.keep(frames.iter().map(|(digest, _)| digest));
         Box::pin(async move {
-            let _at_work = self.arrivals.at_work();
-            answered(spawn_blocking(move || store.put_checked(&frames)).await)
+            let giving = self.arrivals.giving(from);
+            answered(spawn_blocking(move || store.put_checked(&frames)).await).inspect_err(|_| giving.ends())
         })
     }
 
-    fn put_delta(&self, delta: SharedBytes) -> Later<'_, Result<(), (String, String)>> {
+    fn put_delta(&self, from: Option<Giver>, delta: SharedBytes) -> Later<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
         Box::pin(async move {
-            let _at_work = self.arrivals.at_work();
+            let _giving = self.arrivals.giving(from);
             let (turn, deltas) = (self.deltas.turn().await, Arc::clone(&self.deltas));
             let make = move || {
                 // It goes on if whoever gave it has gone.
@@ -179,6 +180,14 @@ fn answered(
     }
 }
 
+/// Which blobs other voters are asked for.
+#[derive(Clone, Copy)]
+enum Asked {
+    All,
+    /// A giver may take some over at any time.
+    NotGiven,
+}
+
 /// Manifests, the one that was read last at the end.
 type Recent = VecDeque<Arc<Spelled>>;
 
@@ -197,6 +206,7 @@ pub struct QuorumContent {
     recent: Arc<Mutex<Recent>>,
     held: Arc<Held>,
     backlogs: Arc<Backlogs>,
+    givings: Arc<Givings>,
     arrivals: Arrivals,
     /// The revision up to which all was made here that can be, or was waited for in vain.
     made_up_to: Arc<AtomicU64>,
@@ -209,7 +219,7 @@ impl QuorumContent {
     #[must_use]
     pub fn new(replica: Replica, store: Arc<BlobStore>) -> Self {
         Self {
-            arrivals: Arrivals::new(Arc::clone(&store), replica.bulk_heard()),
+            arrivals: Arrivals::new(Arc::clone(&store)),
             replica,
             store,
             promises: Arc::default(),
@@ -219,6 +229,7 @@ impl QuorumContent {
             recent: Arc::default(),
             held: Arc::default(),
             backlogs: Arc::default(),
+            givings: Arc::default(),
             made_up_to: Arc::default(),
             backups: Arc::default(),
         }
@@ -384,6 +395,10 @@ impl QuorumContent {
     /// Fetches blobs from the other voters, many at a time and from each of them. They are kept, and not durable yet.
     /// Returns those that nobody gave.
     async fn fetch(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
+        self.fetch_those(digests, Asked::All).await
+    }
+
+    async fn fetch_those(&self, digests: Vec<Digest>, asked: Asked) -> Result<Vec<Digest>> {
         if digests.is_empty() {
             return Ok(digests);
         }
@@ -403,7 +418,7 @@ impl QuorumContent {
                 }
                 turn += 1;
                 order.extend(&rest);
-                running.spawn(async move { content.fetch_some(&order, some).await });
+                running.spawn(async move { content.fetch_some(&order, some, asked).await });
             }
             match running.join_next().await {
                 // A disk that could not give something may give it now.
@@ -416,13 +431,9 @@ impl QuorumContent {
 
     /// As [`QuorumContent::fetch`]; what another voter is giving this one is waited for instead.
     async fn fetch_unless_given(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
-        // Its own first: a giver may wait for these before he goes on.
-        let (claim, given) = self.arrivals.claim(digests);
-        let mut missing = self.fetch(claim.digests.clone()).await?;
-        drop(claim);
-        let claim = self.arrivals.claim_rest(given).await;
-        missing.extend(self.fetch(claim.digests.clone()).await?);
-        Ok(missing)
+        let _wanted = self.arrivals.want(&digests);
+        let left = self.fetch_those(digests, Asked::NotGiven).await?;
+        self.fetch(self.arrivals.after_givers(left).await).await
     }
 
     /// As [`QuorumContent::fetch`]; what nobody gives may have to be made here first.
@@ -435,10 +446,17 @@ impl QuorumContent {
         Ok(self.lacking(&missing).await)
     }
 
-    async fn fetch_some(&self, order: &[NodeId], mut left: Vec<Digest>) -> Result<Vec<Digest>> {
+    async fn fetch_some(&self, order: &[NodeId], mut left: Vec<Digest>, asked: Asked) -> Result<Vec<Digest>> {
         for id in order {
             let mut here = left.clone();
             while !here.is_empty() {
+                let _asked = match asked {
+                    Asked::All => self.arrivals.ask(&here),
+                    Asked::NotGiven => self.arrivals.ask_unless_given(&mut here).await,
+                };
+                if here.is_empty() {
+                    break;
+                }
                 let ask = Ask::GetFrames(here.clone());
                 let Ok(Answer::Frames { frames, lacking }) =
                     self.replica.ask(*id, Purpose::Bulk, &ask, PEER_WITHIN).await

@@ -111,7 +111,11 @@ pub const GIVER_BYTES_MIN: u64 = 4 << 10;
 /// Nobody waits for blobs on their way to a voter if none of them came for so long: as long as a member waits for some megabytes.
 pub const ARRIVAL_STALLED_MAX: Duration = Duration::from_secs(20);
 
-/// How often he looks.
+/// A giver waits for so long for what a voter has just asked others for: an answer takes that at 8 Mbit/s. No longer, as a quorum may need
+/// that voter, and a publisher waits ten seconds.
+pub const GIVER_WAITS_MAX: Duration = Duration::from_secs(4);
+
+/// How often they look.
 pub const ARRIVAL_LOOK_EACH: Duration = Duration::from_millis(10);
 
 /// A voter asks for what it lacks of a version within this after its member found that out, unless it has older ones to fetch.

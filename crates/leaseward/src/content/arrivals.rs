@@ -5,55 +5,104 @@
 //! Must stay true: this saves bytes and proves nothing; the store alone says what is here. Whoever waits goes on without it when the
 //! giver is quiet for [`GIVER_QUIET_MAX`], or nothing that he waits for came for [`ARRIVAL_STALLED_MAX`].
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use leaseward_raft::net::BytesHeard;
+use leaseward_raft::{Giver, NodeId};
 use leaseward_state::config::Digest;
 use leaseward_sync::{BlobStore, DigestSet};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use crate::limits::{ARRIVAL_LOOK_EACH, ARRIVAL_STALLED_MAX, GIVER_BYTES_MIN, GIVER_QUIET_MAX, VOTER_ASKS_WITHIN};
+use crate::limits::{
+    ARRIVAL_LOOK_EACH, ARRIVAL_STALLED_MAX, GIVER_BYTES_MIN, GIVER_QUIET_MAX, GIVER_WAITS_MAX, VOTER_ASKS_WITHIN,
+};
 
 /// A voter's store, and what is on its way into it. Clones share it.
 #[derive(Clone)]
 pub struct Arrivals {
     store: Arc<BlobStore>,
-    /// What other nodes send on their connections for content. A question of megabytes is a long silence to whoever only answers it.
-    heard: BytesHeard,
     coming: Arc<Mutex<Coming>>,
 }
 
+#[derive(Default)]
 struct Coming {
-    /// What another voter was told is missing, and so gives.
-    given: DigestSet,
-    /// What this one has asked for.
-    fetched: DigestSet,
-    /// Questions of givers that wait for this voter.
+    given: BTreeMap<NodeId, Given>,
+    /// What this voter is going to have in one way or another.
+    wanted: Claims,
+    /// What it has asked for in questions that are not answered yet.
+    asked: Claims,
+}
+
+/// Each counts until it is kept here alone.
+type Claims = Vec<Claim>;
+
+/// Blobs that this voter sees to, until it is dropped.
+pub(super) type Claim = Arc<DigestSet>;
+
+/// What another voter was told is missing, and so gives.
+struct Given {
+    digests: DigestSet,
+    heard: BytesHeard,
+    /// Its questions that wait for this voter.
     at_work: usize,
-    /// When a giver was last known to be at it, and how many bytes were heard by then.
+    /// When it was last known to be at it, and how many bytes were heard by then.
     stirred: (Instant, u64),
 }
 
-/// A giver waits for this voter, until it is dropped.
-pub(super) struct AtWork<'a>(&'a Arrivals);
-
-impl Drop for AtWork<'_> {
-    fn drop(&mut self) {
-        self.0.coming().at_work -= 1;
+impl Given {
+    fn goes_on(&mut self) -> bool {
+        if self.at_work > 0 || self.heard.bytes() - self.stirred.1 >= GIVER_BYTES_MIN {
+            self.stirred = (Instant::now(), self.heard.bytes());
+        }
+        self.stirred.0.elapsed() < GIVER_QUIET_MAX
     }
 }
 
-/// Blobs that this voter fetches, until it is dropped.
-pub(super) struct Claim<'a> {
-    of: &'a Arrivals,
-    pub(super) digests: Vec<Digest>,
+impl Coming {
+    fn gives_any(&self, digests: &[Digest]) -> bool {
+        self.given.values().any(|given| has_any(&given.digests, digests))
+    }
 }
 
-impl Drop for Claim<'_> {
+/// A question of a giver, who is not quiet until it is dropped. That of a client means nothing.
+pub(super) struct Giving<'a> {
+    of: &'a Arrivals,
+    node: Option<NodeId>,
+}
+
+impl Giving<'_> {
+    fn with(&self, change: impl FnOnce(&mut Given)) {
+        let mut coming = self.of.coming();
+        self.node.and_then(|node| coming.given.get_mut(&node)).map(change);
+    }
+
+    /// Leaves these to the giver, and waits a moment for those that others were asked for.
+    pub(super) async fn expect(&self, digests: &[Digest]) {
+        self.with(|given| given.digests.extend(digests));
+        let until = Instant::now() + GIVER_WAITS_MAX;
+        let is_asked = || self.of.coming().asked.iter().any(|asked| has_any(asked, digests));
+        while self.node.is_some() && Instant::now() < until && is_asked() {
+            sleep(ARRIVAL_LOOK_EACH).await;
+        }
+    }
+
+    /// Notes that he is not going to give these.
+    pub(super) fn expect_no_more<'a>(&self, digests: impl Iterator<Item = &'a Digest>) {
+        self.with(|given| digests.for_each(|digest| _ = given.digests.remove(digest)));
+    }
+
+    /// Notes that he gives up.
+    pub(super) fn ends(&self) {
+        self.with(|given| given.digests.clear());
+    }
+}
+
+impl Drop for Giving<'_> {
     fn drop(&mut self) {
-        take_out(&mut self.of.coming().fetched, &self.digests);
+        self.with(|given| given.at_work -= 1);
     }
 }
 
@@ -64,10 +113,8 @@ impl std::fmt::Debug for Arrivals {
 }
 
 impl Arrivals {
-    pub(super) fn new(store: Arc<BlobStore>, heard: BytesHeard) -> Self {
-        let (given, fetched) = Default::default();
-        let coming = Coming { given, fetched, at_work: 0, stirred: (Instant::now(), 0) };
-        Self { store, heard, coming: Arc::new(Mutex::new(coming)) }
+    pub(super) fn new(store: Arc<BlobStore>) -> Self {
+        Self { store, coming: Arc::default() }
     }
 
     pub(crate) fn store(&self) -> &BlobStore {
@@ -77,60 +124,57 @@ impl Arrivals {
     /// Returns what is coming; of a giver that is quiet, nothing.
     fn coming(&self) -> MutexGuard<'_, Coming> {
         let mut coming = self.coming.lock().unwrap_or_else(PoisonError::into_inner);
-        let ((at, bytes), heard) = (coming.stirred, self.heard.bytes());
-        if coming.at_work > 0 || heard - bytes >= GIVER_BYTES_MIN {
-            coming.stirred = (Instant::now(), heard);
-        } else if at.elapsed() >= GIVER_QUIET_MAX {
-            coming.given = DigestSet::default();
-        }
+        coming.given.retain(|_, given| given.goes_on());
+        coming.wanted.retain(|claim| Arc::strong_count(claim) > 1);
+        coming.asked.retain(|claim| Arc::strong_count(claim) > 1);
         coming
     }
 
-    /// Notes that a giver waits for this voter: it is not quiet.
-    pub(super) fn at_work(&self) -> AtWork<'_> {
-        self.coming().at_work += 1;
-        AtWork(self)
+    /// Notes that somebody waits for this voter.
+    pub(super) fn giving(&self, from: Option<Giver>) -> Giving<'_> {
+        let node = from.map(|Giver { node, heard }| {
+            let stirred = (Instant::now(), heard.bytes());
+            let first = Given { digests: DigestSet::default(), heard, at_work: 0, stirred };
+            self.coming().given.entry(node).or_insert(first).at_work += 1;
+            node
+        });
+        Giving { of: self, node }
     }
 
-    /// Leaves these to a giver who asks which of them are missing. Waits for those that are being fetched, for less long than he does.
-    pub(super) async fn expect(&self, digests: &[Digest]) {
-        let until = Instant::now() + ARRIVAL_STALLED_MAX;
-        loop {
-            {
-                let mut coming = self.coming();
-                if until <= Instant::now() || !has_any(&coming.fetched, digests) {
-                    return coming.given.extend(digests);
-                }
-            }
-            sleep(ARRIVAL_LOOK_EACH).await;
-        }
+    /// Notes that this voter is going to have these: its member waits for them.
+    pub(super) fn want(&self, digests: &[Digest]) -> Claim {
+        claim(&mut self.coming().wanted, digests)
     }
 
-    /// Notes that nobody is going to give these.
-    pub(super) fn expect_no_more<'a>(&self, digests: impl IntoIterator<Item = &'a Digest>) {
-        take_out(&mut self.coming().given, digests);
+    /// Notes that others are asked for these: a giver waits for the answer.
+    pub(super) fn ask(&self, digests: &[Digest]) -> Claim {
+        claim(&mut self.coming().asked, digests)
     }
 
-    /// Leaves to this voter those of these blobs that nobody gives it, and returns the others besides.
-    pub(super) fn claim(&self, digests: Vec<Digest>) -> (Claim<'_>, Vec<Digest>) {
+    /// As [`Arrivals::ask`], after taking from them what somebody gives, or has given.
+    pub(super) async fn ask_unless_given(&self, digests: &mut Vec<Digest>) -> Claim {
+        *digests = self.lacking(std::mem::take(digests)).await;
         let mut coming = self.coming();
-        let (given, digests): (Vec<_>, Vec<_>) = digests.into_iter().partition(|digest| coming.given.contains(digest));
-        coming.fetched.extend(&digests);
-        (Claim { of: self, digests }, given)
+        digests.retain(|digest| !coming.gives_any(&[*digest]));
+        claim(&mut coming.asked, digests)
     }
 
-    /// Waits for those of these blobs that are being given, and leaves to this voter what is not here then. Cancel safe.
-    pub(super) async fn claim_rest(&self, digests: Vec<Digest>) -> Claim<'_> {
-        let is_given = |left: &[Digest]| has_any(&self.coming().given, left);
-        let left = self.wait(digests, is_given, Duration::ZERO, |_| ()).await;
-        self.expect_no_more(&left);
-        self.claim(left).0
+    /// Waits for those of these blobs that are being given, and returns those that are not here then. Cancel safe.
+    pub(super) async fn after_givers(&self, digests: Vec<Digest>) -> Vec<Digest> {
+        let left = self.wait(digests, |left| self.coming().gives_any(left), Duration::ZERO, |_| ()).await;
+        // He is at something else: nobody waits for him again.
+        self.coming()
+            .given
+            .values_mut()
+            .filter(|given| has_any(&given.digests, &left))
+            .for_each(|given| given.digests.clear());
+        left
     }
 
     /// Returns whether one of these is given or fetched.
     pub(crate) fn brings(&self, digests: &[Digest]) -> bool {
         let coming = self.coming();
-        has_any(&coming.given, digests) || has_any(&coming.fetched, digests)
+        coming.gives_any(digests) || coming.wanted.iter().any(|wanted| has_any(wanted, digests))
     }
 
     /// Waits for as long as this voter gets these blobs, or may be about to ask for them. `came` hears of each that was not here at first.
@@ -182,26 +226,26 @@ fn has_any(set: &DigestSet, digests: &[Digest]) -> bool {
     !set.is_empty() && digests.iter().any(|digest| set.contains(digest))
 }
 
-fn take_out<'a>(set: &mut DigestSet, digests: impl IntoIterator<Item = &'a Digest>) {
-    for digest in digests {
-        set.remove(digest);
-    }
-    if set.is_empty() {
-        set.shrink_to_fit();
-    }
+fn claim(claims: &mut Claims, digests: &[Digest]) -> Claim {
+    let claim = Arc::new(digests.iter().copied().collect());
+    claims.push(Arc::clone(&claim));
+    claim
 }
 
 #[cfg(test)]
 mod tests {
     use leaseward_sync::digest_of;
-    use tokio::time::timeout;
 
     use super::*;
 
     fn arrivals() -> (tempfile::TempDir, Arrivals, [Digest; 2]) {
         let temp = tempfile::tempdir().unwrap();
-        let arrivals = Arrivals::new(Arc::new(BlobStore::open(temp.path()).unwrap()), BytesHeard::default());
+        let arrivals = Arrivals::new(Arc::new(BlobStore::open(temp.path()).unwrap()));
         (temp, arrivals, [b"a", b"b"].map(|blob| digest_of(blob)))
+    }
+
+    fn giving(arrivals: &Arrivals, node: NodeId) -> Giving<'_> {
+        arrivals.giving(Some(Giver { node, heard: BytesHeard::default() }))
     }
 
     /// Returns after how many whole seconds it ended.
@@ -212,33 +256,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_given_is_not_fetched_until_its_giver_is_quiet_or_gives_something_else_for_long() {
+    async fn what_is_given_is_not_fetched_until_its_own_giver_is_quiet_or_fails_or_gives_something_else_for_long() {
         let (_temp, arrivals, [a, b]) = arrivals();
-        let expect = async || {
-            let _asked = arrivals.at_work();
-            arrivals.expect(&[a]).await;
-        };
-        expect().await;
-        let (claim, given) = arrivals.claim(vec![a, b]);
-        assert_eq!((&claim.digests[..], &given[..]), (&[b][..], &[a][..]));
-        assert_eq!(seconds(arrivals.claim_rest(given)).await, GIVER_QUIET_MAX.as_secs());
-        expect().await;
-        let _busy = arrivals.at_work();
-        assert_eq!(seconds(arrivals.claim_rest(vec![a])).await, ARRIVAL_STALLED_MAX.as_secs());
-        assert!(!arrivals.brings(&[a]), "nobody waits for that giver again");
-        expect().await;
-        arrivals.store.put(a, b"a").unwrap();
-        assert_eq!(arrivals.claim_rest(vec![a]).await.digests, []);
+        let busy = giving(&arrivals, 2);
+        giving(&arrivals, 1).expect(&[a]).await;
+        let mut asked = vec![a, b];
+        arrivals.ask_unless_given(&mut asked).await;
+        assert_eq!(asked, [b]);
+        assert_eq!(seconds(arrivals.after_givers(vec![a])).await, GIVER_QUIET_MAX.as_secs());
+        busy.expect(&[a, b]).await;
+        assert_eq!(seconds(arrivals.after_givers(vec![a])).await, ARRIVAL_STALLED_MAX.as_secs());
+        assert!(!arrivals.brings(&[a, b]), "nobody waits for that giver again");
+        busy.expect(&[a]).await;
+        busy.ends();
+        arrivals.giving(None).expect(&[a]).await;
+        assert!(!arrivals.brings(&[a]));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_giver_and_a_member_wait_for_what_is_fetched_within_a_bound() {
+    async fn a_member_waits_for_what_its_voter_wants_and_a_giver_for_a_moment_for_what_was_asked() {
         let (_temp, arrivals, [a, b]) = arrivals();
-        let (claim, _) = arrivals.claim(vec![a]);
-        assert!(timeout(Duration::ZERO, arrivals.expect(&[b])).await.is_ok());
-        assert_eq!(seconds(arrivals.expect(&[a])).await, ARRIVAL_STALLED_MAX.as_secs());
+        let (wanted, _asked) = (arrivals.want(&[a, b]), arrivals.ask(&[a]));
+        assert_eq!(seconds(giving(&arrivals, 1).expect(&[b])).await, 0);
+        assert_eq!(seconds(giving(&arrivals, 1).expect(&[a])).await, GIVER_WAITS_MAX.as_secs());
         assert_eq!(seconds(arrivals.watch(vec![a], |_| ())).await, ARRIVAL_STALLED_MAX.as_secs());
-        drop(claim);
+        drop(wanted);
         assert_eq!(seconds(arrivals.watch(vec![a], |_| ())).await, 0, "nobody brings it");
     }
 }

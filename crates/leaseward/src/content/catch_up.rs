@@ -163,7 +163,8 @@ impl QuorumContent {
     /// Makes a version that was committed without this voter out of `base`, which is complete here, if another one gives the delta. What
     /// is not made is left to be fetched. Who does not answer is taken from `givers`: many versions may have been missed.
     async fn ask_for_delta(&self, givers: &mut Vec<NodeId>, set: &SetName, base: Digest, next: Digest) {
-        let _claim = self.arrivals.claim_rest(vec![next]).await;
+        let _wanted = self.arrivals.want(&[next]);
+        let _asked = self.arrivals.ask(&self.arrivals.after_givers(vec![next]).await);
         // It may have been given one.
         drop(self.deltas.turn().await);
         if self.lacking(&[next]).await.is_empty() {
@@ -176,7 +177,7 @@ impl QuorumContent {
                 continue;
             };
             if let Some(delta) = given
-                && let Err((code, why)) = self.local().put_delta(delta).await
+                && let Err((code, why)) = self.local().put_delta(None, delta).await
             {
                 info!(%set, node = id, code, why, "a delta does not fit what is here: fetching");
             }

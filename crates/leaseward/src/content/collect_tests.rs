@@ -3,7 +3,7 @@
 
 use std::net::{SocketAddr, TcpListener};
 
-use leaseward_raft::{Blobs, Frames, Later, Replica, Settings, Start, Timing};
+use leaseward_raft::{Blobs, Frames, Giver, Later, Replica, Settings, Start, Timing};
 use leaseward_state::Command;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::delta::SharedBytes;
@@ -137,7 +137,7 @@ async fn what_a_version_names_that_is_committed_meanwhile_stays_on_a_quorum() {
 struct Liar(Vec<Digest>);
 
 impl Blobs for Liar {
-    fn missing<'a>(&'a self, digests: &'a [Digest]) -> Later<'a, Vec<Digest>> {
+    fn missing<'a>(&'a self, _: Option<Giver>, digests: &'a [Digest]) -> Later<'a, Vec<Digest>> {
         Box::pin(async { digests.iter().copied().filter(|digest| !self.0.contains(digest)).collect() })
     }
 
@@ -155,11 +155,11 @@ impl Blobs for Liar {
         Box::pin(async { (vec![(leaseward_sync::digest_of(plain), frame.into())], Vec::new()) })
     }
 
-    fn put_frames(&self, _: Frames) -> Later<'_, Result<(), (String, String)>> {
+    fn put_frames(&self, _: Option<Giver>, _: Frames) -> Later<'_, Result<(), (String, String)>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn put_delta(&self, _: SharedBytes) -> Later<'_, Result<(), (String, String)>> {
+    fn put_delta(&self, _: Option<Giver>, _: SharedBytes) -> Later<'_, Result<(), (String, String)>> {
         Box::pin(async { Ok(()) })
     }
 

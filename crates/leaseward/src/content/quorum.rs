@@ -4,7 +4,7 @@
 //! to each voter once: within a delta, or in its stored form and many at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use leaseward_raft::NodeId;
@@ -16,6 +16,7 @@ use leaseward_state::limits::DELTA_BYTES_MAX;
 use leaseward_sync::delta::Delta;
 use leaseward_sync::limits::FRAMES_ASKED_MAX;
 use leaseward_sync::{BlobStore, DigestSet};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::debug;
 
@@ -49,6 +50,33 @@ impl Change {
         let needed = self.fresh.iter().filter(|chunk| missing.contains(&chunk.digest));
         let made = Delta::open(self.delta.as_slice()).map_or(u64::MAX, |delta| delta.chunk_bytes());
         !missing.is_empty() && 2 * needed.map(|chunk| u64::from(chunk.size)).sum::<u64>() >= made
+    }
+}
+
+/// What each voter is being given for commits, in their order. A slow one is behind by several, and each names what is new in those before.
+#[derive(Default)]
+pub(super) struct Givings(Mutex<BTreeMap<NodeId, Vec<watch::Receiver<DigestSet>>>>);
+
+impl Givings {
+    /// Waits until none of these is being given to a voter for an earlier commit, as long as for one of its answers. Later ones wait for what is
+    /// in the set that is returned, until that is dropped.
+    async fn after_others(&self, id: NodeId, digests: &[Digest]) -> watch::Sender<DigestSet> {
+        let own = watch::Sender::new(digests.iter().copied().collect());
+        let earlier = {
+            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let all = all.entry(id).or_default();
+            all.retain(|other| other.has_changed().is_ok());
+            let earlier = all.clone();
+            all.push(own.subscribe());
+            earlier
+        };
+        let are_done = async {
+            for mut other in earlier {
+                other.wait_for(|given| !digests.iter().any(|digest| given.contains(digest))).await.ok();
+            }
+        };
+        tokio::time::timeout(PEER_WITHIN, are_done).await.ok();
+        own
     }
 }
 
@@ -107,8 +135,10 @@ impl QuorumContent {
 
     /// Gives a voter what it lacks, and returns when it says that all of it is durable.
     async fn give(&self, id: NodeId, change: Option<&Change>, digests: &[Digest]) -> Result<()> {
+        let giving = self.givings.after_others(id, digests).await;
         self.backlogs.take_over(id, digests).await;
         let mut missing = self.missing_at(id, digests).await?;
+        giving.send_replace(missing.iter().copied().collect());
         if let Some(change) = change.filter(|change| change.pays(&missing))
             && self.missing_at(id, &[change.base]).await?.is_empty()
         {
