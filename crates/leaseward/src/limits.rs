@@ -115,7 +115,10 @@ pub const ARRIVAL_STALLED_MAX: Duration = Duration::from_secs(20);
 /// that voter, and a publisher waits ten seconds.
 pub const GIVER_WAITS_MAX: Duration = Duration::from_secs(4);
 
-/// How often they look.
+/// A commit that has no quorum by then waits no longer for what a voter is given for earlier ones: it may need that voter.
+pub const QUORUM_WITHOUT_SLOW_WITHIN: Duration = Duration::from_secs(2);
+
+/// How often he looks who waits for blobs on their way.
 pub const ARRIVAL_LOOK_EACH: Duration = Duration::from_millis(10);
 
 /// A voter asks for what it lacks of a version within this after its member found that out, unless it has older ones to fetch.

@@ -4,6 +4,8 @@
 //! to each voter once: within a delta, or in its stored form and many at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -18,11 +20,12 @@ use leaseward_sync::limits::FRAMES_ASKED_MAX;
 use leaseward_sync::{BlobStore, DigestSet};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tracing::debug;
 
 use super::{PEER_WITHIN, QuorumContent, nobody_has, read_frames};
 use crate::error::{Error, Result};
-use crate::limits::{MADE_LATER_BYTES_MAX, PROVEN_BYTES};
+use crate::limits::{MADE_LATER_BYTES_MAX, PROVEN_BYTES, QUORUM_WITHOUT_SLOW_WITHIN};
 
 /// A version as what changed since the one before.
 #[derive(Debug)]
@@ -58,9 +61,9 @@ impl Change {
 pub(super) struct Givings(Mutex<BTreeMap<NodeId, Vec<watch::Receiver<DigestSet>>>>);
 
 impl Givings {
-    /// Waits until none of these is being given to a voter for an earlier commit, as long as for one of its answers. Later ones wait for what is
-    /// in the set that is returned, until that is dropped.
-    async fn after_others(&self, id: NodeId, digests: &[Digest]) -> watch::Sender<DigestSet> {
+    /// Waits until none of these is being given to a voter for an earlier commit, as long as for one of its answers if a quorum
+    /// does without it. Later ones wait for what is in the set that is returned, until that is dropped.
+    async fn after_others(&self, id: NodeId, digests: &[Digest], has_quorum: &AtomicBool) -> watch::Sender<DigestSet> {
         let own = watch::Sender::new(digests.iter().copied().collect());
         let earlier = {
             let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -70,12 +73,14 @@ impl Givings {
             all.push(own.subscribe());
             earlier
         };
-        let are_done = async {
+        let mut are_done = pin!(async {
             for mut other in earlier {
                 other.wait_for(|given| !digests.iter().any(|digest| given.contains(digest))).await.ok();
             }
-        };
-        tokio::time::timeout(PEER_WITHIN, are_done).await.ok();
+        });
+        if timeout(QUORUM_WITHOUT_SLOW_WITHIN, &mut are_done).await.is_err() && has_quorum.load(Ordering::Relaxed) {
+            timeout(PEER_WITHIN, are_done).await.ok();
+        }
         own
     }
 }
@@ -97,10 +102,12 @@ impl QuorumContent {
         if let Some(first) = missing.first() {
             return Err(nobody_has(&missing, digests.len(), *first));
         }
-        let mut under_way = JoinSet::new();
+        let (mut under_way, has_quorum) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
         for id in self.others() {
             let (content, change, digests) = (self.clone(), change.clone(), digests.to_vec());
-            under_way.spawn(async move { (Some(id), content.give(id, change.as_deref(), &digests).await) });
+            let has_quorum = Arc::clone(&has_quorum);
+            under_way
+                .spawn(async move { (Some(id), content.give(id, change.as_deref(), &digests, &has_quorum).await) });
         }
         let (content, all) = (self.clone(), digests.to_vec());
         under_way.spawn(async move { (None, content.hold(all).await) });
@@ -119,9 +126,10 @@ impl QuorumContent {
                 }
             }
         }
+        has_quorum.store(true, Ordering::Relaxed);
         let rest = async { while under_way.join_next().await.is_some() {} };
         let patience = (began.elapsed() / 2).max(Duration::from_millis(50));
-        if tokio::time::timeout(patience, rest).await.is_err() {
+        if timeout(patience, rest).await.is_err() {
             tokio::spawn(async move { while under_way.join_next().await.is_some() {} });
         }
         Ok(())
@@ -134,8 +142,14 @@ impl QuorumContent {
     }
 
     /// Gives a voter what it lacks, and returns when it says that all of it is durable.
-    async fn give(&self, id: NodeId, change: Option<&Change>, digests: &[Digest]) -> Result<()> {
-        let giving = self.givings.after_others(id, digests).await;
+    async fn give(
+        &self,
+        id: NodeId,
+        change: Option<&Change>,
+        digests: &[Digest],
+        has_quorum: &AtomicBool,
+    ) -> Result<()> {
+        let giving = self.givings.after_others(id, digests, has_quorum).await;
         self.backlogs.take_over(id, digests).await;
         let mut missing = self.missing_at(id, digests).await?;
         giving.send_replace(missing.iter().copied().collect());
@@ -220,5 +234,28 @@ fn refused(answer: Answer) -> Error {
     match answer {
         Answer::Failed { code, why } => Error::Failed { code, why },
         other => Error::Failed { code: "LW0701".into(), why: format!("a strange answer: {other:?}") },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn what_is_on_its_way_for_an_earlier_commit_is_waited_for_unless_a_quorum_may_need_that_voter() {
+        let (givings, [a, b]) = (Givings::default(), [1, 2].map(|byte| Digest([byte; 32])));
+        let waits = async |id, digest, has_quorum| {
+            let began = Instant::now();
+            givings.after_others(id, &[digest], &AtomicBool::new(has_quorum)).await;
+            began.elapsed()
+        };
+        let earlier = givings.after_others(1, &[a], &AtomicBool::new(true)).await;
+        assert_eq!([waits(1, b, true).await, waits(2, a, true).await], [Duration::ZERO; 2]);
+        assert_eq!(waits(1, a, false).await, QUORUM_WITHOUT_SLOW_WITHIN);
+        assert_eq!(waits(1, a, true).await, QUORUM_WITHOUT_SLOW_WITHIN + PEER_WITHIN);
+        drop(earlier);
+        assert_eq!(waits(1, a, true).await, Duration::ZERO);
     }
 }
