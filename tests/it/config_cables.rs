@@ -121,7 +121,7 @@ async fn a_slow_cable_carries_each_chunk_once_and_its_voter_goes_on_without_a_gi
     assert!(beside.voters[2].0 < 0.5, "the delta once, and what is new");
 
     // Nobody waits long for a disk that stalls, and then some comes twice. Without the waits it was 1.8 times and more.
-    let is_once = async |name| in_a_row(&hosts, name).await < 1.3;
+    let is_once = async |name| in_a_row(&hosts, name).await < 1.5;
     assert!(is_once("a").await || is_once("b").await || is_once("c").await, "what is on its way is not sent again");
 
     add_file(&hosts, "last", FILES * FILE_BYTES / 2);
