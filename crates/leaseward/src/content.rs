@@ -6,7 +6,7 @@
 //!
 //! `ready.rs` prepares a commit, `quorum.rs` gives voters what is too large for it, `forward.rs` begins with that early, `held.rs` knows what may
 //! build on deltas alone, `deltas.rs` gives members what changed, `catch_up.rs` makes what was committed and forgets what nothing names,
-//! `arrivals.rs` sees to it that only one of them brings each blob.
+//! `arrivals.rs` has them wait for each other, within bounds, rather than bring the same blob.
 
 mod arrivals;
 mod catch_up;

@@ -1,9 +1,10 @@
-//! What is on its way to this voter, so that nothing crosses its cable twice.
+//! What is on its way to this voter, so that it is not brought once more.
 //!
 //! A quorum does not wait for a slow voter. That one learns of a version while it is still being given it, and so does its member: all three
 //! would bring the same blobs.
 //! Must stay true: this saves bytes and proves nothing; the store alone says what is here. Whoever waits goes on without it when the
 //! giver is quiet for [`GIVER_QUIET_MAX`], or nothing that he waits for came for [`ARRIVAL_STALLED_MAX`].
+//! Left out on purpose: two voters that give the same blobs at one time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

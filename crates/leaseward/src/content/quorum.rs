@@ -1,7 +1,7 @@
 //! Putting content on a quorum of voters, beside the log.
 //!
 //! Must stay true: a voter counts once it has said of each blob that it holds it durably, however the blob got there. A blob goes
-//! to each voter once: within a delta, or in its stored form and many at a time.
+//! to each voter once, unless a commit cannot wait for an earlier one: within a delta, or in its stored form and many at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
