@@ -60,7 +60,10 @@ impl Applier {
         };
         let mut verdict = decide(&state, found);
         if verdict.live.is_none() && found.live.is_some() {
-            verdict.live = self.adopt(&state)?;
+            // What is mounted over a tree that was not switched hides it, and may go again.
+            let was_not_switched = state.next.is_none_or(|next| Some(next.root) == found.next);
+            let is_hidden = was_not_switched && self.parent.is_across(&self.names.live)?;
+            verdict.live = if is_hidden { state.live } else { self.adopt(&state)? };
         }
         if state.phase == Phase::Staged {
             // A kill between the exchange and its sync left it in memory only.

@@ -68,3 +68,22 @@ fn what_is_mounted_in_a_tree_that_is_to_go_outlives_it() {
         put(&mut machine.open(), 3, &Published::new(&[("a", "3")])).unwrap();
     }
 }
+
+#[test]
+fn what_was_mounted_over_the_whole_tree_for_a_while_leaves_it_ours() {
+    for is_opened_anew in [false, true] {
+        let (machine, two) = (Machine::new(), Published::new(&[("a", "2")]));
+        let mut applier = machine.open();
+        put(&mut applier, 1, &Published::new(&[("a", "1")])).unwrap();
+        let Some((mount, file)) = mounted(&machine, "etc/app") else { return };
+        if is_opened_anew {
+            drop(applier);
+            applier = machine.open();
+        }
+        assert_eq!(put(&mut applier, 2, &two).unwrap_err().code(), "LW0805");
+        assert_eq!(fs::read_to_string(file).unwrap(), "precious");
+        drop(mount);
+        put(&mut applier, 2, &two).unwrap();
+        assert_eq!(fs::read_to_string(machine.path("a")).unwrap(), "2");
+    }
+}
