@@ -25,7 +25,7 @@ use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
 use self::journal::{
     Begun, Op, encode_paths, encode_version, journal, read_journal, read_paths, read_version, write_durably,
 };
-use self::plan::refuse_mounts;
+use self::plan::{StoredBytes, as_it_was_put, refuse_mounts};
 use self::play::Play;
 use self::stood::{ByHand, Stood, put_aside};
 use crate::apply::{Drift, DriftKind, Live, Lock, differs};
@@ -37,7 +37,7 @@ use crate::owner::{Owner, Owners};
 use crate::patterns::Patterns;
 use crate::space;
 use crate::tables::DigestMap;
-use crate::{Applied, BlobStore, SetDirs, digest_of};
+use crate::{Applied, BlobStore, SetDirs, Space, digest_of, frame};
 
 /// Where new files wait, inside the target, so that they are on its file system.
 const STAGE: &str = ".leaseward-stage";
@@ -284,6 +284,26 @@ impl InPlace {
         }
         space::fits(needs.space, &root, self.reserve)?;
         needs.fetch.sort_unstable_by_key(|chunk| chunk.digest);
+        Ok(needs)
+    }
+
+    /// As [`InPlace::needs`], with the room that the way back takes in `cache`. Where its plain bytes would not fit, it is compressed to find out.
+    pub(crate) fn needs_beside(&self, manifest: &Manifest, cache: &BlobStore) -> Result<crate::Needs> {
+        let (mut needs, root) = (self.needs(manifest)?, self.root()?);
+        let own = needs.space;
+        let fits = |stored: &StoredBytes<'_>| {
+            let back = self.way_back(manifest, cache, stored);
+            if !root.is_on_device_of(cache.root())? {
+                return space::fits(back, cache.root(), self.reserve).map(|()| own);
+            }
+            let both = Space { bytes: own.bytes + back.bytes, inodes: own.inodes + back.inodes };
+            space::fits(both, &root, self.reserve).map(|()| both)
+        };
+        let packed = |path: &str, offset, chunk| {
+            let plain = as_it_was_put(&root, path, offset, chunk).ok()??;
+            Some(frame::pack(&plain).ok()?.len() as u64)
+        };
+        needs.space = fits(&|_, _, chunk| Some(chunk.size.into())).or_else(|_| fits(&packed))?;
         Ok(needs)
     }
 

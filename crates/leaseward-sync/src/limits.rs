@@ -45,6 +45,12 @@ pub(crate) const CONTEXTS_KEPT: usize = 2;
 /// Threads that read a directory which is published, or make its delta: hashing is bound by one core, and a publisher is seldom alone.
 pub const SCAN_THREADS_MAX: usize = 4;
 
+/// Bytes from which these threads share the work of compressing them: a millisecond of it.
+pub const SHARED_BYTES_MIN: usize = 512 << 10;
+
+/// Bytes that they share at one time, and hold in memory.
+pub const SHARED_BYTES_MAX: usize = 4 << 20;
+
 /// Pieces of a large file that are cut before they are hashed, each of up to 256 KiB.
 pub(crate) const PIECES_CUT_AHEAD: usize = 8;
 
@@ -289,3 +295,6 @@ pub const CARRY_PASSES_MAX: usize = 8;
 /// How often a path is given back to a program that puts a newer file there at the same moment: it would have to hit some
 /// microseconds each time.
 pub const CARRY_SWAPS_MAX: usize = 8;
+
+/// Bytes that a pack of one blob has beside those of the blob, at most.
+pub const PACKED_BYTES_MORE: u64 = 128;

@@ -2,10 +2,11 @@
 //!
 //! Must stay true: results stand in the order of the things, whichever thread was faster; after a failure nothing more is begun.
 
+use std::convert::Infallible;
 use std::panic::resume_unwind;
 use std::sync::{LazyLock, Mutex, PoisonError};
 
-use crate::limits::SCAN_THREADS_MAX;
+use crate::limits::{SCAN_THREADS_MAX, SHARED_BYTES_MAX, SHARED_BYTES_MIN};
 
 /// How many threads share such work. To ask for it reads several files.
 pub(crate) static THREADS: LazyLock<usize> =
@@ -35,6 +36,29 @@ pub(crate) fn map<T, R: Send, E: Send>(
     done.into_iter().map(|(_, outcome)| outcome).collect()
 }
 
+/// As [`map`], for things of so many `bytes` each of which only some megabytes may be in memory at a time. A few bytes get no other thread.
+pub(crate) fn stream<T: Send, R: Send>(
+    mut things: impl Iterator<Item = T>,
+    bytes: impl Fn(&T) -> usize,
+    work: impl Fn(T) -> R + Sync,
+) -> impl Iterator<Item = R> {
+    let groups = std::iter::from_fn(move || {
+        let (mut group, mut all) = (Vec::new(), 0);
+        while all < SHARED_BYTES_MAX
+            && let Some(thing) = things.next()
+        {
+            all += bytes(&thing);
+            group.push(thing);
+        }
+        if all < SHARED_BYTES_MIN {
+            return (!group.is_empty()).then(|| group.into_iter().map(&work).collect());
+        }
+        let Ok(done) = map(group.into_iter(), |thing| Ok::<_, Infallible>(work(thing)));
+        Some(done)
+    });
+    groups.flatten()
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
@@ -51,5 +75,18 @@ mod tests {
         };
         assert_eq!(map(0..100_000, work), Err(50_000));
         assert!(begun.into_inner() <= 50_000 + *THREADS);
+    }
+
+    #[test]
+    fn a_stream_keeps_its_order_and_works_only_some_megabytes_ahead() {
+        let begun = AtomicUsize::new(0);
+        let work = |at| {
+            begun.fetch_add(1, Ordering::Relaxed);
+            at
+        };
+        let mut done = stream(0..25, |_| SHARED_BYTES_MAX.div_ceil(10), work);
+        assert_eq!((done.next(), begun.load(Ordering::Relaxed)), (Some(0), 10));
+        assert!(done.eq(1..25));
+        assert!(stream(0..3, |_| 0, work).eq(0..3));
     }
 }

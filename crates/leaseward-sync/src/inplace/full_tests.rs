@@ -37,3 +37,22 @@ fn wherever_the_room_ends_the_old_files_or_the_new_ones_are_there() {
         }
     }
 }
+
+#[test]
+fn what_is_kept_for_the_way_back_counts_before_anything_is_written_with_the_room_that_it_really_takes() {
+    let random: String = (0..3_000_u32).map(|i| digest_of(&i.to_le_bytes()).to_string()).collect();
+    let (text, two) = ("a line\n".repeat(random.len() / 7), published(&[("stays", &random[1..])]));
+    for (goes, is_edited, fits) in [(&random, false, false), (&text, false, true), (&random, true, true)] {
+        let Some(disk) = SmallDisk::new("size=2m") else { return };
+        let place = Place::on(tempfile::tempdir_in(disk.path()).unwrap());
+        let (mut open, cache) = (place.open().with_reserve(0), place.cache());
+        place.apply(&mut open, 1, &published(&[("a", goes), ("stays", &random[1..])])).unwrap();
+        if is_edited {
+            std::fs::write(open.target().join("a"), "by hand").unwrap();
+        }
+        disk.fill_but(10);
+        let foreseen = open.needs_beside(&two.0, &cache);
+        assert_eq!(matches!(foreseen, Err(Error::NotEnoughSpace { .. })), !fits, "{foreseen:?}");
+        assert_eq!(open.stage(2, &two.0, &mut |digest| Err(Error::BlobMissing { digest }), &cache).is_ok(), fits);
+    }
+}

@@ -8,18 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
+use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
 use rustix::fs::Mode;
 
 use super::journal::{Begun, Op};
 use super::stood::{ByHand, Stood, may_be_kept};
 use super::{Back, InPlace, Ready, difference};
 use crate::apply::DriftKind;
-use crate::dir::{Dir, Kind, Parents, give, is_shut, kind};
+use crate::dir::{Dir, Kind, Parents, give, is_shut, kind, read_piece};
 use crate::error::{Error, Result, at};
-use crate::limits::{RENDERED_BYTES_MAX, SYNC_EACH_MAX};
+use crate::limits::{BLOCK_BYTES, PACKED_BYTES_MORE, RENDERED_BYTES_MAX, SYNC_EACH_MAX};
 use crate::xattr;
-use crate::{Applied, BlobStore, digest_of};
+use crate::{Applied, BlobStore, Space, digest_of};
 
 impl InPlace {
     /// Returns what may be ours at a path: of the live version, and of those whose switch was not ended.
@@ -276,23 +276,34 @@ impl InPlace {
         Ok(None)
     }
 
+    /// Returns what the way back from `manifest` takes in `cache`, if a chunk takes what `stored` says: the files that it replaces or removes.
+    pub(super) fn way_back(&self, manifest: &Manifest, cache: &BlobStore, stored: &StoredBytes<'_>) -> Space {
+        let goes = |old: &&ManifestEntry| match manifest.entry(&old.path) {
+            Some(new) => new != *old,
+            None => !self.ignore.ignores(&old.path),
+        };
+        let gone = self.live.iter().flat_map(|(_, live)| &live.entries).filter(goes).filter(|old| !is_private(old));
+        let (mut seen, mut space) = (BTreeSet::new(), Space::default());
+        for (path, offset, chunk) in gone.flat_map(pieces) {
+            if !cache.contains(chunk.digest)
+                && seen.insert(chunk.digest)
+                && let Some(bytes) = stored(path, offset, chunk)
+            {
+                // Each is a pack of its own.
+                space.bytes += (bytes + PACKED_BYTES_MORE).next_multiple_of(BLOCK_BYTES);
+                space.inodes += 1;
+            }
+        }
+        space
+    }
+
     /// Keeps the chunks of a file that will be replaced: in the cache, or in memory if it may be a secret, as those are for
     /// their owner alone. Those of one version fit there.
     fn remember(&self, root: &Dir, path: &str, cache: &BlobStore, back: &mut Back) -> Result<()> {
-        let old = self.live.iter().flat_map(|(_, manifest)| &manifest.entries).find(|entry| entry.path == path);
-        let Some(ManifestNode::File { mode, chunks, .. }) = old.map(|entry| &entry.node) else { return Ok(()) };
-        let Ok(file) = root.file(path) else { return Ok(()) };
-        if !file.metadata().is_ok_and(|meta| meta.is_file()) {
-            return Ok(());
-        }
-        let mut offset = 0;
-        for chunk in chunks {
-            let bytes = crate::dir::read_piece(&file, offset, chunk.size, Path::new(path))?;
-            offset += u64::from(chunk.size);
-            if digest_of(&bytes) != chunk.digest {
-                continue;
-            }
-            if mode & 0o077 != 0 {
+        let Some(old) = self.live.as_ref().and_then(|(_, manifest)| manifest.entry(path)) else { return Ok(()) };
+        for (path, offset, chunk) in pieces(old) {
+            let Some(bytes) = as_it_was_put(root, path, offset, chunk)? else { continue };
+            if !is_private(old) {
                 cache.put(chunk.digest, &bytes)?;
             } else if back.bytes + u64::from(chunk.size) <= RENDERED_BYTES_MAX {
                 back.bytes += u64::from(chunk.size);
@@ -301,6 +312,24 @@ impl InPlace {
         }
         Ok(())
     }
+}
+
+/// Says how many bytes the chunk at an offset of a file takes in a store; none if it will not be put there.
+pub(super) type StoredBytes<'a> = dyn Fn(&str, u64, Chunk) -> Option<u64> + 'a;
+
+/// Returns the chunks of a file, each with its path and where it begins there.
+fn pieces(entry: &ManifestEntry) -> impl Iterator<Item = (&str, u64, Chunk)> {
+    entry.node.chunks().iter().scan(0, |end, chunk| {
+        let offset = std::mem::replace(end, *end + u64::from(chunk.size));
+        Some((entry.path.as_str(), offset, *chunk))
+    })
+}
+
+/// Returns the bytes of a chunk, if they still stand there.
+pub(super) fn as_it_was_put(root: &Dir, path: &str, offset: u64, chunk: Chunk) -> Result<Option<Vec<u8>>> {
+    let file = root.file(path).ok().filter(|file| file.metadata().is_ok_and(|meta| meta.is_file()));
+    let bytes = file.map(|file| read_piece(&file, offset, chunk.size, Path::new(path))).transpose()?;
+    Ok(bytes.filter(|bytes| digest_of(bytes) == chunk.digest))
 }
 
 /// Returns whether a version has a file for its owner alone.

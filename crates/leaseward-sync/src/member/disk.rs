@@ -114,10 +114,11 @@ impl Disk {
         name: Digest,
         manifest: &Manifest,
         is_held: &dyn Fn(Digest) -> bool,
+        cache: &Cache,
     ) -> Result<Needs> {
         match self {
             Self::Tree(disk) => disk.plan_for(name, manifest, is_held),
-            Self::Files(disk) => disk.needs(manifest),
+            Self::Files(disk) => disk.needs_beside(manifest, cache.files()),
         }
     }
 

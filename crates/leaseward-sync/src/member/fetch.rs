@@ -333,7 +333,7 @@ impl Fetch {
         let is_held = |digest: Digest| self.cache.holds(digest) || relies_on_here && self.source.is_here(digest);
         let (needs, live) = {
             let mut disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
-            let mut needs = disk.needs(name, tree, &is_held);
+            let mut needs = disk.needs(name, tree, &is_held, &self.cache);
             if let Err(Error::NotEnoughSpace { .. }) = &needs {
                 // What came for it and waits here may be in its way, and comes again.
                 let mut kept = way_back(&disk);
@@ -344,7 +344,7 @@ impl Fetch {
                 }
                 self.cache.drop_others(&kept)?;
                 self.cache.compact()?;
-                needs = disk.needs(name, tree, &is_held);
+                needs = disk.needs(name, tree, &is_held, &self.cache);
             }
             (needs?, disk.live_files()?)
         };

@@ -103,11 +103,13 @@ impl Member {
         .await?;
         let made = Arc::new(rendered.made);
         let (disk, tree, held) = (Arc::clone(&fetch.disk), rendered.manifest, Arc::clone(&made));
+        let cache = Arc::clone(&fetch.cache);
         let (manifest, needs) = blocking(move || {
             crate::manifest::check(&tree)?;
             let tree = Arc::new(Spelled::new(tree));
             let is_held = |digest: Digest| held.contains_key(&digest);
-            let needs = disk.lock().unwrap_or_else(PoisonError::into_inner).needs(tree.name(), &tree, &is_held)?;
+            let mut disk = disk.lock().unwrap_or_else(PoisonError::into_inner);
+            let needs = disk.needs(tree.name(), &tree, &is_held, &cache)?;
             Ok((tree, needs))
         })
         .await?;

@@ -36,7 +36,7 @@ use self::index::{Index, Place, Standing};
 use crate::dir::Dir;
 use crate::error::{Error, Result, at};
 use crate::limits::{BLOB_BYTES_MAX, PACK_BYTES_MAX, STORE_FLOOR_BYTES};
-use crate::{digest_of, frame};
+use crate::{digest_of, frame, parallel};
 
 const PACK: &str = "pack";
 const LOOSE: &str = "loose";
@@ -138,8 +138,15 @@ impl BlobStore {
     }
 
     /// Returns the bytes that may be written yet.
-    pub(crate) fn spare(&self) -> Result<u64> {
+    ///
+    /// # Errors
+    /// [`Error::Io`].
+    pub fn spare(&self) -> Result<u64> {
         Ok(crate::space::free(&self.root, self.root.path(), 0)?.bytes.saturating_sub(self.floor))
+    }
+
+    pub(crate) fn root(&self) -> &Dir {
+        &self.root
     }
 
     /// Returns whether this store and the directory that `target` is in share a file system.
@@ -227,7 +234,8 @@ impl BlobStore {
     /// # Errors
     /// As [`BlobStore::put`].
     pub fn put_plain<'a>(&self, blobs: impl Iterator<Item = (Digest, &'a [u8])>) -> Result<()> {
-        self.write(blobs.map(|(digest, bytes)| Ok((digest, frame::pack(bytes)?.into()))), self.floor)
+        let pack = |(digest, bytes)| Ok((digest, frame::pack(bytes)?.into()));
+        self.write(parallel::stream(blobs, |(_, bytes)| bytes.len(), pack), self.floor)
     }
 
     /// Writes what is not here yet, or damaged here. Loose, unless this is a cache.

@@ -12,6 +12,7 @@ use super::batch::Batch;
 use super::index::{Pack, Standing};
 use super::{BlobStore, is_damage, name_of};
 use crate::error::{Error, Result, at};
+use crate::parallel;
 
 impl BlobStore {
     /// Makes every loose blob durable, also those that another thread has begun with. After a sync that failed, what it was
@@ -89,8 +90,9 @@ impl BlobStore {
     fn write_again(&self, wanted: impl Fn(&Pack) -> bool) -> Result<()> {
         let again = self.index().in_packs(wanted);
         let mut batch = Batch::new(self);
-        for (place, digest) in again {
-            match self.get_frame(digest) {
+        let read = |(place, digest)| (place, digest, self.get_frame(digest));
+        for (place, digest, frame) in parallel::stream(again.into_iter(), |(place, _)| place.length as usize, read) {
+            match frame {
                 Ok(bytes) => batch.push(digest, &bytes, Some(place))?,
                 Err(Error::BlobMissing { .. }) => {}
                 Err(error) if is_damage(&error) => {
