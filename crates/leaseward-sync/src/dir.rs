@@ -474,7 +474,9 @@ impl<'a> Parents<'a> {
 
     /// Returns the directory of `path` and the last part of it.
     pub(crate) fn of<'p>(&mut self, path: &'p str) -> Result<(&Dir, &'p str)> {
-        let Some((above, name)) = path.rsplit_once('/') else { return Ok((self.root, path)) };
+        // Of every path before each switch: `rsplit_once` takes as long as a sixth of the look that follows.
+        let Some(slash) = memchr::memrchr(b'/', path.as_bytes()) else { return Ok((self.root, path)) };
+        let (above, name) = (&path[..slash], &path[slash + 1..]);
         if self.last.as_ref().is_none_or(|(last, _)| last != above) {
             self.last = Some((above.to_owned(), self.root.child(above)?));
         }

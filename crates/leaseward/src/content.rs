@@ -6,7 +6,7 @@
 //!
 //! `ready.rs` prepares a commit, `quorum.rs` gives voters what is too large for it, `forward.rs` begins with that early, `held.rs` knows what may
 //! build on deltas alone, `deltas.rs` gives members what changed, `catch_up.rs` makes what was committed and forgets what nothing names,
-//! `arrivals.rs` has them wait for each other, within bounds, rather than bring the same blob.
+//! `arrivals.rs` has them wait for each other, within bounds, rather than bring the same blob, `room.rs` keeps a full disk from fetching in vain.
 
 mod arrivals;
 mod catch_up;
@@ -16,6 +16,7 @@ mod held;
 mod promises;
 mod quorum;
 mod ready;
+mod room;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,6 +43,7 @@ use self::held::Held;
 use self::promises::Promises;
 use self::quorum::Givings;
 pub use self::ready::Ready;
+use self::room::Room;
 use crate::error::{Error, Result};
 use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN, PROMISED_FOR, RECENT_ENTRIES_MAX, RECENT_KEPT, SENDINGS_AT_ONCE};
 
@@ -205,6 +207,7 @@ pub struct QuorumContent {
     /// The manifests that were read last: the next version builds on them.
     recent: Arc<Mutex<Recent>>,
     held: Arc<Held>,
+    room: Arc<Room>,
     backlogs: Arc<Backlogs>,
     givings: Arc<Givings>,
     arrivals: Arrivals,
@@ -219,7 +222,7 @@ impl QuorumContent {
     #[must_use]
     pub fn new(replica: Replica, store: Arc<BlobStore>) -> Self {
         Self {
-            arrivals: Arrivals::new(Arc::clone(&store)),
+            arrivals: Arrivals::new(Arc::clone(&store)).and_log(replica.published()),
             replica,
             store,
             promises: Arc::default(),
@@ -228,6 +231,7 @@ impl QuorumContent {
             asked: Arc::default(),
             recent: Arc::default(),
             held: Arc::default(),
+            room: Arc::default(),
             backlogs: Arc::default(),
             givings: Arc::default(),
             made_up_to: Arc::default(),

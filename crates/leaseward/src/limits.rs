@@ -193,3 +193,9 @@ pub const TURN_AGAIN_AFTER: Duration = Duration::from_millis(500);
 
 /// Nobody gets such a lease for so long after it expired: load balancers stay away from a machine whose agent stands still or is started again.
 pub const TURN_GRACE: Duration = Duration::from_secs(10);
+
+/// For so long a voter does not fetch a version again that its disk had no room for, unless there is more.
+pub const FULL_FOR: Duration = Duration::from_secs(30);
+
+/// So many bytes more are more room: on a disk that others write to the figure is never the same.
+pub const ROOM_MORE_BYTES: u64 = 256 << 10;

@@ -248,6 +248,9 @@ impl Source for FromVoters {
 
     fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> FetchingDelta<'a> {
         Box::pin(async move {
+            if let Some(given) = self.here.as_ref().and_then(|here| here.committed(set, base, next)) {
+                return Some(GivenBy { who: "this machine's voter".to_owned(), given });
+            }
             if let Some(here) = self.here.as_ref().filter(|here| here.brings(&[next])) {
                 here.watch(vec![next], |_| ()).await;
             }

@@ -10,10 +10,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use leaseward_raft::machine::Published;
 use leaseward_raft::net::BytesHeard;
 use leaseward_raft::{Giver, NodeId};
+use leaseward_state::SetName;
 use leaseward_state::config::Digest;
+use leaseward_state::config::delta::SharedBytes;
 use leaseward_sync::{BlobStore, DigestSet};
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
@@ -26,6 +30,8 @@ use crate::limits::{
 pub struct Arrivals {
     store: Arc<BlobStore>,
     coming: Arc<Mutex<Coming>>,
+    /// What came through the log.
+    published: Option<watch::Receiver<Published>>,
 }
 
 #[derive(Default)]
@@ -115,7 +121,17 @@ impl std::fmt::Debug for Arrivals {
 
 impl Arrivals {
     pub(super) fn new(store: Arc<BlobStore>) -> Self {
-        Self { store, coming: Arc::default() }
+        Self { store, coming: Arc::default(), published: None }
+    }
+
+    pub(super) fn and_log(self, published: watch::Receiver<Published>) -> Self {
+        Self { published: Some(published), ..self }
+    }
+
+    /// Returns the delta between two manifests of a set, if this voter has applied an entry with it.
+    pub(crate) fn committed(&self, set: &SetName, base: Digest, next: Digest) -> Option<SharedBytes> {
+        let state = Arc::clone(&self.published.as_ref()?.borrow().state);
+        super::deltas::committed(&state, set, base, next)
     }
 
     pub(crate) fn store(&self) -> &BlobStore {

@@ -136,6 +136,10 @@ impl QuorumContent {
             for version in set.versions.values() {
                 let key = (name.clone(), version.number, version.manifest);
                 if !seen.contains(&key) {
+                    if self.waits_for_room(version.manifest).await {
+                        complete = false;
+                        continue;
+                    }
                     if let Some((.., before)) = kept.last().filter(|(of, ..)| of == name && version.delta.is_none()) {
                         self.ask_for_delta(&mut givers, name, *before, version.manifest).await;
                     }
@@ -147,6 +151,11 @@ impl QuorumContent {
                         Ok(blobs) => debug!(set = %name, version = version.number, blobs, "content is here"),
                         Err(error) => {
                             complete = false;
+                            if error.code() == "LW0605"
+                                && let Ok(spare) = self.with(BlobStore::spare).await
+                            {
+                                self.room.lacks(version.manifest, spare);
+                            }
                             warn!(set = %name, version = version.number, %error, "content is not here yet");
                             continue;
                         }
@@ -158,6 +167,12 @@ impl QuorumContent {
         *seen = kept;
         self.made_up_to.fetch_max(state.revision().0, Ordering::Release);
         complete
+    }
+
+    /// Returns whether the disk had no room for a version lately, and has no more now.
+    async fn waits_for_room(&self, manifest: Digest) -> bool {
+        let Some(bytes) = self.room.waited_for(manifest) else { return false };
+        self.with(BlobStore::spare).await.is_ok_and(|spare| spare < bytes)
     }
 
     /// Makes a version that was committed without this voter out of `base`, which is complete here, if another one gives the delta. What

@@ -133,6 +133,29 @@ async fn what_a_version_names_that_is_committed_meanwhile_stays_on_a_quorum() {
     voters.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_whose_disk_is_full_does_not_ask_again_until_it_has_more_room() {
+    let voters = Voters::three().await;
+    let (giver, roomy) = (&voters.contents[0], &voters.contents[2]);
+    let (names, set) = (put(&giver.store, "it does not fit"), SetName::new("app").unwrap());
+    let publish = PublishSet { set, parent: None, manifest: names[0], files: 1, bytes: 15, delta: None };
+    let command = Command::Publish { sets: vec![publish], author: "ann".into(), message: String::new() };
+    voters.replicas[0].propose(command.into()).await.unwrap();
+    let state = roomy.replica.read().await.unwrap().state;
+    let store = Arc::new(BlobStore::open(&voters.dir.path().join("full")).unwrap().with_floor(u64::MAX));
+    let full = QuorumContent { store, ..roomy.clone() };
+    let was_asked = async || timeout(Duration::ZERO, giver.asked.notified()).await.is_ok();
+    assert!(!full.complete(&state, &mut Seen::new()).await);
+    // It notes who asks for what it lacks.
+    giver.store.remove(names[0]).unwrap();
+    was_asked().await;
+    assert!(!full.complete(&state, &mut Seen::new()).await);
+    assert!(!was_asked().await, "what it is given is thrown away");
+    put(&giver.store, "it does not fit");
+    assert!(roomy.complete(&state, &mut Seen::new()).await, "the same voter, with more room");
+    voters.stop().await;
+}
+
 /// A voter that gives what nobody asked for, and keeps nothing of what it takes. It says that it has these blobs.
 struct Liar(Vec<Digest>);
 

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use leaseward_raft::machine::Published;
-use leaseward_state::SetName;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
+use leaseward_state::{SetName, State};
 use leaseward_sync::delta::{self, Delta, Form};
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
 use leaseward_sync::{BlobStore, Spelled};
@@ -57,12 +57,8 @@ impl Deltas {
             set.is_some_and(|set| set.versions.values().any(|version| version.manifest == next))
         });
         let state = Arc::clone(&timeout(KNOWN_WITHIN, known).await.ok()?.ok()?.state);
-        let versions = state.set(set)?.versions.values();
-        let inline = versions.filter(|version| version.manifest == next).filter_map(|version| version.delta.as_ref());
-        for delta in inline {
-            if Delta::open(delta.bytes.as_slice()).is_ok_and(|delta| delta.base() == base) {
-                return Some(delta.bytes.clone());
-            }
+        if let Some(delta) = committed(&state, set, base, next) {
+            return Some(delta);
         }
         // Out of nothing only blobs can be made.
         if base == leaseward_sync::empty_tree() {
@@ -99,6 +95,13 @@ impl Deltas {
     fn made(&self) -> std::sync::MutexGuard<'_, VecDeque<Made>> {
         self.made.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the delta between two manifests of a set, if an entry had it.
+pub(crate) fn committed(state: &State, set: &SetName, base: Digest, next: Digest) -> Option<SharedBytes> {
+    let versions = state.set(set)?.versions.values().filter(|version| version.manifest == next);
+    let mut inline = versions.filter_map(|version| Some(&version.delta.as_ref()?.bytes));
+    inline.find(|bytes| Delta::open(bytes.as_slice()).is_ok_and(|delta| delta.base() == base)).cloned()
 }
 
 fn make(store: &BlobStore, form: Form, base: Digest, next: Digest) -> leaseward_sync::Result<Option<Vec<u8>>> {

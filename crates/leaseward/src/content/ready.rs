@@ -7,12 +7,13 @@
 use std::sync::Arc;
 
 use leaseward_state::apply::feature::DELTAS_BETWEEN_VOTERS;
-use leaseward_state::config::Digest;
 use leaseward_state::config::delta::InlineDelta;
+use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::limits::DELTA_BYTES_MAX;
 use leaseward_sync::delta::Form;
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
 use leaseward_sync::{BlobStore, DigestSet, Spelled, delta};
+use tokio::task::spawn_blocking;
 use tracing::{debug, warn};
 
 use super::quorum::Change;
@@ -106,6 +107,11 @@ impl QuorumContent {
             true => (Form::beside_log_at(level), DELTA_SENT_BYTES_MAX),
             false => (Form::at(level), DELTA_BYTES_MAX),
         };
+        if is_much_new(&old, next, &fresh) {
+            // It is going to be durable here before its commit, and compressed for that: meanwhile, then.
+            let store = Arc::clone(&self.store);
+            drop(spawn_blocking(move || store.compress()));
+        }
         let (base, next, turn) = (old.name(), Arc::clone(next), self.deltas.turn().await);
         let encode = move |store: &BlobStore| {
             let _turn = turn;
@@ -119,6 +125,18 @@ impl QuorumContent {
             }
         }
     }
+}
+
+/// Returns whether so much of what is `fresh` stands at new paths that an entry is unlikely to hold it: a text shrinks to a third.
+fn is_much_new(old: &Spelled, next: &Spelled, fresh: &[Chunk]) -> bool {
+    let much = 4 * DELTA_BYTES_MAX as u64;
+    if delta::plain_bytes(fresh) <= much {
+        return false;
+    }
+    let fresh: DigestSet = fresh.iter().map(|chunk| chunk.digest).collect();
+    let new =
+        next.entries.iter().filter(|entry| old.entry(&entry.path).is_none()).flat_map(|entry| entry.node.chunks());
+    new.filter(|chunk| fresh.contains(&chunk.digest)).map(|chunk| u64::from(chunk.size)).sum::<u64>() > much
 }
 
 /// Keeps what a delta makes in a store that has what it builds on. Returns how many blobs that are.
