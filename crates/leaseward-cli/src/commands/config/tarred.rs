@@ -3,6 +3,7 @@
 //! Must stay true: nothing is unpacked outside the directory that was named, and nothing of a tar file that was cut off; nothing
 //! under another name than tar lists. Attributes are what GNU tar makes with `--xattrs`, `SCHILY.xattr.*`, and only those that any program may set are taken.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -12,6 +13,7 @@ use std::path::{Component, Path, PathBuf};
 use leaseward_state::config::Xattrs;
 use leaseward_sync::limits::DEPTH_MAX;
 use leaseward_sync::write_xattrs;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 use super::copies::{refused, set_mode};
 use super::files::failed;
@@ -19,6 +21,9 @@ use crate::diagnostic::Diagnostic;
 
 /// What stands before the names of extended attributes in a tar file.
 const XATTR: &str = "SCHILY.xattr.";
+
+/// What bsdtar escapes in these names, beside all that is not ASCII.
+const BSDTAR: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'=');
 
 /// What a file begins with that gzip made.
 const GZIP: [u8; 2] = [0x1f, 0x8b];
@@ -121,13 +126,23 @@ fn damaged(tar: &Path, error: io::Error) -> Diagnostic {
     if error.raw_os_error().is_some() {
         return failed(tar)(error);
     }
-    let mut magic = [0; 2];
-    let is_packed = std::fs::File::open(tar).and_then(|mut file| file.read_exact(&mut magic)).is_ok() && magic == GZIP;
+    let mut first = Vec::new();
+    std::fs::File::open(tar).and_then(|file| file.take(BLOCK_BYTES as u64).read_to_end(&mut first)).ok();
+    let is_packed = first.starts_with(&GZIP);
+    if !is_packed && first.len() == BLOCK_BYTES && is_label(tar::Header::from_byte_slice(&first)) {
+        let why = format!("{} begins with a volume label, which is not read", tar.display());
+        return Diagnostic::new("LW0804", why).hint("write it without --label");
+    }
     let (why, hint) = match is_packed {
         true => ("it is compressed".to_owned(), "gunzip -c FILE | leaseward config publish SET --tar -"),
         false => (error.to_string(), "write it again: a full disk or a broken pipe may have cut it off"),
     };
     Diagnostic::new("LW0804", format!("{} is no whole tar file: {why}", tar.display())).hint(hint)
+}
+
+/// Returns whether it is what GNU tar writes for `--label`: it has no size, so the crate gets no further.
+fn is_label(header: &tar::Header) -> bool {
+    header.entry_type().as_byte() == b'V' && header.as_old().size == [0; 12]
 }
 
 /// The crate says what it did, and keeps why that failed to itself.
@@ -196,10 +211,18 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
         }
         // Of a file that was named twice, GNU tar makes a link to itself, or to its other name once more.
         if kind.is_hard_link() {
-            if entry.link_name_bytes().and_then(|link| unpacked(&link)).is_some_and(|link| link == path) {
+            let other = entry.link_name_bytes().and_then(|link| unpacked(&link)).unwrap_or_default();
+            if other == path {
                 continue;
             }
-            std::fs::remove_file(to.join(&path)).ok();
+            let place = to.join(&path);
+            std::fs::remove_file(&place).ok();
+            // The crate would follow it, and it may lead to what comes later, or nowhere.
+            if let Ok(target) = std::fs::read_link(to.join(other)) {
+                std::fs::create_dir_all(place.parent().unwrap_or(to))?;
+                std::os::unix::fs::symlink(target, place)?;
+                continue;
+            }
         }
         entry.unpack_in(to)?;
     }
@@ -362,7 +385,12 @@ fn keyword(name: &str) -> String {
 
 /// Returns the extended attribute that a keyword is for, if it is one that any program may set.
 fn attribute(keyword: &[u8]) -> Option<String> {
-    let name = std::str::from_utf8(keyword).ok()?.strip_prefix(XATTR)?.replace("%3D", "=").replace("%25", "%");
+    let spelled = std::str::from_utf8(keyword).ok()?.strip_prefix(XATTR)?;
+    let is_bsdtars =
+        |name: &Cow<'_, str>| !name.contains('\0') && utf8_percent_encode(name, BSDTAR).to_string() == spelled;
+    let name = percent_decode_str(spelled).decode_utf8().ok().filter(is_bsdtars);
+    // GNU tar escapes two characters, and others none.
+    let name = name.map_or_else(|| spelled.replace("%3D", "=").replace("%25", "%"), Cow::into_owned);
     name.starts_with("user.").then_some(name)
 }
 

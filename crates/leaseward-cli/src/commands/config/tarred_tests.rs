@@ -27,6 +27,18 @@ fn what_tar_itself_writes_is_taken_from_a_pipe_with_files_named_twice_and_direct
 }
 
 #[test]
+fn a_second_name_of_a_link_that_leads_nowhere_is_taken_and_a_volume_label_is_named() {
+    let temp = tempfile::tempdir().unwrap();
+    let script = "mkdir d; ln -s nowhere a; ln -P a d/b; tar cf links.tar a d/b; tar cf label.tar --label=x a";
+    assert!(std::process::Command::new("sh").args(["-ec", script]).current_dir(&temp).status().unwrap().success());
+    let at = |name| temp.path().join(name);
+    unpack(&at("links.tar"), &at("to"), false).unwrap();
+    assert_eq!(std::fs::read_link(at("to/d/b")).unwrap(), Path::new("nowhere"));
+    let why = unpack(&at("label.tar"), &at("other"), false).unwrap_err().to_string();
+    assert!(why.contains("volume label"), "{why}");
+}
+
+#[test]
 fn attributes_come_back_from_a_tar_file_as_they_went_in() {
     let long = format!("{}/file", "deep".repeat(40));
     let want = BTreeMap::from([
@@ -50,6 +62,10 @@ fn attributes_of_the_system_and_damaged_headers_are_not_taken() {
     assert_eq!(attribute(b"SCHILY.xattr.security.selinux"), None);
     assert_eq!(attribute(b"SCHILY.acl.access"), None);
     assert_eq!(attribute(b"SCHILY.xattr.user.a"), Some("user.a".into()));
+    assert_eq!(attribute(b"SCHILY.xattr.user.%C3%A4%20%2520"), Some("user.ä %20".into()));
+    for literal in ["user.rate%de", "user.%41", "user.a%00b"] {
+        assert_eq!(attribute(format!("{XATTR}{literal}").as_bytes()).as_deref(), Some(literal));
+    }
     assert_eq!(extensions(b"9 path=a\n").unwrap(), [(b"path".to_vec(), b"a".to_vec())]);
     for bad in [b"11 path=a\n".as_slice(), b"x path=a\n", b"9 pathaa\n", b"9 path=aa", b"0 =\n", b"1 \n"] {
         assert!(extensions(bad).is_err(), "{}", String::from_utf8_lossy(bad));
