@@ -22,6 +22,22 @@ async fn stands(lab: &Lab, set: &str) -> Option<(String, u64)> {
 }
 
 #[tokio::test]
+async fn a_file_that_is_watched_is_printed_once_for_each_version() {
+    let lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
+    let put = |set, text| lab.works(&["config", "put", set, "a", "--text", text]);
+    put("app", "one;");
+    let seen = lab.dir().join("seen");
+    let mut watching = tokio::process::Command::from(lab.command(&["config", "get", "app", "a", "-w"]));
+    let _watching =
+        watching.stdout(fs::File::create(&seen).expect("a file")).kill_on_drop(true).spawn().expect("it starts");
+    let printed = async |_: &Lab| fs::read_to_string(&seen).ok();
+    lab.until("it is printed", printed, "one;".into()).await;
+    put("other", "no news of that file");
+    put("app", "two;");
+    lab.until("the next one is printed", printed, "one;two;".into()).await;
+}
+
+#[tokio::test]
 async fn a_check_that_hangs_is_shown_with_its_time_and_ends_by_itself() {
     let lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
     let gate = lab.dir().join("gate");

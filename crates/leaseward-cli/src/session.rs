@@ -107,7 +107,7 @@ impl Session {
         loop {
             let shown = async {
                 let after = self.revision().await?;
-                if stdout().is_terminal() && self.output != Output::JsonLines {
+                if self.repaints() {
                     printer::bytes(b"\x1b[H\x1b[2J");
                 }
                 Ok((after, once().await?))
@@ -120,6 +120,11 @@ impl Session {
             let changed = self.changed_within(after, again).await;
             trouble.pass(changed).await?;
         }
+    }
+
+    /// Returns whether what was shown is wiped before it is shown again.
+    pub(crate) fn repaints(&self) -> bool {
+        stdout().is_terminal() && self.output != Output::JsonLines
     }
 
     /// Returns the newest revision.

@@ -1,5 +1,6 @@
 //! Files of a set: reading, publishing, changing and comparing them.
 
+use std::cell::Cell;
 use std::io::{ErrorKind, Read, stdin};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -57,9 +58,29 @@ pub(super) async fn get(
     version: Option<u64>,
     key: Option<PathBuf>,
 ) -> Result<(), Diagnostic> {
-    let version = newest(session, set, version).await?;
+    let (key, shown) = (key_of(key)?, Cell::new(None));
+    session
+        .show(|| async {
+            let version = newest(session, set, version).await?;
+            // A reader gets a version once, whatever else happens in the cluster.
+            if shown.get() != Some(version) || session.repaints() {
+                show(session, (set, version), path.as_deref(), key.as_ref()).await?;
+                shown.set(Some(version));
+            }
+            Ok(())
+        })
+        .await
+}
+
+/// Prints a file of a version, or which ones it has.
+async fn show(
+    session: &Session,
+    (set, version): (&str, u64),
+    path: Option<&str>,
+    key: Option<&Key>,
+) -> Result<(), Diagnostic> {
     match path {
-        Some(path) => contents::show(session, (set, version), &path, key_of(key)?.as_ref()).await,
+        Some(path) => contents::show(session, (set, version), path, key).await,
         None => {
             let listing = listing(session, set, version).await?;
             let columns = [
