@@ -265,7 +265,10 @@ impl Api {
                 return Err(last);
             }
             // What was taken cannot be given back: another node would begin anew.
-            let broken = |error: reqwest::Error| Diagnostic::new("LW0501", format!("{address}: it broke off: {error}"));
+            let broken = |error: reqwest::Error| {
+                let hint = "that node's log says why, if it lives; --addr asks another one";
+                Diagnostic::new("LW0501", format!("{address}: it broke off: {error}")).hint(hint)
+            };
             while let Some(piece) = response.chunk().await.map_err(broken)? {
                 take(&piece)?;
             }

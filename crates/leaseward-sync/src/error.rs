@@ -77,7 +77,8 @@ pub enum Error {
     },
     /// The target directory holds files that Leaseward did not put there.
     #[error(
-        "{} was not made by Leaseward: move it away, empty it, or publish its content first", path.display()
+        "{} was not made by Leaseward, or the agent's data was lost since: move it away, empty it, or publish its content first",
+        path.display()
     )]
     TargetNotOurs {
         /// The target.

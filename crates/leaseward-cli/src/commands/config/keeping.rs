@@ -139,6 +139,7 @@ pub(super) async fn rollout(session: &Session, set: &str, action: RolloutAction)
         })?;
     match &found.rollout {
         Some(rollout) => note!("✓ {}", rollout_line(rollout)),
+        None if ask.action == SteerWord::Abort => note!("✓ {set} is what it was: v{} is for everybody", found.version),
         None => note!("✓ {set} v{} is for everybody", found.version),
     }
     Ok(())

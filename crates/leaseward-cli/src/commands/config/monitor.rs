@@ -116,9 +116,10 @@ fn says(member: &Value) -> String {
     }
     match (member["done"].as_u64(), member["total"].as_u64()) {
         (Some(done), Some(total)) if total > 0 => {
-            let eta = field(member, "eta");
-            let eta = if eta.is_empty() { String::new() } else { format!(", {eta} left") };
-            format!("{done} of {total} bytes ({} %){eta}", done * 100 / total)
+            let eta = crate::duration::parse(&field(member, "eta"));
+            let eta = eta.map_or_else(|_| String::new(), |eta| format!(", {:.0} s left", eta.as_secs_f64().ceil()));
+            let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
+            format!("{:.1} of {:.1} MiB ({} %){eta}", mib(done), mib(total), done * 100 / total)
         }
         _ => field(member, "why"),
     }
@@ -166,6 +167,13 @@ mod tests {
         member(json!({ "running": {
             "what": "check", "command": "true", "since": since, "lasting": lasting, "timeout": "1m",
         } }))
+    }
+
+    #[test]
+    fn a_fetch_is_told_in_figures_for_people() {
+        let fetches = |eta: Value| says(&json!({ "done": 2 << 20, "total": 16 << 20, "eta": eta }));
+        assert_eq!(fetches("22407ms".into()), "2.0 of 16.0 MiB (12 %), 23 s left");
+        assert_eq!(fetches(Value::Null), "2.0 of 16.0 MiB (12 %)");
     }
 
     #[test]
