@@ -70,8 +70,8 @@ async fn a_check_that_hangs_is_shown_with_its_time_and_ends_by_itself() {
     assert_eq!(member(&lab, "app").await.expect("it is there")["running"], Value::Null);
 
     // A reload is shown, too; both are killed when their time is over, and that is said.
-    fs::remove_file(&gate).expect("removed");
-    let script = format!("while test ! -e {}; do sleep 0.05; done", gate.display());
+    // The version before is loaded again and again: the last of these runs outlives its agent, and ends with the lab.
+    let script = "while test -d $LEASEWARD_TARGET; do sleep 0.05; done";
     let reload = format!("reload={{ command = [\"sh\", \"-c\", \"{script}\"], timeout = \"4s\" }}");
     lab.works(&["config", "policy", "app", "check=", &reload]);
     lab.works(&["config", "put", "app", "slow", "--text", "y", "--no-wait"]);
