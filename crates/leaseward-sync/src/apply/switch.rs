@@ -27,10 +27,7 @@ impl Applier {
         let Some(Ready { wanted, manifest, mut expected, exists, done, .. }) = self.ready.take() else {
             return Err(self.changed(&self.names.next));
         };
-        if !self.ignore.is_empty() {
-            // Before anything of programs is taken along.
-            self.refuse_mounts()?;
-        }
+        self.refuse_mounts()?;
         // Somebody may have put his own there since it was planned: a check or a load balancer may have taken long.
         self.refuse_target_of_others(&manifest)?;
         let before = *self.slots.state();
@@ -114,7 +111,7 @@ impl Applier {
 
     fn exchange(&mut self, exists: bool) -> Result<()> {
         self.steps.before(Step::Switch)?;
-        // Last: a check, or to take along what programs write, may have lasted a while.
+        // Once more: to take along what programs write may have lasted a while.
         self.refuse_mounts()?;
         if exists {
             self.parent.exchange(&self.names.next, &self.names.live)?;
