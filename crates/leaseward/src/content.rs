@@ -6,11 +6,13 @@
 //!
 //! `ready.rs` prepares a commit, `quorum.rs` gives voters what is too large for it, `forward.rs` begins with that early, `held.rs` knows what may
 //! build on deltas alone, `deltas.rs` gives members what changed, `catch_up.rs` makes what was committed and forgets what nothing names,
-//! `arrivals.rs` has them wait for each other, within bounds, rather than bring the same blob, `room.rs` keeps a full disk from fetching in vain.
+//! `arrivals.rs` has them wait for each other, within bounds, rather than bring the same blob, `room.rs` keeps a full disk from fetching in vain,
+//! `elsewhere.rs` reads what that has no room for.
 
 mod arrivals;
 mod catch_up;
 mod deltas;
+mod elsewhere;
 mod forward;
 mod held;
 mod promises;

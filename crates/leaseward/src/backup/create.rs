@@ -2,22 +2,27 @@
 //!
 //! Must stay true: it is one moment of the state, as new as the question; nothing that this moment names is collected here on the
 //! way, however long that is; memory holds a few pieces and the names of blobs, whatever the
-//! size. An error ends the stream without its end, so nobody takes it for whole.
+//! size; it needs no room on this disk. An error ends the stream without its end, so nobody takes it for whole.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::io::{self, Write};
+use std::path::Path;
 use std::sync::Arc;
 
+use leaseward_raft::Frames;
 use leaseward_raft::clock::wall_millis;
-use leaseward_state::config::Version;
+use leaseward_state::config::{Digest, Version};
 use leaseward_state::{Revision, State, UnixMillis};
+use leaseward_sync::{DigestSet, frame, manifest};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::format::{Head, Writer};
 use crate::content::QuorumContent;
 use crate::error::Result;
+use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN};
 
 /// Bytes of a piece.
 const PIECE_BYTES: usize = 256 << 10;
@@ -70,13 +75,12 @@ impl QuorumContent {
         for record in state.records() {
             writer.record(&record)?;
         }
-        let mut written = HashSet::new();
+        // Apart, as a file may hold the very bytes of a manifest.
+        let (mut trees, mut written) = (DigestSet::default(), DigestSet::default());
         for (_, set) in state.sets() {
             // Ascending, so that what a delta builds on is here before it.
-            for version in set.versions.values() {
-                if !written.contains(&version.manifest) {
-                    self.write_version(&mut writer, version, &mut written, handle)?;
-                }
+            for version in set.versions.values().filter(|version| trees.insert(version.manifest)) {
+                self.write_version(&mut writer, version, &mut written, handle)?;
             }
         }
         writer.finish()?.flush_last()
@@ -86,27 +90,54 @@ impl QuorumContent {
         &self,
         writer: &mut Writer<Pieces>,
         version: &Version,
-        written: &mut HashSet<leaseward_state::config::Digest>,
+        written: &mut DigestSet,
         handle: &Handle,
     ) -> io::Result<()> {
-        let failed = |error: crate::Error| io::Error::other(error.to_string());
-        handle.block_on(self.version(version, None)).map_err(failed)?;
-        let tree = handle.block_on(self.manifest(version.manifest)).map_err(failed)?;
-        for digest in std::iter::once(version.manifest).chain(tree.chunk_names()) {
-            if !written.insert(digest) {
-                continue;
+        if let Err(error) = handle.block_on(self.version(version, None)) {
+            info!(version = version.number, %error, "what is not here comes into the backup from other nodes");
+        }
+        let mut chunks = BTreeSet::new();
+        self.read_through([version.manifest], handle, |name, stored| {
+            let plain = frame::unpack(name, stored, Path::new("a manifest"));
+            chunks = plain.and_then(|plain| manifest::decode(&plain)).map_err(io::Error::other)?.chunk_names();
+            if written.insert(name) { writer.blob(name, stored) } else { Ok(()) }
+        })?;
+        let new = chunks.into_iter().filter(|digest| written.insert(*digest));
+        self.read_through(new, handle, |digest, stored| writer.blob(digest, stored))
+    }
+
+    /// Gives `take` each of these blobs in its stored form. What had no room here, or is damaged, comes from other nodes.
+    fn read_through(
+        &self,
+        digests: impl IntoIterator<Item = Digest>,
+        handle: &Handle,
+        mut take: impl FnMut(Digest, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut lacking = Vec::new();
+        for digest in digests {
+            match self.store().get_frame(digest) {
+                Ok(stored) => take(digest, &stored)?,
+                Err(_) => lacking.push(digest),
             }
-            let stored = match self.store().get_frame(digest) {
-                Ok(stored) => stored,
-                // Damaged here: another voter has it.
-                Err(_) => {
-                    handle.block_on(self.get(digest)).map_err(failed)?;
-                    self.store().get_frame(digest).map_err(|error| io::Error::other(error.to_string()))?
-                }
-            };
-            writer.blob(digest, &stored)?;
+        }
+        while !lacking.is_empty() {
+            let frames = handle.block_on(self.frames_once_made(&lacking)).map_err(io::Error::other)?;
+            frames.iter().try_for_each(|(digest, stored)| take(*digest, stored.as_slice()))?;
+            let taken: DigestSet = frames.iter().map(|(digest, _)| *digest).collect();
+            lacking.retain(|digest| !taken.contains(digest));
         }
         Ok(())
+    }
+
+    /// As [`QuorumContent::frames_elsewhere`]. Others may make a version from its delta only now that they are asked for it.
+    async fn frames_once_made(&self, digests: &[Digest]) -> Result<Frames> {
+        let until = Instant::now() + MADE_WITHIN;
+        loop {
+            match self.frames_elsewhere(digests).await {
+                Err(_) if Instant::now() < until => sleep(MADE_LOOK_EACH).await,
+                done => return done,
+            }
+        }
     }
 }
 

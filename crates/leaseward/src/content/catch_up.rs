@@ -5,7 +5,6 @@
 //! manifest, if none of them names it and it was not promised to anybody lately.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
@@ -17,14 +16,14 @@ use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Digest, Version};
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{SetName, State};
-use leaseward_sync::{BlobStore, delta, frame, manifest};
+use leaseward_sync::{BlobStore, delta, manifest};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
+use super::QuorumContent;
 use super::promises::Promises;
 use super::ready::make;
-use super::{PEER_WITHIN, QuorumContent};
 use crate::error::Result;
 use crate::limits::{COLLECT_EACH, DELTA_WITHIN, MAKE_AFTER, MAKE_AFTER_MEMBERS, SETTLE_AFTER};
 
@@ -264,7 +263,7 @@ impl QuorumContent {
         let mut needed = HashSet::new();
         for digest in self.lacking(&all).await {
             // What it names may be here all the same.
-            needed.extend(self.named_by(digest).await?);
+            needed.extend(self.manifest_elsewhere(digest).await?.chunk_names());
             named.remove(&digest);
         }
         for state in self.states_of_backups() {
@@ -275,23 +274,6 @@ impl QuorumContent {
         }
         let promises = Arc::clone(&self.promises);
         self.with(move |store| sweep(store, &named, needed, &promises)).await
-    }
-
-    /// Returns what a manifest names that is not here, as another node has it. Keeps nothing.
-    async fn named_by(&self, name: Digest) -> Result<Vec<Digest>> {
-        for id in self.others().into_iter().chain(self.others_who_do_not_vote()) {
-            let ask = Ask::GetFrames(vec![name]);
-            let Ok(Answer::Frames { frames, .. }) = self.replica.ask(id, Purpose::Bulk, &ask, PEER_WITHIN).await else {
-                continue;
-            };
-            for (_, bytes) in frames.into_iter().filter(|(digest, _)| *digest == name) {
-                let plain = frame::unpack(name, bytes.as_slice(), Path::new("what a node gave"));
-                if let Ok(tree) = plain.and_then(|plain| manifest::decode(&plain)) {
-                    return Ok(tree.chunk_names().into_iter().collect());
-                }
-            }
-        }
-        Err(super::nobody_has(&[name], 1, name))
     }
 
     /// Has nothing collected here that this state names, for as long as somebody has it.

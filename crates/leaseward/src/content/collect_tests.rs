@@ -2,6 +2,7 @@
 //! what few versions keep is enough to make the newest one of.
 
 use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
 
 use leaseward_raft::{Blobs, Frames, Giver, Later, Replica, Settings, Start, Timing};
 use leaseward_state::Command;
@@ -137,10 +138,8 @@ async fn what_a_version_names_that_is_committed_meanwhile_stays_on_a_quorum() {
 async fn a_voter_whose_disk_is_full_does_not_ask_again_until_it_has_more_room() {
     let voters = Voters::three().await;
     let (giver, roomy) = (&voters.contents[0], &voters.contents[2]);
-    let (names, set) = (put(&giver.store, "it does not fit"), SetName::new("app").unwrap());
-    let publish = PublishSet { set, parent: None, manifest: names[0], files: 1, bytes: 15, delta: None };
-    let command = Command::Publish { sets: vec![publish], author: "ann".into(), message: String::new() };
-    voters.replicas[0].propose(command.into()).await.unwrap();
+    let names = put(&giver.store, "it does not fit");
+    commit(&voters, "app", names[0]).await;
     let state = roomy.replica.read().await.unwrap().state;
     let store = Arc::new(BlobStore::open(&voters.dir.path().join("full")).unwrap().with_floor(u64::MAX));
     let full = QuorumContent { store, ..roomy.clone() };
@@ -153,6 +152,48 @@ async fn a_voter_whose_disk_is_full_does_not_ask_again_until_it_has_more_room() 
     assert!(!was_asked().await, "what it is given is thrown away");
     put(&giver.store, "it does not fit");
     assert!(roomy.complete(&state, &mut Seen::new()).await, "the same voter, with more room");
+    voters.stop().await;
+}
+
+/// Commits a version whose content one voter was given.
+async fn commit(voters: &Voters, set: &str, manifest: Digest) {
+    let set = PublishSet { set: SetName::new(set).unwrap(), parent: None, manifest, files: 1, bytes: 15, delta: None };
+    let command = Command::Publish { sets: vec![set], author: "ann".into(), message: String::new() };
+    voters.replicas[0].propose(command.into()).await.unwrap();
+}
+
+/// Returns how many blobs a backup has, which must be whole.
+async fn blobs_of_backup(voters: &Voters, content: &QuorumContent) -> u64 {
+    let (mut backup, mut bytes) = (content.backup().await.unwrap(), Vec::new());
+    while let Some(piece) = backup.pieces.recv().await {
+        bytes.extend(piece.unwrap());
+    }
+    let file = voters.dir.path().join("backup");
+    std::fs::write(&file, bytes).unwrap();
+    crate::backup::verify(&file).unwrap().blobs
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_whose_disk_is_full_makes_a_whole_backup() {
+    let voters = Voters::three().await;
+    for (set, giver) in ["one", "other"].into_iter().zip(&voters.contents) {
+        commit(&voters, set, put(&giver.store, set)[0]).await;
+    }
+    let store = Arc::new(BlobStore::open(&voters.dir.path().join("full")).unwrap().with_floor(u64::MAX));
+    let full = QuorumContent { store, ..voters.contents[2].clone() };
+    assert_eq!(blobs_of_backup(&voters, &full).await, 4);
+    voters.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_has_the_files_of_a_version_whose_manifest_is_a_file_of_another_one() {
+    let voters = Voters::some(1).await;
+    let content = &voters.contents[0];
+    let [named, _] = put(&content.store, "only the second set has it");
+    let text = String::from_utf8(content.store.get(named).unwrap()).unwrap();
+    commit(&voters, "a", put(&content.store, &text)[0]).await;
+    commit(&voters, "b", named).await;
+    assert_eq!(blobs_of_backup(&voters, content).await, 3);
     voters.stop().await;
 }
 

@@ -1,0 +1,56 @@
+//! Reading what other nodes hold, where this voter cannot keep it: its disk is full.
+//!
+//! Must stay true: nothing is kept; what is returned was asked for, and is what its name says.
+
+use std::path::Path;
+
+use leaseward_raft::Frames;
+use leaseward_raft::net::wire::{Answer, Ask, Purpose};
+use leaseward_state::config::{Digest, Manifest};
+use leaseward_sync::limits::FRAMES_ASKED_MAX;
+use leaseward_sync::{DigestSet, frame, manifest};
+
+use super::{PEER_WITHIN, QuorumContent, failed, nobody_has};
+use crate::error::Result;
+
+impl QuorumContent {
+    /// Returns some of the first of these blobs in their stored form, each once: what fits the answer of one node.
+    ///
+    /// # Errors
+    /// [`crate::Error::Failed`] with `LW0801` if nobody gives any.
+    pub(crate) async fn frames_elsewhere(&self, digests: &[Digest]) -> Result<Frames> {
+        let Some(first) = digests.first() else { return Ok(Frames::new()) };
+        let asked = &digests[..digests.len().min(FRAMES_ASKED_MAX)];
+        let ask = Ask::GetFrames(asked.to_vec());
+        for id in self.others().into_iter().chain(self.others_who_do_not_vote()) {
+            let Ok(Answer::Frames { mut frames, .. }) = self.replica.ask(id, Purpose::Bulk, &ask, PEER_WITHIN).await
+            else {
+                continue;
+            };
+            let mut left: DigestSet = asked.iter().copied().collect();
+            let verified = self.with(move |_| {
+                frames.retain(|(digest, bytes)| {
+                    frame::verify(*digest, bytes.as_slice(), Path::new("what a node gave")).is_ok()
+                        && left.remove(digest)
+                });
+                Ok(frames)
+            });
+            let frames = verified.await?;
+            if !frames.is_empty() {
+                return Ok(frames);
+            }
+        }
+        Err(nobody_has(asked, digests.len(), *first))
+    }
+
+    /// Returns a manifest as another node has it.
+    ///
+    /// # Errors
+    /// As [`Self::frames_elsewhere`], and [`crate::Error::Failed`] for what is no manifest.
+    pub(super) async fn manifest_elsewhere(&self, name: Digest) -> Result<Manifest> {
+        let frames = self.frames_elsewhere(&[name]).await?;
+        let (_, bytes) = frames.first().ok_or_else(|| nobody_has(&[name], 1, name))?;
+        let plain = frame::unpack(name, bytes.as_slice(), Path::new("what a node gave"));
+        plain.and_then(|plain| manifest::decode(&plain)).map_err(failed)
+    }
+}
