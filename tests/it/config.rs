@@ -121,7 +121,7 @@ async fn a_bad_version_stops_at_its_canary_and_everybody_goes_back_by_himself() 
     let who: Vec<_> = events.iter().filter(refused).map(|event| event["data"]["machine"].to_string()).collect();
     assert_eq!(who, ["\"m1\""], "nobody but the canary ever saw it");
     let history = lab.works(&["config", "history", "app"]);
-    assert!(history.contains("back to v2: v3 1 of its members refused it: m1 (LW0811"), "{history}");
+    assert!(history.contains("back to v2: v3 refused by 1 of its members: m1 (LW0811"), "{history}");
 
     // Who waits for what was published is not told that all is well.
     for condition in ["config/app=synced", "config/app=synced@3"] {
@@ -310,6 +310,11 @@ async fn many_small_changes_are_one_version_and_nobody_overwrites_another() {
     fs::write(dir.join("users/9.toml"), "by hand").expect("written");
     let (code, said, _) = lab.run(&["config", "verify", "users", "--dir", dir.to_str().expect("text")]);
     assert_eq!((code, said.trim()), (Some(1), "content  users/9.toml"));
+    // What programs write themselves is no difference, as it is no drift.
+    let _socket = std::os::unix::net::UnixListener::bind(dir.join("s.sock")).expect("bound");
+    lab.works(&["config", "policy", "users", "ignore=[\"*.sock\", \"users/9.toml\"]"]);
+    let (code, _, note) = lab.run(&["config", "verify", "users", "--dir", dir.to_str().expect("text")]);
+    assert!(code == Some(0) && note.contains("not compared: *.sock, users/9.toml"), "{note}");
 }
 
 #[tokio::test]

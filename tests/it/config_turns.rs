@@ -265,6 +265,25 @@ async fn a_machine_whose_agent_died_in_a_reload_stays_out_though_another_version
 }
 
 #[tokio::test]
+async fn a_machine_whose_agent_died_in_a_reload_is_out_before_any_voter_answers() {
+    let (mut lab, checks) = serving().await;
+    let reload = Reload::of_app(&lab);
+    lab.works(&["config", "put", "app", "page", "--text", "v1"]);
+    fs::write(&reload.hangs, "").expect("written");
+    published(&lab, "app", &[("page", "v2")]);
+    reload.has_begun(2).await;
+    lab.kill_agent(0);
+    lab.kill_voter(0);
+    lab.start_machine(0);
+    eventually("it listens", async || tokio::net::TcpStream::connect(("127.0.0.1", checks)).await.is_ok()).await;
+    assert_eq!(checked(checks).await, "drain\n");
+    fs::remove_file(&reload.hangs).expect("removed");
+    lab.start_voter(0);
+    eventually("it serves", async || checked(checks).await == "ready up\n").await;
+    assert_eq!(reload.times(), 3);
+}
+
+#[tokio::test]
 async fn a_set_that_is_removed_keeps_its_machine_out_until_its_reload_is_over_and_no_longer() {
     let (lab, checks) = serving().await;
     let reload = Reload::of_app(&lab);

@@ -275,6 +275,9 @@ pub const DRIFTS_REPORTED_MAX: usize = 20;
 /// A fetch that lasts no longer is not spoken of.
 pub const PROGRESS_AFTER: Duration = Duration::from_millis(200);
 
+/// While a check runs it is looked this often whether its version is still wanted.
+pub const AWAITED_LOOK_EACH: Duration = Duration::from_millis(100);
+
 /// A check or reload that lasts no longer is not spoken of.
 pub const STEP_SHOWN_AFTER: Duration = Duration::from_secs(2);
 

@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 pub(crate) use left::end_left;
 
-use crate::limits::OUTPUT_BYTES_MAX;
+use crate::limits::{AWAITED_LOOK_EACH, OUTPUT_BYTES_MAX};
 
 /// What stands for the new tree in a command.
 const TREE: &str = "{tree}";
@@ -51,6 +51,11 @@ impl Run<'_> {
     /// # Errors
     /// Why it did not succeed, with the last of what it said.
     pub(crate) fn to_end(&self) -> Result<(), String> {
+        self.as_long_as(&|| true).map(drop)
+    }
+
+    /// As [`Self::to_end`]; it is killed once it no longer `is_awaited`, and then false is returned.
+    pub(crate) fn as_long_as(&self, is_awaited: &dyn Fn() -> bool) -> Result<bool, String> {
         let tree = self.tree.display().to_string();
         let names_tree = self.names_tree();
         let argv: Vec<String> = self.hook.command.iter().map(|word| word.replace(TREE, &tree)).collect();
@@ -83,12 +88,13 @@ impl Run<'_> {
         // The ends that the program has are its own now.
         drop(command);
         let said = std::thread::spawn(move || last_of(&mut output));
-        let outcome = child.and_then(|child| wait(child, Duration::from_millis(self.hook.timeout_ms), &note));
+        let within = Duration::from_millis(self.hook.timeout_ms);
+        let outcome = child.and_then(|child| wait(child, within, is_awaited, &note));
         drop(note);
         drop(place);
         // A daemon that it left running may hold the pipe: it is not waited for.
         let said = match outcome {
-            Ok(()) => return Ok(()),
+            Ok(has_ended) => return Ok(has_ended),
             Err(_) => settled(said),
         };
         outcome.map_err(|why| {
@@ -153,7 +159,8 @@ impl Drop for Place<'_> {
     }
 }
 
-fn wait(mut child: Child, within: Duration, note: &left::Note) -> Result<(), String> {
+/// Returns true if it succeeded, and false if it was killed as nobody awaits it.
+fn wait(mut child: Child, within: Duration, is_awaited: &dyn Fn() -> bool, note: &left::Note) -> Result<bool, String> {
     let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
     if let Some(leader) = group {
         note.is(leader);
@@ -165,15 +172,22 @@ fn wait(mut child: Child, within: Duration, note: &left::Note) -> Result<(), Str
         ended.send(()).ok();
         status
     });
-    let in_time = waiting.recv_timeout(within).is_ok();
+    let (mut left, mut in_time, mut is_called_off) = (within, false, false);
+    while !(left.is_zero() || in_time || is_called_off) {
+        let step = left.min(AWAITED_LOOK_EACH);
+        left -= step;
+        in_time = waiting.recv_timeout(step).is_ok();
+        is_called_off = !in_time && !is_awaited();
+    }
     if !in_time && let Some(group) = group {
         // It may have ended this very moment.
         let _ = kill_process_group(group, Signal::KILL);
     }
     let status = waiter.join().map_err(|_| "its waiter panicked".to_owned())?.map_err(|error| error.to_string())?;
     match (in_time, status.code()) {
+        _ if is_called_off => Ok(false),
         (false, _) => Err(format!("it took longer than {} ms and was killed", within.as_millis())),
-        (true, Some(0)) => Ok(()),
+        (true, Some(0)) => Ok(true),
         (true, Some(code)) => Err(format!("it exited with {code}")),
         (true, None) => Err(format!("it was ended: {status}")),
     }

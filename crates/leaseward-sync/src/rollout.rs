@@ -221,7 +221,7 @@ fn refused(state: &State, name: &SetName, failed: &BTreeSet<MachineName>) -> Str
         _ => None,
     });
     let said = said.map_or_else(String::new, |why| format!(" ({why})"));
-    format!("{} of its members refused it: {}{said}", failed.len(), names.join(", "))
+    format!("refused by {} of its members: {}{said}", failed.len(), names.join(", "))
 }
 
 struct Member<'a> {

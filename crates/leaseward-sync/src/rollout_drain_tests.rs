@@ -80,7 +80,7 @@ fn an_order_that_nobody_asked_for_is_stopped_by_nobody() {
         assert_eq!(cluster.step(0), machine);
         cluster.report(machine, 2, SyncState::Rejected { version: 3, why: "no".into() });
     }
-    assert!(cluster.step(0).starts_with("halt: 2 of its members refused it"));
+    assert!(cluster.step(0).starts_with("halt: refused by 2 of its members"));
 }
 
 #[test]

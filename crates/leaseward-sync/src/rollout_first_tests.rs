@@ -29,7 +29,7 @@ fn a_first_version_that_its_canary_refuses_stands_still_until_a_better_one_comes
     let mut cluster = Cluster::first(&MACHINES, DrainRule::Never, rule);
     assert_eq!(cluster.step(0), "m1");
     cluster.report("m1", 0, SyncState::Rejected { version: 1, why: "no".into() });
-    assert_eq!(cluster.step(0), "halt: 1 of its members refused it: m1 (no)");
+    assert_eq!(cluster.step(0), "halt: refused by 1 of its members: m1 (no)");
     let m2 = name("m2");
     let wanted = cluster.state.wanted_sets(&m2).map(|(_, wanted)| (wanted.live.is_some(), wanted.staged.is_some()));
     assert_eq!(wanted.collect::<Vec<_>>(), [(false, true)], "others know of it, and do not switch");

@@ -247,7 +247,7 @@ fn one_failure_too_many_stops_it_or_takes_everybody_back() {
     let mut cluster = Cluster::new(&["a", "b", "c"], rule.clone());
     assert_eq!(cluster.step(0), "a");
     cluster.refuses("a");
-    assert_eq!(cluster.step(0), "halt: 1 of its members refused it: a (no)");
+    assert_eq!(cluster.step(0), "halt: refused by 1 of its members: a (no)");
     assert_eq!(cluster.step(1_000_000), "wait", "nobody else got it");
     let steer = leaseward_state::config::rollout::Steer::Resume;
     cluster.done(Command::SteerRollout { set: app(), version: 2, steer, by: "ann".into() });
@@ -258,7 +258,7 @@ fn one_failure_too_many_stops_it_or_takes_everybody_back() {
     cluster.refuses("a");
     assert_eq!(cluster.step(0), "b c", "one may fail");
     cluster.refuses("c");
-    assert_eq!(cluster.step(0), "back: 2 of its members refused it: a, c (no)");
+    assert_eq!(cluster.step(0), "back: refused by 2 of its members: a, c (no)");
     let set = cluster.state.set(&app()).unwrap();
     assert_eq!((set.head, set.bad.contains_key(&2), set.rollout.is_none()), (3, true, true));
     assert_eq!(set.newest().unwrap().manifest, set.versions[&1].manifest);

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use leaseward_state::{MachineName, SetName};
-use leaseward_sync::member::had_sets;
+use leaseward_sync::member::{cut_short, had_sets};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -82,7 +82,7 @@ struct Now {
     /// The sets that the last agent here knew of, if the machine was ready by then.
     known_before: Option<BTreeSet<SetName>>,
     /// Sets that kept the machine out under the last agent, until this one has looked at them.
-    bare_before: BTreeSet<SetName>,
+    out_before: BTreeSet<SetName>,
     /// What is noted for the next one.
     bare: BTreeSet<SetName>,
     checkers: Checkers,
@@ -106,7 +106,7 @@ impl Readiness {
             introduced,
             added,
             known_before,
-            bare_before: bare.clone(),
+            out_before: &bare | &cut_short(&data.join("sync")),
             bare,
             ..Now::default()
         };
@@ -131,7 +131,7 @@ impl Readiness {
         if !now.introduced || now.sets_ask_until.is_some_and(|until| until > Instant::now()) {
             return Some("the machine is new and has yet to hear what it is to have".to_owned());
         }
-        let out = now.out.union(&now.bare_before);
+        let out = now.out.union(&now.out_before);
         let out: Vec<&str> = match set {
             None => out.map(SetName::as_str).collect(),
             Some(set) => out.chain(&now.lacking).map(SetName::as_str).filter(|out| *out == set).take(1).collect(),
@@ -172,7 +172,7 @@ impl Readiness {
         let added = now.added.clone();
         now.added.retain(|set| known.contains(set));
         now.lacking.retain(|set| known.contains(set));
-        now.bare_before.retain(|set| known.contains(set));
+        now.out_before.retain(|set| known.contains(set));
         // Where nothing was noted, what an agent hears first may have been due long before it was started.
         let before = now.known.replace(known.clone()).or_else(|| now.known_before.take());
         if let Some(before) = &before
@@ -194,7 +194,7 @@ impl Readiness {
     /// Notes for the next agent which sets keep the machine out for want of a version.
     fn note_bare(&self) {
         let mut now = self.now();
-        let bare = now.out.intersection(&now.lacking).chain(&now.bare_before).cloned().collect();
+        let bare = now.out.intersection(&now.lacking).chain(&now.out_before).cloned().collect();
         if self.asked && now.bare != bare {
             write_sets(&self.bare_at, &bare);
             now.bare = bare;
@@ -358,7 +358,7 @@ impl Readiness {
     /// As [`leaseward_sync::member::Gate::has_version`].
     pub(crate) fn has_version(&self, set: &SetName, has: bool) {
         let mut now = self.now();
-        now.bare_before.remove(set);
+        now.out_before.remove(set);
         // The last word of a set may come after it was removed.
         if has || now.known.as_ref().is_some_and(|known| !known.contains(set)) {
             now.lacking.remove(set);

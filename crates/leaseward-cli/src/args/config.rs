@@ -82,7 +82,7 @@ pub(crate) enum ConfigCommand {
         #[arg(long, value_name = "FILE")]
         key: Option<PathBuf>,
     },
-    /// Says whether a directory holds exactly a version of a set. Exits with 1 if it does not.
+    /// Says whether a directory holds a version of a set, but for what the set ignores. Exits with 1 if it does not.
     #[command(
         after_help = "Examples:\n  leaseward config verify app --dir ./etc/app\n  leaseward config verify app --dir ./etc/app --version 1"
     )]

@@ -259,12 +259,21 @@ impl SetPolicy {
         })
     }
 
-    /// Writes the TOML form.
+    /// Writes the TOML form. A key that has no value stands in a comment at its top, with an example.
     ///
     /// # Errors
     /// A [`Problem`] for values that TOML cannot hold; none of ours is one.
     pub fn to_toml(&self) -> Result<String, Box<Problem>> {
-        toml::to_string_pretty(self).map_err(|error| super::server_spec::invalid(error.to_string()))
+        let text = toml::to_string_pretty(self).map_err(|error| super::server_spec::invalid(error.to_string()))?;
+        let examples = [
+            (self.check.is_none(), r#"check = { command = ["nginx", "-t"], timeout = "30s" }"#),
+            (self.reload.is_none(), r#"reload = { command = ["nginx", "-s", "reload"], timeout = "30s" }"#),
+            (self.key.is_none(), r#"key = "FINGERPRINT""#),
+            (self.owner.is_none(), r#"owner = "user:group""#),
+            (self.quota.is_none(), "quota = 100000000"),
+        ];
+        let unset = examples.into_iter().filter(|(is_unset, _)| *is_unset);
+        Ok(unset.map(|(_, example)| format!("# not set: {example}\n")).chain([text]).collect())
     }
 }
 
@@ -364,6 +373,15 @@ mod tests {
         let wrong = SetPolicy::from_toml("drift = \"report\"\nscan_eech = \"5s\"\n").unwrap_err();
         assert_eq!(wrong.code, "LW0103");
         assert!(wrong.detail.contains("line 2") && wrong.detail.contains("scan_eech"), "{}", wrong.detail);
+    }
+
+    #[test]
+    fn every_key_is_shown_and_the_examples_of_those_without_a_value_can_be_read() {
+        let shown = SetPolicy::default().to_toml().unwrap();
+        let all = SetPolicy::from_toml(&shown.replace("# not set: ", "")).unwrap();
+        assert!(all.check.is_some() && all.reload.is_some(), "{shown}");
+        assert!(all.key.is_some() && all.owner.is_some() && all.quota.is_some(), "{shown}");
+        assert!(!all.to_toml().unwrap().contains('#'));
     }
 
     #[test]

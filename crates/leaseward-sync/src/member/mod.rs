@@ -30,7 +30,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
 use self::cache::Room;
-use self::task::{Now, SetTask};
+use self::task::{Due, Now, SetTask};
 use crate::apply::{SetDirs, is_record};
 use crate::inplace::LIVE;
 use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES};
@@ -265,6 +265,13 @@ impl MemberConfig {
 #[must_use]
 pub fn had_sets(state_dir: &Path) -> bool {
     inside(&state_dir.join(SETS)).any(|set| live_at(&set).is_some())
+}
+
+/// Returns the sets in whose reload the last agent died while its machine was out of its load balancers: programs may have half of it.
+#[must_use]
+pub fn cut_short(state_dir: &Path) -> BTreeSet<SetName> {
+    let sets = inside(&state_dir.join(SETS)).filter(|set| Due::at(set.clone()).was_cut_short());
+    sets.filter_map(|set| SetName::new(set.file_name()?.to_str()?).ok()).collect()
 }
 
 /// Returns when a version was made live last of the set that keeps its state in this directory, if any ever was.

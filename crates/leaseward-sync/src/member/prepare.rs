@@ -121,8 +121,14 @@ impl Member {
 
 impl Prepared {
     /// Writes the version beside the live one and runs the set's check over it. Blocks. What had no room here is fetched as long as
-    /// `goes_on`.
-    pub(crate) fn stage(&self, opened: &Opened, member: &Member, goes_on: &dyn Fn() -> bool) -> Result<()> {
+    /// `goes_on`. The check runs as long as it `is_awaited`; otherwise nothing is staged, and false is returned.
+    pub(crate) fn stage(
+        &self,
+        opened: &Opened,
+        member: &Member,
+        goes_on: &dyn Fn() -> bool,
+        is_awaited: &dyn Fn() -> bool,
+    ) -> Result<bool> {
         let mut disk = opened.disk.lock().unwrap_or_else(PoisonError::into_inner);
         let live = disk.live_files()?;
         let from_live = |digest| match live.as_ref().map(|live| live.read(digest)) {
@@ -152,7 +158,7 @@ impl Prepared {
             found
         };
         disk.stage(self.wanted, &self.manifest, &mut source, &opened.cache)?;
-        let Some(hook) = &member.spec.check else { return Ok(()) };
+        let Some(hook) = &member.spec.check else { return Ok(true) };
         let tree = disk.staged_tree()?;
         let before = disk.live().map_or(0, |live| live.version);
         let target = disk.target();
@@ -171,24 +177,24 @@ impl Prepared {
         };
         let checked = if disk.is_whole() || run.names_tree() {
             let _running = member.running.begin(SetStep::Check, hook);
-            run.to_end()
+            run.as_long_as(is_awaited)
         } else {
             // At the set's own path it would see the old files, and pass for nothing.
             Err("its layout is \"files\", so the new version stands as a whole at {tree} only: name that in `check.command`".to_owned())
         };
-        if checked.is_ok()
+        if checked == Ok(true)
             && let Err(error) = disk.take_back_own()
         {
             disk.unstage()?;
             return Err(error);
         }
-        checked.map_err(|why| {
-            // What failed its check is not kept: the next attempt begins anew.
-            if let Err(error) = disk.unstage() {
-                tracing::warn!(set = %member.set, %error, "what was refused cannot be removed");
-            }
-            Error::CheckFailed { why: format!("{why}{lacks}") }
-        })
+        // What has not passed its check is not kept: the next attempt begins anew.
+        if checked != Ok(true)
+            && let Err(error) = disk.unstage()
+        {
+            tracing::warn!(set = %member.set, %error, "what was refused cannot be removed");
+        }
+        checked.map_err(|why| Error::CheckFailed { why: format!("{why}{lacks}") })
     }
 }
 

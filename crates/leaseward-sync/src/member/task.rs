@@ -1,6 +1,6 @@
 //! One set on this machine: from what is live to what is wanted, and what somebody changed by hand meanwhile.
 //!
-//! Must stay true: a switch that has begun is waited for; a fetch is given up as soon as something else is wanted.
+//! Must stay true: a switch that has begun is waited for; a fetch or a check is given up as soon as something else is wanted.
 //! After a failure it waits and tries again, longer each time and never longer than the limit. A version that can never
 //! be applied, or that its reload refused, is not tried again until an operator asks or something else is wanted.
 //! A version whose reload fails is taken back at once.
@@ -41,7 +41,7 @@ use crate::patterns::Patterns;
 use crate::program::end_left;
 use crate::render::{self, Facts};
 use crate::secret::Keys;
-use due::Due;
+pub(super) use due::Due;
 use staying::Stays;
 
 /// The open set. Locked on blocking threads only.
@@ -350,7 +350,6 @@ impl SetTask {
         }
         let opened = self.open(want).await?;
         let is_of_use = self.is_of_use();
-        self.gate.has_version(&self.set, is_of_use);
         if !is_of_use && want.spec.drain != DrainRule::Never && self.now.leaves.is_none() {
             self.lack();
         }
@@ -359,6 +358,8 @@ impl SetTask {
             self.now.is_out = true;
             self.gate.leave(&self.set, Duration::ZERO).await;
         }
+        // Only now: it ends what kept the machine out under the last agent.
+        self.gate.has_version(&self.set, is_of_use);
         // The first attempt of this run is no request: it was answered by an earlier one, or there was none.
         let asked = self.now.attempt.replace(want.attempt).is_some_and(|last| last != want.attempt);
         if asked {
@@ -446,7 +447,9 @@ impl SetTask {
             return self.settle(want, goal, opened).await;
         }
         let is_news = self.is_news(&prepared, opened).await;
-        self.stage(want, &prepared, opened).await?;
+        if !self.stage(want, &prepared, opened).await? {
+            return Ok(Outcome::Superseded);
+        }
         let drains = is_news && self.drains(want);
         // What comes now may take its time.
         if drains {

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use leaseward_state::config::SyncState;
-use leaseward_state::config::spec::{DrainRule, Layout};
+use leaseward_state::config::spec::{DrainRule, Layout, SetHook};
 use leaseward_sync::limits::UNDONE_AT_ONCE;
 
 use super::world::*;
@@ -28,6 +28,62 @@ async fn a_check_that_says_no_keeps_the_old_version_and_is_asked_again() {
     world.keep("app", |spec| spec.check = script("grep -q bad {tree}/a"));
     world.applied("app", 2).await;
     assert_eq!(world.read("app/a"), "bad");
+}
+
+/// Returns a check that notes each file that it is run for, and hangs over a bad one while `hangs` is there.
+fn hanging(world: &World) -> Option<SetHook> {
+    let (runs, hangs) = (world.path("runs"), world.temp.path().join("hangs"));
+    fs::write(&hangs, "").unwrap();
+    let (runs, hangs) = (runs.display(), hangs.display());
+    let text =
+        format!("cat {{tree}}/a >> {runs}; while grep -q bad {{tree}}/a && test -e {hangs}; do sleep 0.05; done");
+    script(&text).map(|hook| SetHook { timeout_ms: 3_600_000, ..hook })
+}
+
+#[tokio::test]
+async fn a_check_that_hangs_is_called_off_once_nobody_waits_for_its_word() {
+    let mut world = World::new();
+    let begin = |world: &World, number| {
+        world.keep("app", |spec| (spec.drain, spec.check) = (DrainRule::First, hanging(world)));
+        world.want("app", world.voter.publish(number, &[("a", &format!("bad{number} "))]));
+    };
+    begin(&world, 1);
+    world.until_file("runs", "bad1 ").await;
+    assert!(world.gate.is_shut());
+    world.wanted.send_modify(BTreeMap::clear);
+    world.gate.opens().await;
+    assert!(!world.path(".app.leaseward-next").exists(), "what nobody has checked is left on the disk");
+
+    begin(&world, 2);
+    world.until_file("runs", "bad1 bad2 ").await;
+    world.want("app", world.voter.publish(3, &[("a", "good ")]));
+    world.applied("app", 3).await;
+
+    begin(&world, 4);
+    world.until_file("runs", "bad1 bad2 good bad4 ").await;
+    world.keep("app", |spec| spec.check = hook(&["true"]));
+    world.applied("app", 4).await;
+
+    begin(&world, 5);
+    world.until_file("runs", "bad1 bad2 good bad4 bad5 ").await;
+    world.stop().await;
+    assert_eq!(world.read("app/a"), "bad4 ");
+    assert!(!world.seen.iter().any(|report| matches!(report.state, SyncState::Rejected { .. })), "{:?}", world.story());
+}
+
+#[tokio::test]
+async fn a_check_goes_on_when_the_turn_of_its_version_comes() {
+    let mut world = World::new();
+    world.keep("app", |spec| spec.check = hanging(&world));
+    let one = world.voter.publish(1, &[("a", "bad")]);
+    world.order("app", |wanted| wanted.staged = Some(one));
+    world.until_file("runs", "bad").await;
+    world.want("app", one);
+    // That is said long after it was looked whether it is awaited.
+    world.until(|report| matches!(report.state, SyncState::Running { .. })).await;
+    assert_eq!(world.read("runs"), "bad");
+    fs::remove_file(world.temp.path().join("hangs")).unwrap();
+    world.applied("app", 1).await;
 }
 
 #[tokio::test]

@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_http::model::{FileEntry, FileKind, ManifestListing};
 use leaseward_state::config::{BadPath, Manifest, ManifestEntry, ManifestNode, Xattrs};
-use leaseward_sync::{digest_of, write_xattrs};
+use leaseward_sync::patterns::Patterns;
+use leaseward_sync::{digest_of, scan_some, write_xattrs};
 use serde_json::json;
 
 use super::contents::{Contents, key_of};
@@ -215,14 +216,16 @@ pub(super) async fn verify(
     key: Option<PathBuf>,
 ) -> Result<u8, Diagnostic> {
     let key = key_of(key)?;
+    let policy = policy(session, set).await?;
     if key.is_some() {
-        fits(set, &policy(session, set).await?, key.as_ref())?;
+        fits(set, &policy, key.as_ref())?;
     }
     let version = newest(session, set, version).await?;
-    let listing = listing(session, set, version).await?;
-    let place = dir.to_owned();
+    let mut listing = listing(session, set, version).await?;
+    let (place, ignored) = (dir.to_owned(), Patterns::new(&policy.ignore).map_err(refused)?);
     let xattrs = listing.entries.iter().any(|entry| entry.xattrs.is_some());
-    let scanned = tokio::task::spawn_blocking(move || leaseward_sync::scan_some(&place, xattrs, &|_| true))
+    listing.entries.retain(|entry| !ignored.ignores(&entry.path));
+    let scanned = tokio::task::spawn_blocking(move || scan_some(&place, xattrs, &|path| !ignored.ignores(path)))
         .await
         .map_err(|error| Diagnostic::new("LW0600", error.to_string()))?
         .map_err(refused)?;
@@ -260,6 +263,9 @@ pub(super) async fn verify(
         }
     }
     match differences.len() {
+        0 if !policy.ignore.is_empty() => {
+            note!("✓ {} is {set} v{version}; not compared: {}", dir.display(), policy.ignore.join(", "));
+        }
         0 => note!("✓ {} is {set} v{version}", dir.display()),
         count => note!("✖ {} differs from {set} v{version} in {count} paths", dir.display()),
     }

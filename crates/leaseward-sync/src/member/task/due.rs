@@ -17,13 +17,18 @@ const NAME: &str = "reload-due";
 /// An empty file that is there while a reload runs for which the machine has left its load balancer.
 const OUT: &str = "reload-out";
 
-pub(super) struct Due {
+pub(in crate::member) struct Due {
     state_dir: PathBuf,
 }
 
 impl Due {
     pub(super) fn of(dirs: &SetDirs) -> Self {
-        Self { state_dir: dirs.state_dir.clone() }
+        Self::at(dirs.state_dir.clone())
+    }
+
+    /// Returns the notes of the set that keeps its state in this directory.
+    pub(in crate::member) fn at(state_dir: PathBuf) -> Self {
+        Self { state_dir }
     }
 
     fn path(&self) -> PathBuf {
@@ -57,7 +62,7 @@ impl Due {
     }
 
     /// Returns whether an agent died in a reload while its machine was out. One that failed is due, too, and was not cut short.
-    pub(super) fn was_cut_short(&self) -> bool {
+    pub(in crate::member) fn was_cut_short(&self) -> bool {
         self.is_noted() && self.state_dir.join(OUT).exists()
     }
 

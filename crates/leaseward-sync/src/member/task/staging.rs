@@ -28,8 +28,10 @@ impl SetTask {
             return Ok(Outcome::Settled);
         }
         let Some(prepared) = self.fetch(want, staged, opened).await? else { return Ok(Outcome::Superseded) };
-        if let Err(failure) = self.stage(want, &prepared, opened).await {
-            return Ok(Outcome::Failed(failure));
+        match self.stage(want, &prepared, opened).await {
+            Ok(true) => {}
+            Ok(false) => return Ok(Outcome::Superseded),
+            Err(failure) => return Ok(Outcome::Failed(failure)),
         }
         self.now.said = None;
         self.report(SyncState::OnDisk { version: staged.number }).await;
@@ -113,18 +115,22 @@ impl SetTask {
         }
     }
 
+    /// Writes a version beside the live one and has it checked. Returns false if its check was called off: nobody waits for its word.
     pub(super) async fn stage(
         &mut self,
         want: &WantedSet,
         prepared: &Prepared,
         opened: &Opened,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
         let (member, prepared, opened) = (self.member(want), prepared.clone(), opened.clone());
         let (running, version) = (member.running.clone(), prepared.wanted.version);
         let (watching, set, want, is_all_here) =
             (self.wanted.clone(), self.set.clone(), want.clone(), prepared.is_all_here);
-        let goes_on = move || watching.has_changed().is_ok() && watching.borrow().get(&set) == Some(&want);
-        let staged = blocking(move || prepared.stage(&opened, &member, &goes_on));
+        let staged = blocking(move || {
+            let now = || watching.has_changed().ok().and_then(|_| watching.borrow().get(&set).cloned());
+            let is_awaited = || now().is_some_and(|now| awaits_check(&now, &want, version));
+            prepared.stage(&opened, &member, &|| now().as_ref() == Some(&want), &is_awaited)
+        });
         match self.telling(&running, version, staged).await {
             // Nobody gives what had no room here before: that says nothing of the version, and is said if it lasts.
             Err(error @ Error::BlobMissing { .. }) if !is_all_here => {
@@ -133,4 +139,10 @@ impl SetTask {
             staged => Ok(staged?),
         }
     }
+}
+
+/// Returns whether the check of a version, begun for what was wanted `then`, still counts. It does where only its turn has come.
+fn awaits_check(now: &WantedSet, then: &WantedSet, number: u64) -> bool {
+    let it = |want: &WantedSet| want.live.into_iter().chain(want.staged).find(|version| version.number == number);
+    it(now) == it(then) && now.spec.check == then.spec.check
 }

@@ -39,7 +39,9 @@ impl SetTask {
         }
         // What was changed may have been the only copy on this machine.
         let Some(prepared) = self.fetch(want, goal, opened).await? else { return Ok(Outcome::Superseded) };
-        self.stage(want, &prepared, opened).await?;
+        if !self.stage(want, &prepared, opened).await? {
+            return Ok(Outcome::Superseded);
+        }
         self.switch(want, goal, opened).await?;
         Ok(Outcome::Settled)
     }

@@ -176,7 +176,9 @@ impl SetTask {
         opened: &Opened,
     ) -> Result<(), Failure> {
         let Some(prepared) = self.fetch(want, goal, opened).await? else { return Ok(()) };
-        self.stage(want, &prepared, opened).await?;
+        if !self.stage(want, &prepared, opened).await? {
+            return Ok(());
+        }
         let switched = match !self.drains(want) || self.leave_for(goal, want).await {
             true => self.switch_or_again(want, goal, opened).await,
             false => Ok(Outcome::Superseded),
