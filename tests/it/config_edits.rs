@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use leaseward_raft::limits::PRINTED_WITHIN;
 use leaseward_tests::{Lab, Plan, eventually, is_root};
 use rustix::fs::XattrFlags;
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -102,6 +104,14 @@ async fn who_edits_a_set_has_it_for_himself_until_he_ends_or_dies() {
     let done = child.wait_with_output().expect("it ends");
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     assert_eq!(lab.works(&["config", "get", "app", "app.conf"]), "of first\n");
+
+    // Ctrl-C, which a terminal gives to him and his editor: the next one need not wait.
+    let stopped = Editor::new(&lab, "stopped");
+    let mut child = stopped.command(&lab, "dan").process_group(0).spawn().expect("it starts");
+    lab.until("the editor is open", async |_| Some(stopped.dir.join("open").exists()), true).await;
+    kill_process_group(Pid::from_child(&child), Signal::INT).expect("they are alive");
+    assert!(!child.wait().expect("it ends").success());
+    assert_eq!(lab.list_at(0, "/v1/leases?prefix=config-edit/").await, Some(Vec::new()));
 
     // He is killed: nobody renews, and after its time to live the set is free again. What he wrote is nowhere.
     let third = Editor::new(&lab, "third");

@@ -378,3 +378,29 @@ async fn a_clone_of_a_member_gets_no_requests_beside_its_original() {
     eventually("no version would reach it", async || checked(of_clone).await == "drain\n").await;
     assert_eq!(checked(checks).await, "ready up\n");
 }
+
+#[tokio::test]
+async fn servers_of_a_drained_machine_stop_when_load_balancers_have_heard_it_and_sessions_have_ended() {
+    let (checks, service) = (free_port(), std::net::TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let address = service.local_addr().expect("an address");
+    let serves = format!("readiness = \"127.0.0.1:{checks}\"\nsession_ports = [{}]", address.port());
+    let lab = lab(&[serves, String::new()]).await;
+    let file = lab.dir().join("web.toml");
+    fs::write(&file, "command = [\"sleep\", \"1000\"]\ncandidates = [\"m1\", \"m2\"]\n").expect("written");
+    lab.works(&["server", "apply", "-f", file.to_str().expect("text")]);
+    eventually("it serves", async || checked(checks).await == "ready up\n").await;
+    // Nobody waits for sessions where the machine is not drained.
+    let session = (std::net::TcpStream::connect(address).expect("connected"), service.accept().expect("accepted"));
+    lab.works(&["server", "restart", "web"]);
+
+    let id = lab.works(&["machine", "drain", "m1", "-m", "firmware", "--no-wait", "-o", "name"]);
+    let operation = format!("op/{}", id.trim().trim_start_matches("op/"));
+    let is_over = |within: &str| lab.run(&["wait", &operation, "--timeout", within]).0 == Some(0);
+    drop(session);
+    assert!(!is_over("1s"), "its load balancer still sends requests");
+    let session = (std::net::TcpStream::connect(address).expect("connected"), service.accept().expect("accepted"));
+    eventually("it is told", async || checked(checks).await == "drain\n").await;
+    assert!(!is_over("1s"), "a session is open");
+    drop(session);
+    assert!(is_over("30s"));
+}

@@ -324,6 +324,16 @@ impl Write {
         self.if_version
     }
 
+    /// Returns the version that a new one is to follow, as the body or the headers say.
+    pub(crate) fn parent(&self, said: Option<u64>) -> Result<Option<u64>, Fault> {
+        match (said, self.if_version) {
+            (Some(said), Some(tag)) if said != tag => {
+                Err(problem::of(Code::Invalid, format!("`parent` is {said}, and the headers say {tag}")).into())
+            }
+            (said, tag) => Ok(said.or(tag)),
+        }
+    }
+
     /// Refuses a version where none can be checked, so that nobody believes it was.
     pub(crate) fn without_version(&self) -> Result<(), Fault> {
         match self.if_version {

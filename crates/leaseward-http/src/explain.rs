@@ -396,8 +396,8 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
     let set = state.set(name)?;
     let members: Vec<MemberSync> =
         state.members_of(name, set).map(|(at, machine)| view::member(state, name, set, at, machine)).collect();
-    let applied =
-        members.iter().filter(|member| member.applied == set.head && member.phase == SyncPhase::Applied).count();
+    let is_live = |member: &&MemberSync| matches!(member.phase, SyncPhase::Applied | SyncPhase::Disabled);
+    let applied = members.iter().filter(is_live).filter(|member| member.applied == set.head).count();
     let sentence = match (applied, members.len()) {
         _ if set.head == 0 => format!("{name} has no version yet."),
         (_, 0) => format!("{name} v{} has no members: no machine has the labels it asks for.", set.head),
@@ -440,7 +440,8 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
     for (machine, pin) in &set.pins {
         let who = machine.as_ref().map_or("every member".to_owned(), ToString::to_string);
         let place = pin.version.map_or("what it has".to_owned(), |version| format!("v{version}"));
-        says.because(format!("{} keeps {who} at {place}: {}", pin.by, pin.why));
+        let why = if pin.why.is_empty() { String::new() } else { format!(": {}", pin.why) };
+        says.because(format!("{} keeps {who} at {place}{why}", pin.by));
     }
     for member in members.iter().filter(|member| member.phase != SyncPhase::Applied) {
         says.fact(&member.machine, member_text(member));

@@ -243,11 +243,14 @@ fn names<'m, 'a: 'm>(some: impl Iterator<Item = &'m Member<'a>>) -> Vec<MachineN
 struct Members<'a> {
     /// By ascending names, without those that an operator keeps somewhere.
     all: Vec<Member<'a>>,
+    /// Whether one of those others has not had its turn.
+    pinned_follow: bool,
 }
 
 impl<'a> Members<'a> {
     fn of(state: &'a State, name: &'a SetName, set: &'a ConfigSet, rollout: &Rollout) -> Self {
-        let free = state.members_of(name, set).filter(|(machine, _)| set.pin_of(machine).is_none());
+        let (free, pinned): (Vec<_>, Vec<_>) =
+            state.members_of(name, set).partition(|(machine, _)| set.pin_of(machine).is_none());
         let member = |(machine_name, machine): (&'a MachineName, &'a Machine)| Member {
             name: machine_name,
             machine,
@@ -267,7 +270,8 @@ impl<'a> Members<'a> {
                 })
             }),
         };
-        Self { all: free.map(member).collect() }
+        let pinned_follow = pinned.iter().any(|(machine, _)| !rollout.released.contains(*machine));
+        Self { all: free.into_iter().map(member).collect(), pinned_follow }
     }
 
     fn on_their_way(&self) -> impl Iterator<Item = &Member<'a>> {
@@ -312,7 +316,7 @@ impl<'a> Members<'a> {
         let released = || self.all.iter().filter(|member| member.released);
         released().count() <= first as usize
             && released().any(|member| !member.connected)
-            && self.all.iter().any(|member| !member.released)
+            && (self.pinned_follow || self.all.iter().any(|member| !member.released))
     }
 
     fn canaries(&self, rule: &RolloutRule) -> Vec<MachineName> {

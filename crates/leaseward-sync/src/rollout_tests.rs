@@ -171,6 +171,8 @@ impl Cluster {
 mod drains;
 #[path = "rollout_first_tests.rs"]
 mod first;
+#[path = "rollout_pin_tests.rs"]
+mod pins;
 
 #[test]
 fn who_is_canary_in_place_of_one_that_was_removed_is_waited_for_like_the_first() {

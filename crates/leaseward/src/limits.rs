@@ -173,6 +173,9 @@ pub const COLLECT_EACH: Duration = Duration::from_secs(600);
 /// Load balancers that are answered at one time: a probe takes milliseconds.
 pub const CHECKS_AT_ONCE: usize = 256;
 
+/// Servers of a machine that is drained stop after this at the latest, whatever sessions are left.
+pub const DRAINED_WITHIN: Duration = Duration::from_secs(60);
+
 /// A load balancer that did not ask for so long asks no more.
 pub const CHECKER_GONE: Duration = Duration::from_secs(15);
 

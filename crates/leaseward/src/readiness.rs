@@ -20,15 +20,18 @@ use leaseward_sync::member::{cut_short, had_sets};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
 use self::checkers::{Checker, Checkers};
 use crate::client::Client;
-use crate::limits::{CHECKS_AT_ONCE, SESSIONS_LOOK_EACH};
+use crate::limits::{CHECKS_AT_ONCE, DRAINED_WITHIN, SESSIONS_LOOK_EACH};
 
 /// A load balancer that says nothing first gets the agent check's answer after this.
 const SPEAKS_WITHIN: Duration = Duration::from_millis(50);
+
+/// How a probe by HTTP begins. The last one is HAProxy's, unless it is told another.
+const METHODS: [&str; 3] = ["GET ", "HEAD ", "OPTIONS "];
 
 /// An answer to a load balancer has arrived, and its last request before it, after this.
 const ON_THEIR_WAY: Duration = Duration::from_millis(100);
@@ -70,8 +73,8 @@ struct Now {
     lacking: BTreeSet<SetName>,
     /// The cluster says that another machine has this one's name: nothing new comes here.
     is_refused: bool,
-    /// An operator empties the machine.
-    drained: bool,
+    /// Since when this agent knows that an operator empties the machine.
+    drained: Option<Instant>,
     /// Whether the machine ever heard what it is to have. Until then it is of no use to anybody.
     introduced: bool,
     /// Sets may still ask a new machine to leave until then.
@@ -102,7 +105,7 @@ impl Readiness {
         let bare_at = data.join("bare");
         let bare = read_sets(&bare_at).unwrap_or_default();
         let now = Now {
-            drained: drained_at.exists(),
+            drained: drained_at.exists().then(Instant::now),
             introduced,
             added,
             known_before,
@@ -122,7 +125,7 @@ impl Readiness {
     #[must_use]
     pub fn why_not(&self, set: Option<&str>) -> Option<String> {
         let now = self.now();
-        if now.drained {
+        if now.drained.is_some() {
             return Some("the machine is drained".to_owned());
         }
         if now.is_refused {
@@ -212,7 +215,7 @@ impl Readiness {
             return;
         }
         loop {
-            let known = self.now().drained;
+            let known = self.now().drained.is_some();
             match client.is_drained(&machine, known).await {
                 Ok(drained) if drained != known => {
                     info!(drained, "load balancers are told whether this machine is drained");
@@ -227,8 +230,37 @@ impl Readiness {
         }
     }
 
+    /// Returns whether load balancers can ask at all.
+    pub(crate) fn is_asked(&self) -> bool {
+        self.asked
+    }
+
+    /// Waits, if the machine is drained, until load balancers have heard it and its sessions have ended: for [`DRAINED_WITHIN`] since it
+    /// heard of it at most. Cancel safe.
+    pub(crate) async fn is_left_if_drained(&self, client: &Client, machine: &MachineName) {
+        let known = self.now().drained;
+        // What follows from a drain may be heard before it. Whichever question is wrong is answered at once.
+        let asked = async {
+            tokio::select! {
+                said = client.is_drained(machine, true) => said,
+                said = client.is_drained(machine, false) => said,
+            }
+        };
+        if known.is_none() && !matches!(timeout(ASKED_AGAIN_AFTER, asked).await, Ok(Ok(true))) {
+            return;
+        }
+        info!("servers stop once load balancers have heard of the drain, and sessions have ended");
+        let left = async {
+            while !self.now().checkers.all_stay_away() {
+                sleep(SESSIONS_LOOK_EACH).await;
+            }
+            self.sessions_end().await;
+        };
+        timeout_at(known.unwrap_or_else(Instant::now) + DRAINED_WITHIN, left).await.ok();
+    }
+
     fn set_drained(&self, drained: bool) {
-        self.now().drained = drained;
+        self.now().drained = drained.then(Instant::now);
         let kept = if drained { std::fs::write(&self.drained_at, "") } else { std::fs::remove_file(&self.drained_at) };
         if let Err(error) = kept
             && error.kind() != std::io::ErrorKind::NotFound
@@ -273,7 +305,7 @@ impl Readiness {
         };
         let asked = String::from_utf8_lossy(&asked[..length]);
         let line = asked.lines().next().unwrap_or_default();
-        let path = line.split(' ').nth(1).filter(|_| line.starts_with("GET ") || line.starts_with("HEAD "));
+        let path = line.split(' ').nth(1).filter(|_| METHODS.iter().any(|method| line.starts_with(method)));
         let answer = match path {
             None => {
                 let out = self.tell(None).is_some();
@@ -310,16 +342,18 @@ impl Readiness {
         stream.shutdown().await.ok();
     }
 
-    async fn sessions_end(&self, set: &SetName) {
-        while !self.now().checkers.stay_away(set) {
+    async fn is_left_for(&self, set: &SetName) {
+        // Without ports nobody can say when sessions ended: the whole time is theirs.
+        while self.ports.is_empty() || !self.now().checkers.stay_away(set) {
             sleep(SESSIONS_LOOK_EACH).await;
         }
+        self.sessions_end().await;
+    }
+
+    /// Waits for them, once load balancers have been told to stay away.
+    async fn sessions_end(&self) {
         // The answer is on its way, and a request that was sent just before it, too.
         sleep(ON_THEIR_WAY).await;
-        // Without ports nobody can say when they ended: the whole time is theirs.
-        if self.ports.is_empty() {
-            std::future::pending::<()>().await;
-        }
         while sessions(&self.ports) > 0 {
             sleep(SESSIONS_LOOK_EACH).await;
         }
@@ -378,7 +412,7 @@ impl Readiness {
         if first {
             info!(%set, "this machine leaves its load balancer");
         }
-        timeout(within, self.sessions_end(set)).await.ok();
+        timeout(within, self.is_left_for(set)).await.ok();
     }
 
     /// Puts the machine back, as far as this set is concerned.
@@ -407,14 +441,14 @@ fn sessions(ports: &[u16]) -> usize {
 }
 
 fn open_in(table: &Path, ports: &[u16]) -> usize {
-    /// `TCP_ESTABLISHED`, as the kernel writes it.
-    const ESTABLISHED: &str = "01";
+    /// `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, as the kernel writes them: who has said all may still wait for the answer.
+    const OPEN: [&str; 2] = ["01", "08"];
     let Ok(text) = std::fs::read_to_string(table) else { return 0 };
     let is_ours = |line: &&str| {
         let mut fields = line.split_whitespace().skip(1);
         let (local, state) = (fields.next().unwrap_or_default(), fields.nth(1).unwrap_or_default());
         let port = local.rsplit(':').next().and_then(|port| u16::from_str_radix(port, 16).ok());
-        state == ESTABLISHED && port.is_some_and(|port| ports.contains(&port))
+        OPEN.contains(&state) && port.is_some_and(|port| ports.contains(&port))
     };
     text.lines().skip(1).filter(is_ours).count()
 }
@@ -449,9 +483,13 @@ mod tests {
         let serving = tokio::spawn(Arc::clone(&readiness).serve(listener));
         assert_eq!(ask(checks, "").await, "ready up\n");
         assert!(ask(checks, "GET /readyz HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 200"));
+        assert!(ask(checks, "OPTIONS /readyz HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 200"));
 
-        let session = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-        let (accepted, _) = service.accept().await.unwrap();
+        let mut session = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+        let (mut accepted, _) = service.accept().await.unwrap();
+        session.shutdown().await.unwrap();
+        assert_eq!(accepted.read(&mut [0]).await.unwrap(), 0);
+        assert_eq!(sessions(&[port]), 1, "it has said all, and waits for the answer");
         let set = SetName::new("app").unwrap();
         let leaving = tokio::spawn({
             let (readiness, set) = (Arc::clone(&readiness), set.clone());

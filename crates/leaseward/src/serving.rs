@@ -7,6 +7,7 @@
 //! the session cannot be renewed, servers get the stop signal a stop budget before their deadline; the kernel ends what
 //! is left at the deadline.
 
+mod leaving;
 mod outcomes;
 mod prepare;
 mod sets;
@@ -84,6 +85,11 @@ enum Step {
         outcome: Result<Certificate, leaseward_node::Error>,
         report: bool,
     },
+    /// Load balancers and sessions are in the way of its stop no more.
+    Left {
+        server: ServerName,
+        token: FencingToken,
+    },
     /// Nothing more is to be done about it.
     Told,
     Prepared {
@@ -111,6 +117,8 @@ struct Here {
     ended: BTreeMap<ServerName, FencingToken>,
     /// Starts that are under way, with their tokens: a stop calls them off.
     starting: BTreeMap<ServerName, FencingToken>,
+    /// Those that are to stop, and whether load balancers and sessions let them.
+    leaving: BTreeMap<(ServerName, FencingToken), bool>,
     /// Starts that were not possible yet.
     put_off: BTreeMap<ServerName, PutOff>,
     /// The copies elsewhere for whose loss we make ready, or are ready.
@@ -287,6 +295,7 @@ impl Serving<'_> {
                     }
                     None => self.start(view, here, steps, order),
                 },
+                Action::Stop { .. } if !self.may_stop(order, here, steps) => {}
                 Action::Stop { grace_ms } => {
                     let mode = StopMode::Graceful { grace: Duration::from_millis(*grace_ms) };
                     self.stop(here, steps, &order.server, order.token, mode, true);

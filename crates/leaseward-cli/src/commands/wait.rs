@@ -112,6 +112,9 @@ async fn with_reason(session: &Session, name: &str, late: Diagnostic) -> Diagnos
     let asked = async { absent(session.api.get::<ConfigSet>(Route::set(name)?).await) };
     let why = match asked.await {
         Ok(Some(set)) if set.members == 0 => "the set has no members".to_owned(),
+        Ok(Some(set)) if set.pins.iter().any(|pin| pin.machine.is_none()) => {
+            format!("every member is pinned, so none is waited for: leaseward config unpin {name}")
+        }
         Ok(Some(set)) => format!("{} of its {} members have v{}", set.in_sync, set.members, set.version),
         Ok(None) => return late.why("the set does not exist"),
         Err(_) => return late,

@@ -41,7 +41,7 @@ async fn adopt(
     }
     // A member that is kept at an older version, or whose turn has not come, knows nothing of the newest one.
     let it_has = || state.sync(&set, &machine).map(|sync| sync.applied);
-    let parent = write.version().or(body.parent).or_else(it_has);
+    let parent = write.parent(body.parent)?.or_else(it_has);
     if let (Some(expected), Some(found)) = (parent, state.set(&set))
         && expected != found.head
     {

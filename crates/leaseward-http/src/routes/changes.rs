@@ -48,7 +48,7 @@ async fn change(
     if body.changes.is_empty() {
         return Err(problem::of(Code::Invalid, "`changes` names no file").into());
     }
-    let asked = write.version().or(body.parent);
+    let asked = write.parent(body.parent)?;
     let state = api.read_now().await?;
     if let Some(answer) = again(&api, &write, &state, &set) {
         return answer;
@@ -122,12 +122,16 @@ fn apply(
     let before = files.get(&path).cloned();
     let below = format!("{path}/");
     if change.remove {
-        let count = files.len();
-        files.retain(|other, _| *other != path && !other.starts_with(&below));
-        if files.len() == count {
+        let said = [&change.content, &change.base64, &change.target, &change.mode];
+        if change.blob.is_some() || said.iter().any(|said| said.is_some()) {
+            return Err(problem::of(Code::Invalid, format!("{path}: `remove` goes with nothing else")).into());
+        }
+        if files.remove(&path).is_none() {
             let detail = format!("config/{set} has no {path} that could be removed");
             return Err(problem::of(Code::NotFound, detail).into());
         }
+        // `0` follows `/`.
+        files.extract_if(below..format!("{path}0"), |_, _| true).for_each(drop);
         return Ok(());
     }
     if files.range(below.clone()..).next().is_some_and(|(other, _)| other.starts_with(&below)) {

@@ -76,7 +76,7 @@ async fn remove(
     Ok(At(revision, StatusCode::NO_CONTENT))
 }
 
-/// Keeps new servers away from a machine. Those that run there go on.
+/// Keeps new servers away from a machine. Those that run there go on. One that is drained stays so.
 #[utoipa::path(
     post, path = "/v1/machines/{name}/cordon", params(("name" = String, Path)), request_body = model::Cordon,
     responses((status = 200, body = Machine))
@@ -89,7 +89,9 @@ async fn cordon(
     Body(body): Body<model::Cordon>,
 ) -> Result<At<Response>, Fault> {
     let quarantine = body.quarantine;
-    let revision = set_cordon(&api, &machine, &write, Some(of(&api, body, false, quarantine))).await?;
+    let state = api.read_now().await?;
+    let drains = state.machine(&name(&machine)?).and_then(|found| found.cordoned.as_ref()).is_some_and(|it| it.drains);
+    let revision = set_cordon(&api, &machine, &write, Some(of(&api, body, drains, quarantine))).await?;
     shown(&api, &machine, revision)
 }
 

@@ -42,13 +42,7 @@ async fn publish(
     Body(body): Body<Publish>,
 ) -> Result<At<Response>, Fault> {
     let set: SetName = name(&set)?;
-    let parent = match (body.parent, write.version()) {
-        (Some(said), Some(tag)) if said != tag => {
-            let detail = format!("`parent` is {said}, and the headers say {tag}");
-            return Err(problem::of(Code::Invalid, detail).into());
-        }
-        (said, tag) => said.or(tag),
-    };
+    let parent = write.parent(body.parent)?;
     let manifest = digest(&body.manifest)?;
     if write.dry_run {
         return Err(tried(&api, &write, set, parent, manifest, body.size).await);

@@ -236,6 +236,10 @@ async fn versions_are_listed_read_and_rolled_back() {
     ask(new.json(&json!({ "manifest": manifest }))).await.problem(412, "LW0412");
     let twice = cluster.request("POST", "/v1/configs/app/publish").header("if-match", "\"v2\"");
     ask(twice.json(&json!({ "manifest": manifest, "parent": 1 }))).await.problem(422, "LW0101");
+    let twice = cluster.request("POST", "/v1/configs/app/changes").header("if-match", "\"v2\"");
+    ask(twice.json(&json!({ "changes": [{ "path": "a", "content": "" }], "parent": 1 }))).await.problem(422, "LW0101");
+    let both = json!({ "changes": [{ "path": "conf.d/app.toml", "content": "", "remove": true }] });
+    cluster.post("/v1/configs/app/changes", both).await.problem(422, "LW0101");
 
     cluster.post("/v1/configs/app/rollback", json!({ "to": 9 })).await.problem(404, "LW0404");
     let stale = cluster.request("POST", "/v1/configs/app/rollback").header("if-match", "\"v1\"");

@@ -12,7 +12,7 @@ use crate::refusal::Refusal;
 use crate::state::State;
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 12;
+pub const FEATURE_LEVEL: u32 = 13;
 
 /// From this level on an agent's session is superseded, and its sweep believed, by those that come after the last one only
 /// ([`crate::session::Incarnation::follows`]). Earlier releases drew their instances by lot.
@@ -82,6 +82,13 @@ pub(super) const FIRST_GOES_ROUND: u32 = 11;
 /// From this level on a set that a restored cluster makes is numbered above what one of that name may have had after the backup. Earlier
 /// releases began with 1.
 pub(super) const NEW_SETS_GO_ON: u32 = 11;
+
+/// From this level on a pinned member counts as one that lacks the version which goes round, and one that is let go meanwhile stays where it
+/// was kept until its turn. Earlier releases took a version for good once everybody else was pinned, and gave it to them all at once.
+pub(crate) const PINS_PROVE_NOTHING: u32 = 13;
+
+/// From this level on a machine that is removed takes its pins along. Earlier releases kept the next one of its name from its config.
+pub(super) const PINS_GO_WITH_MACHINES: u32 = 13;
 
 impl Command {
     /// Returns the feature level that this command came with.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Outcome;
-use super::feature::{INCARNATIONS_COUNTED, PROFILES_FOLLOW};
+use super::feature::{INCARNATIONS_COUNTED, PINS_GO_WITH_MACHINES, PROFILES_FOLLOW};
 use super::session::check_ttl;
 use crate::command::{OpenMachine, Reply};
 use crate::event::Event;
@@ -252,6 +252,12 @@ impl State {
         });
         if let Some((server, _)) = unfenced {
             return Err(in_use(format!("the death of server/{server} on it is not proven")));
+        }
+        if self.feature_level >= PINS_GO_WITH_MACHINES {
+            let pinning = self.sets.iter().filter(|(_, set)| set.pins.contains_key(&Some(name.clone())));
+            for set in pinning.map(|(set, _)| set.clone()).collect::<Vec<_>>() {
+                self.pin_set(&set, Some(name), None, events)?;
+            }
         }
         let synced: Vec<_> = self.syncs.keys().filter(|(_, machine)| machine == name).cloned().collect();
         for key in synced {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::Outcome;
 use super::config::no_set;
-use super::feature::{DRAINS_IN_TURN, FIRST_GOES_ROUND, LIVE_IS_GOOD, PINS_OF_THE_GONE};
+use super::feature::{DRAINS_IN_TURN, FIRST_GOES_ROUND, LIVE_IS_GOOD, PINS_OF_THE_GONE, PINS_PROVE_NOTHING};
 use super::machine::not_found as no_machine;
 use crate::command::Reply;
 use crate::config::Version;
@@ -84,11 +84,30 @@ impl State {
             Some(pin) => set.pins.insert(machine.cloned(), pin.clone()),
             None => set.pins.remove(&machine.cloned()),
         };
+        if let (Some(lifted), None) = (&before, pin) {
+            self.keep_until_their_turn(name, &mut set, machine, lifted);
+        }
         if before.as_ref() != pin {
             self.store_set(name, set);
             events.push(Event::SetPinned { set: name.clone(), machine: machine.cloned(), pin: pin.cloned() });
         }
         Ok(Reply::Done)
+    }
+
+    /// Has those who are let go during a rollout stay where the pin kept them: what it began from may be what they were kept from.
+    fn keep_until_their_turn(&self, name: &SetName, set: &mut ConfigSet, of: Option<&MachineName>, lifted: &Pin) {
+        let Some(rollout) = set.rollout.as_ref().filter(|_| self.feature_level >= PINS_PROVE_NOTHING) else { return };
+        let mut rollout = Rollout::clone(rollout);
+        for (machine, _) in self.members_of(name, set) {
+            let is_let_go = of.is_none_or(|of| of == machine) && set.pin_of(machine).is_none();
+            let has = lifted.version.or_else(|| Some(self.sync(name, machine)?.applied));
+            match has.filter(|has| is_let_go && !rollout.released.contains(machine) && set.versions.contains_key(has)) {
+                Some(has) if has == rollout.base => drop(rollout.kept.remove(machine)),
+                Some(has) => drop(rollout.kept.insert(machine.clone(), has)),
+                None => {}
+            }
+        }
+        set.rollout = Some(Arc::new(rollout));
     }
 
     /// Asks members to begin anew with a set: to look at every file, and to try again what they refused.

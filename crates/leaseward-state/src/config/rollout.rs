@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::spec::SetSpec;
 use super::{SyncState, Version};
-use crate::apply::feature::SCRIPTS_KEEP_NO_SETS;
+use crate::apply::feature::{PINS_PROVE_NOTHING, SCRIPTS_KEEP_NO_SETS};
 use crate::machine::Machine;
 use crate::name::{MachineName, SetName};
 use crate::state::{ConfigSet, State};
@@ -25,7 +25,7 @@ pub struct Rollout {
     pub version: u64,
     /// What members keep until it is their turn; 0: nothing.
     pub base: u64,
-    /// Members that had a later version than `base` from a rollout that this one took over: they keep that.
+    /// Members that had another version than `base`, from a rollout that this one took over or by a pin: they keep that.
     pub kept: BTreeMap<MachineName, u64>,
     /// Members whose turn it was.
     pub released: BTreeSet<MachineName>,
@@ -175,9 +175,12 @@ impl State {
     }
 
     /// Returns whether a rollout has nothing left to do but to wait until its version has proven itself: nobody refused it,
-    /// nobody halted it, and it is live on every member that is not pinned, but for those that were away when it was their turn.
+    /// nobody halted it, no member is pinned, and it is live on every member but for those that were away when it was their turn.
     pub(crate) fn is_live_everywhere(&self, name: &SetName, set: &ConfigSet, rollout: &Rollout) -> bool {
         let is_there = |(machine_name, machine): (&MachineName, &Machine)| {
+            if set.pin_of(machine_name).is_some() {
+                return self.feature_level < PINS_PROVE_NOTHING;
+            }
             if !rollout.released.contains(machine_name) {
                 return machine.session.is_none();
             }
@@ -189,7 +192,7 @@ impl State {
             && rollout.forgiven.is_empty()
             && !rollout.released.is_empty()
             && self.failed_members(name, rollout).is_empty()
-            && self.members_of(name, set).filter(|(machine, _)| set.pin_of(machine).is_none()).all(is_there)
+            && self.members_of(name, set).all(is_there)
     }
 
     /// Returns the members of a set: machines that it is for, and that can keep one.

@@ -212,7 +212,9 @@ impl SetTask {
                             self.now.stays = Stays::default();
                         }
                         answered = Some(want.attempt);
-                        look = want.live.map(|_| Duration::from_millis(want.spec.scan_each_ms));
+                        // Where it is disabled, somebody may put files there.
+                        let looks = want.live.is_some() || want.staged.is_none() && self.has_nothing();
+                        look = looks.then(|| Duration::from_millis(want.spec.scan_each_ms));
                         self.drop_unwanted(want).await;
                         self.put_down().await;
                     }
@@ -337,13 +339,18 @@ impl SetTask {
         if want.live.is_none() && want.staged.is_none() {
             // Whoever may change it does so unheard.
             (self.now.settled, self.now.astray) = (None, true);
-            // Nobody waits for a version here.
-            self.come_back();
             if self.now.opened.is_none() && live_at(&self.dirs.state_dir).is_some() {
                 // What is there is said, and stays as it is, whatever is wrong with it.
                 if let Err(error) = self.open(want).await {
                     tracing::info!(set = %self.set, %error, "nobody can say which version is there");
                 }
+            }
+            // Nobody waits for a version here, but nobody serves with nothing.
+            if want.spec.drain != DrainRule::Never && self.has_nothing() {
+                self.end_turn();
+                self.lack();
+            } else {
+                self.come_back();
             }
             self.report(SyncState::Disabled).await;
             return Ok(Outcome::Settled);

@@ -182,7 +182,11 @@ async fn a_machine_waits_for_no_version_of_a_set_that_it_is_not_to_have_any_more
     world.rejected(1).await;
     assert!(world.gate.is_shut(), "it came back before the set was wanted again");
     // As a pin without a version makes it.
+    world.keep("app", |spec| spec.scan_each_ms = 20);
     world.order("app", |wanted| wanted.live = None);
+    world.until(|report| report.state == SyncState::Disabled).await;
+    assert!(world.gate.is_shut(), "it serves with nothing");
+    write(&world.path("app"), &[("a", "an operator's")]);
     world.gate.opens().await;
 }
 

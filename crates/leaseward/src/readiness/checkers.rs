@@ -61,7 +61,16 @@ impl Checkers {
     pub(super) fn stay_away(&self, set: &SetName) -> bool {
         let hears = |checker: &Checker| !matches!(checker, Checker::Http(_, Some(other)) if other != set);
         let mut hearing = self.asking().filter(|(checker, _)| hears(checker)).peekable();
-        hearing.peek().is_some() && hearing.all(|(checker, heard)| heard.drain && heard.times >= checker.acts_after().0)
+        hearing.peek().is_some() && hearing.all(Self::stays_away)
+    }
+
+    /// Returns whether nobody who asks sends requests any more.
+    pub(super) fn all_stay_away(&self) -> bool {
+        self.asking().all(Self::stays_away)
+    }
+
+    fn stays_away((checker, heard): (&Checker, &Heard)) -> bool {
+        heard.drain && heard.times >= checker.acts_after().0
     }
 
     /// Returns what those ask about that were told to drain and send no requests yet: a set, or the machine.

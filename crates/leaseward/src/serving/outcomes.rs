@@ -19,6 +19,7 @@ impl Serving<'_> {
     pub(super) async fn step_done(&self, step: Step, here: &mut Here) {
         match step {
             Step::Told => {}
+            Step::Left { server, token } => drop(here.leaving.insert((server, token), true)),
             Step::Prepared { server, token, lacking } => {
                 if here.prepared.get(&server) != Some(&token) {
                     return;

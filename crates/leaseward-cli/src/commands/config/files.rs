@@ -16,6 +16,8 @@ use leaseward_sync::secret::{Key, is_sealed};
 use reqwest::Method;
 use serde_json::{Value, json};
 use similar::TextDiff;
+use tokio::signal::ctrl_c;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::contents::{file, key_of};
 use super::sealing::{Sealing, fits, refuse_sealed, seal_change};
@@ -352,6 +354,8 @@ pub(super) async fn edit(
     let api = &session.api;
     let lease = format!("config-edit/{set}");
     let (lease_route, _) = (Route::lease(&lease)?, Route::file(set, 0, path)?);
+    // Ctrl-C is for the editor: if that ends of it, the set is free at once.
+    let _interrupts = signal(SignalKind::interrupt());
     let opened: Value =
         api.call(Method::POST, "/v1/sessions", Some(&json!({ "name": person(), "ttl": EDIT_TTL }))).await?;
     let id = opened["id"].as_str().or_else(|| opened["session"].as_str()).unwrap_or_default().to_owned();
@@ -380,13 +384,17 @@ pub(super) async fn edit(
     };
     let _: Result<Value, _> = api.call(Method::DELETE, Route::from("/v1/sessions").then(&id), None::<&()>).await;
     // Others may edit meanwhile.
-    match outcome? {
-        Some(version) if shows_text(session) => {
-            note!("✓ {set} v{}", version.version);
-            spread::everywhere(session, set, version.version).await
+    let Some(version) = outcome? else { return Ok(()) };
+    let live = async {
+        if !shows_text(session) {
+            return published(session, set, &version).await;
         }
-        Some(version) => published(session, set, &version).await,
-        None => Ok(()),
+        note!("✓ {set} v{}", version.version);
+        spread::everywhere(session, set, version.version).await
+    };
+    tokio::select! {
+        live = live => live,
+        Ok(()) = ctrl_c() => Err(Diagnostic::new("", "").exit(130)),
     }
 }
 

@@ -180,9 +180,17 @@ pub(super) async fn unpin(session: &Session, set: &str, machine: Option<String>)
 
 pub(super) async fn sync(session: &Session, set: &str, machines: Vec<String>) -> Result<(), Diagnostic> {
     let who = if machines.is_empty() { "every member".to_owned() } else { machines.join(", ") };
-    let _: ConfigSet =
-        session.api.call(Method::POST, Route::set(set)?.then("sync"), Some(&Resync { machines })).await?;
-    note!("✓ {who} looks at every file of {set}");
+    let ask = Resync { machines };
+    let found: ConfigSet = session.api.call(Method::POST, Route::set(set)?.then("sync"), Some(&ask)).await?;
+    let as_is = found.pins.iter().filter(|pin| pin.version.is_none()).map(|pin| pin.machine.as_ref());
+    let mut as_is =
+        as_is.filter(|machine| machine.is_none_or(|it| ask.machines.is_empty() || ask.machines.contains(it)));
+    match as_is.next() {
+        None => note!("✓ {who} looks at every file of {set}"),
+        Some(_) => {
+            note!("✓ {who} looks at every file of {set}, unless it is pinned as it is: nothing is touched there")
+        }
+    }
     Ok(())
 }
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::SetTask;
 use super::due::Due;
 use crate::limits::REPAIR_PAUSE_MAX;
-use crate::member::{Wanted, WantedSet, WantedVersion};
+use crate::member::{Wanted, WantedSet, WantedVersion, inside};
 
 impl SetTask {
     /// Says that the set has no version here yet.
@@ -104,6 +104,11 @@ impl SetTask {
             !due.is_noted() || due.before().is_some() || self.still_wanted(|want| want.spec.reload.is_none());
         self.now.was_of_use = self.now.live.is_some() && is_loaded;
         self.now.was_of_use
+    }
+
+    /// Returns whether no version is live, and nobody has put anything else there.
+    pub(super) fn has_nothing(&self) -> bool {
+        self.now.live.is_none() && inside(&self.dirs.target).next().is_none()
     }
 
     pub(super) fn come_back_if_of_use(&mut self) {

@@ -1,0 +1,88 @@
+//! A pin takes members out of a rollout, and proves nothing of its version.
+
+use super::*;
+
+const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
+
+impl Cluster {
+    /// The canary has version 2, which is to prove itself.
+    fn baking() -> Self {
+        let rule = RolloutRule { canaries: 1, bake_ms: 1_000, ..RolloutRule::default() };
+        let mut this = Self::first(&MACHINES, DrainRule::Never, rule);
+        this.steer(1, Steer::Finish);
+        this.applied(&MACHINES, 1);
+        this.publish();
+        assert_eq!(this.step(0), "m1");
+        this.applied(&["m1"], 2);
+        this
+    }
+
+    fn steer(&mut self, version: u64, steer: Steer) {
+        self.done(Command::SteerRollout { set: app(), version, steer, by: "ann".into() });
+    }
+
+    fn pin_as_is(&mut self, machine: Option<&str>) {
+        let pin = Some(Pin { version: None, by: "ann".into(), why: String::new() });
+        self.done(Command::PinSet { set: app(), machine: machine.map(name), pin });
+    }
+
+    /// Returns the version that each should have.
+    fn wanted(&self) -> [u64; 3] {
+        let (state, set) = (&self.state, self.state.set(&app()).unwrap());
+        let of = |who: MachineName| state.wanted_version(&app(), set, &who, state.machine(&who)?)?.live;
+        MACHINES.map(|machine| of(name(machine)).map_or(0, |live| live.number))
+    }
+
+    fn base(&self) -> u64 {
+        self.state.set(&app()).unwrap().settled()
+    }
+}
+
+#[test]
+fn a_version_is_not_taken_for_good_because_who_lacks_it_is_pinned() {
+    for pinned in [&[None][..], &[Some("m2"), Some("m3")]] {
+        let mut cluster = Cluster::baking();
+        pinned.iter().for_each(|machine| cluster.pin_as_is(*machine));
+        cluster.publish();
+        pinned.iter().for_each(|machine| cluster.pin(*machine, None));
+        assert_eq!((cluster.base(), cluster.wanted()), (1, [2, 1, 1]), "{pinned:?}");
+    }
+}
+
+#[test]
+fn who_is_let_go_during_a_rollout_stays_where_he_was_kept_until_his_turn() {
+    for is_finished in [false, true] {
+        let mut cluster = Cluster::baking();
+        if is_finished {
+            cluster.steer(2, Steer::Finish);
+        }
+        cluster.pin(None, Some(1));
+        cluster.applied(&MACHINES, 1);
+        cluster.publish();
+        cluster.pin(None, None);
+        assert_eq!(cluster.wanted(), [1, 1, 1], "v2 is what they were kept from");
+        assert_eq!((cluster.step(0), cluster.wanted()), ("m1".into(), [3, 1, 1]));
+        cluster.applied(&["m1"], 3);
+        assert_eq!(cluster.step(1_000), "m2 m3");
+    }
+}
+
+#[test]
+fn a_rollout_whose_canary_is_lost_does_not_end_because_the_others_are_pinned() {
+    let mut cluster = Cluster::baking();
+    ["m2", "m3"].into_iter().for_each(|machine| cluster.pin_as_is(Some(machine)));
+    cluster.lose("m1");
+    assert_eq!(cluster.step(5_000), "wait");
+    cluster.open("m1");
+    assert_eq!(cluster.step(5_000), "finish");
+}
+
+#[test]
+fn a_machine_that_is_forgotten_leaves_no_pin_to_the_next_one_of_its_name() {
+    let mut cluster = Cluster::baking();
+    cluster.pin_as_is(Some("m3"));
+    cluster.lose("m3");
+    cluster.done(Command::RemoveMachine { machine: name("m3") });
+    cluster.open("m3");
+    assert_eq!(cluster.wanted(), [2, 1, 1]);
+}
