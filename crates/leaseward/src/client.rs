@@ -196,12 +196,36 @@ impl Client {
     /// As [`Client::ask_in_turn`], and a node that is silent costs about a second, however much patience there is for one that
     /// answers slowly. Not for questions that wait at a node. Cancel safe.
     pub(crate) async fn ask_heard(&self, ask: &Ask, within: Duration) -> Result<(Answer, usize), CallError> {
+        self.ask_heard_while(ask, within, within, |_| true).await
+    }
+
+    /// As [`Client::ask_heard`], and only as long as `goes_on`, which is told `each` so often how many bytes came since.
+    pub(crate) async fn ask_heard_while(
+        &self,
+        ask: &Ask,
+        within: Duration,
+        each: Duration,
+        mut goes_on: impl FnMut(u64) -> bool,
+    ) -> Result<(Answer, usize), CallError> {
         let connection = match timeout(ATTEMPT.min(within), self.connection()).await {
             Ok(connection) => connection?,
             Err(_) => return Err(CallError::Silent),
         };
         let turn = self.turn();
-        let answer = connection.call_heard(ask, within).await;
+        let is_given_up = async {
+            loop {
+                let before = connection.bytes_heard();
+                sleep(each).await;
+                if !goes_on(connection.bytes_heard() - before) {
+                    break;
+                }
+            }
+        };
+        let answer = tokio::select! {
+            biased;
+            answer = connection.call_heard(ask, within) => answer,
+            () = is_given_up => Err(CallError::Timeout),
+        };
         if answer.is_err() {
             self.rotate(turn).await;
         }

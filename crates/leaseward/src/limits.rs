@@ -86,6 +86,15 @@ pub const CONNECT_STAGGER: Duration = Duration::from_millis(100);
 /// A voter that was silent is listened for again after this, while others are asked.
 pub const SILENT_LOOK_EACH: Duration = Duration::from_secs(2);
 
+/// Bytes a second from which an answer counts as on its way. The words by which a voter says that it is there are far fewer.
+pub const FLOWING_BYTES_MIN: u64 = 2 << 10;
+
+/// An answer that is on its way is waited for no longer: all questions of a member at 100 kbit/s.
+pub const FLOWING_WITHIN: Duration = Duration::from_secs(30 * 60);
+
+/// A voter whose answer took long counts as slow for so long: it is asked after the others, and nobody is left for it.
+pub const SLOW_FOR: Duration = Duration::from_secs(120);
+
 /// A voter that gave what nobody asked for, or wrong bytes, is asked last for so long: what it has may have been put right.
 pub const REFUSED_FOR: Duration = Duration::from_secs(60);
 

@@ -2,8 +2,8 @@
 //!
 //! Must stay true: what is large travels over connections of its own; a voter that lacks something costs one question, one
 //! that is silent about a second and then nothing until it was heard again, one that is dead no time at all; one that gave
-//! something else than it was asked for is asked last for a minute; the next one is asked. A voter that is slow is not left
-//! as long as bytes come. Whoever gets the bytes verifies them.
+//! something else than it was asked for is asked last for a minute; the next one is asked. A voter that is slow is left for
+//! one that may be quicker; where all are slow it is this machine's link, and none is left as long as bytes come. Whoever gets the bytes verifies them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,9 +20,11 @@ use tracing::{debug, info, warn};
 
 use crate::client::Client;
 use crate::content::Arrivals;
-use crate::limits::{ATTEMPT, DELTA_WITHIN, REFUSED_FOR, SILENT_LOOK_EACH};
+use crate::limits::{
+    ATTEMPT, DELTA_WITHIN, FLOWING_BYTES_MIN, FLOWING_WITHIN, REFUSED_FOR, SILENT_LOOK_EACH, SLOW_FOR,
+};
 
-/// One question for blobs: as long as some megabytes take on a slow link.
+/// One question for blobs, before another voter is asked.
 const BLOBS_WITHIN: Duration = Duration::from_secs(20);
 
 /// A process that is dead has its machine refuse connections within this.
@@ -34,6 +36,8 @@ pub(crate) struct FromVoters {
     /// What the voter of this process holds, if there is one.
     here: Option<Arrivals>,
     voters: Mutex<BTreeMap<String, Arc<Voter>>>,
+    /// [`BLOBS_WITHIN`], but in tests.
+    blobs_within: Duration,
 }
 
 /// One of them.
@@ -46,13 +50,25 @@ struct Voter {
     silent: Mutex<Option<Instant>>,
     /// Until then it is asked last: what it gave was refused.
     refused: Mutex<Option<Instant>>,
+    /// Until then it counts as slow.
+    slow: Mutex<Option<Instant>>,
 }
 
 impl Voter {
-    /// Asks it. Whether it is silent is remembered.
-    async fn ask(&self, ask: &Ask, within: Duration) -> Result<Answer, CallError> {
-        let began = Instant::now();
-        let answer = self.client.ask_heard(ask, within).await.map(|(answer, _)| answer);
+    /// Asks it. After `within` it is left, unless bytes come and none of those who would be asked `next` may be quicker. Whether it is silent
+    /// or slow is remembered.
+    async fn ask(&self, ask: &Ask, within: Duration, next: &[Arc<Self>]) -> Result<Answer, CallError> {
+        // Twice, so that all who share a slow link are known for slow before the first is left.
+        let (began, each, mut is_first) = (Instant::now(), within / 2, true);
+        let goes_on = |bytes: u64| {
+            let flows = bytes as f64 >= FLOWING_BYTES_MIN as f64 * each.as_secs_f64();
+            if flows {
+                *self.slowness() = Some(Instant::now() + SLOW_FOR);
+            }
+            let is_no_better = |other: &Arc<Self>| other.is_slow() || other.is_refused() || other.silence().is_some();
+            std::mem::take(&mut is_first) || flows && next.iter().all(is_no_better)
+        };
+        let answer = self.client.ask_heard_while(ask, FLOWING_WITHIN, each, goes_on).await.map(|(answer, _)| answer);
         match &answer {
             Ok(_) => *self.silence() = None,
             Err(CallError::Silent) => self.fell_silent(),
@@ -78,7 +94,7 @@ impl Voter {
             *look_at = Instant::now() + SILENT_LOOK_EACH;
             let voter = Arc::clone(self);
             tokio::spawn(async move {
-                match voter.ask(&Ask::Ping, ATTEMPT).await {
+                match voter.ask(&Ask::Ping, ATTEMPT, &[]).await {
                     Ok(_) => info!(voter = voter.address, "it is heard again"),
                     Err(error) => debug!(voter = voter.address, %error, "it is still silent"),
                 }
@@ -102,6 +118,14 @@ impl Voter {
         self.refusal().is_some()
     }
 
+    fn is_slow(&self) -> bool {
+        self.slowness().is_some_and(|until| until > Instant::now())
+    }
+
+    fn slowness(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
+        self.slow.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn refusal(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -114,7 +138,7 @@ impl Voter {
 impl FromVoters {
     /// Returns the voters that `client` knows, now and later.
     pub(crate) fn of(client: &Client) -> Self {
-        Self { client: client.clone(), here: None, voters: Mutex::default() }
+        Self { client: client.clone(), here: None, voters: Mutex::default(), blobs_within: BLOBS_WITHIN }
     }
 
     /// Returns them, with what a voter of this process holds.
@@ -122,7 +146,7 @@ impl FromVoters {
         Self { here, ..self }
     }
 
-    /// Returns the voters: first those on this machine, from the one whose turn it is; then those that are
+    /// Returns the voters: first those on this machine, from the one whose turn it is; then those that are slow, or
     /// silent; last those that gave what was refused.
     fn voters(&self, turn: usize) -> Vec<Arc<Voter>> {
         let mut voters = self.voters.lock().unwrap_or_else(PoisonError::into_inner);
@@ -135,12 +159,14 @@ impl FromVoters {
                     client,
                     silent: Mutex::default(),
                     refused: Mutex::default(),
+                    slow: Mutex::default(),
                 })
             });
         }
         let (refused, good): (Vec<_>, Vec<_>) = voters.values().cloned().partition(|voter| voter.is_refused());
         let (silent, heard): (Vec<_>, Vec<_>) = good.into_iter().partition(Voter::is_silent);
-        let (here, there): (Vec<_>, Vec<_>) = heard.into_iter().partition(|voter| voter.is_here);
+        let (slow, quick): (Vec<_>, Vec<_>) = heard.into_iter().partition(|voter| voter.is_slow());
+        let (here, there): (Vec<_>, Vec<_>) = quick.into_iter().partition(|voter| voter.is_here);
         let in_turn = |mut some: Vec<Arc<Voter>>| {
             if !some.is_empty() {
                 let first = turn % some.len();
@@ -148,7 +174,7 @@ impl FromVoters {
             }
             some
         };
-        [here, there, silent, refused].map(in_turn).concat()
+        [here, there, slow, silent, refused].map(in_turn).concat()
     }
 }
 
@@ -195,8 +221,9 @@ impl Source for FromVoters {
     fn fetch_many<'a>(&'a self, digests: &'a [Digest], turn: usize) -> FetchingMany<'a> {
         Box::pin(async move {
             let (mut said, mut answers) = (BTreeMap::new(), 0);
-            for voter in self.voters(turn) {
-                let why = match voter.ask(&Ask::GetFrames(digests.to_vec()), BLOBS_WITHIN).await {
+            let (voters, ask) = (self.voters(turn), Ask::GetFrames(digests.to_vec()));
+            for (at, voter) in voters.iter().enumerate() {
+                let why = match voter.ask(&ask, self.blobs_within, &voters[at + 1..]).await {
                     Ok(answer) => {
                         answers += 1;
                         match wanted(digests, answer) {
@@ -255,9 +282,9 @@ impl Source for FromVoters {
                 here.watch(vec![next], |_| ()).await;
             }
             let mut may_lag = base != leaseward_sync::empty_tree();
-            for voter in self.voters(0) {
-                let ask = Ask::Delta { set: set.clone(), base, next };
-                match voter.ask(&ask, DELTA_WITHIN).await {
+            let (voters, ask) = (self.voters(0), Ask::Delta { set: set.clone(), base, next });
+            for (at, voter) in voters.iter().enumerate() {
+                match voter.ask(&ask, DELTA_WITHIN, &voters[at + 1..]).await {
                     // The voter here was away when this member was: it may lack the version, too.
                     Ok(Answer::Delta(None)) if voter.is_here && may_lag => may_lag = false,
                     Ok(Answer::Delta(delta)) => {
@@ -274,11 +301,13 @@ impl Source for FromVoters {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use leaseward_raft::net::listener::{self, Serve};
     use leaseward_raft::net::transport::Transport;
     use leaseward_raft::net::wire::{Hello, Welcome};
-    use tokio::net::TcpListener;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
     use tokio::time::Instant;
 
     use super::*;
@@ -378,6 +407,81 @@ mod tests {
         };
         tokio::time::timeout(SILENT_LOOK_EACH * 5, heard).await.expect("it is listened for");
         serving.iter().for_each(tokio::task::JoinHandle::abort);
+    }
+
+    /// Bytes of each blob of a [`Large`] voter.
+    const LARGE_BYTES: usize = 64 << 10;
+
+    /// A voter that has every blob, and counts how many it gave.
+    #[derive(Default)]
+    struct Large(AtomicUsize);
+
+    impl Serve for Large {
+        fn welcome(&self, hello: &Hello) -> Welcome {
+            Rich.welcome(hello)
+        }
+
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: Ask) -> Answer {
+            let Ask::GetFrames(digests) = ask else { return Answer::Done };
+            self.0.fetch_add(1, Ordering::Relaxed);
+            Answer::Frames { frames: vec![(digests[0], vec![1; LARGE_BYTES].into())], lacking: Vec::new() }
+        }
+
+        fn hears(&self, _: &Hello) -> bool {
+            true
+        }
+
+        fn gone(&self, _: &Hello) {}
+    }
+
+    /// Returns a source of voters behind links that take so long for a blob, with a second for each question.
+    async fn behind_links(voter: &Arc<Large>, links: &[Duration]) -> FromVoters {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, mut addresses) = (listener.local_addr().unwrap(), Vec::new());
+        tokio::spawn(listener::run(listener, Arc::clone(voter)));
+        for &takes in links {
+            let link = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            addresses.push(link.local_addr().unwrap().to_string());
+            tokio::spawn(async move {
+                while let Ok((near, _)) = link.accept().await {
+                    let (mut asked, mut told) = near.into_split();
+                    let (mut says, mut hears) = TcpStream::connect(address).await.unwrap().into_split();
+                    tokio::spawn(async move { tokio::io::copy(&mut asked, &mut hears).await });
+                    tokio::spawn(async move {
+                        let mut some = [0; LARGE_BYTES / 64];
+                        while let Ok(count @ 1..) = says.read(&mut some).await
+                            && told.write_all(&some[..count]).await.is_ok()
+                        {
+                            tokio::time::sleep(takes / 64).await;
+                        }
+                    });
+                }
+            });
+        }
+        let source = FromVoters::of(&Client::new(addresses, Transport::PlainLoopback));
+        FromVoters { blobs_within: Duration::from_secs(1), ..source }
+    }
+
+    #[tokio::test]
+    async fn on_a_link_that_is_slow_to_every_voter_no_answer_is_thrown_away() {
+        let voter = Arc::default();
+        let source = behind_links(&voter, &[Duration::from_secs(2); 3]).await;
+        let fetch = |turn| source.fetch_many(&[Digest([7; 32])], turn);
+        let (one, two, three) = tokio::join!(fetch(0), fetch(1), fetch(2));
+        assert_eq!([one, two, three, fetch(0).await].map(Result::err), [None, None, None, None]);
+        assert_eq!(voter.0.load(Ordering::Relaxed), 4);
+    }
+
+    #[tokio::test]
+    async fn a_slow_voter_is_left_for_a_quick_one_and_asked_after_it_from_then_on() {
+        let voter = Arc::default();
+        let source = behind_links(&voter, &[Duration::from_secs(8), Duration::ZERO]).await;
+        let quick = source.client.addresses()[1].clone();
+        let slow_first = usize::from(source.voters(0)[0].address == quick);
+        for turn in slow_first..slow_first + 3 {
+            assert_eq!(source.fetch_many(&[Digest([7; 32])], turn).await.unwrap().who, quick);
+        }
+        assert_eq!(voter.0.load(Ordering::Relaxed), 4, "one in vain");
     }
 
     /// A voter that gives what nobody asked for.

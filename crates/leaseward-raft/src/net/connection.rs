@@ -155,6 +155,12 @@ impl Connection {
         self.shared.cluster
     }
 
+    /// Returns how many bytes came in so far, for whichever question.
+    #[must_use]
+    pub fn bytes_heard(&self) -> u64 {
+        self.shared.heard.bytes()
+    }
+
     /// Returns the answer. Dropping the future forgets the question; it may still be heard.
     ///
     /// # Errors
