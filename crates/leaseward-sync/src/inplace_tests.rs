@@ -480,6 +480,27 @@ fn a_path_on_another_file_system_is_refused_before_anything_is_replaced() {
 }
 
 #[test]
+fn what_is_mounted_for_reading_is_found_before_anything_is_replaced() {
+    let one = [("a", "1"), ("m", "1"), ("sub/x", "1"), ("sub/y", "1")];
+    let removes = [("a", "2"), ("m", "1"), ("sub/y", "1")];
+    let adds = [("a", "2"), ("m", "1"), ("sub/x", "1"), ("sub/y", "1")];
+    let turns = [("a", "2"), ("sub/x", "1"), ("sub/y", "1")];
+    for (mounted, two, directory) in [("sub", &removes[..], "d"), ("sub", &adds, "sub/z"), ("m", &turns, "m")] {
+        let place = Place::new();
+        let mut open = place.open();
+        place.apply(&mut open, 1, &published(&one)).unwrap();
+        let mut two = published(two);
+        two.0.entries.push(ManifestEntry { path: directory.into(), node: ManifestNode::Directory { mode: 0o755 } });
+        two.0.entries.sort_by(|one, other| one.path.cmp(&other.path));
+        let Some(mount) = crate::mounts::testing::Mount::read_only(&place.dirs.target.join(mounted)) else { return };
+        assert_eq!(place.apply(&mut open, 2, &two).unwrap_err().code(), "LW0805", "{directory}");
+        assert_eq!((place.files()["a"].as_str(), open.live().unwrap().version), ("1", 1), "{directory}");
+        drop(mount);
+        place.apply(&mut open, 2, &two).unwrap();
+    }
+}
+
+#[test]
 fn a_directory_becomes_a_file_and_a_file_a_directory_whenever_somebody_dies() {
     let (dir, file) = ([("a/b", "1"), ("a/c/d", "1"), ("z", "1")], [("a", "2"), ("z", "2")]);
     for (one, two) in [(&dir[..], &file[..]), (&file[..], &dir[..])] {

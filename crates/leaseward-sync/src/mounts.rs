@@ -65,7 +65,19 @@ pub(crate) mod testing {
     impl Mount {
         pub(crate) fn at(path: &Path) -> Option<Self> {
             std::fs::create_dir_all(path).unwrap();
-            match mount(Some("test"), path, Some("tmpfs"), MsFlags::empty(), None::<&str>) {
+            Self::of(Path::new("test"), path, MsFlags::empty())
+        }
+
+        /// What stands there, once more, and for reading only.
+        pub(crate) fn read_only(path: &Path) -> Option<Self> {
+            let bound = Self::of(path, path, MsFlags::MS_BIND)?;
+            let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
+            mount(None::<&str>, path, None::<&str>, flags, None::<&str>).unwrap();
+            Some(bound)
+        }
+
+        fn of(source: &Path, path: &Path, flags: MsFlags) -> Option<Self> {
+            match mount(Some(source), path, Some("tmpfs"), flags, None::<&str>) {
                 Ok(()) => Some(Self(path.to_owned())),
                 Err(Errno::EPERM) => {
                     println!("LEFT OUT: mounts need root");

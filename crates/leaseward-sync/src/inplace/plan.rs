@@ -9,7 +9,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
-use rustix::fs::Mode;
+use rustix::fs::{Mode, StatVfsMountFlags};
 
 use super::journal::{Begun, Op};
 use super::stood::{ByHand, Stood, may_be_kept};
@@ -36,6 +36,12 @@ impl InPlace {
         live.is_some_and(|(_, manifest)| manifest.entry(path).is_some()) || self.left.contains(path)
     }
 
+    /// Returns whether a switch that was not ended may have changed a name. What is mounted there since cannot be made anew, and must not
+    /// keep the version before from coming back.
+    fn is_doubted(&self, root: &Dir, path: &str) -> bool {
+        self.doubted.contains(path) && root.refuse_across(path).is_ok()
+    }
+
     /// Returns whether what stands at a path has the content that one of ours has there.
     fn is_ours(&self, root: &Dir, path: &str) -> Result<bool> {
         for (entry, manifest) in self.known(path) {
@@ -54,7 +60,7 @@ impl InPlace {
             let not_ours = || Err(Error::TargetNotOurs { path: self.target.join(&entry.path) });
             match difference(root, entry, manifest, self.owners.of(&entry.path))? {
                 // It stands there by a name that may not be durable: it is made anew.
-                None if self.doubted.contains(&entry.path) => {}
+                None if self.is_doubted(root, &entry.path) => {}
                 None => continue,
                 Some(DriftKind::Missing) => {}
                 Some(DriftKind::Content) if self.is_in_the_way(root, entry)? => return not_ours(),
@@ -237,7 +243,7 @@ impl InPlace {
             }
         }
         // Removed by a switch that was not ended, and by a name that may not be durable.
-        if is_missing && self.doubted.contains(path) {
+        if is_missing && self.is_doubted(root, path) {
             return Ok(Some(Op::Remove(path.to_owned())));
         }
         if is_missing || !self.is_in_live(path) {
@@ -343,14 +349,23 @@ pub(super) fn refuse_mounts(root: &Dir, ops: &[Op]) -> Result<()> {
     for op in ops {
         match op {
             Op::Put(_, path) => root.refuse_across(path)?,
-            Op::Remove(path) => match Parents::new(root).of(path) {
-                // What is on another file system can be removed there; what is mounted at this very place cannot.
-                Ok((above, name)) => above.refuse_across(name)?,
+            Op::Directory(path, _) if let Ok(stands) = root.child(path) => refuse_read_only(&stands)?,
+            Op::Remove(path) | Op::Directory(path, _) => match Parents::new(root).of(path) {
+                // What is on another file system may be removed there; what is mounted at this very place cannot.
+                Ok((above, name)) => above.refuse_across(name).and_then(|()| refuse_read_only(above))?,
                 Err(error) if is_shut(&error) => {}
                 Err(error) => return Err(error),
             },
-            Op::Directory(..) | Op::RemoveDirectory(_) => {}
+            Op::RemoveDirectory(_) => {}
         }
     }
     Ok(())
+}
+
+/// The set's own directory was written to a moment ago, so this is something that is mounted in it.
+fn refuse_read_only(dir: &Dir) -> Result<()> {
+    match rustix::fs::fstatvfs(dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY)) {
+        true => Err(Error::OtherFileSystem { path: dir.path().to_owned() }),
+        false => Ok(()),
+    }
 }
