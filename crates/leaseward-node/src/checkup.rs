@@ -157,6 +157,9 @@ fn sync(corner: &Path) -> Finding {
 fn space(data: &Path) -> Finding {
     const NAME: &str = "space";
     let free = match rustix::fs::statvfs(data) {
+        Ok(found) if found.f_files > 0 && found.f_favail == 0 => {
+            return bad(NAME, State::Failed, "no inode is free".to_owned(), "remove files: no new one can be made");
+        }
         Ok(found) => found.f_bavail.saturating_mul(found.f_frsize),
         Err(errno) => return bad(NAME, State::Failed, errno.to_string(), "mend the disk, or use another"),
     };

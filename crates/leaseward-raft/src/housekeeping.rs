@@ -4,12 +4,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use rustix::fs::StatVfs;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval};
 use tracing::{error, info, warn};
 
 use crate::background;
-use crate::limits::{ENTRIES_KEPT, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, STEPS_ASIDE_EACH};
+use crate::limits::{ENTRIES_KEPT, FREE_INODES_MIN, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, STEPS_ASIDE_EACH};
 use crate::replica::{Core, Shared};
 use crate::types::{NodeId, Raft};
 
@@ -126,9 +127,14 @@ impl Remember {
     }
 }
 
+/// Returns the free bytes of a file system; none where hardly another file can be made. Some count no inodes at all.
+fn usable_bytes(stat: &StatVfs) -> u64 {
+    if stat.f_files > 0 && stat.f_favail < FREE_INODES_MIN { 0 } else { stat.f_bavail * stat.f_frsize }
+}
+
 impl Shared {
     fn free_bytes(&self) -> Option<u64> {
-        rustix::fs::statvfs(&self.settings.data).ok().map(|stat| stat.f_bavail * stat.f_frsize)
+        rustix::fs::statvfs(&self.settings.data).ok().as_ref().map(usable_bytes)
     }
 
     /// A snapshot must leave to the log what that needs: it is made when there is room for one like the last beside it.
@@ -152,6 +158,20 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disk_without_inodes_is_full() {
+        let usable = |f_files, f_favail| {
+            usable_bytes(&StatVfs {
+                f_files,
+                f_favail,
+                f_bavail: 10,
+                f_frsize: 10,
+                ..rustix::fs::statvfs("/").unwrap()
+            })
+        };
+        assert_eq!([usable(1_000, 500), usable(1_000, 1), usable(0, 0)], [100, 0, 100]);
+    }
 
     #[test]
     fn a_large_state_is_written_less_often() {

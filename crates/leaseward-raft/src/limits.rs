@@ -235,3 +235,6 @@ pub const PRINTED_WITHIN: Duration = Duration::from_secs(5);
 
 /// What a machine says of a server's output, in bytes: about two thousand lines, and no burden for other answers.
 pub const PRINTED_BYTES_MAX: usize = 256 << 10;
+
+/// With fewer free inodes a disk counts as full: segments, snapshots and packs of content are new files.
+pub const FREE_INODES_MIN: u64 = 16;
