@@ -1,6 +1,7 @@
 //! The console in a real browser: it shows what the cluster does while it does it, and nothing that is secret.
 
 use std::fs;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
@@ -70,6 +71,35 @@ fn publish(lab: &Lab, set: &str, files: &[(&str, u32, &str)], more: &[&str]) {
     }
     let from = from.to_str().expect("text");
     lab.works(&[&["config", "publish", set, "--from", from, "--no-wait"], more].concat());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_and_nothing_of_a_forgotten_set() {
+    let lab = Lab::start(Plan { machines: 0, ..Plan::default() }).await;
+    let dir = lab.dir().join("tree");
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir.join("private")).expect("made");
+    let publish_dir = |files: &[(&str, &str)]| {
+        files.iter().for_each(|(path, text)| fs::write(dir.join(path), text).expect("written"));
+        lab.works(&["config", "publish", "app", "--from", dir.to_str().expect("text"), "--no-wait"]);
+    };
+    publish_dir(&[("private/key", "one"), ("last", "a\n"), ("turns", "a file\n")]);
+    fs::remove_file(dir.join("turns")).expect("removed");
+    std::os::unix::fs::symlink("last", dir.join("turns")).expect("made");
+    publish_dir(&[("private/key", SECRET), ("last", "a")]);
+    let (_, diff, _) = lab.run(&["config", "diff", "app", "1", "2"]);
+    assert!(diff.contains("+ link to last") && diff.contains("private/key") && !diff.contains(SECRET), "{diff}");
+
+    let Some(mut browser) = Browser::start(&format!("http://{}/", lab.api(0))) else { return };
+    browser.open("#/config/app/diff/1/2");
+    let shown = ["file → link to last", "only the end of its last line", "only the owner of its directory"];
+    assert!(!browser.until(&lab, &shown).await.contains(SECRET));
+    browser.open("#/config");
+    browser.until(&lab, &["Config sets"]).await;
+    lab.works(&["config", "rm", "app"]);
+    publish_dir(&[("last", "old\n")]);
+    publish_dir(&[("last", "new\n")]);
+    browser.open("#/config/app/diff/1/2");
+    browser.until(&lab, &["- old", "+ new"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -20,10 +20,12 @@ const kept = new Map();
 
 /** @param {string} name @param {string} from @param {string} to @param {URLSearchParams} chosen */
 export async function difference(name, from, to, chosen) {
-  const key = `${name}/${from}/${to}`;
+  const { created, policy } = await ask(`${api(name)}?consistency=stale`);
+  // A set that is forgotten and made anew has the same numbers again.
+  const key = `${name}/${created}/${from}/${to}`;
   if (!kept.has(key)) {
     kept.clear();
-    kept.set(key, read(name, from, to));
+    kept.set(key, read(name, from, to, policy));
     // What could not be read is asked for again.
     kept.get(key)?.catch(() => kept.delete(key));
   }
@@ -41,9 +43,9 @@ export async function difference(name, from, to, chosen) {
   ];
 }
 
-/** @param {string} name @param {string} from @param {string} to */
-async function read(name, from, to) {
-  const [{ policy }, { files }] = await Promise.all([ask(`${api(name)}?consistency=stale`), ask(`${api(name)}/diff?from=${from}&to=${to}`)]);
+/** @param {string} name @param {string} from @param {string} to @param {any} policy */
+async function read(name, from, to, policy) {
+  const { files } = await ask(`${api(name)}/diff?from=${from}&to=${to}`);
   const shown = [];
   for (const changed of files) {
     const why = hidden(changed.old, policy) ?? hidden(changed.new, policy) ?? unreadable(changed);
@@ -51,7 +53,9 @@ async function read(name, from, to) {
     else {
       const [old, next] = await Promise.all([text(name, from, changed.old), text(name, to, changed.new)]);
       const bad = old.why ?? next.why;
-      shown.push(bad ? { changed, why: bad } : { changed, rows: lines(old.text ?? "", next.text ?? "") });
+      const rows = lines(old.text ?? "", next.text ?? "");
+      const unseen = old.text !== next.text && rows.every((row) => row === null) ? "only the end of its last line differs" : null;
+      shown.push({ changed, why: bad ?? unseen, rows });
     }
   }
   return shown;
@@ -60,7 +64,8 @@ async function read(name, from, to) {
 /** @param {any} changed */
 function unreadable(changed) {
   const both = [changed.old, changed.new].filter(Boolean);
-  if (both.every((entry) => entry.kind !== "file")) return both.map((entry) => (entry.target ? `link to ${entry.target}` : entry.kind)).join(" → ");
+  if (changed.in_private_directory) return "only the owner of its directory may read it, so it is not shown";
+  if (both.some((entry) => entry.target) || both.every((entry) => entry.kind !== "file")) return both.map((entry) => (entry.target ? `link to ${entry.target}` : entry.kind)).join(" → ");
   if (both.some((entry) => (entry.size ?? 0) > SHOWN_BYTES_MAX)) return both.map((entry) => size(entry.size ?? 0)).join(" → ");
   if (both.length === 2 && both[0].digest === both[1].digest) return "the content is the same";
   return null;
@@ -75,7 +80,7 @@ async function text(name, version, entry) {
   const bytes = new Uint8Array(await answer.arrayBuffer());
   if (isSealed(bytes)) return { why: "encrypted: it is not shown" };
   try {
-    const found = new TextDecoder("utf-8", { fatal: true }).decode(bytes);
+    const found = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
     return found.includes("\0") ? { why: "it is not text" } : { text: found };
   } catch {
     return { why: "it is not text" };

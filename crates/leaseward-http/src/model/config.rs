@@ -434,6 +434,9 @@ pub struct FileDiff {
     /// What it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new: Option<FileEntry>,
+    /// Whether one of the versions has it in a directory that is for its owner alone: its content is nothing to show by the way.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_private_directory: bool,
 }
 
 /// Publishes what stands on a member's disk now.

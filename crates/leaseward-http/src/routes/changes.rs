@@ -228,6 +228,10 @@ async fn diff(
 fn differences(old: &Manifest, new: &Manifest) -> Vec<FileDiff> {
     let mut before: BTreeMap<&str, &ManifestEntry> =
         old.entries.iter().map(|entry| (entry.path.as_str(), entry)).collect();
+    let is_private = |path: &str| {
+        let above = path.match_indices('/').flat_map(|(end, _)| [old, new].map(|tree| tree.entry(&path[..end])));
+        above.flatten().any(|above| matches!(above.node, ManifestNode::Directory { mode } if mode & 0o077 == 0))
+    };
     let mut files = Vec::new();
     for now in &new.entries {
         let was = before.remove(now.path.as_str());
@@ -243,6 +247,7 @@ fn differences(old: &Manifest, new: &Manifest) -> Vec<FileDiff> {
             kind,
             old: was.map(|was| entry(old, was)),
             new: Some(entry(new, now)),
+            in_private_directory: is_private(&now.path),
         });
     }
     files.extend(before.into_values().map(|was| FileDiff {
@@ -250,6 +255,7 @@ fn differences(old: &Manifest, new: &Manifest) -> Vec<FileDiff> {
         kind: FileDiffKind::Removed,
         old: Some(entry(old, was)),
         new: None,
+        in_private_directory: is_private(&was.path),
     }));
     files.sort_by(|one, other| one.path.cmp(&other.path));
     files

@@ -519,6 +519,11 @@ pub(super) async fn diff(session: &Session, set: &str, from: u64, to: Option<u64
                     _ => String::new(),
                 };
                 line(&format!("{letter} {}{modes}", one_line(&changed.path)));
+                for (sign, entry) in [('-', &changed.old), ('+', &changed.new)] {
+                    if let Some(target) = entry.as_ref().and_then(|entry| entry.target.as_ref()) {
+                        line(&format!("  {sign} link to {}", one_line(target)));
+                    }
+                }
                 let text = async |entry: &Option<FileEntry>, version: u64| match entry {
                     Some(entry) if entry.kind == FileKind::File => file(session, set, version, entry).await,
                     _ => Ok(Vec::new()),
@@ -527,7 +532,9 @@ pub(super) async fn diff(session: &Session, set: &str, from: u64, to: Option<u64
                     |entry: &Option<FileEntry>| entry.as_ref().is_some_and(|entry| entry.kind == FileKind::File);
                 let digest = |entry: &Option<FileEntry>| entry.as_ref().and_then(|entry| entry.digest.clone());
                 if (is_file(&changed.old) || is_file(&changed.new)) && digest(&changed.old) != digest(&changed.new) {
-                    if [&changed.old, &changed.new].into_iter().flatten().any(is_private) {
+                    if changed.in_private_directory
+                        || [&changed.old, &changed.new].into_iter().flatten().any(is_private)
+                    {
                         line(&format!("  only its owner may read {}: changed", one_line(&changed.path)));
                         continue;
                     }

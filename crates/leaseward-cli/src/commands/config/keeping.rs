@@ -188,7 +188,7 @@ pub(super) async fn sync(session: &Session, set: &str, machines: Vec<String>) ->
     match as_is.next() {
         None => note!("✓ {who} looks at every file of {set}"),
         Some(_) => {
-            note!("✓ {who} looks at every file of {set}, unless it is pinned as it is: nothing is touched there")
+            note!("✓ {who} looks at every file of {set}, unless it is pinned as it is: nothing is touched there");
         }
     }
     Ok(())
