@@ -55,12 +55,13 @@ fn round_trip(mut link: &TcpStream) -> io::Result<()> {
 
 /// Returns how long a small version takes at least on members that vote, the first of them leading: its log, that of the quicker one of
 /// the others, and then on each member the file and the directory that names it. Two round trips: from who publishes to the leader and
-/// from there to the members, and from the leader to a voter and back.
+/// from there to the members, and from the leader to a voter and back. Nothing is done for `rest` before it.
 ///
 /// # Errors
 /// What a disk says.
-pub(crate) fn version(disks: &[PathBuf], link: &TcpStream, trial: u64) -> io::Result<Duration> {
+pub(crate) fn version(disks: &[PathBuf], link: &TcpStream, trial: u64, rest: Duration) -> io::Result<Duration> {
     let logs = disks.iter().map(|disk| log(&disk.join("floor.log"))).collect::<io::Result<Vec<_>>>()?;
+    std::thread::sleep(rest);
     let began = Instant::now();
     round_trip(link)?;
     append(&logs[0], trial)?;

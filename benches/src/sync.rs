@@ -345,7 +345,7 @@ impl Race {
         let disks = self.disks();
         let link = floor::echo(network, publisher(), (HOSTS[1], network.v4(2))).expect("the hosts are connected");
         let put = self.client("key");
-        let (mut took, mut bytes, mut commands, mut floor) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let [mut took, mut bytes, mut commands, mut floor, mut rested] = [const { Vec::new() }; 5];
         for trial in 0..trials {
             let mark = format!("{trial:0200}");
             let cost = self.until_live("key", &mark, || put.send(mark.clone()).expect("the client runs"));
@@ -357,12 +357,18 @@ impl Race {
                 bytes.push(cost.bytes / HOSTS.len() as f64);
                 commands.push(command.ms);
             }
-            let least = floor::version(&disks, &link, trial as u64).expect("the disks work");
-            floor.push(least.as_secs_f64() * 1e3);
+            // Processors and disks that have rested, as they have before each key, are slower.
+            for (number, figures, rest) in
+                [(2 * trial, &mut floor, Duration::ZERO), (2 * trial + 1, &mut rested, AFTERWARDS)]
+            {
+                let least = floor::version(&disks, &link, number as u64, rest).expect("the disks work");
+                figures.push(least.as_secs_f64() * 1e3);
+            }
         }
         let (p50, floor) = (at_share(&took, 0.5), at_share(&floor, 0.5));
         json!({ "p50_ms": round(p50), "p99_ms": round(at_share(&took, 0.99)), "floor_p50_ms": round(floor),
-            "floor_ratio": round(p50 / floor.max(1e-9)), "command_p50_ms": round(at_share(&commands, 0.5)),
+            "floor_ratio": round(p50 / floor.max(1e-9)), "rested_floor_ratio": round(p50 / at_share(&rested, 0.5).max(1e-9)),
+            "command_p50_ms": round(at_share(&commands, 0.5)),
             "bytes_per_member": at_share(&bytes, 0.5) as u64 })
     }
 
