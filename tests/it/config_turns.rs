@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use leaseward::Lease;
 use leaseward_tests::{Lab, PATIENCE, binary, eventually, free_port};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::config::{all_at, lab, members, published};
 use crate::config_programs::{Program, checked};
@@ -393,14 +393,18 @@ async fn servers_of_a_drained_machine_stop_when_load_balancers_have_heard_it_and
     let session = (std::net::TcpStream::connect(address).expect("connected"), service.accept().expect("accepted"));
     lab.works(&["server", "restart", "web"]);
 
-    let id = lab.works(&["machine", "drain", "m1", "-m", "firmware", "--no-wait", "-o", "name"]);
-    let operation = format!("op/{}", id.trim().trim_start_matches("op/"));
-    let is_over = |within: &str| lab.run(&["wait", &operation, "--timeout", within]).0 == Some(0);
+    lab.works(&["machine", "drain", "m1", "-m", "firmware", "--no-wait"]);
+    let has_moved = async || lab.get_at(0, "/v1/servers/web").await.is_some_and(|web| web["machine"] != "m1");
+    let stays = async || timeout(Duration::from_secs(1), eventually("it moves", &has_moved)).await.is_err();
     drop(session);
-    assert!(!is_over("1s"), "its load balancer still sends requests");
+    assert!(stays().await, "its load balancer still sends requests");
     let session = (std::net::TcpStream::connect(address).expect("connected"), service.accept().expect("accepted"));
     eventually("it is told", async || checked(checks).await == "drain\n").await;
-    assert!(!is_over("1s"), "a session is open");
+    assert!(stays().await, "a session is open");
+    lab.works(&["machine", "resume", "m1"]);
+    assert!(stays().await);
+    assert_eq!(checked(checks).await, "drain\n", "its server is going to stop all the same");
     drop(session);
-    assert!(is_over("30s"));
+    eventually("it has moved", &has_moved).await;
+    eventually("it is back", async || checked(checks).await == "ready up\n").await;
 }

@@ -68,6 +68,25 @@ fn who_is_let_go_during_a_rollout_stays_where_he_was_kept_until_his_turn() {
 }
 
 #[test]
+fn a_pin_at_the_version_that_goes_round_ends_when_it_is_lifted() {
+    let mut cluster = Cluster::baking();
+    cluster.pin(None, Some(2));
+    cluster.applied(&["m2"], 2);
+    cluster.pin(None, None);
+    assert_eq!(cluster.wanted(), [2, 1, 1]);
+}
+
+#[test]
+fn one_machine_that_is_pinned_for_good_costs_the_others_no_version() {
+    let mut cluster = Cluster::baking();
+    cluster.pin_as_is(Some("m3"));
+    assert_eq!(cluster.step(1_000), "m2");
+    cluster.applied(&["m2"], 2);
+    cluster.publish();
+    assert_eq!(cluster.base(), 2);
+}
+
+#[test]
 fn a_rollout_whose_canary_is_lost_does_not_end_because_the_others_are_pinned() {
     let mut cluster = Cluster::baking();
     ["m2", "m3"].into_iter().for_each(|machine| cluster.pin_as_is(Some(machine)));
@@ -81,8 +100,10 @@ fn a_rollout_whose_canary_is_lost_does_not_end_because_the_others_are_pinned() {
 fn a_machine_that_is_forgotten_leaves_no_pin_to_the_next_one_of_its_name() {
     let mut cluster = Cluster::baking();
     cluster.pin_as_is(Some("m3"));
+    cluster.steer(2, Steer::Finish);
+    cluster.publish();
     cluster.lose("m3");
     cluster.done(Command::RemoveMachine { machine: name("m3") });
     cluster.open("m3");
-    assert_eq!(cluster.wanted(), [2, 1, 1]);
+    assert_eq!(cluster.wanted(), [2, 2, 2]);
 }

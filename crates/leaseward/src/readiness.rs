@@ -75,6 +75,8 @@ struct Now {
     is_refused: bool,
     /// Since when this agent knows that an operator empties the machine.
     drained: Option<Instant>,
+    /// Shared with each server that waits to stop for a drain: it stops though the machine is resumed meanwhile.
+    stopping: Arc<()>,
     /// Whether the machine ever heard what it is to have. Until then it is of no use to anybody.
     introduced: bool,
     /// Sets may still ask a new machine to leave until then.
@@ -125,7 +127,7 @@ impl Readiness {
     #[must_use]
     pub fn why_not(&self, set: Option<&str>) -> Option<String> {
         let now = self.now();
-        if now.drained.is_some() {
+        if now.drained.is_some() || Arc::strong_count(&now.stopping) > 1 {
             return Some("the machine is drained".to_owned());
         }
         if now.is_refused {
@@ -249,6 +251,7 @@ impl Readiness {
         if known.is_none() && !matches!(timeout(ASKED_AGAIN_AFTER, asked).await, Ok(Ok(true))) {
             return;
         }
+        let _stays_out = Arc::clone(&self.now().stopping);
         info!("servers stop once load balancers have heard of the drain, and sessions have ended");
         let left = async {
             while !self.now().checkers.all_stay_away() {

@@ -6,6 +6,7 @@
 //! one that may be quicker; where all are slow it is this machine's link, and none is left as long as bytes come. Whoever gets the bytes verifies them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -52,6 +53,8 @@ struct Voter {
     refused: Mutex<Option<Instant>>,
     /// Until then it counts as slow.
     slow: Mutex<Option<Instant>>,
+    /// Whether its connection broke when it was asked last.
+    is_gone: AtomicBool,
 }
 
 impl Voter {
@@ -65,10 +68,10 @@ impl Voter {
             if flows {
                 *self.slowness() = Some(Instant::now() + SLOW_FOR);
             }
-            let is_no_better = |other: &Arc<Self>| other.is_slow() || other.is_refused() || other.silence().is_some();
-            std::mem::take(&mut is_first) || flows && next.iter().all(is_no_better)
+            std::mem::take(&mut is_first) || flows && !next.iter().any(|other| other.may_be_quick())
         };
         let answer = self.client.ask_heard_while(ask, FLOWING_WITHIN, each, goes_on).await.map(|(answer, _)| answer);
+        self.is_gone.store(matches!(answer, Err(CallError::Broken(_))), Ordering::Relaxed);
         match &answer {
             Ok(_) => *self.silence() = None,
             Err(CallError::Silent) => self.fell_silent(),
@@ -118,6 +121,10 @@ impl Voter {
         self.refusal().is_some()
     }
 
+    fn may_be_quick(&self) -> bool {
+        !(self.is_slow() || self.is_refused() || self.silence().is_some() || self.is_gone.load(Ordering::Relaxed))
+    }
+
     fn is_slow(&self) -> bool {
         self.slowness().is_some_and(|until| until > Instant::now())
     }
@@ -160,6 +167,7 @@ impl FromVoters {
                     silent: Mutex::default(),
                     refused: Mutex::default(),
                     slow: Mutex::default(),
+                    is_gone: AtomicBool::default(),
                 })
             });
         }
@@ -301,7 +309,7 @@ impl Source for FromVoters {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
 
     use leaseward_raft::net::listener::{self, Serve};
     use leaseward_raft::net::transport::Transport;

@@ -90,8 +90,13 @@ async fn cordon(
 ) -> Result<At<Response>, Fault> {
     let quarantine = body.quarantine;
     let state = api.read_now().await?;
-    let drains = state.machine(&name(&machine)?).and_then(|found| found.cordoned.as_ref()).is_some_and(|it| it.drains);
-    let revision = set_cordon(&api, &machine, &write, Some(of(&api, body, drains, quarantine))).await?;
+    let mut cordon = of(&api, body, false, quarantine);
+    let before = state.machine(&name(&machine)?).and_then(|found| found.cordoned.as_ref());
+    if let Some(drain) = before.filter(|before| before.drains) {
+        cordon.drains = true;
+        cordon.until = cordon.until.zip(drain.until).map(|(one, other)| one.max(other));
+    }
+    let revision = set_cordon(&api, &machine, &write, Some(cordon)).await?;
     shown(&api, &machine, revision)
 }
 

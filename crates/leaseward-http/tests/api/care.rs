@@ -233,7 +233,9 @@ async fn a_drain_is_an_operation_that_ends_when_nothing_runs_there() {
     let done = follow().await;
     assert_eq!((&done["phase"], &done["sentence"]), (&"done".into(), &"m1 runs no server".into()));
     assert!(texts(&done, "steps", "text").iter().any(|text| text.contains("leaves its machine")), "{done}");
-    let marked = cluster.post("/v1/machines/m1/cordon", json!({ "reason": "odd", "quarantine": true })).await.ok(200);
+    let mark = json!({ "reason": "odd", "quarantine": true, "for": "1s" });
+    let marked = cluster.post("/v1/machines/m1/cordon", mark).await.ok(200);
+    assert_eq!(marked["cordon"]["until"], machine["cordon"]["until"], "the drain ends no sooner");
     assert_eq!((&marked["cordon"]["quarantine"], &marked["cordon"]["drains"]), (&true.into(), &true.into()));
     ask(cluster.request("POST", "/v1/machines/m1/resume")).await.ok(200);
     assert_eq!(follow().await["phase"], "superseded");

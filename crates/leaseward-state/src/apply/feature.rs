@@ -83,8 +83,8 @@ pub(super) const FIRST_GOES_ROUND: u32 = 11;
 /// releases began with 1.
 pub(super) const NEW_SETS_GO_ON: u32 = 11;
 
-/// From this level on a pinned member counts as one that lacks the version which goes round, and one that is let go meanwhile stays where it
-/// was kept until its turn. Earlier releases took a version for good once everybody else was pinned, and gave it to them all at once.
+/// From this level on a version that goes round is not taken for good while pins hold it back, and who is let go meanwhile keeps what he has
+/// until his turn. Earlier releases took a version for good once everybody else was pinned, and gave it to them all at once.
 pub(crate) const PINS_PROVE_NOTHING: u32 = 13;
 
 /// From this level on a machine that is removed takes its pins along. Earlier releases kept the next one of its name from its config.

@@ -253,16 +253,17 @@ impl State {
         if let Some((server, _)) = unfenced {
             return Err(in_use(format!("the death of server/{server} on it is not proven")));
         }
+        let synced: Vec<_> = self.syncs.keys().filter(|(_, machine)| machine == name).cloned().collect();
+        for key in synced {
+            self.syncs.remove(&key);
+            self.touched.insert(RecordKey::Sync(key.0, key.1));
+        }
+        // Only now, or the next one of its name would keep what this one had.
         if self.feature_level >= PINS_GO_WITH_MACHINES {
             let pinning = self.sets.iter().filter(|(_, set)| set.pins.contains_key(&Some(name.clone())));
             for set in pinning.map(|(set, _)| set.clone()).collect::<Vec<_>>() {
                 self.pin_set(&set, Some(name), None, events)?;
             }
-        }
-        let synced: Vec<_> = self.syncs.keys().filter(|(_, machine)| machine == name).cloned().collect();
-        for key in synced {
-            self.syncs.remove(&key);
-            self.touched.insert(RecordKey::Sync(key.0, key.1));
         }
         self.machines.remove(name);
         self.touched.insert(RecordKey::Machine(name.clone()));

@@ -84,8 +84,8 @@ impl State {
             Some(pin) => set.pins.insert(machine.cloned(), pin.clone()),
             None => set.pins.remove(&machine.cloned()),
         };
-        if let (Some(lifted), None) = (&before, pin) {
-            self.keep_until_their_turn(name, &mut set, machine, lifted);
+        if before.is_some() && pin.is_none() {
+            self.keep_until_their_turn(name, &mut set, machine);
         }
         if before.as_ref() != pin {
             self.store_set(name, set);
@@ -94,14 +94,17 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Has those who are let go during a rollout stay where the pin kept them: what it began from may be what they were kept from.
-    fn keep_until_their_turn(&self, name: &SetName, set: &mut ConfigSet, of: Option<&MachineName>, lifted: &Pin) {
+    /// Has those who are let go during a rollout keep what they have: what it began from may be what they were kept from. Not its own
+    /// version, nor one that was taken back: only the pin gave them that.
+    fn keep_until_their_turn(&self, name: &SetName, set: &mut ConfigSet, of: Option<&MachineName>) {
         let Some(rollout) = set.rollout.as_ref().filter(|_| self.feature_level >= PINS_PROVE_NOTHING) else { return };
         let mut rollout = Rollout::clone(rollout);
         for (machine, _) in self.members_of(name, set) {
             let is_let_go = of.is_none_or(|of| of == machine) && set.pin_of(machine).is_none();
-            let has = lifted.version.or_else(|| Some(self.sync(name, machine)?.applied));
-            match has.filter(|has| is_let_go && !rollout.released.contains(machine) && set.versions.contains_key(has)) {
+            let may_stay =
+                |has: &u64| *has != rollout.version && set.versions.contains_key(has) && !set.bad.contains_key(has);
+            let has = self.sync(name, machine).map(|sync| sync.applied).filter(may_stay);
+            match has.filter(|_| is_let_go && !rollout.released.contains(machine)) {
                 Some(has) if has == rollout.base => drop(rollout.kept.remove(machine)),
                 Some(has) => drop(rollout.kept.insert(machine.clone(), has)),
                 None => {}

@@ -175,12 +175,10 @@ impl State {
     }
 
     /// Returns whether a rollout has nothing left to do but to wait until its version has proven itself: nobody refused it,
-    /// nobody halted it, no member is pinned, and it is live on every member but for those that were away when it was their turn.
+    /// nobody halted it, and it is live on every member that is not pinned, but for those that were away when it was their turn. Those that are
+    /// pinned are the fewer, and none of them had its turn.
     pub(crate) fn is_live_everywhere(&self, name: &SetName, set: &ConfigSet, rollout: &Rollout) -> bool {
         let is_there = |(machine_name, machine): (&MachineName, &Machine)| {
-            if set.pin_of(machine_name).is_some() {
-                return self.feature_level < PINS_PROVE_NOTHING;
-            }
             if !rollout.released.contains(machine_name) {
                 return machine.session.is_none();
             }
@@ -188,11 +186,16 @@ impl State {
                 sync.applied == rollout.version && matches!(sync.state, SyncState::Applied | SyncState::Drifted { .. })
             })
         };
+        let (pinned, free): (Vec<_>, Vec<_>) =
+            self.members_of(name, set).partition(|(machine, _)| set.pin_of(machine).is_some());
+        let is_held_back = !pinned.is_empty()
+            && (pinned.len() >= free.len() || pinned.iter().any(|(machine, _)| rollout.released.contains(*machine)));
         rollout.halted.is_none()
+            && !(is_held_back && self.feature_level >= PINS_PROVE_NOTHING)
             && rollout.forgiven.is_empty()
             && !rollout.released.is_empty()
             && self.failed_members(name, rollout).is_empty()
-            && self.members_of(name, set).all(is_there)
+            && free.into_iter().all(is_there)
     }
 
     /// Returns the members of a set: machines that it is for, and that can keep one.

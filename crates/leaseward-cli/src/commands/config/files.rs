@@ -354,8 +354,6 @@ pub(super) async fn edit(
     let api = &session.api;
     let lease = format!("config-edit/{set}");
     let (lease_route, _) = (Route::lease(&lease)?, Route::file(set, 0, path)?);
-    // Ctrl-C is for the editor: if that ends of it, the set is free at once.
-    let _interrupts = signal(SignalKind::interrupt());
     let opened: Value =
         api.call(Method::POST, "/v1/sessions", Some(&json!({ "name": person(), "ttl": EDIT_TTL }))).await?;
     let id = opened["id"].as_str().or_else(|| opened["session"].as_str()).unwrap_or_default().to_owned();
@@ -382,19 +380,22 @@ pub(super) async fn edit(
         }
         Err(error) => Err(error),
     };
-    let _: Result<Value, _> = api.call(Method::DELETE, Route::from("/v1/sessions").then(&id), None::<&()>).await;
+    let closed = api.call(Method::DELETE, Route::from("/v1/sessions").then(&id), None::<&()>);
+    let _: Result<Value, _> = unless_interrupted(closed).await;
     // Others may edit meanwhile.
     let Some(version) = outcome? else { return Ok(()) };
-    let live = async {
-        if !shows_text(session) {
-            return published(session, set, &version).await;
-        }
-        note!("✓ {set} v{}", version.version);
-        spread::everywhere(session, set, version.version).await
-    };
+    if !shows_text(session) {
+        return unless_interrupted(published(session, set, &version)).await;
+    }
+    note!("✓ {set} v{}", version.version);
+    unless_interrupted(spread::everywhere(session, set, version.version)).await
+}
+
+/// Gives up at Ctrl-C, which does not end this program any more once an editor has run.
+async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Diagnostic>>) -> Result<T, Diagnostic> {
     tokio::select! {
-        live = live => live,
-        Ok(()) = ctrl_c() => Err(Diagnostic::new("", "").exit(130)),
+        done = work => done,
+        Ok(()) = ctrl_c() => Err(Diagnostic::new("LW0104", "interrupted; what was sent may be published").exit(130)),
     }
 }
 
@@ -462,7 +463,9 @@ async fn edit_draft(
     (draft, before): (&Path, &[u8]),
     (lease, token): (&str, &str),
 ) -> Result<Option<ConfigVersion>, Diagnostic> {
-    let script = format!("{editor} \"$1\"");
+    // Ctrl-C is for the editor alone: if that ends of it, the set is free at once.
+    let _interrupts = signal(SignalKind::interrupt());
+    let script = format!("trap : INT; {editor} \"$1\"");
     let status = tokio::process::Command::new("sh").args(["-c", &script, "sh"]).arg(draft).status().await;
     match status {
         Ok(status) if status.success() => {}
@@ -491,9 +494,8 @@ async fn edit_draft(
     let ask = ChangeFiles { parent: Some(version), changes: vec![change], author: person(), message };
     small_enough(&ask)?;
     let fence = [("Leaseward-Fence", format!("{lease};{token}"))];
-    let made: ConfigVersion =
-        session.api.send(Method::POST, Route::set(set)?.then("changes"), Some(&ask), &fence).await?;
-    Ok(Some(made))
+    let made = session.api.send(Method::POST, Route::set(set)?.then("changes"), Some(&ask), &fence);
+    unless_interrupted(made).await.map(Some)
 }
 
 /// Returns whether a person reads what is printed, and no program.
