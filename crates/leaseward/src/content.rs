@@ -7,7 +7,7 @@
 //! `ready.rs` prepares a commit, `quorum.rs` gives voters what is too large for it, `forward.rs` begins with that early, `held.rs` knows what may
 //! build on deltas alone, `deltas.rs` gives members what changed, `catch_up.rs` makes what was committed and forgets what nothing names,
 //! `arrivals.rs` has them wait for each other, within bounds, rather than bring the same blob, `room.rs` keeps a full disk from fetching in vain,
-//! `elsewhere.rs` reads what that has no room for.
+//! `elsewhere.rs` reads what that has no room for, `patience.rs` waits longer where the link is slow.
 
 mod arrivals;
 mod catch_up;
@@ -15,6 +15,7 @@ mod deltas;
 mod elsewhere;
 mod forward;
 mod held;
+mod patience;
 mod promises;
 mod quorum;
 mod ready;
@@ -26,7 +27,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use leaseward_raft::machine::Published;
-use leaseward_raft::net::wire::{Answer, Ask, Purpose};
+use leaseward_raft::net::wire::Answer;
 use leaseward_raft::{Blobs, Frames, Giver, Later, NodeId, Replica};
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
@@ -42,6 +43,7 @@ pub use self::arrivals::Arrivals;
 use self::deltas::Deltas;
 use self::forward::Backlogs;
 use self::held::Held;
+use self::patience::Patience;
 use self::promises::Promises;
 use self::quorum::Givings;
 pub use self::ready::Ready;
@@ -210,6 +212,7 @@ pub struct QuorumContent {
     recent: Arc<Mutex<Recent>>,
     held: Arc<Held>,
     room: Arc<Room>,
+    patience: Arc<Patience>,
     backlogs: Arc<Backlogs>,
     givings: Arc<Givings>,
     arrivals: Arrivals,
@@ -234,6 +237,7 @@ impl QuorumContent {
             recent: Arc::default(),
             held: Arc::default(),
             room: Arc::default(),
+            patience: Arc::default(),
             backlogs: Arc::default(),
             givings: Arc::default(),
             made_up_to: Arc::default(),
@@ -463,10 +467,7 @@ impl QuorumContent {
                 if here.is_empty() {
                     break;
                 }
-                let ask = Ask::GetFrames(here.clone());
-                let Ok(Answer::Frames { frames, lacking }) =
-                    self.replica.ask(*id, Purpose::Bulk, &ask, PEER_WITHIN).await
-                else {
+                let Ok(Answer::Frames { frames, lacking }) = self.ask_for_frames(*id, &here).await else {
                     break;
                 };
                 let wanted: BTreeSet<Digest> = here.iter().copied().collect();

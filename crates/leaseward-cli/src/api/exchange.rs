@@ -2,7 +2,7 @@
 //!
 //! Must stay true: a node that is silent (its process is stopped, its packets are lost) costs about a second, however much
 //! patience there is for one that answers slowly, and less where there is little for all of them together; the next one is
-//! asked beside it. All of it is over by one deadline. Whoever was sent a change and did not answer may have made it: what
+//! asked beside it. All of it is over by one deadline, unless much is on its way over a slow link. Whoever was sent a change and did not answer may have made it: what
 //! other nodes say afterwards is the outcome only if it says something of the change itself.
 
 use std::sync::atomic::Ordering;
@@ -12,13 +12,19 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use leaseward_raft::limits::{QUIET_BEFORE_ASKING, SILENT_AFTER};
 use reqwest::Method;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::{Api, problem};
 use crate::diagnostic::Diagnostic;
 
 /// Fills in a request: once for each node that is asked.
 pub(super) type Fill<'a> = dyn Fn(reqwest::RequestBuilder) -> reqwest::RequestBuilder + Sync + 'a;
+
+/// Bytes of a request from which it may take longer than the deadline to send it.
+const LARGE_BYTES: usize = 64 << 10;
+
+/// Bytes a second that such a request is given time for, while its node says that it lives: four of them on a link of 500 kbit/s.
+const SENT_AT_LEAST: u64 = 16 << 10;
 
 /// How it went with one node.
 enum Outcome {
@@ -104,23 +110,50 @@ impl Api {
         if left.is_zero() {
             return Outcome::NotAsked;
         }
-        let request = http.request(method.clone(), format!("http://{host}{path}")).timeout(left);
-        let response = match self.signed(fill(request)).send().await {
-            Ok(response) => response,
-            Err(error) => {
-                let never_sent = error.is_connect() || error.is_builder();
-                let what = if never_sent { "nobody answers" } else { "no answer" };
-                let why = Diagnostic::new("LW0501", format!("{what} at {address}"))
-                    .hint("leaseward context ls      see which clusters are known")
-                    .hint("--addr host:port          name a node");
-                return if never_sent { Outcome::Absent(why) } else { Outcome::Silent(why) };
+        let unanswered = |what: &str| {
+            Diagnostic::new("LW0501", format!("{what} at {address}"))
+                .hint("leaseward context ls      see which clusters are known")
+                .hint("--addr host:port          name a node")
+        };
+        let Ok(request) = self.signed(fill(http.request(method.clone(), format!("http://{host}{path}")))).build()
+        else {
+            return Outcome::Absent(unanswered("nobody answers"));
+        };
+        let sent = request.body().and_then(reqwest::Body::as_bytes).map_or(0, <[u8]>::len);
+        let is_late = async {
+            if sent >= LARGE_BYTES {
+                let on_its_way = left + Duration::from_secs(sent as u64 / SENT_AT_LEAST);
+                timeout(on_its_way, silent(&http, host, self.target.timeout)).await.ok();
             }
+            sleep_until(deadline).await;
         };
-        let status = response.status();
-        let bytes = match response.bytes().await {
-            Ok(bytes) => bytes.to_vec(),
-            Err(error) => return Outcome::Silent(Diagnostic::new("LW0501", format!("{address}: {error}"))),
+        let mut response = tokio::select! {
+            biased;
+            response = http.execute(request) => match response {
+                Ok(response) => response,
+                Err(error) if error.is_connect() || error.is_builder() => {
+                    return Outcome::Absent(unanswered("nobody answers"));
+                }
+                Err(_) => return Outcome::Silent(unanswered("no answer")),
+            },
+            () = is_late => return Outcome::Silent(unanswered("no answer")),
         };
+        let (status, mut bytes, mut until) =
+            (response.status(), Vec::new(), deadline.max(Instant::now() + SILENT_AFTER));
+        loop {
+            let why = match timeout_at(until, response.chunk()).await {
+                Ok(Ok(Some(piece))) => {
+                    bytes.extend_from_slice(&piece);
+                    // Each piece must come in time, not all of them.
+                    until = Instant::now() + self.target.timeout;
+                    continue;
+                }
+                Ok(Ok(None)) => break,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "its answer stands still".to_owned(),
+            };
+            return Outcome::Silent(Diagnostic::new("LW0501", format!("{address}: {why}")));
+        }
         if status.is_success() {
             return Outcome::Said(Ok(bytes));
         }
@@ -232,7 +265,7 @@ mod tests {
     async fn node(takes: Duration, lives: bool) -> (String, Arc<Mutex<Vec<String>>>) {
         let keys: Arc<Mutex<Vec<String>>> = Arc::default();
         let heard = Arc::clone(&keys);
-        let change = async move |headers: HeaderMap| {
+        let change = async move |headers: HeaderMap, _: axum::body::Bytes| {
             let key = headers["idempotency-key"].to_str().expect("text").to_owned();
             heard.lock().expect("no panic").push(key);
             sleep(takes).await;
@@ -342,6 +375,39 @@ mod tests {
             assert_eq!(why.code, "LW0501", "{why}");
             assert!(began.elapsed() < timeout * 2, "{:?}", began.elapsed());
         }
+    }
+
+    #[tokio::test]
+    async fn much_that_is_sent_may_take_longer_as_long_as_its_node_lives() {
+        let (patience, much) = (SILENT_AFTER, json!("x".repeat(16 * LARGE_BYTES)));
+        let change = async |node: String, body: &Value| {
+            within(&[&node], patience).call::<Value>(Method::PUT, "/change", Some(body)).await.is_ok()
+        };
+        let takes = patience * 3;
+        let done = tokio::join!(
+            change(alive(takes).await.0, &much),
+            change(dumb(takes).await.0, &much),
+            change(alive(takes).await.0, &Value::Null),
+        );
+        assert_eq!(done, (true, false, false));
+    }
+
+    #[tokio::test]
+    async fn an_answer_may_take_longer_as_long_as_it_comes() {
+        let (listener, address) = stopped().await;
+        tokio::spawn(async move {
+            let (mut asks, _) = listener.accept().await?;
+            asks.set_nodelay(true)?;
+            asks.read_exact(&mut [0; 4]).await?;
+            asks.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 20\r\n\r\n").await?;
+            for _ in 0..20 {
+                sleep(SILENT_AFTER / 5).await;
+                asks.write_all(b"x").await?;
+            }
+            // What it has not read would make a reset of its end.
+            asks.read_to_end(&mut Vec::new()).await
+        });
+        assert_eq!(within(&[&address], SILENT_AFTER * 2).get_bytes("/read").await.expect("it comes").len(), 20);
     }
 
     #[tokio::test]

@@ -5,12 +5,12 @@
 use std::path::Path;
 
 use leaseward_raft::Frames;
-use leaseward_raft::net::wire::{Answer, Ask, Purpose};
+use leaseward_raft::net::wire::Answer;
 use leaseward_state::config::{Digest, Manifest};
 use leaseward_sync::limits::FRAMES_ASKED_MAX;
 use leaseward_sync::{DigestSet, frame, manifest};
 
-use super::{PEER_WITHIN, QuorumContent, failed, nobody_has};
+use super::{QuorumContent, failed, nobody_has};
 use crate::error::Result;
 
 impl QuorumContent {
@@ -21,10 +21,8 @@ impl QuorumContent {
     pub(crate) async fn frames_elsewhere(&self, digests: &[Digest]) -> Result<Frames> {
         let Some(first) = digests.first() else { return Ok(Frames::new()) };
         let asked = &digests[..digests.len().min(FRAMES_ASKED_MAX)];
-        let ask = Ask::GetFrames(asked.to_vec());
         for id in self.others().into_iter().chain(self.others_who_do_not_vote()) {
-            let Ok(Answer::Frames { mut frames, .. }) = self.replica.ask(id, Purpose::Bulk, &ask, PEER_WITHIN).await
-            else {
+            let Ok(Answer::Frames { mut frames, .. }) = self.ask_for_frames(id, asked).await else {
                 continue;
             };
             let mut left: DigestSet = asked.iter().copied().collect();

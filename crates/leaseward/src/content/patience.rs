@@ -1,0 +1,69 @@
+//! How long this voter waits for blobs that it asked another one for.
+//!
+//! Must stay true: however slow its link, it waits long enough in the end, within a bound; who is silent is not waited for anyway.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use leaseward_raft::net::connection::CallError;
+use leaseward_raft::net::wire::{Answer, Ask, Purpose};
+use leaseward_raft::{Frames, NodeId};
+use leaseward_state::config::Digest;
+use leaseward_sync::limits::FRAMES_BYTES_MAX;
+use tokio::time::Instant;
+
+use super::{PEER_WITHIN, QuorumContent};
+use crate::limits::FLOWING_WITHIN;
+
+/// How many answers were late since a large one was quick.
+#[derive(Debug, Default)]
+pub(super) struct Patience(AtomicU32);
+
+impl Patience {
+    /// Returns what `ask` is answered; it is told how long to wait.
+    async fn with<F: Future<Output = Result<Answer, CallError>>>(&self, ask: impl FnOnce(Duration) -> F) -> F::Output {
+        let (began, times) = (Instant::now(), 2u32.saturating_pow(self.0.load(Ordering::Relaxed)));
+        let answer = ask(PEER_WITHIN.saturating_mul(times).min(FLOWING_WITHIN)).await;
+        match &answer {
+            Err(CallError::Timeout) => drop(self.0.fetch_add(1, Ordering::Relaxed)),
+            Ok(Answer::Frames { frames, .. }) if is_large(frames) && began.elapsed() < PEER_WITHIN / 4 => {
+                self.0.store(0, Ordering::Relaxed);
+            }
+            _ => {}
+        }
+        answer
+    }
+}
+
+fn is_large(frames: &Frames) -> bool {
+    frames.iter().map(|(_, frame)| frame.as_slice().len()).sum::<usize>() > FRAMES_BYTES_MAX / 2
+}
+
+impl QuorumContent {
+    /// Asks another node for blobs in their stored form.
+    pub(super) async fn ask_for_frames(&self, id: NodeId, digests: &[Digest]) -> Result<Answer, CallError> {
+        let ask = Ask::GetFrames(digests.to_vec());
+        self.patience.with(|within| self.replica.ask(id, Purpose::Bulk, &ask, within)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_link_is_waited_for_ever_longer_until_it_is_quick_again() {
+        let patience = Patience::default();
+        let comes = async |takes, bytes| {
+            let answer = Answer::Frames { frames: vec![(Digest([0; 32]), vec![0; bytes].into())], lacking: Vec::new() };
+            let ask = async |within| timeout(within, sleep(takes)).await.map(|()| answer).or(Err(CallError::Timeout));
+            patience.with(ask).await.is_ok()
+        };
+        let slow = async || comes(PEER_WITHIN * 3, FRAMES_BYTES_MAX).await;
+        assert_eq!([slow().await, slow().await, slow().await], [false, false, true]);
+        assert!(comes(Duration::ZERO, 1).await && slow().await, "a small answer says nothing of the link");
+        assert!(comes(Duration::ZERO, FRAMES_BYTES_MAX).await && !slow().await);
+    }
+}
