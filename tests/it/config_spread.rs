@@ -1,6 +1,7 @@
 //! Who publishes waits until it is live, and is told what keeps it from being so.
 
 use std::fs;
+use std::process::Stdio;
 use std::time::Duration;
 
 use leaseward_tests::{Lab, Plan};
@@ -70,4 +71,20 @@ async fn a_publication_that_hangs_is_left_when_nothing_moves_any_more() {
     let (code, _, why) = lab.run(&[&put[..], &["z"]].concat());
     assert!(code == Some(0) && why.contains("no member has it yet; 1 that cannot be waited for"), "{code:?}: {why}");
     fs::write(&gate, "").expect("written");
+}
+
+#[tokio::test]
+async fn who_publishes_fails_when_somebody_brings_back_what_was_there_before() {
+    let lab = lab(&[String::new()]).await;
+    let check = "check.command=[\"sh\", \"-c\", \"grep -q good {tree}/page || sleep 30\"]";
+    lab.works(&["config", "policy", "app", check]);
+    lab.works(&["config", "put", "app", "page", "--text", "good"]);
+    let mut publishes = lab.command(&["config", "put", "app", "page", "--text", "slow"]);
+    let publisher = publishes.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
+    let newest = async |lab: &Lab| lab.get_at(0, "/v1/configs/app").await?["version"].as_u64();
+    lab.until("it is committed", newest, 2).await;
+    lab.works(&["config", "rollback", "app", "--to", "1"]);
+    let ended = publisher.wait_with_output().expect("it ends");
+    let why = String::from_utf8_lossy(&ended.stderr);
+    assert!(ended.status.code() == Some(1) && why.contains("LW0816"), "{why}");
 }

@@ -107,3 +107,14 @@ fn a_machine_that_is_forgotten_leaves_no_pin_to_the_next_one_of_its_name() {
     cluster.open("m3");
     assert_eq!(cluster.wanted(), [2, 2, 2]);
 }
+
+#[test]
+fn a_set_that_has_no_members_for_a_moment_skips_no_bake() {
+    let mut cluster = Cluster::baking();
+    let spec = SetSpec::clone(&cluster.state.set(&app()).unwrap().spec);
+    let mistyped = SetSpec { members: [("role".into(), "typo".into())].into(), ..spec.clone() };
+    for (spec, next) in [(mistyped, "wait"), (spec, "wait 1000 ms")] {
+        cluster.done(Command::PutSet { set: app(), spec: Box::new(spec), if_version: None });
+        assert_eq!(cluster.step(0), next);
+    }
+}

@@ -93,11 +93,7 @@ async fn is_synced(session: &Session, name: &str, asked: Option<u64>) -> Result<
     let (Some(members), Some(set)) = (members, absent(api.get::<ConfigSet>(Route::set(name)?).await)?) else {
         return Ok(false);
     };
-    let versions = match asked {
-        Some(_) => api.list::<ConfigVersionList>(Route::set(name)?.then("versions")).await?.items,
-        None => Vec::new(),
-    };
-    if let Some((version, why)) = taken_back(&set, &versions, asked) {
+    if let Some((version, why)) = was_taken_back(session, &set, asked).await? {
         let newest = set.version;
         return Err(Diagnostic::new("LW0816", format!("{name} v{version} was taken back"))
             .why(why)
@@ -123,6 +119,18 @@ async fn with_reason(session: &Session, name: &str, late: Diagnostic) -> Diagnos
 }
 
 /// Returns the version that will not be live any more although it is waited for, and why.
+pub(crate) async fn was_taken_back(
+    session: &Session,
+    set: &ConfigSet,
+    asked: Option<u64>,
+) -> Result<Option<(u64, String)>, Diagnostic> {
+    let versions = match asked.is_some_and(|asked| asked < set.version) {
+        true => session.api.list::<ConfigVersionList>(Route::set(&set.name)?.then("versions")).await?.items,
+        false => Vec::new(),
+    };
+    Ok(taken_back(set, &versions, asked))
+}
+
 fn taken_back(set: &ConfigSet, versions: &[ConfigVersion], asked: Option<u64>) -> Option<(u64, String)> {
     let version = match asked {
         Some(version) => version,

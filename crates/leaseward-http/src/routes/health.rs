@@ -151,8 +151,7 @@ fn of_state(page: &mut Exposition, state: &Clustered) {
         let took = synced_within(state, name, set)?;
         Some((format!("{{set=\"{name}\"}}"), took.as_secs_f64()))
     });
-    let help =
-        "From the newest version to the last member so far that has it, by the clocks of those who wrote both down";
+    let help = "From the newest version to the last report of a member that has it, also after a repair, by two clocks";
     page.gauge("leaseward_config_sync_seconds", help, slowest);
 }
 

@@ -11,7 +11,7 @@ use leaseward_http::model::{ConfigSet, MemberSync, MemberSyncList, RolloutView, 
 use tokio::time::{Instant, sleep_until};
 
 use crate::commands::config::monitor::rollout_line;
-use crate::commands::wait::absent;
+use crate::commands::wait::{absent, was_taken_back};
 use crate::diagnostic::Diagnostic;
 use crate::printer::note;
 use crate::route::Route;
@@ -109,14 +109,14 @@ async fn spread_of(
     let (Some(members), Some(found)) = (members, found) else {
         return Ok(Spread::TakenBack("the set was forgotten".into()));
     };
+    if let Some((_, why)) = was_taken_back(session, &found, Some(version)).await? {
+        return Ok(Spread::TakenBack(why));
+    }
     tell(&members.items, found.version);
     Ok(spread(&members, &found, version))
 }
 
 fn spread(members: &MemberSyncList, set: &ConfigSet, version: u64) -> Spread {
-    if let Some(bad) = set.taken_back.iter().find(|bad| bad.version == version) {
-        return Spread::TakenBack(bad.why.clone());
-    }
     let rollout = members.rollout.as_ref().filter(|rollout| rollout.version == version);
     if let Some(RolloutView { halted: Some(why), base, .. }) = rollout {
         return Spread::Halted { why: why.clone(), can_go_back: *base != 0 };
@@ -340,8 +340,6 @@ mod tests {
             of(std::slice::from_ref(&has), json!({}), rollout(2, Some("m1 failed"))),
             Spread::Halted { why: "m1 failed".into(), can_go_back: true }
         );
-        assert_eq!(of(&[has.clone(), refused], json!({}), rollout(3, Some("m1 failed"))), why());
-        let taken_back = json!({ "version": 3, "taken_back": [{ "version": 2, "why": "m1 refused it" }] });
-        assert_eq!(of(&[has], taken_back, None), Spread::TakenBack("m1 refused it".into()));
+        assert_eq!(of(&[has, refused], json!({}), rollout(3, Some("m1 failed"))), why());
     }
 }
