@@ -87,4 +87,10 @@ async fn who_publishes_fails_when_somebody_brings_back_what_was_there_before() {
     let ended = publisher.wait_with_output().expect("it ends");
     let why = String::from_utf8_lossy(&ended.stderr);
     assert!(ended.status.code() == Some(1) && why.contains("LW0816"), "{why}");
+
+    // v6 is v2 again by chance, and has what v5 changed.
+    for (flag, value) in [("b", "0"), ("a", "1"), ("a", "0"), ("b", "1"), ("a", "1"), ("b", "0")] {
+        lab.works(&["config", "put", "flags", flag, "--text", value]);
+    }
+    lab.works(&["wait", "config/flags=synced@5"]);
 }

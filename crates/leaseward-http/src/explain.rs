@@ -418,6 +418,9 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
                 says.hint(format!("leaseward config rollout {name} abort"), "take everybody back");
             }
         };
+        if members.is_empty() {
+            says.hint(format!("leaseward config rollout {name} finish"), "if it is to have no members: programs wait");
+        }
         if let Some(why) = &rollout.halted {
             says.because(format!("it stands still: {why}"));
             says.hint(format!("leaseward config rollout {name} resume"), "pass over the members that failed");

@@ -70,7 +70,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     if members.all.is_empty() {
         // Where an operator keeps everybody where they are, nothing has proven itself: it goes on when he lets somebody go.
         // Nor where those who had their turn are no members for a moment, as of a mistyped label.
-        let had_members = rollout.released.iter().any(|machine| state.machine(machine).is_some());
+        let had_members = rollout.released.iter().chain(rollout.kept.keys()).any(|had| state.machine(had).is_some());
         let has_members = had_members || state.members_of(name, set).next().is_some();
         return if has_members { Next::Wait(None) } else { Next::Step(RolloutStep::Finish) };
     }

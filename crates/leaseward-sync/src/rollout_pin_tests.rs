@@ -113,8 +113,10 @@ fn a_set_that_has_no_members_for_a_moment_skips_no_bake() {
     let mut cluster = Cluster::baking();
     let spec = SetSpec::clone(&cluster.state.set(&app()).unwrap().spec);
     let mistyped = SetSpec { members: [("role".into(), "typo".into())].into(), ..spec.clone() };
-    for (spec, next) in [(mistyped, "wait"), (spec, "wait 1000 ms")] {
+    for (spec, next) in [(mistyped.clone(), "wait"), (spec, "wait 1000 ms"), (mistyped, "wait")] {
         cluster.done(Command::PutSet { set: app(), spec: Box::new(spec), if_version: None });
         assert_eq!(cluster.step(0), next);
     }
+    cluster.publish();
+    assert_eq!(cluster.step(0), "wait");
 }

@@ -51,12 +51,21 @@ impl Api {
         let mut last = Diagnostic::new("LW0501", "no address is known");
         // That one of them answered says more than that others did not.
         let mut declined = None;
+        let mut sent = None;
         while let Some(turn) = waiting.next() {
             let address = &self.target.api[turn];
             asked.push(async move { (turn, self.attempt(address, method, path, fill, deadline).await) });
             let is_last = waiting.len() == 0;
             let (http, host) = self.way_to(address);
-            let silent = silent(&http, host, share(deadline.saturating_duration_since(Instant::now()), waiting.len()));
+            let (left, others) = (deadline.saturating_duration_since(Instant::now()), waiting.len());
+            let is_large = !is_last && *sent.get_or_insert_with(|| bytes_of(&http, fill)) >= LARGE_BYTES;
+            let silent = async {
+                match is_large {
+                    // It fills a slow link itself, and to ask the next one would send all of it again.
+                    true => unheard(&http, host, left / (others as u32 + 1)).await,
+                    false => silent(&http, host, share(left, others)).await,
+                }
+            };
             tokio::pin!(silent);
             loop {
                 tokio::select! {
@@ -119,11 +128,11 @@ impl Api {
         else {
             return Outcome::Absent(unanswered("nobody answers"));
         };
-        let sent = request.body().and_then(reqwest::Body::as_bytes).map_or(0, <[u8]>::len);
+        let sent = body_bytes(&request);
         let is_late = async {
             if sent >= LARGE_BYTES {
                 let on_its_way = left + Duration::from_secs(sent as u64 / SENT_AT_LEAST);
-                timeout(on_its_way, silent(&http, host, self.target.timeout)).await.ok();
+                timeout(on_its_way, unheard(&http, host, self.target.timeout)).await.ok();
             }
             sleep_until(deadline).await;
         };
@@ -222,6 +231,28 @@ pub(super) async fn silent(http: &reqwest::Client, host: &str, patience: Duratio
             return;
         }
     }
+}
+
+/// As [`silent`], on a link that is full: a word that is lost is asked for again, until none has come for so long.
+async fn unheard(http: &reqwest::Client, host: &str, patience: Duration) {
+    let heard = || async {
+        loop {
+            tokio::time::sleep(QUIET_BEFORE_ASKING.min(patience / 3)).await;
+            if http.get(format!("http://{host}/livez")).send().await.is_ok() {
+                break;
+            }
+        }
+    };
+    while timeout(patience, heard()).await.is_ok() {}
+}
+
+/// Returns how many bytes a request sends.
+fn bytes_of(http: &reqwest::Client, fill: &Fill<'_>) -> usize {
+    fill(http.post("http://localhost")).build().as_ref().map_or(0, body_bytes)
+}
+
+fn body_bytes(request: &reqwest::Request) -> usize {
+    request.body().and_then(reqwest::Body::as_bytes).map_or(0, <[u8]>::len)
 }
 
 #[cfg(test)]
@@ -390,6 +421,14 @@ mod tests {
             change(alive(takes).await.0, &Value::Null),
         );
         assert_eq!(done, (true, false, false));
+    }
+
+    #[tokio::test]
+    async fn much_is_not_sent_to_the_next_node_for_a_word_that_is_late() {
+        let ((first, _), (second, asked)) = (dumb(SILENT_AFTER * 3).await, alive(Duration::ZERO).await);
+        let much = json!("x".repeat(LARGE_BYTES));
+        of(&[&first, &second]).call::<Value>(Method::PUT, "/change", Some(&much)).await.expect("the first one answers");
+        assert_eq!(asked.lock().expect("no panic").len(), 0);
     }
 
     #[tokio::test]

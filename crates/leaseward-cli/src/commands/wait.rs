@@ -2,9 +2,11 @@
 //!
 //! Must stay true: nobody is let through for content that was taken back; what can come true no more fails at once.
 
+use std::collections::BTreeSet;
+
 use leaseward_http::model::{
-    ClusterStatus, ConfigSet, ConfigVersion, ConfigVersionList, Health, Lease, LeaseState, MemberSyncList, Server,
-    ServerPhase, SyncPhase,
+    ClusterStatus, ConfigDiff, ConfigSet, ConfigVersion, ConfigVersionList, Health, Lease, LeaseState, MemberSyncList,
+    Server, ServerPhase, SyncPhase,
 };
 
 use crate::commands::operation;
@@ -128,7 +130,23 @@ pub(crate) async fn was_taken_back(
         true => session.api.list::<ConfigVersionList>(Route::set(&set.name)?.then("versions")).await?.items,
         false => Vec::new(),
     };
-    Ok(taken_back(set, &versions, asked))
+    let Some((version, why)) = taken_back(set, &versions, asked) else { return Ok(None) };
+    let is_bad = set.taken_back.iter().any(|bad| bad.version == version);
+    // Somebody else's change may make an earlier tree by chance, as with flags.
+    if let Some(known) = versions.iter().find(|known| known.version == version && !is_bad)
+        && let Ok(own) = changed(session, set, known.parent, version).await
+        && !own.is_empty()
+        && own.is_disjoint(&changed(session, set, version, set.version).await?)
+    {
+        return Ok(None);
+    }
+    Ok(Some((version, why)))
+}
+
+/// Returns the paths that two versions differ in.
+async fn changed(session: &Session, set: &ConfigSet, from: u64, to: u64) -> Result<BTreeSet<String>, Diagnostic> {
+    let route = Route::set(&set.name)?.then("diff").with("from", from).with("to", to);
+    Ok(session.api.get::<ConfigDiff>(route).await?.files.into_iter().map(|file| file.path).collect())
 }
 
 fn taken_back(set: &ConfigSet, versions: &[ConfigVersion], asked: Option<u64>) -> Option<(u64, String)> {

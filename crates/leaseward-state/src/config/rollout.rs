@@ -176,7 +176,7 @@ impl State {
 
     /// Returns whether a rollout has nothing left to do but to wait until its version has proven itself: nobody refused it,
     /// nobody halted it, and it is live on every member that is not pinned, but for those that were away when it was their turn. Those that are
-    /// pinned are the fewer, and none of them had its turn.
+    /// pinned are the fewer, and none of them had its turn; without any members it is live nowhere.
     pub(crate) fn is_live_everywhere(&self, name: &SetName, set: &ConfigSet, rollout: &Rollout) -> bool {
         let is_there = |(machine_name, machine): (&MachineName, &Machine)| {
             if !rollout.released.contains(machine_name) {
@@ -188,8 +188,8 @@ impl State {
         };
         let (pinned, free): (Vec<_>, Vec<_>) =
             self.members_of(name, set).partition(|(machine, _)| set.pin_of(machine).is_some());
-        let is_held_back = !pinned.is_empty()
-            && (pinned.len() >= free.len() || pinned.iter().any(|(machine, _)| rollout.released.contains(*machine)));
+        let is_held_back =
+            pinned.len() >= free.len() || pinned.iter().any(|(machine, _)| rollout.released.contains(*machine));
         rollout.halted.is_none()
             && !(is_held_back && self.feature_level >= PINS_PROVE_NOTHING)
             && rollout.forgiven.is_empty()
