@@ -61,7 +61,7 @@ async fn a_check_that_hangs_is_called_off_once_nobody_waits_for_its_word() {
 
     begin(&world, 4);
     world.until_file("runs", "bad1 bad2 good bad4 ").await;
-    world.keep("app", |spec| spec.check = hook(&["true"]));
+    world.keep("app", |spec| spec.check = script("test -d {tree}"));
     world.applied("app", 4).await;
 
     begin(&world, 5);
