@@ -1,0 +1,23 @@
+//! The sessions that a machine waits for before it leaves: connections to its ports, as the kernel lists them.
+//!
+//! Must stay true: a connection counts as long as somebody may wait for an answer on it.
+
+use std::path::Path;
+
+/// Returns how many connections to these ports of this machine are open.
+pub(super) fn sessions(ports: &[u16]) -> usize {
+    ["/proc/net/tcp", "/proc/net/tcp6"].iter().map(|table| open_in(Path::new(table), ports)).sum()
+}
+
+fn open_in(table: &Path, ports: &[u16]) -> usize {
+    /// `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, as the kernel writes them: who has said all may still wait for the answer.
+    const OPEN: [&str; 2] = ["01", "08"];
+    let Ok(text) = std::fs::read_to_string(table) else { return 0 };
+    let is_ours = |line: &&str| {
+        let mut fields = line.split_whitespace().skip(1);
+        let (local, state) = (fields.next().unwrap_or_default(), fields.nth(1).unwrap_or_default());
+        let port = local.rsplit(':').next().and_then(|port| u16::from_str_radix(port, 16).ok());
+        OPEN.contains(&state) && port.is_some_and(|port| ports.contains(&port))
+    };
+    text.lines().skip(1).filter(is_ours).count()
+}

@@ -1,0 +1,167 @@
+//! What load balancers are told, and what a machine waits for before it leaves them.
+
+use super::*;
+use crate::limits::{CHECKER_GONE, PROBES_TO_FALL};
+
+/// A machine that has heard before what it is to have.
+fn known(ports: Vec<u16>) -> Arc<Readiness> {
+    let readiness = Readiness::new(ports, true, Path::new("/nowhere"));
+    readiness.now().introduced = true;
+    readiness
+}
+
+async fn ask(port: u16, say: &str) -> String {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    stream.write_all(say.as_bytes()).await.unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    answer
+}
+
+#[tokio::test]
+async fn a_set_takes_the_machine_out_and_puts_it_back() {
+    let service = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = service.local_addr().unwrap().port();
+    let readiness = known(vec![port]);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let checks = listener.local_addr().unwrap().port();
+    let serving = tokio::spawn(Arc::clone(&readiness).serve(listener));
+    assert_eq!(ask(checks, "").await, "ready up\n");
+    assert!(ask(checks, "GET /readyz HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 200"));
+    assert!(ask(checks, "OPTIONS /readyz HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 200"));
+
+    let mut session = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    let (mut accepted, _) = service.accept().await.unwrap();
+    session.shutdown().await.unwrap();
+    assert_eq!(accepted.read(&mut [0]).await.unwrap(), 0);
+    assert_eq!(sessions(&[port]), 1, "it has said all, and waits for the answer");
+    let set = SetName::new("app").unwrap();
+    let leaving = tokio::spawn({
+        let (readiness, set) = (Arc::clone(&readiness), set.clone());
+        async move { readiness.leave(&set, Duration::from_secs(60)).await }
+    });
+    let told = async {
+        while ask(checks, "").await != "drain\n" {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(Duration::from_secs(20), told).await.expect("it says so");
+    assert!(!readiness.now().checkers.stay_away(&set), "who asked by HTTP from the same address is another one");
+    for _ in 0..PROBES_TO_FALL {
+        assert!(ask(checks, "GET /readyz?set=app HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 503"));
+        assert!(ask(checks, "GET /readyz HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 503"));
+    }
+    assert!(ask(checks, "GET /readyz?set=other HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 200"));
+    assert!(ask(checks, "GET / HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.1 404"));
+    // As soon as it is known which sets there are, a typo is none of them.
+    readiness.has([set.clone(), SetName::new("third").unwrap()].iter());
+    for (name, status) in [("app", "503"), ("third", "200"), ("other", "404")] {
+        let answer = ask(checks, &format!("GET /readyz?set={name} HTTP/1.0\r\n\r\n")).await;
+        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{name}: {answer}");
+    }
+    readiness.has_version(&SetName::new("other").unwrap(), false);
+    assert_eq!(readiness.why_not(Some("other")), None, "it was removed");
+    assert!(!leaving.is_finished(), "a session is open");
+    drop((session, accepted));
+    timeout(Duration::from_secs(20), leaving).await.expect("its sessions ended").unwrap();
+    assert!(readiness.why_not(None).is_some(), "it stays out until the set lets it come back");
+    readiness.come_back(&set);
+    assert_eq!(ask(checks, "").await, "ready up\n");
+    serving.abort();
+}
+
+#[tokio::test]
+async fn a_machine_that_serves_goes_on_when_it_is_given_a_set_until_it_leaves_for_it() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("introduced"), "").unwrap();
+    let agent = || Readiness::new(Vec::new(), true, dir.path());
+    let (readiness, old, new) = (agent(), SetName::new("old").unwrap(), SetName::new("new").unwrap());
+    readiness.has([&old].into_iter());
+    assert!(!readiness.lacks(&old) && readiness.why_not(None).is_some(), "it was due when the agent was started");
+    readiness.come_back(&old);
+    readiness.has([&old, &new].into_iter());
+    assert!(readiness.lacks(&new));
+    readiness.has_version(&new, false);
+    let next = agent();
+    let meanwhile = SetName::new("meanwhile").unwrap();
+    next.has([&old, &new, &meanwhile].into_iter());
+    assert!(next.lacks(&new) && !next.lacks(&old), "the next agent knows");
+    assert!(next.lacks(&meanwhile), "it served while no agent ran, too");
+    assert!(readiness.why_not(None).is_none() && readiness.why_not(Some("new")).is_some());
+    readiness.leave(&new, Duration::ZERO).await;
+    assert!(readiness.why_not(None).is_some());
+    readiness.come_back(&new);
+    readiness.has_version(&new, true);
+    assert_eq!((readiness.why_not(None), readiness.why_not(Some("new"))), (None, None));
+}
+
+#[test]
+fn a_set_without_a_version_keeps_the_machine_out_under_its_next_agent_and_others_serve_meanwhile() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("introduced"), "").unwrap();
+    let agent = || Readiness::new(Vec::new(), true, dir.path());
+    let (readiness, app, bare) = (agent(), SetName::new("app").unwrap(), SetName::new("bare").unwrap());
+    readiness.has([&app, &bare].into_iter());
+    readiness.has_version(&bare, false);
+    readiness.lacks(&bare);
+    assert!(readiness.serves(&app) && !readiness.serves(&bare), "who asks about the other one alone sends requests");
+    let next = agent();
+    assert!(next.why_not(None).is_some() && next.why_not(Some("bare")).is_some(), "no voter has said anything");
+    next.has_version(&bare, true);
+    assert_eq!((next.why_not(None), agent().why_not(None)), (None, None));
+}
+
+#[test]
+fn a_drained_machine_whose_agent_is_started_again_is_drained_before_anybody_says_so() {
+    let dir = tempfile::tempdir().unwrap();
+    let agent = || Readiness::new(Vec::new(), true, dir.path());
+    std::fs::write(dir.path().join("introduced"), "").unwrap();
+    assert_eq!(agent().why_not(None), None);
+    agent().set_drained(true);
+    assert!(agent().why_not(None).is_some());
+    agent().set_drained(false);
+    assert_eq!(agent().why_not(None), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_machine_is_ready_once_it_knows_what_it_is_to_have_and_has_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let agent = || Readiness::new(Vec::new(), true, dir.path());
+    let (readiness, set) = (agent(), SetName::new("app").unwrap());
+    assert!(readiness.why_not(None).is_some_and(|why| why.contains("is new")));
+    readiness.has(std::iter::once(&set));
+    assert!(readiness.why_not(None).is_some(), "its set may be about to take it out");
+    readiness.leave(&set, Duration::ZERO).await;
+    sleep(SETS_ASK_WITHIN * 2).await;
+    assert!(readiness.why_not(None).is_some_and(|why| why.contains("app")));
+    assert!(agent().why_not(None).is_some(), "it has nothing yet, whoever starts it again");
+    readiness.come_back(&set);
+    assert_eq!(readiness.tell(None), None);
+    assert_eq!(agent().why_not(None), None, "the next agent may be started in an outage");
+
+    // An earlier release left no note.
+    std::fs::remove_file(dir.path().join("introduced")).unwrap();
+    assert!(agent().why_not(None).is_some());
+    std::fs::create_dir_all(dir.path().join("sync/sets/app")).unwrap();
+    assert!(agent().why_not(None).is_some(), "its first version was on its way");
+    std::fs::write(dir.path().join("sync/sets/app/1-00.tree"), "").unwrap();
+    assert_eq!(agent().why_not(None), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_load_balancer_that_has_not_heard_of_it_is_waited_for_within_the_bound() {
+    let readiness = known(vec![1]);
+    readiness.now().checkers.told(Checker::Agent([127, 0, 0, 1].into()), false);
+    let set = SetName::new("app").unwrap();
+    let began = Instant::now();
+    // One that asks no more is forgotten.
+    readiness.leave(&set, CHECKER_GONE / 2).await;
+    assert_eq!(began.elapsed(), CHECKER_GONE / 2);
+    // And while nobody asks, nobody is known to know.
+    readiness.leave(&set, CHECKER_GONE * 2).await;
+    assert_eq!(began.elapsed(), CHECKER_GONE / 2 + CHECKER_GONE * 2);
+    readiness.now().checkers.told(Checker::Agent([127, 0, 0, 1].into()), true);
+    let began = Instant::now();
+    readiness.leave(&set, CHECKER_GONE).await;
+    assert!(began.elapsed() < CHECKER_GONE);
+}
