@@ -6,8 +6,9 @@
 //! what was committed besides, so no later leader takes it out of its log again.
 //! A second process of a node is a clone only if the first one was heard beside it: an open connection proves nothing,
 //! because a machine that lost power closes none. Until then the second one asks again.
-//! What was acknowledged is carried from the leader to everybody with each confirmation round, and kept on disk now and then and at a
-//! clean stop: what the disk has is a lower bound, and a lost or damaged file only means that less is noticed.
+//! What was acknowledged is carried from the leader to everybody with each confirmation round; what the leader has itself, with each
+//! append that says what is committed. It is kept on disk now and then and at a clean stop: what the disk has is a lower bound, and a
+//! lost or damaged file only means that less is noticed.
 
 use std::collections::BTreeMap;
 use std::io;

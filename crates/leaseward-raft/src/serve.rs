@@ -201,6 +201,8 @@ impl Shared {
         match ask {
             Ask::Append { vote, previous, entries, committed } => {
                 self.heard.vote(&vote);
+                // openraft 0.9 commits nothing while its own log waits for the disk.
+                self.memory.learn(committed.map(|at| (vote.node, at.index)).as_slice());
                 // Now, not when it is on disk: a slow disk here says nothing of who leads.
                 if vote.committed && core.log.promise().allows(&vote) {
                     self.heard.leader();

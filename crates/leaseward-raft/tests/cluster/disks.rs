@@ -178,6 +178,22 @@ async fn remembered(cluster: &Cluster, node: usize, of: usize) -> Option<u64> {
     }
 }
 
+/// A leader that comes back in its own term with a shorter log would write other entries under the same positions.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn whoever_has_applied_an_entry_remembers_that_its_leader_had_it() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    let session = open_session(cluster.node(leader), 3_600_000).await;
+    // No confirmation round is asked for; one may come by itself, but not after each of these.
+    for i in 0..5 {
+        acquire(cluster.node(leader), session, &format!("lease/{i}")).await;
+        let last = cluster.node(leader).status().last_index;
+        eventually("it is applied", || cluster.node(follower).status().applied_index >= last).await;
+        assert!(remembered(&cluster, follower, leader).await >= Some(last));
+    }
+}
+
 /// Makes a node the leader.
 async fn lead(cluster: &Cluster, node: usize) {
     let began = Instant::now();
