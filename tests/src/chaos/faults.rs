@@ -350,7 +350,7 @@ impl<'a> Faults<'a> {
                 sleep_until(until).await;
                 self.hosts.borrow_mut().disk(host).thaw();
             }
-            Nemesis::LostFsync => return self.lose_syncs(fault, host, until).await.map(Some),
+            Nemesis::LostFsync => return self.lose_syncs(fault, host).await.map(Some),
             Nemesis::WallClock => {
                 let step = wall::step(fault);
                 self.hosts.borrow_mut().wall_clock(host).set(step.seconds, step.rate);
@@ -403,7 +403,7 @@ impl<'a> Faults<'a> {
 
     /// Lets a disk lie, takes the power from its host, and lets it come back with what the disk really has. If the others know that it had
     /// acknowledged more, it is replaced, as an operator would; if not, nothing was lost that counts.
-    async fn lose_syncs(&self, fault: &Fault, host: usize, until: Instant) -> Result<String, Missed> {
+    async fn lose_syncs(&self, fault: &Fault, host: usize) -> Result<String, Missed> {
         let all = self.names.len();
         // Everything that is promised has its copies.
         missed_if(
@@ -411,9 +411,11 @@ impl<'a> Faults<'a> {
             "not all of them vote: what this one lost, nobody might have",
         )?;
         self.hosts.borrow_mut().disk(host).begin_to_lie();
-        sleep_until(until - fault.lasting / 2).await;
+        // Its time counts from here: the wait for the voters and the copy of the disk may have taken all that was planned.
+        self.until_all_have_more(BACK_WITHIN).await;
+        sleep(fault.lasting / 2).await;
         self.hosts.borrow_mut().power_off_and_forget(host);
-        sleep_until(until).await;
+        sleep(fault.lasting / 2).await;
         // What nobody else had yet has its copies again.
         let meanwhile = self.until_up(all - 1, BACK_WITHIN).await;
         self.boot(fault, host);
@@ -493,6 +495,21 @@ impl<'a> Faults<'a> {
             sleep(Duration::from_millis(50)).await;
         }
         true
+    }
+
+    /// Waits until every host has applied more than any has now, or for so long.
+    async fn until_all_have_more(&self, within: Duration) {
+        let revisions = async || -> Vec<u64> {
+            let shown = self.eye.ask("/v1/cluster").await;
+            shown.iter().filter_map(|(_, cluster)| cluster["revision"].as_str()?.parse().ok()).collect()
+        };
+        let (deadline, before) = (Instant::now() + within, revisions().await.into_iter().max());
+        while Instant::now() < deadline {
+            if revisions().await.into_iter().filter(|now| Some(*now) > before).count() == self.names.len() {
+                return;
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
     }
 
     /// Returns how many voters are up; none if nobody leads.
