@@ -19,6 +19,7 @@ use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{Answer, Ask, VersionOrder};
 use leaseward_raft::random;
 use leaseward_state::command::OpenMachine;
+use leaseward_state::config::terms::Terms;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::session::Incarnation;
@@ -108,17 +109,18 @@ impl Member {
                 continue;
             }
             known = view.revision;
-            let wanted = view.sets.get(&set).and_then(|order| order.live);
-            let Some(wanted) = wanted.filter(|wanted| live.is_none_or(|live| live.number != wanted.number)) else {
+            let Some(order) = view.sets.get(&set) else { continue };
+            let terms = Terms::of(order.attempt, &order.spec, &BTreeMap::new());
+            let Some(wanted) = order.live.filter(|wanted| live.is_none_or(|live| live.number != wanted.number)) else {
                 continue;
             };
             let before = live.map_or(0, |live| live.number);
             let number = wanted.number;
             let fetching = SyncState::Fetching { version: number, done: 0, total: 0, elapsed_ms: 0 };
-            self.report(&set, before, fetching).await;
+            self.report(&set, before, fetching, &terms).await;
             self.fetch(&set, live.map(|live| live.manifest), wanted.manifest).await;
-            self.report(&set, before, SyncState::OnDisk { version: number }).await;
-            self.report(&set, number, SyncState::Applied).await;
+            self.report(&set, before, SyncState::OnDisk { version: number }, &terms).await;
+            self.report(&set, number, SyncState::Applied, &terms).await;
             live = Some(wanted);
             self.tally.applied.send_modify(|applied| *applied.entry(number).or_default() += 1);
         }
@@ -135,9 +137,9 @@ impl Member {
         self.fetches.ask(&Ask::GetFrames(vec![next]), within).await.ok();
     }
 
-    async fn report(&self, set: &SetName, applied: u64, state: SyncState) {
-        let sets = vec![(set.clone(), applied, state)];
-        let command = Command::ReportSync { machine: self.name.clone(), sets };
+    async fn report(&self, set: &SetName, applied: u64, state: SyncState, terms: &Terms) {
+        let (machine, set, terms) = (self.name.clone(), set.clone(), Box::new(terms.clone()));
+        let command = Command::ReportSyncUnder { machine, set, applied, state, terms };
         while self.speaks.write(command.clone()).await.is_err() {}
     }
 }

@@ -7,6 +7,7 @@ mod browser;
 mod care;
 mod chaos;
 mod config;
+mod config_barrier;
 mod config_cables;
 mod config_edits;
 mod config_large;

@@ -490,7 +490,7 @@ fn member_text(member: &MemberSync) -> String {
     }
     let text = match member.phase {
         SyncPhase::Behind if member.at.is_none() => "never reported".to_owned(),
-        SyncPhase::Behind => "is behind".into(),
+        SyncPhase::Behind => member.why.as_ref().map_or_else(|| "is behind".into(), |why| format!("is behind: {why}")),
         SyncPhase::Fetching => format!("fetches{version}"),
         SyncPhase::OnDisk => format!("has{version} on disk and not yet live"),
         SyncPhase::Applied => "applied".into(),

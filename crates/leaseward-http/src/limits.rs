@@ -56,6 +56,9 @@ pub const STREAM_EVENTS_AT_ONCE: usize = 256;
 /// A stream of revisions says no more of them than this, whoever asks for more: each is a reason to read everything again.
 pub const REVISIONS_EACH_MIN: Duration = Duration::from_millis(100);
 
+/// A version is committed when a quorum holds it. That another node lacks it is worth a word after this.
+pub const CONTENT_LATE_AFTER: Duration = Duration::from_secs(10);
+
 /// How long another node has to say how it is.
 pub const STATUS_WITHIN: Duration = Duration::from_millis(500);
 

@@ -5,7 +5,8 @@ use std::time::Duration as Span;
 
 use leaseward_state::config::program::ProgramSync;
 use leaseward_state::config::rollout::{Pin, Rollout};
-use leaseward_state::config::{DriftedPath, MemberSync, SetStep, SyncState, Version};
+use leaseward_state::config::terms::Stale;
+use leaseward_state::config::{DriftedPath, SetStep, SyncState, Version};
 use leaseward_state::lease::{Lease, LeaseState};
 use leaseward_state::machine::Machine;
 use leaseward_state::policy::{Pause, Policy};
@@ -294,7 +295,7 @@ pub(crate) fn set(state: &State, name: &SetName, set: &ConfigSet) -> model::Conf
     let (mut members, mut in_sync) = (0, 0);
     for (machine, _) in state.members_of(name, set) {
         members += 1;
-        in_sync += u64::from(state.sync(name, machine).is_some_and(|sync| is_in_sync(sync, set.head)));
+        in_sync += u64::from(is_in_sync(state, name, set, machine));
     }
     model::ConfigSet {
         name: name.to_string(),
@@ -348,7 +349,11 @@ fn pinned(machine: Option<&MachineName>, pin: &Pin) -> model::PinView {
 }
 
 /// Returns whether a member has the newest version as it was published.
-pub(crate) fn is_in_sync(sync: &MemberSync, head: u64) -> bool {
+pub(crate) fn is_in_sync(state: &State, name: &SetName, set: &ConfigSet, machine: &MachineName) -> bool {
+    let Some(sync) = state.sync(name, machine).filter(|_| state.stale(name, set, machine).is_none()) else {
+        return false;
+    };
+    let head = set.head;
     let is_refused = |state: &SyncState| matches!(state, SyncState::Rejected { version, .. } if *version == head);
     // Of a first version whose reload failed the files stand there.
     sync.applied == head && !matches!(sync.state, SyncState::Drifted { .. }) && !is_refused(&sync.state)
@@ -384,6 +389,14 @@ pub(crate) fn program(state: &State, set: &ConfigSet, session: SessionId, sync: 
         version: report.rejected.as_ref().map(|rejected| rejected.version),
         why: report.rejected.as_ref().map(|rejected| rejected.why.clone()),
         at: sync.at.into(),
+    }
+}
+
+fn unanswered(stale: Stale) -> &'static str {
+    match stale {
+        Stale::Resync => "it was asked to look at every file, and has not answered yet",
+        Stale::Terms => "its policy or its labels changed, and it has not answered yet",
+        Stale::Session => "it was away, and has not said yet what it has now",
     }
 }
 
@@ -424,7 +437,10 @@ pub(crate) fn member(
     member.phase = match &sync.state {
         // It may not have heard of the version that it should have yet.
         SyncState::Applied if member.wanted.is_some_and(|wanted| sync.applied != wanted) => SyncPhase::Behind,
-        SyncState::Applied => SyncPhase::Applied,
+        SyncState::Applied => {
+            member.why = state.stale(set_name, set, name).map(|stale| unanswered(stale).to_owned());
+            if member.why.is_some() { SyncPhase::Behind } else { SyncPhase::Applied }
+        }
         SyncState::Behind => SyncPhase::Behind,
         SyncState::Fetching { version, done, total, elapsed_ms } => {
             member.version = Some(*version);

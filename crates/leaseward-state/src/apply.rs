@@ -74,7 +74,10 @@ impl State {
             Command::ReportServer { server, token, report } => self.report_server(server, *token, report, events),
             Command::Publish { sets, author, message } => self.publish(sets, author, message, events),
             Command::RemoveSet { set } => self.remove_set(set, events),
-            Command::ReportSync { machine, sets } => self.report_sync(machine, sets, events),
+            Command::ReportSync { machine, sets } => self.report_sync(machine, sets, None, events),
+            Command::ReportSyncUnder { machine, set, applied, state, terms } => {
+                self.report_sync(machine, &[(set.clone(), *applied, state.clone())], Some(terms), events)
+            }
             Command::Atomic { conditions, commands } => self.atomic(conditions, commands, term, events),
             Command::AcquireOpening { name, ttl_ms, acquire } => {
                 let before = self.clone();

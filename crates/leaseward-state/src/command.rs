@@ -14,6 +14,7 @@ use crate::config::SyncState;
 use crate::config::program::ProgramReport;
 use crate::config::rollout::{Pin, RolloutStep, Steer};
 use crate::config::spec::SetSpec;
+use crate::config::terms::Terms;
 use crate::lease::Grant;
 use crate::machine::Cordon;
 use crate::name::{LeaseName, MachineName, ServerName, SetName, TokenName};
@@ -404,6 +405,19 @@ pub enum Command {
         token: Option<Box<AccessToken>>,
         /// Who says so.
         by: String,
+    },
+    /// As [`Command::ReportSync`] for one set, with what the member went by.
+    ReportSyncUnder {
+        /// The member.
+        machine: MachineName,
+        /// The set.
+        set: SetName,
+        /// The version live on its disk.
+        applied: u64,
+        /// What it does.
+        state: SyncState,
+        /// What it makes its files by.
+        terms: Box<Terms>,
     },
 }
 

@@ -9,6 +9,7 @@ pub mod delta;
 pub mod program;
 pub mod rollout;
 pub mod spec;
+pub mod terms;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -15,6 +15,7 @@ use crate::command::Reply;
 use crate::config::program::ProgramSync;
 use crate::config::rollout::{Pin, Rollout};
 use crate::config::spec::SetSpec;
+use crate::config::terms::SaidUnder;
 use crate::config::{MemberSync, Version};
 use crate::event::Recorded;
 use crate::lease::Lease;
@@ -24,7 +25,7 @@ use crate::name::{LeaseName, MachineName, ServerName, SetName};
 use crate::policy::Policy;
 use crate::server::Server;
 use crate::session::{Owner, Session};
-use crate::state::{ConfigSet, State};
+use crate::state::{ConfigSet, Said, State};
 use crate::token::{ClusterMillis, Generation, RequestKey, Revision, SessionId, UnixMillis};
 
 /// The name of a record. Grows at the end only: it is stored by position.
@@ -87,6 +88,8 @@ pub enum Record {
     Program(Arc<ProgramSync>),
     /// Who may ask what.
     Access(Arc<Access>),
+    /// How far a member is with a set, and under which terms.
+    SyncUnder(Arc<MemberSync>, Arc<SaidUnder>),
 }
 
 /// The numbers of the whole state.
@@ -198,7 +201,10 @@ impl State {
                 })
             }
             RecordKey::Version(name, number) => Record::Version(self.sets.get(name)?.versions.get(number)?.clone()),
-            RecordKey::Sync(set, machine) => Record::Sync(self.syncs.get(&(set.clone(), machine.clone()))?.clone()),
+            RecordKey::Sync(set, machine) => match self.syncs.get(&(set.clone(), machine.clone()))?.clone() {
+                Said { sync, under: None } => Record::Sync(sync),
+                Said { sync, under: Some(under) } => Record::SyncUnder(sync, under),
+            },
             RecordKey::Answer(key) => Record::Answer(self.answers.get(key)?.clone()),
             RecordKey::Ledger(revision, part) => Record::Ledger(self.ledger.get(&(*revision, *part))?.clone()),
             RecordKey::Policy => Record::Policy(self.policy.clone()),
@@ -295,7 +301,10 @@ impl State {
                     versions.push((name, number, version));
                 }
                 (RecordKey::Sync(set, machine), Record::Sync(sync)) => {
-                    state.syncs.insert((set, machine), sync);
+                    state.syncs.insert((set, machine), Said { sync, under: None });
+                }
+                (RecordKey::Sync(set, machine), Record::SyncUnder(sync, under)) => {
+                    state.syncs.insert((set, machine), Said { sync, under: Some(under) });
                 }
                 (RecordKey::Answer(key), Record::Answer(answer)) => {
                     state.answers_by_expiry.insert((answer.until, key), ());

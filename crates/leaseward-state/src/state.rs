@@ -13,6 +13,7 @@ use crate::command::{Entry, Reply};
 use crate::config::program::ProgramSync;
 use crate::config::rollout::{Pin, Rollout};
 use crate::config::spec::SetSpec;
+use crate::config::terms::SaidUnder;
 use crate::config::{MemberSync, Version};
 use crate::event::{Event, Recorded};
 use crate::lease::Lease;
@@ -34,6 +35,14 @@ pub struct Applied {
     pub reply: Reply,
     /// What happened, for logs and watchers.
     pub events: Vec<Event>,
+}
+
+/// The last word of a member about a set.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Said {
+    pub(crate) sync: Arc<MemberSync>,
+    /// `None` if it named no terms.
+    pub(crate) under: Option<Arc<SaidUnder>>,
 }
 
 /// A config set.
@@ -127,7 +136,7 @@ pub struct State {
     pub(crate) sets: OrdMap<SetName, ConfigSet>,
     /// Bytes of all kept versions of all sets, each counted whole. Not stored: it follows from the versions.
     pub(crate) config_bytes: u64,
-    pub(crate) syncs: OrdMap<(SetName, MachineName), Arc<MemberSync>>,
+    pub(crate) syncs: OrdMap<(SetName, MachineName), Said>,
     pub(crate) programs: OrdMap<SessionId, Arc<ProgramSync>>,
     pub(crate) answers: OrdMap<RequestKey, Arc<Answer>>,
     pub(crate) answers_by_expiry: OrdMap<(ClusterMillis, RequestKey), ()>,
@@ -326,13 +335,13 @@ impl State {
 
     /// Returns how far each member is with each set, by ascending names.
     pub fn syncs(&self) -> impl Iterator<Item = (&(SetName, MachineName), &MemberSync)> {
-        self.syncs.iter().map(|(name, found)| (name, &**found))
+        self.syncs.iter().map(|(name, found)| (name, &*found.sync))
     }
 
     /// Returns how far a member is with a set, if it ever said so.
     #[must_use]
     pub fn sync(&self, set: &SetName, machine: &MachineName) -> Option<&MemberSync> {
-        self.syncs.get(&(set.clone(), machine.clone())).map(|found| &**found)
+        self.syncs.get(&(set.clone(), machine.clone())).map(|found| &*found.sync)
     }
 
     /// Returns the kept events after `revision`, oldest first, or `None` if some of them are no longer kept.

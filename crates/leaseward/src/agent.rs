@@ -36,7 +36,7 @@ use crate::clock::Moment;
 use crate::content::Arrivals;
 use crate::error::{Error, Result};
 use crate::keeper::{Keeper, Standing};
-use crate::limits::{REPORTS_WAITING_MAX, TTL};
+use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX, TTL};
 use crate::opening;
 use crate::questions;
 use crate::readiness::Readiness;
@@ -47,9 +47,6 @@ use crate::turns::Turns;
 
 /// How long an agent waits for the proof that its servers are dead before it opens a new session without it.
 const SWEEP_WITHIN: Duration = Duration::from_secs(10);
-
-/// A report that nobody took is sent again after this: some refuse at once.
-const REPORTED_AGAIN_AFTER: Duration = Duration::from_millis(250);
 
 /// Whether something of an expired server is still here is looked at so often, before the watchdog is opened.
 const OVERDUE_LOOKED_AT_EACH: Duration = Duration::from_millis(100);
@@ -242,7 +239,7 @@ impl Agent {
     /// Runs until `stop` is cancelled. Servers go on then, until their deadlines: the next agent adopts them.
     pub async fn run(mut self, mut adopted: Vec<Adopted>, stop: CancellationToken) {
         let (reports, report_queue) = mpsc::channel(REPORTS_WAITING_MAX);
-        let reporter = tokio::spawn(report(self.client.clone(), report_queue));
+        let reporter = tokio::spawn(crate::reports::send(self.client.clone(), report_queue));
         let (wanted, wanted_sets) = watch::channel(Wanted::new());
         let (sync_reports, mut synced) = mpsc::channel(64);
         let mut sync_config = MemberConfig::new(&self.config.config_dir, self.config.data.join("sync"));
@@ -443,50 +440,5 @@ async fn introduce(client: Client, open: Command, standing: watch::Receiver<Stan
             }
         }
         sleep(REPORTED_AGAIN_AFTER).await;
-    }
-}
-
-/// Sends reports, each until it has an answer: those of servers in order, and the others in theirs. What became of a server frees its
-/// place, comes first at a leader with too much to do, and waits behind nothing that does not.
-pub(crate) async fn report(client: Client, mut queue: mpsc::Receiver<Command>) {
-    let (others, mut waiting) = mpsc::channel(REPORTS_WAITING_MAX);
-    let beside = client.another();
-    let of_others = async {
-        while let Some(command) = waiting.recv().await {
-            deliver(&beside, command).await;
-        }
-    };
-    let of_servers = async move {
-        while let Some(command) = queue.recv().await {
-            match command {
-                Command::ReportServer { .. } => deliver(&client, command).await,
-                // Whoever sends waits for room, too.
-                other => {
-                    others.send(other).await.ok();
-                }
-            }
-        }
-    };
-    tokio::join!(of_servers, of_others);
-}
-
-async fn deliver(client: &Client, command: Command) {
-    loop {
-        match client.write(command.clone()).await {
-            Ok(_) => return,
-            Err(Error::Refused(refusal)) => {
-                debug!(command = command.name(), %refusal, "a report came too late");
-                return;
-            }
-            // Nobody rescues a server whose end was never told: its machine lives. LW0603: until somebody replaces that node.
-            Err(error) if error.is_retryable() || error.code() == "LW0603" => {
-                warn!(%error, "a report is not delivered yet");
-                sleep(REPORTED_AGAIN_AFTER).await;
-            }
-            Err(error) => {
-                warn!(%error, "a report is not accepted");
-                return;
-            }
-        }
     }
 }

@@ -530,7 +530,7 @@ mod tests {
         reports.send(report("a")).await.unwrap();
         reports.send(report("b")).await.unwrap();
         drop(reports);
-        timeout(Duration::from_secs(20), crate::agent::report(client, queue)).await.expect("all are delivered");
+        timeout(Duration::from_secs(20), crate::reports::send(client, queue)).await.expect("all are delivered");
         assert_eq!(*busy.proposed.lock().unwrap(), [report("a"), report("a"), report("b")]);
     }
 
@@ -544,7 +544,7 @@ mod tests {
         let ended = Command::ReportServer { server, token: FencingToken(1), report };
         reports.send(sync).await.unwrap();
         reports.send(ended.clone()).await.unwrap();
-        let reporter = tokio::spawn(crate::agent::report(client, queue));
+        let reporter = tokio::spawn(crate::reports::send(client, queue));
         let told = async {
             while !busy.proposed.lock().unwrap().contains(&ended) {
                 tokio::time::sleep(Duration::from_millis(5)).await;

@@ -28,6 +28,7 @@ mod opening;
 mod questions;
 pub mod readiness;
 pub mod remote;
+mod reports;
 mod resume;
 mod rollouts;
 mod serving;

@@ -211,3 +211,6 @@ pub const FULL_FOR: Duration = Duration::from_secs(30);
 
 /// So many bytes more are more room: on a disk that others write to the figure is never the same.
 pub const ROOM_MORE_BYTES: u64 = 256 << 10;
+
+/// A report that nobody took is sent again after this: some refuse at once.
+pub(crate) const REPORTED_AGAIN_AFTER: Duration = Duration::from_millis(250);

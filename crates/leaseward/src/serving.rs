@@ -443,8 +443,8 @@ impl Serving<'_> {
     async fn tell(&self, report: Report, here: &mut Here) {
         here.sets.heard_of(&report);
         let machine = self.config.machine.clone();
-        let sets = vec![(report.set, report.applied, report.state)];
-        self.reports.send(Command::ReportSync { machine, sets }).await.ok();
+        let Report { set, applied, state, terms } = report;
+        self.reports.send(Command::ReportSyncUnder { machine, set, applied, state, terms: Box::new(terms) }).await.ok();
     }
 
     /// The session could not be renewed: servers hear of it while there is time to end well.

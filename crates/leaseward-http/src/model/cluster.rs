@@ -107,6 +107,9 @@ pub struct Node {
     /// Its disk is too full for config and for proposals.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_full: bool,
+    /// It lacks content of a config version that is ten seconds old, or has not looked through its store since it was started.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_content: bool,
     /// Where peers reach it.
     pub peer_address: String,
     /// Where its API is.

@@ -266,7 +266,7 @@ pub struct MemberSync {
     /// How long the rest takes at the pace so far.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub eta: Option<Duration>,
-    /// Why it refused it.
+    /// Why it refused it, what was changed by hand, or why it is behind though it has the number that it should have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
     /// Which files were changed by hand, the first few.

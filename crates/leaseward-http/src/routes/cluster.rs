@@ -83,9 +83,9 @@ pub(crate) fn summary(
     let warnings = warnings(state, &voters, &learners);
     let (health, sentence) = health(&voters, leader.as_deref(), &warnings);
     let mut in_sync = Count::default();
-    for (_, set, _, sync) in synced(state) {
+    for (name, set, machine, _) in synced(state) {
         in_sync.all += 1;
-        in_sync.of += u64::from(view::is_in_sync(sync, set.head));
+        in_sync.of += u64::from(view::is_in_sync(state, name, set, machine));
     }
     ClusterStatus {
         cluster,
@@ -159,6 +159,11 @@ fn warnings(state: &Clustered, voters: &[Node], others: &[Node]) -> Vec<String> 
     }
     for node in voters.iter().chain(others).filter(|node| node.disk_full) {
         warnings.push(format!("the disk of node {} is full: it takes no config and cannot lead (LW0605)", node.name));
+    }
+    // Of a full disk that is no news, and who does not vote gets no vote without it.
+    for node in voters.iter().filter(|node| node.up && node.lacks_content && !node.disk_full) {
+        let what = "it fetches what it lacks; what no voter has must be published again (LW0801)";
+        warnings.push(format!("voter {} is not known to hold all config content: {what}", node.name));
     }
     if let [alone] = voters
         && others.iter().any(|node| !node.up)
@@ -250,6 +255,7 @@ mod tests {
             quarantined: None,
             instead: None,
             disk_full: false,
+            lacks_content: false,
             peer_address: String::new(),
             api_address: String::new(),
             answered_in: None,

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use leaseward_raft::clock::wall_millis;
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{Answer, Ask, MemberChange, Purpose};
 use leaseward_raft::{NodeId, Standing};
 use leaseward_state::apply::feature::NODES_SAY_FULL;
+use leaseward_state::{Revision, State as Clustered};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
@@ -17,7 +19,7 @@ use utoipa_axum::routes;
 use crate::answer::{At, Fault};
 use crate::api::Api;
 use crate::ask::{Body, Consistency, Fresh, Nothing, OptionalBody, Params, Write};
-use crate::limits::STATUS_WITHIN;
+use crate::limits::{CONTENT_LATE_AFTER, STATUS_WITHIN};
 use crate::model::{Duration, Node, NodeList, NodeRole, ReplaceNode, Transfer};
 use crate::page::{Page, number_key};
 use crate::problem::{self, Code};
@@ -88,6 +90,7 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
     }
     statuses.push((own.node, own.clone(), std::time::Duration::ZERO));
     let leader = statuses.iter().find(|(id, ..)| Some(*id) == own.leader).map(|(_, status, _)| status.last_index);
+    let (state, now) = (api.here(), wall_millis());
     own.membership
         .nodes
         .iter()
@@ -107,12 +110,19 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
                 quarantined: status.and_then(|status| status.quarantined.clone()),
                 instead: instead.get(id).cloned(),
                 disk_full: full.get(id) == Some(&true),
+                lacks_content: status.is_some_and(|status| is_late(&state, status.content_complete, now)),
                 peer_address: info.peer_address.clone(),
                 api_address: info.api_address.clone(),
                 answered_in: found.map(|(.., took)| Duration::from(*took)),
             }
         })
         .collect()
+}
+
+/// Returns whether a node that holds all content up to a revision should have more by now.
+fn is_late(state: &Clustered, complete: Revision, now: u64) -> bool {
+    let newer = state.sets().flat_map(|(_, set)| set.versions.values().rev().take_while(|new| new.revision > complete));
+    newer.map(|version| now.saturating_sub(version.at.0)).any(|age| age > CONTENT_LATE_AFTER.as_millis() as u64)
 }
 
 fn role(leader: Option<NodeId>, voters: &[BTreeSet<NodeId>], id: NodeId, standing: Standing) -> NodeRole {

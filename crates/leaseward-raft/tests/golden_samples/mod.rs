@@ -195,6 +195,13 @@ pub(crate) fn commands() -> Vec<Command> {
         Command::StepRollout { set: set(), version: 2, step: RolloutStep::Release(vec![machine()]), term: Term(2) },
         Command::ReportProgram { session: SessionId(3), step: 4, report: program_report() },
         Command::ChangeToken { name: token_name(), token: Some(Box::new(access_token())), by: "b".into() },
+        Command::ReportSyncUnder {
+            machine: machine(),
+            set: set(),
+            applied: 4,
+            state: SyncState::Applied,
+            terms: Box::new(terms()),
+        },
     ]
 }
 

@@ -1,5 +1,7 @@
 //! What is stored: records with their names, and what happened.
 
+use leaseward_state::config::terms::SaidUnder;
+
 use super::*;
 
 pub(crate) fn record_keys() -> Vec<RecordKey> {
@@ -133,6 +135,10 @@ pub(crate) fn records() -> Vec<Record> {
         Record::Policy(Arc::new(policy())),
         Record::Program(Arc::new(program_sync())),
         Record::Access(Arc::new(Access { tokens: BTreeMap::from([(token_name(), access_token())]) })),
+        Record::SyncUnder(
+            Arc::new(MemberSync { applied: 1, state: SyncState::Behind, reported: Revision(2), at: UnixMillis(3) }),
+            Arc::new(SaidUnder { terms: terms(), session: Some(SessionId(4)) }),
+        ),
     ]
 }
 

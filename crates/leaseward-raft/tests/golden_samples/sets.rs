@@ -5,11 +5,24 @@ use std::collections::BTreeMap;
 use leaseward_state::config::program::{ProgramReport, ProgramSync, RejectedVersion};
 use leaseward_state::config::rollout::{Pin, RolloutStep};
 use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
+use leaseward_state::config::terms::Terms;
 use leaseward_state::event::RolloutChange;
 
 use leaseward_state::{Revision, UnixMillis};
 
 use super::*;
+
+pub(crate) fn terms() -> Terms {
+    Terms {
+        attempt: 5,
+        layout: Layout::Files,
+        overlays: true,
+        templates: false,
+        owner: Some("www".into()),
+        ignore: vec!["*.log".into()],
+        labels: BTreeMap::from([("zone".into(), "a".into())]),
+    }
+}
 
 pub(crate) fn program_report() -> ProgramReport {
     let rejected = Some(RejectedVersion { version: 3, why: "w".into() });

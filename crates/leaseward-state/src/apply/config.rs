@@ -6,6 +6,7 @@ use super::Outcome;
 use super::feature::{NEW_SETS_GO_ON, REMOVALS_ARE_HEARD};
 use super::machine::not_found as no_machine;
 use crate::command::{PublishSet, Reply};
+use crate::config::terms::{SaidUnder, Terms};
 use crate::config::{MemberSync, SyncState, Version};
 use crate::event::Event;
 use crate::limits::{
@@ -15,7 +16,7 @@ use crate::limits::{
 use crate::name::{MachineName, SetName};
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
-use crate::state::{ConfigSet, State};
+use crate::state::{ConfigSet, Said, State};
 
 impl State {
     /// Publishes new versions of several sets, all or none.
@@ -184,25 +185,39 @@ impl State {
         &mut self,
         machine: &MachineName,
         sets: &[(SetName, u64, SyncState)],
+        terms: Option<&Terms>,
         events: &mut Vec<Event>,
     ) -> Outcome {
-        if !self.machines.contains_key(machine) {
-            return Err(no_machine(machine));
-        }
+        let session = self.machines.get(machine).ok_or_else(|| no_machine(machine))?.session;
+        let under = terms.map(|terms| Arc::new(SaidUnder { terms: terms.clone(), session }));
         for (set, applied, state) in sets {
             if !self.sets.contains_key(set) {
                 continue;
             }
             let key = (set.clone(), machine.clone());
-            if self.syncs.get(&key).is_some_and(|known| known.applied == *applied && known.state == *state) {
+            let known = self.syncs.get(&key);
+            let same = known.filter(|known| known.sync.applied == *applied && known.sync.state == *state);
+            if same.is_some_and(|same| same.under == under) {
                 continue;
             }
             // How many bytes came is for who looks now, not for history.
-            let known = self.syncs.get(&key);
-            let news = known.is_none_or(|known| known.applied != *applied || !known.state.is_like(state));
-            let sync = MemberSync { applied: *applied, state: state.clone(), reported: self.revision, at: self.now };
+            let news = known.is_none_or(|known| {
+                known.sync.applied != *applied || !known.sync.state.is_like(state) || known.under != under
+            });
+            // What is only said again is as old as it was: a change by hand is not adopted twice for it.
+            let sync = same.map_or_else(
+                || {
+                    Arc::new(MemberSync {
+                        applied: *applied,
+                        state: state.clone(),
+                        reported: self.revision,
+                        at: self.now,
+                    })
+                },
+                |same| Arc::clone(&same.sync),
+            );
             self.touched.insert(RecordKey::Sync(key.0.clone(), key.1.clone()));
-            self.syncs.insert(key, Arc::new(sync));
+            self.syncs.insert(key, Said { sync, under: under.clone() });
             if news {
                 events.push(Event::SyncReported {
                     machine: machine.clone(),

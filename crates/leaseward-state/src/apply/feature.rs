@@ -90,12 +90,16 @@ pub(crate) const PINS_PROVE_NOTHING: u32 = 13;
 /// From this level on a machine that is removed takes its pins along. Earlier releases kept the next one of its name from its config.
 pub(super) const PINS_GO_WITH_MACHINES: u32 = 13;
 
+/// From this level on members say under which terms they have a version ([`Command::ReportSyncUnder`]). Earlier releases cannot read that.
+pub const REPORTS_NAME_TERMS: u32 = 13;
+
 impl Command {
     /// Returns the feature level that this command came with.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         match self {
             Self::AcquireOpening { .. } | Self::ChangeToken { .. } => 1,
+            Self::ReportSyncUnder { .. } => REPORTS_NAME_TERMS,
             Self::Atomic { commands, .. } => commands.iter().map(Self::feature_level).max().unwrap_or(0),
             _ => 0,
         }

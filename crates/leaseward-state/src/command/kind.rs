@@ -27,7 +27,7 @@ impl Command {
             Self::ReportServer { .. } => "report_server",
             Self::Publish { .. } => "publish",
             Self::RemoveSet { .. } => "remove_set",
-            Self::ReportSync { .. } => "report_sync",
+            Self::ReportSync { .. } | Self::ReportSyncUnder { .. } => "report_sync",
             Self::Atomic { .. } => "atomic",
             Self::Settle { .. } => "settle",
             Self::AcquireOpening { .. } => "acquire_opening",
@@ -92,6 +92,7 @@ impl Command {
             | Self::ReportServer { .. }
             | Self::ReportPrepared { .. }
             | Self::ReportSync { .. }
+            | Self::ReportSyncUnder { .. }
             | Self::ReportProgram { .. } => true,
             Self::Atomic { commands, .. } => commands.iter().all(Self::is_of_programs),
             _ => false,

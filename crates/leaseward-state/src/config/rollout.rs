@@ -118,6 +118,14 @@ impl ConfigSet {
         self.pins.get(&Some(machine.clone())).or_else(|| self.pins.get(&None))
     }
 
+    /// Returns [`WantedSet::attempt`] of a member.
+    #[must_use]
+    pub fn attempt_of(&self, machine: &MachineName) -> u64 {
+        // A set that was forgotten and made anew is another one, though its numbers begin alike. Between the two there is more
+        // than an entry for each time that somebody asked.
+        self.created.0.wrapping_add(self.resync.get(machine).copied().unwrap_or(0))
+    }
+
     /// Returns whether some member or rollout needs this version, however old it is.
     #[must_use]
     pub fn is_needed(&self, number: u64) -> bool {
@@ -142,9 +150,7 @@ impl State {
         if !set.spec.is_for(&machine.profile.labels) {
             return None;
         }
-        // A set that was forgotten and made anew is another one, though its numbers begin alike. Between the two there is more
-        // than an entry for each time that somebody asked.
-        let attempt = set.created.0.wrapping_add(set.resync.get(name).copied().unwrap_or(0));
+        let attempt = set.attempt_of(name);
         let wanted = |live, staged| Some(WantedSet { live, staged, attempt, spec: &set.spec });
         let version = |number: u64| set.versions.get(&number).map(|version| &**version);
         if let Some(pin) = set.pin_of(name) {

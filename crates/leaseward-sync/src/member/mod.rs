@@ -24,6 +24,7 @@ use std::time::SystemTime;
 
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::spec::SetSpec;
+use leaseward_state::config::terms::Terms;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -74,6 +75,8 @@ pub struct Report {
     pub applied: u64,
     /// What is being done.
     pub state: SyncState,
+    /// What that goes by.
+    pub terms: Terms,
 }
 
 /// A blob as a source gives it. It is verified in either form.
@@ -356,7 +359,6 @@ async fn run(
             known.insert(set.clone());
             tasks.spawn(
                 SetTask {
-                    set,
                     dirs,
                     claims: Arc::clone(&claims),
                     wanted: watching.clone(),
@@ -368,6 +370,8 @@ async fn run(
                     gate: Arc::clone(&gate),
                     facts: Arc::clone(&facts),
                     keys: Arc::clone(&keys),
+                    terms: Terms::of(now[&set].attempt, &now[&set].spec, &facts.labels),
+                    set,
                     now: Now::default(),
                 }
                 .run(),

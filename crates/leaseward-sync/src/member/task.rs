@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use leaseward_state::config::spec::{DrainRule, SetHook};
+use leaseward_state::config::terms::Terms;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
 use tokio::sync::{mpsc, watch};
@@ -75,6 +76,8 @@ pub(crate) struct SetTask {
     pub(crate) reserve: u64,
     /// What the caches of all sets may hold in memory.
     pub(crate) room: Arc<Room>,
+    /// Those of the last attempt.
+    pub(crate) terms: Terms,
     pub(crate) now: Now,
 }
 
@@ -189,6 +192,7 @@ impl SetTask {
             }
             if let Some(want) = &want {
                 let asked = *answered.get_or_insert(want.attempt) != want.attempt;
+                self.terms = Terms::of(want.attempt, &want.spec, &self.facts.labels);
                 let outcome = self.attempt(want).await;
                 if !matches!(outcome, Ok(Outcome::Superseded)) {
                     self.end_turn();

@@ -102,6 +102,8 @@ impl Sets {
 mod tests {
     use leaseward_raft::net::wire::{SetOrder, VersionOrder};
     use leaseward_state::config::Digest;
+    use leaseward_state::config::spec::SetSpec;
+    use leaseward_state::config::terms::Terms;
     use leaseward_state::order::Action;
     use tokio::time::advance;
 
@@ -122,7 +124,8 @@ mod tests {
         let start_timeout_ms = 3 * SETS_WITHIN.as_millis() as u64;
         let spec = ServerSpec { needs_sets: vec!["app".into()], start_timeout_ms, ..ServerSpec::new(["serve"]) };
         let mut sets = Sets::default();
-        sets.heard_of(&Report { set, applied, state });
+        let terms = Terms::of(0, &SetSpec::default(), &BTreeMap::new());
+        sets.heard_of(&Report { set, applied, state, terms });
         let mut said = vec![sets.needed_by(&view, &order, &spec)];
         for wait in [SETS_WITHIN, 2 * SETS_WITHIN] {
             if matches!(said.last(), Some(Needed::Awaited { .. })) {

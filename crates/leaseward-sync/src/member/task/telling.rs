@@ -88,7 +88,7 @@ impl SetTask {
         // Where it is disabled, an operator answers for what stands there.
         let has = state == SyncState::Disabled && !self.has_nothing() || self.is_of_use();
         self.gate.has_version(&self.set, has);
-        let report = Report { set: self.set.clone(), applied, state };
+        let report = Report { set: self.set.clone(), applied, state, terms: self.terms.clone() };
         if self.now.last.as_ref() != Some(&report) {
             // Whoever no longer listens does not stop the sync.
             let _ = self.reports.send(report.clone()).await;

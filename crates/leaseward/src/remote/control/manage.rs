@@ -43,7 +43,7 @@ pub async fn run(config: ControlConfig, client: Client, stop: CancellationToken)
     let memory = MayLive::open(&config.data)
         .map_err(|error| Error::Start { code: "LW0600".into(), why: format!("{}: {error}", config.data.display()) })?;
     let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
-    let reporter = tokio::spawn(crate::agent::report(client.clone(), queue));
+    let reporter = tokio::spawn(crate::reports::send(client.clone(), queue));
     let asker = Asker::new(config.ssh.clone(), config.control.clone());
     let mut manager =
         Manager { asker, memory, reports, tended: BTreeMap::new(), ended: BTreeMap::new(), client, config };

@@ -1,0 +1,137 @@
+//! That a member has a version counts only under the terms that hold now.
+
+#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
+
+use std::collections::BTreeMap;
+
+use leaseward_state::apply::feature::REPORTS_NAME_TERMS;
+use leaseward_state::command::OpenMachine;
+use leaseward_state::config::SyncState;
+use leaseward_state::config::spec::{Layout, SetSpec};
+use leaseward_state::config::terms::{Stale, Terms};
+use leaseward_state::machine::MachineProfile;
+use leaseward_state::session::Incarnation;
+use leaseward_state::{ClusterMillis, Command, Entry, MachineName, Reply, SetName, State, Term, UnixMillis};
+
+struct World {
+    state: State,
+    set: SetName,
+    machine: MachineName,
+}
+
+impl World {
+    /// Returns a member in zone a that has said that it has the set.
+    fn new(spec: SetSpec) -> Self {
+        let (set, machine) = (SetName::new("app").unwrap(), MachineName::new("m1").unwrap());
+        let mut world = Self { state: State::default(), set, machine };
+        world.done(Command::RaiseFeatureLevel { to: REPORTS_NAME_TERMS, term: Term(1) });
+        world.opens("a");
+        world.policy(spec);
+        world.says(world.terms());
+        assert_eq!(world.stale(), None);
+        world
+    }
+
+    /// Returns how many events it made.
+    fn done(&mut self, command: Command) -> usize {
+        let (revision, request) = (self.state.revision().next(), command.into());
+        let entry = Entry { revision, term: Term(1), at: UnixMillis(5), elapsed: ClusterMillis(0), request };
+        let applied = self.state.apply(&entry);
+        assert!(!matches!(applied.reply, Reply::Refused(_)), "{:?}", applied.reply);
+        applied.events.len()
+    }
+
+    fn opens(&mut self, zone: &str) {
+        let labels = BTreeMap::from([("zone".to_owned(), zone.to_owned())]);
+        self.done(Command::OpenMachine(OpenMachine {
+            machine: self.machine.clone(),
+            incarnation: Incarnation { boot_id: "boot".into(), instance: 1 },
+            profile: MachineProfile { labels, ..MachineProfile::default() },
+            swept: true,
+            ttl_ms: 2_000,
+        }));
+    }
+
+    fn policy(&mut self, spec: SetSpec) {
+        self.done(Command::PutSet { set: self.set.clone(), spec: spec.into(), if_version: None });
+    }
+
+    /// Returns the terms that the member hears of now.
+    fn terms(&self) -> Terms {
+        let (set, machine) = (self.state.set(&self.set).unwrap(), self.state.machine(&self.machine).unwrap());
+        Terms::of(set.attempt_of(&self.machine), &set.spec, &machine.profile.labels)
+    }
+
+    fn says(&mut self, terms: Terms) -> usize {
+        let (machine, set, terms) = (self.machine.clone(), self.set.clone(), Box::new(terms));
+        self.done(Command::ReportSyncUnder { machine, set, applied: 1, state: SyncState::Applied, terms })
+    }
+
+    /// Asks a state that was stored and read again.
+    fn stale(&self) -> Option<Stale> {
+        let state = State::restore(self.state.records()).unwrap();
+        state.stale(&self.set, state.set(&self.set).unwrap(), &self.machine)
+    }
+}
+
+#[test]
+fn a_policy_that_makes_other_files_needs_a_new_word_and_a_late_one_does_not_do() {
+    let usual = SetSpec::default;
+    for spec in [
+        SetSpec { overlays: true, ..usual() },
+        SetSpec { templates: true, ..usual() },
+        SetSpec { layout: Layout::Files, ..usual() },
+        SetSpec { owner: Some("www".into()), ..usual() },
+        SetSpec { ignore: vec!["*.log".into()], ..usual() },
+    ] {
+        let mut world = World::new(usual());
+        let (before, said) = (world.terms(), world.state.sync(&world.set, &world.machine).cloned());
+        world.policy(spec);
+        assert_eq!(world.says(before), 0);
+        assert_eq!(world.stale(), Some(Stale::Terms));
+        assert_eq!(world.says(world.terms()), 1, "who waits for it is woken");
+        assert_eq!(world.stale(), None);
+        assert_eq!(world.state.sync(&world.set, &world.machine).cloned(), said, "it is as old as it was");
+    }
+}
+
+#[test]
+fn a_policy_that_changes_no_file_or_is_taken_back_before_anybody_heard_needs_none() {
+    let mut world = World::new(SetSpec::default());
+    world.policy(SetSpec { overlays: true, ..SetSpec::default() });
+    world.policy(SetSpec { keep_versions: 3, ..SetSpec::default() });
+    assert_eq!(world.stale(), None);
+}
+
+#[test]
+fn labels_count_where_files_are_made_from_them() {
+    for (templates, expected) in [(true, Some(Stale::Terms)), (false, None)] {
+        let mut world = World::new(SetSpec { templates, ..SetSpec::default() });
+        world.opens("b");
+        assert_eq!(world.stale(), expected);
+    }
+}
+
+#[test]
+fn who_was_asked_to_look_or_was_away_says_it_again() {
+    let mut world = World::new(SetSpec::default());
+    world.done(Command::Resync { set: world.set.clone(), machines: Vec::new() });
+    assert_eq!(world.stale(), Some(Stale::Resync));
+    world.says(world.terms());
+    let session = world.state.machine(&world.machine).unwrap().session.unwrap();
+    world.done(Command::EndSession { session });
+    assert_eq!(world.stale(), None, "while it is away its last word is all there is");
+    world.opens("a");
+    assert_eq!(world.stale(), Some(Stale::Session));
+    world.says(world.terms());
+    assert_eq!(world.stale(), None);
+}
+
+#[test]
+fn an_agent_of_an_earlier_release_is_taken_at_its_word() {
+    let mut world = World::new(SetSpec::default());
+    let sets = vec![(world.set.clone(), 1, SyncState::Applied)];
+    world.done(Command::ReportSync { machine: world.machine.clone(), sets });
+    world.policy(SetSpec { overlays: true, ..SetSpec::default() });
+    assert_eq!(world.stale(), None);
+}

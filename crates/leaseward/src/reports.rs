@@ -1,0 +1,160 @@
+//! What a machine says of its servers and config sets, on its way to the cluster.
+//!
+//! Must stay true: a report is sent until it has an answer, and none overtakes one of its kind; a node of an earlier release is sent what
+//! it can read.
+
+use leaseward_state::Command;
+use leaseward_state::apply::feature::REPORTS_NAME_TERMS;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX};
+
+/// Sends reports, each until it has an answer: those of servers in order, and the others in theirs. What became of a server frees its
+/// place, comes first at a leader with too much to do, and waits behind nothing that does not.
+pub(crate) async fn send(client: Client, mut queue: mpsc::Receiver<Command>) {
+    let (others, mut waiting) = mpsc::channel(REPORTS_WAITING_MAX);
+    let mut beside = Courier::new(client.another());
+    let of_others = async {
+        while let Some(command) = waiting.recv().await {
+            beside.deliver(&command).await;
+        }
+    };
+    let of_servers = async move {
+        let mut first = Courier::new(client);
+        while let Some(command) = queue.recv().await {
+            match command {
+                Command::ReportServer { .. } => first.deliver(&command).await,
+                // Whoever sends waits for room, too.
+                other => {
+                    others.send(other).await.ok();
+                }
+            }
+        }
+    };
+    tokio::join!(of_servers, of_others);
+}
+
+struct Courier {
+    client: Client,
+    /// The last report that named its terms was taken so.
+    takes_terms: bool,
+}
+
+impl Courier {
+    fn new(client: Client) -> Self {
+        Self { client, takes_terms: false }
+    }
+
+    async fn deliver(&mut self, command: &Command) {
+        loop {
+            match self.write(command).await {
+                Ok(()) => return,
+                Err(Error::Refused(refusal)) => {
+                    debug!(command = command.name(), %refusal, "a report came too late");
+                    return;
+                }
+                // Nobody rescues a server whose end was never told: its machine lives. LW0603: until somebody replaces that node.
+                Err(error) if error.is_retryable() || error.code() == "LW0603" => {
+                    warn!(%error, "a report is not delivered yet");
+                    sleep(REPORTED_AGAIN_AFTER).await;
+                }
+                Err(error) => {
+                    warn!(%error, "a report is not accepted");
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Writes a report, without its terms where the cluster is below their feature level.
+    async fn write(&mut self, command: &Command) -> Result<()> {
+        let Command::ReportSyncUnder { machine, set, applied, state, .. } = command else {
+            return self.client.write(command.clone()).await.map(drop);
+        };
+        // An earlier release does not refuse what it cannot read: it hangs up.
+        if self.takes_terms || self.client.status().await?.feature_level >= REPORTS_NAME_TERMS {
+            let written = self.client.write(command.clone()).await;
+            self.takes_terms = written.is_ok();
+            if !written.as_ref().is_err_and(|error| error.code() == "LW0612") {
+                return written.map(drop);
+            }
+        }
+        let sets = vec![(set.clone(), *applied, state.clone())];
+        self.client.write(Command::ReportSync { machine: machine.clone(), sets }).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::{Arc, Mutex};
+    use std::time::Duration;
+
+    use leaseward_raft::net::listener::{self, Serve};
+    use leaseward_raft::net::transport::Transport;
+    use leaseward_raft::net::wire::{Answer, Ask, Hello, NodeStatus, Outcome, Welcome};
+    use leaseward_state::config::SyncState;
+    use leaseward_state::config::spec::SetSpec;
+    use leaseward_state::config::terms::Terms;
+    use leaseward_state::{MachineName, Reply, Revision, SetName};
+    use tokio::net::TcpListener;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// A node that reads one feature level, in a cluster at another one.
+    struct Node {
+        reads: u32,
+        level: u32,
+        /// The levels of what was proposed.
+        proposed: Mutex<Vec<u32>>,
+    }
+
+    impl Serve for Node {
+        fn welcome(&self, _: &Hello) -> Welcome {
+            Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
+        }
+
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: Ask) -> Answer {
+            let Ask::Propose(request) = ask else {
+                return Answer::Status(Box::new(NodeStatus { feature_level: self.reads, ..NodeStatus::default() }));
+            };
+            let needs = request.command.feature_level();
+            self.proposed.lock().unwrap().push(needs);
+            Answer::Proposed(match needs <= self.level {
+                true => Outcome::Committed { revision: Revision(1), reply: Reply::Done },
+                false => Outcome::Overloaded("LW0612: the cluster is below it".into()),
+            })
+        }
+
+        fn hears(&self, _: &Hello) -> bool {
+            true
+        }
+
+        fn gone(&self, _: &Hello) {}
+    }
+
+    #[tokio::test]
+    async fn a_report_names_its_terms_where_they_can_be_read_and_arrives_anywhere() {
+        let (old, new) = (REPORTS_NAME_TERMS - 1, REPORTS_NAME_TERMS);
+        for (reads, level, expected) in [(new, new, vec![new]), (new, old, vec![new, 0]), (old, old, vec![0])] {
+            let node = Arc::new(Node { reads, level, proposed: Mutex::default() });
+            let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let client = Client::new(vec![socket.local_addr().unwrap().to_string()], Transport::PlainLoopback);
+            tokio::spawn(listener::run(socket, Arc::clone(&node)));
+            let report = Command::ReportSyncUnder {
+                machine: MachineName::new("m1").unwrap(),
+                set: SetName::new("app").unwrap(),
+                applied: 1,
+                state: SyncState::Applied,
+                terms: Box::new(Terms::of(0, &SetSpec::default(), &BTreeMap::new())),
+            };
+            timeout(Duration::from_secs(20), Courier::new(client).deliver(&report)).await.expect("it is delivered");
+            assert_eq!(*node.proposed.lock().unwrap(), expected, "{reads} in a cluster at {level}");
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Who waits for a set or for the cluster is let through when files and content are there, not when numbers say so.
+
+use std::fs;
+
+use leaseward_tests::{Lab, Plan};
+use rand::RngCore;
+use rustix::process::Signal;
+
+use crate::config::{lab, published};
+
+const SYNCED: [&str; 4] = ["wait", "config/app=synced", "--timeout", "60s"];
+
+/// Changes something that the only member cannot hear of, and waits for it once it can.
+fn changed_unheard(lab: &Lab, words: &[&str], why: &str) {
+    lab.signal_agent(0, Signal::STOP);
+    lab.works(words);
+    let (code, ..) = lab.run(&["wait", "config/app=synced", "--timeout", "300ms"]);
+    let explained = lab.run(&["explain", "config/app"]).1;
+    lab.signal_agent(0, Signal::CONT);
+    assert_eq!(code, Some(7), "{words:?}");
+    assert!(explained.contains(why), "{explained}");
+    lab.works(&SYNCED);
+}
+
+#[tokio::test]
+async fn a_barrier_waits_for_other_files_of_the_same_version() {
+    let lab = lab(&["labels = { zone = \"a\" }".into()]).await;
+    let file = lab.set_dir(0, "app").join("mode");
+    published(&lab, "app", &[("mode", "plain"), ("@zone=a/mode", "zone a")]);
+    lab.works(&SYNCED);
+    assert_eq!(fs::read_to_string(&file).expect("it is live"), "plain");
+
+    changed_unheard(&lab, &["config", "policy", "app", "overlays=true"], "its policy or its labels");
+    assert_eq!(fs::read_to_string(&file).expect("it is live"), "zone a");
+    // Nothing comes of these but a new word.
+    changed_unheard(&lab, &["config", "policy", "app", "templates=true"], "its policy or its labels");
+    changed_unheard(&lab, &["config", "sync", "app", "--no-wait"], "asked to look");
+}
+
+#[tokio::test]
+async fn a_cluster_is_not_healthy_while_a_voter_lacks_content() {
+    let mut lab = Lab::start(Plan { voters: 1, machines: 0, ..Plan::default() }).await;
+    let (source, mut noise) = (lab.dir().join("noise"), vec![0; 1 << 20]);
+    rand::thread_rng().fill_bytes(&mut noise);
+    fs::create_dir(&source).and_then(|()| fs::write(source.join("a"), noise)).expect("written");
+    let publish = ["config", "publish", "app", "--from", source.to_str().expect("text")];
+    lab.works(&publish);
+    lab.kill_voter(0);
+    fs::remove_dir_all(lab.voter_data(0).join("blobs")).expect("it was there");
+    lab.start_voter(0);
+    let sentence = async |lab: &Lab| Some(lab.status().await?["sentence"].as_str()?.contains("not known to hold all"));
+    lab.until("it says so", sentence, true).await;
+    assert_eq!(lab.run(&["wait", "cluster=healthy", "--timeout", "300ms"]).0, Some(7));
+    lab.works(&publish);
+    lab.works(&["wait", "cluster=healthy", "--timeout", "60s"]);
+}
