@@ -171,6 +171,30 @@ async fn a_cluster_that_lost_every_disk_goes_on_from_its_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_restore_from_an_older_backup_goes_on_above_the_first() {
+    let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
+    publish(&lab, "app", "monday");
+    let (monday, _) = backup(&lab, "monday.lwb");
+    let lost = publish(&lab, "app", "tuesday");
+    let (tuesday, _) = backup(&lab, "tuesday.lwb");
+    let data = lab.voter_data(0);
+    let mut newest = lost;
+    for (file, generation, what) in [(&tuesday, "1", "tuesday"), (&monday, "2", "monday")] {
+        lab.kill_voter(0);
+        fs::remove_dir_all(&data).and_then(|()| fs::create_dir_all(data.join("lost+found"))).expect("a new disk");
+        fails(&lab, &["backup", "restore", text(file), "--to", text(&data), "--generation", "0"], 2, "LW0104");
+        works(&lab, &["backup", "restore", text(file), "--to", text(&data), "--generation", generation]);
+        lab.start_voter(0);
+        works(&lab, &["wait", "config/app=synced"]);
+        on_disk(&lab, 0, what).await;
+        let next = publish(&lab, "app", "later");
+        assert!(next > newest + 1, "v{next} after v{newest}");
+        newest = next;
+    }
+    fails(&lab, &["wait", &format!("config/app=synced@{lost}")], 1, "LW0816");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_does_not_go_back_to_the_old_cluster_when_that_answers_again() {
     let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
     publish(&lab, "app", "one");

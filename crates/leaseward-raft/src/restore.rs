@@ -24,11 +24,15 @@ const FIRST: NodeId = 1;
 /// Checks that a restore may write into `dir`, and makes it if it is not there.
 ///
 /// # Errors
-/// [`StartError`] with `LW0616` if anything is in it.
+/// [`StartError`] with `LW0616` if anything but `lost+found` is in it.
 pub fn claimable(dir: &Path) -> Result<(), StartError> {
     let io = |error| StartError::Io { what: format!("cannot use {}", dir.display()), error };
     fs::create_dir_all(dir).map_err(io)?;
-    match fs::read_dir(dir).map_err(io)?.next() {
+    // That one is on every new file system.
+    match fs::read_dir(dir)
+        .map_err(io)?
+        .find(|entry| !entry.as_ref().is_ok_and(|entry| entry.file_name() == "lost+found"))
+    {
         None => Ok(()),
         Some(_) => Err(occupied(dir)),
     }

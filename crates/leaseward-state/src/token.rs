@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// Bits of a token that hold the revision; the recovery generation stands above them.
 ///
 /// 2^48 revisions are nine years at a million commits a second.
-const REVISION_BITS: u32 = 48;
+pub(crate) const REVISION_BITS: u32 = 48;
 
 macro_rules! number {
     ($(#[$doc:meta])* $type:ident) => {

@@ -177,3 +177,17 @@ fn lives_follow_one_another() {
         newest = token;
     }
 }
+
+#[test]
+fn an_older_backup_goes_on_above_the_life_that_began_with_a_newer_one() {
+    let (monday, mut tuesday) = (old(), old());
+    opened(&mut tuesday, Command::OpenSession { name: "x".into(), ttl_ms: 3_000 });
+    let first = tuesday.anew(UnixMillis(1)).unwrap();
+    let second = monday.anew_as(Generation(2), UnixMillis(2)).unwrap();
+    second.check_invariants().expect("it is whole");
+    assert!(second.generation() > first.generation() && second.revision().0 > first.revision().0 + 1_000_000_000);
+    assert!(first.sets().count() > 0);
+    assert!(first.sets().zip(second.sets()).all(|((_, first), (_, second))| second.head > first.head + 500_000));
+    // No later one, and one in which no token could be made.
+    assert!([0, 3_000].iter().all(|generation| monday.anew_as(Generation(*generation), UnixMillis(2)).is_none()));
+}

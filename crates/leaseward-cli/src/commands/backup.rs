@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use leaseward::backup::{BackupError, Contents, restore, verify};
 use leaseward_http::model::Time;
+use leaseward_state::Generation;
 use serde_json::{Value, json};
 
 use crate::api::Api;
@@ -56,15 +57,21 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
     match command {
         BackupCommand::Create { .. } => Ok(()),
         BackupCommand::Verify { file } => show(output, &shown(&check(file).await?)),
-        BackupCommand::Restore { file, to, wait } => {
+        BackupCommand::Restore { file, to, wait, generation } => {
             note!("reading {}; then waiting until no server of the old cluster can run any more", file.display());
-            let restored = restore(file, to.clone(), wait).await.map_err(of_backup)?;
+            let restored = restore(file, to.clone(), wait, generation.map(Generation)).await.map_err(of_backup)?;
             let mut shown = shown(&restored.contents);
             shown["cluster"] = json!(format!("{:032x}", restored.cluster));
             shown["generation"] = json!(restored.generation.0);
             shown["revision"] = json!(restored.revision.0.to_string());
             shown["data"] = json!(to);
             show(output, &shown)?;
+            if generation.is_none() {
+                let this = restored.generation.0;
+                note!(
+                    "if the cluster was restored before, since this backup was made: empty it again, and name a --generation above that one's; this is {this}"
+                );
+            }
             note!(
                 "next: start the agent whose `node.data` is {}; the other voters join it with empty directories",
                 to.display()
@@ -86,7 +93,7 @@ fn of_backup(error: BackupError) -> Diagnostic {
         BackupError::NotWhole(_) => diagnostic.hint("leaseward backup create FILE      make another one"),
         BackupError::Newer(_) => diagnostic.hint("use the release that wrote it, or a later one"),
         BackupError::Directory { .. } => diagnostic.hint("--to DIR      name an empty directory"),
-        BackupError::Io(_) => diagnostic,
+        BackupError::Io(_) | BackupError::Unfit(_) => diagnostic,
     }
 }
 

@@ -160,6 +160,12 @@ fn taken_back(set: &ConfigSet, versions: &[ConfigVersion], asked: Option<u64>) -
     }
     // What somebody brought back by a version of his own is what is wanted now, unless another one is waited for.
     asked?;
+    if let Some(over) = versions.iter().find(|known| known.parent < version && version < known.version) {
+        return Some((
+            version,
+            format!("the cluster was restored from a backup, and v{} is not made of it", over.version),
+        ));
+    }
     let content = &versions.iter().find(|known| known.version == version)?.manifest;
     let older = |later: &&ConfigVersion| {
         let is_same = |known: &ConfigVersion| known.version < version && known.manifest == later.manifest;
@@ -237,6 +243,15 @@ mod tests {
         assert_eq!(back(&["a", "b", "b"], &[], Some(2)), None);
         assert_eq!(back(&["a", "b", "a", "a"], &[], Some(3)), None);
         assert_eq!(back(&[], &[], None), None);
+    }
+
+    #[test]
+    fn what_a_restore_lost_lets_nobody_through() {
+        let (mut set, mut versions) = set(&["a", "b", "b"], &[]);
+        (set.version, versions[0].version) = (1_000_002, 1_000_002);
+        for (asked, is_lost) in [(1, false), (2, false), (3, true), (777, true), (1_000_002, false)] {
+            assert_eq!(taken_back(&set, &versions, Some(asked)).is_some(), is_lost, "v{asked}");
+        }
     }
 
     #[test]

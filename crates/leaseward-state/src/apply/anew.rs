@@ -19,7 +19,7 @@ use crate::limits::{ANEW_REVISIONS, ANEW_VERSIONS};
 use crate::machine::Machine;
 use crate::session::SessionEnd;
 use crate::state::{ConfigSet, State};
-use crate::token::{Generation, Revision, SessionId, UnixMillis};
+use crate::token::{Generation, REVISION_BITS, Revision, SessionId, UnixMillis};
 
 /// Who made the versions with which a restored cluster begins.
 const AUTHOR: &str = "leaseward backup restore";
@@ -29,9 +29,18 @@ impl State {
     /// it was restored too often for tokens to grow on.
     #[must_use]
     pub fn anew(&self, at: UnixMillis) -> Option<Self> {
+        self.anew_as(Generation(self.generation.0.checked_add(1)?), at)
+    }
+
+    /// As [`State::anew`], with numbers above those of all lives before this generation, whichever backups they began with. `None`, too,
+    /// if it is no later one than this.
+    #[must_use]
+    pub fn anew_as(&self, generation: Generation, at: UnixMillis) -> Option<Self> {
+        let lives = u64::from(generation.0.checked_sub(self.generation.0).filter(|lives| *lives > 0)?);
         let mut state = self.clone();
-        state.generation = Generation(self.generation.0.checked_add(1)?);
-        state.revision = Revision(self.revision.0.checked_add(ANEW_REVISIONS)?);
+        state.generation = generation;
+        let revision = self.revision.0.checked_add(lives * ANEW_REVISIONS)?;
+        state.revision = Revision(Some(revision).filter(|revision| revision + ANEW_REVISIONS < 1 << REVISION_BITS)?);
         state.now = self.now.max(at);
         let mut events = vec![Event::Restored { from: self.revision, generation: state.generation }];
 
@@ -59,7 +68,7 @@ impl State {
 
         let sets: Vec<_> = state.sets.iter().map(|(name, set)| (name.clone(), set.clone())).collect();
         for (name, mut set) in sets {
-            if let Some(number) = go_on(&mut set, self.revision, revision, state.now) {
+            if let Some(number) = go_on(&mut set, lives, self.revision, revision, state.now) {
                 state.forget_old_versions(&name, &mut set);
                 let message = set.newest().map(|newest| newest.message.clone()).unwrap_or_default();
                 events.push(Event::SetPublished {
@@ -83,14 +92,14 @@ impl State {
 
 /// Gives a set a new version with what its members had in common, numbered above everything that they may have had.
 /// Returns its number; `None` if the set has no version.
-fn go_on(set: &mut ConfigSet, from: Revision, revision: Revision, now: UnixMillis) -> Option<u64> {
+fn go_on(set: &mut ConfigSet, lives: u64, from: Revision, revision: Revision, now: UnixMillis) -> Option<u64> {
     // A rollout that was under way is given up: its version may have turned out to be bad after the backup.
     let settled = match set.settled() {
         0 => set.head,
         settled => settled,
     };
     let version = set.versions.get(&settled).or_else(|| set.versions.get(&set.head))?;
-    let number = set.head + ANEW_VERSIONS;
+    let number = set.head + lives * ANEW_VERSIONS;
     let next = Version {
         number,
         parent: version.number,

@@ -62,6 +62,9 @@ pub enum BackupError {
     /// It was made by a newer version.
     #[error("the backup was made by a newer version: {0}")]
     Newer(String),
+    /// It cannot be restored as it was asked for.
+    #[error("{0}")]
+    Unfit(String),
     /// The directory cannot be made a voter's.
     #[error("{why}")]
     Directory {
@@ -81,6 +84,7 @@ impl BackupError {
             Self::Io(_) => "LW0600",
             Self::NotWhole(_) => "LW0615",
             Self::Newer(_) => "LW0601",
+            Self::Unfit(_) => "LW0104",
             Self::Directory { code, .. } => code,
         }
     }

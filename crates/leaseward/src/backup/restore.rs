@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::io::BufReader;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -42,21 +43,24 @@ pub struct Restored {
 
 /// Makes `dir` the data directory of the first voter of a cluster with what is in the backup. Durable when it returns.
 /// Takes as long as a copy of a server may live by what is in the backup, and `at_least` so long, for what came after it:
-/// not cancel safe, `dir` must be emptied then.
+/// not cancel safe, `dir` must be emptied then. `generation`: one above that of the cluster's last life, where that is not the backup's.
 ///
 /// # Errors
 /// [`BackupError`]; `dir` cannot be started then, and must be emptied unless it was refused.
-pub async fn restore(file: PathBuf, dir: PathBuf, at_least: Duration) -> Result<Restored, BackupError> {
+pub async fn restore(
+    file: PathBuf,
+    dir: PathBuf,
+    at_least: Duration,
+    generation: Option<Generation>,
+) -> Result<Restored, BackupError> {
     let began = Instant::now();
     let to = dir.clone();
     let reading = move || -> Result<_, BackupError> {
         raft::claimable(&to).map_err(refused)?;
-        unpack(&file, &to)
+        unpack(&file, &to, generation)
     };
     let (contents, state) = spawn(reading).await?;
-    let anew = state
-        .anew(UnixMillis(wall_millis()))
-        .ok_or_else(|| BackupError::NotWhole("it was restored too often for tokens to grow on".into()))?;
+    let anew = next_life(&state, generation)?;
     let life = Life::of(contents.head.cluster).restored(anew.generation(), random::unique());
     let (generation, revision) = (anew.generation(), anew.revision());
     sleep_until(began + copies_end_within(&state).max(at_least)).await;
@@ -64,17 +68,40 @@ pub async fn restore(file: PathBuf, dir: PathBuf, at_least: Duration) -> Result<
     Ok(Restored { contents, cluster: life.id(), generation, revision })
 }
 
+fn next_life(state: &State, generation: Option<Generation>) -> Result<State, BackupError> {
+    let (now, own) = (UnixMillis(wall_millis()), state.generation().0);
+    match generation {
+        None => state
+            .anew(now)
+            .ok_or_else(|| BackupError::NotWhole("it was restored too often for tokens to grow on".into())),
+        Some(asked) => state.anew_as(asked, now).ok_or_else(|| {
+            BackupError::Unfit(format!(
+                "the backup is of generation {own}: {} is not above it, or too far for tokens",
+                asked.0
+            ))
+        }),
+    }
+}
+
 /// Checks all of the backup, and puts its blobs into the content store of `dir`.
-fn unpack(file: &Path, dir: &Path) -> Result<(Contents, State), BackupError> {
+fn unpack(file: &Path, dir: &Path, generation: Option<Generation>) -> Result<(Contents, State), BackupError> {
     let named = |error| BackupError::Io(std::io::Error::other(format!("{}: {error}", file.display())));
     let open = || Ok::<_, BackupError>(BufReader::with_capacity(1 << 20, File::open(file).map_err(named)?));
+    if file.metadata().map_err(named)?.file_type().is_fifo() {
+        return Err(BackupError::Unfit(format!(
+            "{} is a pipe, and a backup is read twice: put it into a file",
+            file.display()
+        )));
+    }
     // Once without touching the disk: a backup that is not whole leaves nothing behind.
-    let (contents, _) = read(open()?, file, |_| Ok(()))?;
+    let (contents, state) = read(open()?, file, |_| Ok(()))?;
     if contents.head.feature_level > FEATURE_LEVEL {
         let why =
             format!("its feature level is {}, and this release reads {FEATURE_LEVEL}", contents.head.feature_level);
         return Err(BackupError::Newer(why));
     }
+    next_life(&state, generation)?;
+    drop(state);
     let blob_error =
         |error: leaseward_sync::Error| BackupError::Directory { code: error.code().to_owned(), why: error.to_string() };
     let store = BlobStore::open(&dir.join("blobs")).map_err(blob_error)?;
