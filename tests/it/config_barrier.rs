@@ -6,7 +6,7 @@ use leaseward_tests::{Lab, Plan};
 use rand::RngCore;
 use rustix::process::Signal;
 
-use crate::config::{lab, published};
+use crate::config::{lab, members, published};
 
 const SYNCED: [&str; 4] = ["wait", "config/app=synced", "--timeout", "60s"];
 
@@ -38,6 +38,42 @@ async fn a_barrier_waits_for_other_files_of_the_same_version() {
 }
 
 #[tokio::test]
+async fn files_of_a_policy_that_was_withdrawn_are_neither_loaded_nor_held_against_the_version() {
+    let lab = lab(&["labels = { zone = \"a\" }".into()]).await;
+    let [gate, checked, loaded] = ["gate", "checked", "loaded"].map(|name| lab.dir().join(name));
+    let check = format!(
+        "touch {}; test -e {{tree}}/mode; while test -e {}; do sleep 0.02; done",
+        checked.display(),
+        gate.display()
+    );
+    let reload = format!("cat {{tree}}/mode >> {}; grep -q plain {{tree}}/mode", loaded.display());
+    for (hook, script) in [("check", check), ("reload", reload)] {
+        lab.works(&["config", "policy", "app", &format!("{hook}.command=[\"sh\", \"-c\", \"{script}\"]")]);
+    }
+    published(&lab, "app", &[("mode", "plain"), ("@zone=a/mode", "zone a")]);
+    lab.works(&SYNCED);
+    let policy = |overlays: bool| lab.works(&["config", "policy", "app", &format!("overlays={overlays}")]);
+    let is_in = async |phase: &str| {
+        lab.until("it says so", async |lab| Some(members(lab, "app").await?["m1"].0.clone()), phase.to_owned()).await;
+    };
+
+    fs::write(&gate, "").and_then(|()| fs::remove_file(&checked)).expect("it was checked");
+    policy(true);
+    lab.until("the other files are checked", async |_| Some(checked.exists()), true).await;
+    policy(false);
+    // Views come in order: who has this set has heard of the policy.
+    lab.works(&["config", "put", "other", "a", "--text", "1", "--timeout", "60s"]);
+    fs::remove_file(&gate).expect("it was there");
+    lab.works(&SYNCED);
+    assert_eq!(fs::read_to_string(&loaded).expect("it was loaded"), "plain");
+
+    policy(true);
+    is_in("rejected").await;
+    policy(false);
+    is_in("applied").await;
+}
+
+#[tokio::test]
 async fn a_cluster_is_not_healthy_while_a_voter_lacks_content() {
     let mut lab = Lab::start(Plan { voters: 1, machines: 0, ..Plan::default() }).await;
     let (source, mut noise) = (lab.dir().join("noise"), vec![0; 1 << 20]);
@@ -52,5 +88,5 @@ async fn a_cluster_is_not_healthy_while_a_voter_lacks_content() {
     lab.until("it says so", sentence, true).await;
     assert_eq!(lab.run(&["wait", "cluster=healthy", "--timeout", "300ms"]).0, Some(7));
     lab.works(&publish);
-    lab.works(&["wait", "cluster=healthy", "--timeout", "60s"]);
+    lab.works(&["wait", "cluster=healthy", "--timeout", "25s"]);
 }

@@ -130,6 +130,34 @@ async fn who_edits_a_set_has_it_for_himself_until_he_ends_or_dies() {
 }
 
 #[tokio::test]
+async fn a_blob_is_not_taken_for_a_file_of_another_size() {
+    let lab = lab(0).await;
+    lab.works(&["config", "put", "app", "a", "--text", "1"]);
+    let digest = leaseward_sync::digest_of(b"1").to_string();
+    for (size, is_taken) in [(5, false), (0, false), (1, true)] {
+        let changes = serde_json::json!({ "changes": [{ "path": "b", "blob": { "digest": digest, "size": size } }] });
+        let (code, _, why) = lab.run(&["api", "POST", "/v1/configs/app/changes", &changes.to_string()]);
+        assert_eq!(code == Some(0), is_taken, "{size} bytes: {why}");
+    }
+}
+
+#[tokio::test]
+async fn an_edit_of_a_set_that_was_forgotten_meanwhile_overwrites_nothing_of_the_next_one() {
+    let lab = lab(0).await;
+    lab.works(&["config", "put", "app", "app.conf", "--text", "old"]);
+    let editor = Editor::new(&lab, "late");
+    let child = editor.opened(&lab, "ann").await;
+    lab.works(&["config", "rm", "app"]);
+    lab.works(&["config", "put", "app", "app.conf", "--text", "new"]);
+    editor.close();
+    let why = String::from_utf8_lossy(&child.wait_with_output().expect("it ends").stderr).into_owned();
+    assert_eq!(lab.works(&["config", "get", "app", "app.conf"]), "new");
+    let (_, draft) = why.split_once("what you wrote is kept in ").expect("it says where");
+    fs::remove_dir_all(Path::new(draft.trim()).parent().expect("a directory of its own")).expect("it was kept");
+    assert!(why.contains("made anew"), "{why}");
+}
+
+#[tokio::test]
 async fn what_was_changed_by_hand_is_adopted_once_though_the_leader_dies() {
     let mut lab = lab(2).await;
     lab.works(&["config", "policy", "app", "drift=adopt", "scan_each=200ms"]);

@@ -12,6 +12,7 @@ mod config_cables;
 mod config_edits;
 mod config_large;
 mod config_programs;
+mod config_secrets;
 mod config_shown;
 mod config_spread;
 mod config_turns;

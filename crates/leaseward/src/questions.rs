@@ -73,6 +73,10 @@ impl Here {
     }
 
     fn tree(&mut self, set: SetName, ignore: &[String], only: Option<&[String]>, xattrs: bool) -> Told {
+        if self.sets.may_hold_secrets(&set) {
+            let why = "were opened with a key, and would stand readable on every voter: publish them from a directory";
+            return failed("LW0101", format!("its files of config/{set} {why}"));
+        }
         let target = self.sets.dirs(&set).target;
         let scanned = Patterns::new(ignore).and_then(|ignore| {
             scan_some(&target, xattrs, &|path| {

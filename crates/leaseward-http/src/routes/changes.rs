@@ -79,7 +79,18 @@ async fn change(
     for change in body.changes {
         let (path, others) = (change.path.clone(), blobs.len());
         let says = change.content.is_some() || change.base64.is_some();
+        if let Some(blob) = &change.blob
+            && let Some(bytes) = api.content.get(digest(&blob.digest)?).await.map_err(content)?
+            && bytes.len() as u64 != u64::from(blob.size)
+        {
+            let detail = format!("the `blob` of {path} has {} bytes, not {}", bytes.len(), blob.size);
+            return Err(problem::of(Code::Invalid, detail).into());
+        }
         apply(&set, &mut files, change, &mut blobs)?;
+        if is_encrypted && let Some(ManifestNode::File { mode, .. }) = files.get_mut(&path) {
+            // As members have it, and whoever pulls it should.
+            *mode &= 0o700;
+        }
         let sealed = blobs.get(others).is_some_and(|first| is_sealed(first));
         // Nothing of it is kept then, not even for a moment.
         if is_encrypted && says && !sealed {

@@ -10,6 +10,7 @@ mod fetch;
 mod hear;
 mod prepare;
 mod running;
+mod secrets;
 mod task;
 mod witness;
 
@@ -261,6 +262,12 @@ impl MemberConfig {
     pub fn dirs(&self, set: &SetName) -> SetDirs {
         let target = self.targets.get(set).cloned().unwrap_or_else(|| self.config_dir.join(set.as_str()));
         SetDirs { target, state_dir: self.state_dir.join(SETS).join(set.as_str()) }
+    }
+
+    /// Returns whether files that were opened with a key may stand in a set's directory, also of a set that was forgotten since.
+    #[must_use]
+    pub fn may_hold_secrets(&self, set: &SetName) -> bool {
+        secrets::are_noted(&self.dirs(set).state_dir)
     }
 }
 

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use leaseward_state::config::spec::{DrainRule, SetHook};
+use leaseward_state::config::spec::{DrainRule, SetHook, SetSpec};
 use leaseward_state::config::terms::Terms;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
@@ -32,7 +32,7 @@ use super::fetch::{Failure, blocking};
 use super::hear::Watch;
 use super::prepare::Prepared;
 use super::witness::Seen;
-use super::{Claims, Gate, Report, Source, Turn, Wanted, WantedSet, WantedVersion, live_at};
+use super::{Claims, Gate, Report, Source, Turn, Wanted, WantedSet, WantedVersion, live_at, secrets};
 use crate::apply::{Live, SetDirs};
 use crate::error::{Error, Result};
 use crate::limits::{HELD_FOR, RETRY_FIRST, RETRY_LONGEST, WATCH_SETTLES};
@@ -84,8 +84,8 @@ pub(crate) struct SetTask {
 /// A version whose reload failed here.
 struct Refused {
     version: WantedVersion,
-    /// In which attempt.
-    attempt: u64,
+    /// In which attempt, and made how: other files of it may work.
+    terms: Terms,
     /// With which command: another one may work.
     reload: Option<SetHook>,
     why: String,
@@ -214,6 +214,9 @@ impl SetTask {
                         self.now.stays.nothing_is_refused();
                         if want.live.is_some() {
                             self.now.stays = Stays::default();
+                            if want.spec.key.is_none() {
+                                secrets::forget(&self.dirs.state_dir);
+                            }
                         }
                         answered = Some(want.attempt);
                         // Where it is disabled, somebody may put files there.
@@ -447,7 +450,7 @@ impl SetTask {
             return self.settle(want, goal, opened).await;
         }
         if let Some(refused) = &self.now.refused
-            && (refused.version, refused.attempt) == (goal, want.attempt)
+            && (refused.version, &refused.terms) == (goal, &self.terms)
             && refused.reload == want.spec.reload
             && !asked
         {
@@ -468,7 +471,8 @@ impl SetTask {
         } else if want.spec.reload.is_some() && is_news {
             self.progress(SyncState::OnDisk { version: goal.number }, goal.number).await;
         }
-        if !self.still_wanted(|wanted| wanted.live == Some(goal)) {
+        let is_made_alike = |spec: &SetSpec| self.now.made_from == Some((spec.overlays, spec.templates));
+        if !self.still_wanted(|wanted| wanted.live == Some(goal) && is_made_alike(&wanted.spec)) {
             return Ok(Outcome::Superseded);
         }
         if drains && !self.leave_for(goal, want).await {
@@ -532,9 +536,9 @@ impl SetTask {
                 return Ok(opened);
             }
             // The set is kept in another way from now on. The lock goes with the old one.
-            let Now { last, live, is_out, was_of_use, served_before, .. } = std::mem::take(&mut self.now);
+            let Now { last, live, attempt, is_out, was_of_use, served_before, .. } = std::mem::take(&mut self.now);
             // What is live stays so, whether or not it can be kept in the new way.
-            self.now = Now { last, live, is_out, was_of_use, served_before, ..Now::default() };
+            self.now = Now { last, live, attempt, is_out, was_of_use, served_before, ..Now::default() };
         }
         let (dirs, reserve, room) = (self.dirs.clone(), self.reserve, Arc::clone(&self.room));
         let ignore = Patterns::new(&want.spec.ignore)?;
@@ -564,7 +568,9 @@ impl SetTask {
     async fn keep(&mut self, want: &WantedSet, opened: &Opened) -> Result<()> {
         let (ignore, named) = (Patterns::new(&want.spec.ignore)?, want.spec.owner.clone());
         let known = self.now.found.clone();
+        let of_secrets = want.spec.key.is_some().then(|| self.dirs.state_dir.clone());
         let found = opened.with(move |disk| {
+            of_secrets.as_deref().map_or(Ok(()), secrets::note)?;
             let found = match named {
                 None => None,
                 Some(name) => match (Owners::find(&name), known) {

@@ -20,7 +20,7 @@ use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::contents::{file, key_of};
-use super::sealing::{Sealing, fits, refuse_sealed, seal_change};
+use super::sealing::{Sealing, fits, refuse_sealed, seal_change, stays_whole};
 use super::together::{self, Part};
 use super::{contents, copies, plan, spread, tarred, version_columns};
 use crate::args::{PublishArguments, PutArguments};
@@ -287,6 +287,8 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
     };
     if let Some(key) = key_of(key)? {
         fits(&set, &policy(session, &set).await?, Some(&key))?;
+        stays_whole(session, &set, &key, &changes.iter().map(|change| change.path.as_str()).collect::<Vec<_>>())
+            .await?;
         for change in &mut changes {
             seal_change(&key, change)?;
         }
@@ -349,6 +351,9 @@ pub(super) async fn edit(
 ) -> Result<(), Diagnostic> {
     let key = key_of(key)?;
     fits(set, &policy(session, set).await?, key.as_ref())?;
+    if let Some(key) = &key {
+        stays_whole(session, set, key, &[path]).await?;
+    }
     let named = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
     let editor = named("VISUAL").or_else(|| named("EDITOR")).unwrap_or_else(|| "vi".into());
     let api = &session.api;
@@ -423,8 +428,8 @@ async fn edit_held(
     editor: &str,
     fence: (&str, &str),
 ) -> Result<Option<ConfigVersion>, Diagnostic> {
-    let version = newest(session, set, None).await?;
-    let mut before = now(session, set, version, path).await?;
+    let read: ConfigSet = session.api.get(Route::set(set)?).await?;
+    let mut before = now(session, set, read.version, path).await?;
     if is_sealed(&before) {
         let none = || Diagnostic::new("LW0804", format!("{path} is encrypted, and {set} names no key any more"));
         before = contents::opened(Some(key.ok_or_else(none)?), path, before)?;
@@ -433,7 +438,7 @@ async fn edit_held(
     let dir = private_dir()?;
     let draft = dir.join(Path::new(path).file_name().unwrap_or_default());
     let done = match copies::write_new(&draft, &before, 0o600) {
-        Ok(()) => edit_draft(session, (set, version), (path, key), message, editor, (&draft, &before), fence).await,
+        Ok(()) => edit_draft(session, &read, (path, key), message, editor, (&draft, &before), fence).await,
         Err(error) => {
             std::fs::remove_dir_all(&dir).ok();
             return Err(error);
@@ -456,7 +461,7 @@ async fn edit_held(
 /// Opens a draft in an editor and publishes what was written.
 async fn edit_draft(
     session: &Session,
-    (set, version): (&str, u64),
+    read: &ConfigSet,
     (path, key): (&str, Option<&Key>),
     message: String,
     editor: &str,
@@ -491,8 +496,13 @@ async fn edit_draft(
     if let Some(key) = key {
         seal_change(key, &mut change)?;
     }
-    let ask = ChangeFiles { parent: Some(version), changes: vec![change], author: person(), message };
+    let ask = ChangeFiles { parent: Some(read.version), changes: vec![change], author: person(), message };
     small_enough(&ask)?;
+    let set = &read.name;
+    // The numbers of a set that is made anew begin alike, so its parent tells nothing.
+    if unless_interrupted(session.api.get::<ConfigSet>(Route::set(set)?)).await?.created != read.created {
+        return Err(Diagnostic::new("LW0404", format!("{set} was forgotten and made anew; nothing was published")));
+    }
     let fence = [("Leaseward-Fence", format!("{lease};{token}"))];
     let made = session.api.send(Method::POST, Route::set(set)?.then("changes"), Some(&ask), &fence);
     unless_interrupted(made).await.map(Some)

@@ -3,19 +3,24 @@
 //! Must stay true: nothing plain of a set with a key leaves this machine, and nothing that no member could open; memory for
 //! one file. How a file is encrypted is in `leaseward_sync::secret`.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read as _;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::Path;
 
-use leaseward_http::model::{FileChange, SetPolicy};
+use leaseward_http::model::{ConfigSet, FileChange, FileEntry, FileKind, SetPolicy};
 use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_sync::limits::RENDERED_BYTES_MAX;
 use leaseward_sync::secret::{Key, MORE_BYTES, is_sealed};
 
+use super::contents::file;
 use super::copies::{refused, write_new};
-use super::files::failed;
+use super::files::{failed, listing};
+use crate::commands::wait::absent;
 use crate::diagnostic::Diagnostic;
+use crate::route::Route;
+use crate::session::Session;
 
 const PULL_PLAIN: &str = "leaseward config pull SET --key FILE      gives them plain";
 
@@ -39,6 +44,26 @@ pub(super) fn fits(set: &str, policy: &SetPolicy, key: Option<&Key>) -> Result<(
         ),
         _ => Ok(()),
     }
+}
+
+/// Refuses changes beside which files of an earlier key would stay: nobody could pull such a version, and the new key would seem
+/// to be all that members need. One file tells, for all of a version have the same key.
+pub(super) async fn stays_whole(session: &Session, set: &str, key: &Key, changed: &[&str]) -> Result<(), Diagnostic> {
+    let found = absent(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
+    let Some(version) = found.map(|found| found.version).filter(|version| *version > 0) else { return Ok(()) };
+    let changed: BTreeSet<&Path> = changed.iter().map(Path::new).collect();
+    let stays = |entry: &FileEntry| {
+        entry.kind == FileKind::File && !Path::new(&entry.path).ancestors().any(|path| changed.contains(path))
+    };
+    let entries = listing(session, set, version).await?.entries;
+    let Some(entry) = entries.into_iter().filter(stays).min_by_key(|entry| entry.size) else { return Ok(()) };
+    let bytes = file(session, set, version, &entry).await?;
+    if !is_sealed(&bytes) || key.open(&entry.path, bytes).is_ok() {
+        return Ok(());
+    }
+    Err(Diagnostic::new("LW0101", format!("{} of {set} v{version} is encrypted with another key", entry.path))
+        .hint(format!("leaseward config pull {set} --to DIR --key OLD           then, with every file:"))
+        .hint(format!("leaseward config publish {set} --from DIR --key NEW")))
 }
 
 /// Refuses a tree of which every file is encrypted, for a set without a key. Single ones may be: somebody keeps them so.
@@ -90,9 +115,10 @@ impl<'a> Sealing<'a> {
                 let why = format!("{path} cannot be in a config set: it is neither a file nor a directory nor a link");
                 return Err(Diagnostic::new("LW0804", why));
             } else {
-                self.count(entry.metadata().map_err(failed(&here))?.len())?;
+                let found = entry.metadata().map_err(failed(&here))?;
+                self.count(found.len())?;
                 let sealed = sealed_once(self.key, &path, std::fs::read(&here).map_err(failed(&here))?)?;
-                write_new(&there, &sealed, 0o600)?;
+                write_new(&there, &sealed, 0o600 | found.mode() & 0o100)?;
                 if self.policy.xattrs {
                     leaseward_sync::copy_xattrs(&here, &there).map_err(refused)?;
                 }

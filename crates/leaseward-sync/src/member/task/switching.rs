@@ -120,8 +120,8 @@ impl SetTask {
         let Err(error) = done? else { return Ok(()) };
         // What stays is loaded once more; what was taken back is tried again when somebody asks for it.
         if let Error::ReloadFailed { why, stays: false } = &error {
-            let (attempt, reload) = (want.attempt, want.spec.reload.clone());
-            self.now.refused = Some(Refused { version: goal, attempt, reload, why: why.clone() });
+            let (terms, reload) = (self.terms.clone(), want.spec.reload.clone());
+            self.now.refused = Some(Refused { version: goal, terms, reload, why: why.clone() });
         }
         self.now.settled = None;
         self.finish(opened, None).await;

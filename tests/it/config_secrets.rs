@@ -1,0 +1,86 @@
+//! A set with a key over its life: the key is changed, and the set is forgotten.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use leaseward_tests::{Lab, binary};
+use tempfile::TempDir;
+
+use crate::config::lab;
+
+/// A member with two keys, and a set that was published with the first one.
+struct Vault {
+    lab: Lab,
+    dir: TempDir,
+    /// The file and the policy of each key.
+    keys: [(String, String); 2],
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("text")
+}
+
+impl Vault {
+    async fn new() -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let keys = ["old", "new"].map(|name| {
+            let file = text(&dir.path().join(name)).to_owned();
+            let made = Command::new(binary()).args(["config", "key", &file, "--create"]).output().expect("it runs");
+            (file, format!("key=\"{}\"", String::from_utf8_lossy(&made.stdout).trim()))
+        });
+        let lab = lab(&[format!("keys = [\"{}\", \"{}\"]", keys[0].0, keys[1].0)]).await;
+        let source = dir.path().join("source");
+        fs::create_dir(&source).expect("a directory");
+        for (name, mode) in [("password", 0o644), ("script", 0o755)] {
+            fs::write(source.join(name), "hunter2").expect("written");
+            fs::set_permissions(source.join(name), fs::Permissions::from_mode(mode)).expect("our own");
+        }
+        let vault = Self { lab, dir, keys };
+        vault.lab.works(&["config", "policy", "vault", &vault.keys[0].1]);
+        vault.publish(0);
+        vault
+    }
+
+    fn publish(&self, key: usize) {
+        let source = self.dir.path().join("source");
+        self.lab.works(&["config", "publish", "vault", "--from", text(&source), "--key", &self.keys[key].0]);
+    }
+}
+
+#[tokio::test]
+async fn a_new_key_comes_with_every_file_and_what_is_pulled_is_for_its_owner_alone() {
+    let vault = Vault::new().await;
+    let (lab, (new, policy)) = (&vault.lab, &vault.keys[1]);
+    lab.works(&["config", "policy", "vault", policy]);
+    let put = ["config", "put", "vault", "more", "--text", "x", "--key", new];
+    let (code, _, why) = lab.run(&put);
+    assert!(code != Some(0) && why.contains("is encrypted with another key"), "{why}");
+    vault.publish(1);
+    lab.works(&put);
+    let copy = vault.dir.path().join("copy");
+    lab.works(&["config", "pull", "vault", "--to", text(&copy), "--key", new]);
+    for dir in [copy, lab.set_dir(0, "vault")] {
+        let mode = |name| fs::metadata(dir.join(name)).expect("it is there").permissions().mode() & 0o777;
+        assert_eq!(["password", "script", "more"].map(mode), [0o600, 0o700, 0o600], "{}", dir.display());
+    }
+}
+
+#[tokio::test]
+async fn no_member_gives_away_what_it_opened_though_its_set_was_forgotten() {
+    let Vault { mut lab, dir: _keys, .. } = Vault::new().await;
+    lab.works(&["config", "rm", "vault"]);
+    lab.works(&["config", "policy", "vault", "drift=report"]);
+    // The next agent has never heard of a key of this set.
+    lab.stop_agent(0).await;
+    lab.start_machine(0);
+    let adopt = ["config", "publish", "vault", "--from-member", "m1"];
+    let answer = async |lab: &Lab| Some(lab.run(&adopt).2).filter(|why| !why.contains("LW0346"));
+    let why = lab.until_some("it answers", answer).await;
+    assert!(why.contains("were opened with a key"), "{why}");
+
+    lab.works(&["config", "put", "vault", "open", "--text", "1", "--timeout", "60s"]);
+    lab.until("a plain version can be adopted", async |lab| Some(lab.run(&adopt).0), Some(0)).await;
+    assert!(!lab.works(&["config", "get", "vault"]).contains("password"));
+}
