@@ -15,8 +15,8 @@ use crate::target::Target;
 /// A question for events waits so long, and is asked again.
 const EVENTS_WITHIN: Duration = Duration::from_secs(30);
 
-/// What goes on without events is shown anew after this.
-const REPAINTED_EACH: Duration = Duration::from_secs(1);
+/// What goes on without events is looked at anew after this.
+const LOOKED_AT_EACH: Duration = Duration::from_secs(1);
 
 /// What the cluster does not answer now is asked again after this.
 const ASKED_AGAIN_AFTER: Duration = Duration::from_millis(300);
@@ -115,7 +115,7 @@ impl Session {
             let Some((after, moves)) = trouble.pass(shown.await).await? else { continue };
             let again = match moves {
                 Moves::WithEvents => EVENTS_WITHIN,
-                Moves::ByItself => REPAINTED_EACH,
+                Moves::ByItself => LOOKED_AT_EACH,
             };
             let changed = self.changed_within(after, again).await;
             trouble.pass(changed).await?;
@@ -133,11 +133,7 @@ impl Session {
         Ok(status["revision"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0))
     }
 
-    /// Waits until something happens after a revision, or a while.
-    pub(crate) async fn changed(&self, after: u64) -> Result<(), Diagnostic> {
-        self.changed_within(after, EVENTS_WITHIN).await
-    }
-
+    /// Waits until something happens after a revision, or so long.
     async fn changed_within(&self, after: u64, within: Duration) -> Result<(), Diagnostic> {
         match self.api.events_after(after, within).await {
             // So much, that not all of it is kept.
@@ -146,8 +142,8 @@ impl Session {
         }
     }
 
-    /// Waits until `holds` says so, for as long as an answer may take; looks again after every event, and while the cluster
-    /// does not answer.
+    /// Waits until `holds` says so, for as long as an answer may take; looks again after every event, while the cluster
+    /// does not answer, and each second: that a voter has room again, or all content, is no event.
     pub(crate) async fn until(
         &self,
         what: &str,
@@ -175,7 +171,7 @@ impl Session {
                     Ok((_, true)) => return Ok(()),
                     Ok((after, false)) => {
                         unanswered = None;
-                        self.changed(after).await.is_ok()
+                        self.changed_within(after, LOOKED_AT_EACH).await.is_ok()
                     }
                     Err(error) if passes(&error) => {
                         unanswered = Some(format!("the cluster does not answer: {}: {}", error.code, error.what()));

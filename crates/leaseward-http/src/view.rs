@@ -400,9 +400,27 @@ fn unanswered(stale: Stale) -> &'static str {
     }
 }
 
-/// Returns how far a machine is with a set.
+/// Returns how far a machine is with a set: behind, too, while its word that it has the version is out of date.
 #[must_use]
 pub(crate) fn member(
+    state: &State,
+    set_name: &SetName,
+    set: &ConfigSet,
+    name: &MachineName,
+    machine: &Machine,
+) -> model::MemberSync {
+    let mut member = member_by_numbers(state, set_name, set, name, machine);
+    if member.phase == SyncPhase::Applied
+        && let Some(stale) = state.stale(set_name, set, name)
+    {
+        (member.phase, member.why) = (SyncPhase::Behind, Some(unanswered(stale).to_owned()));
+    }
+    member
+}
+
+/// Returns how far a machine is with a set, as it said last.
+#[must_use]
+pub(crate) fn member_by_numbers(
     state: &State,
     set_name: &SetName,
     set: &ConfigSet,
@@ -437,10 +455,7 @@ pub(crate) fn member(
     member.phase = match &sync.state {
         // It may not have heard of the version that it should have yet.
         SyncState::Applied if member.wanted.is_some_and(|wanted| sync.applied != wanted) => SyncPhase::Behind,
-        SyncState::Applied => {
-            member.why = state.stale(set_name, set, name).map(|stale| unanswered(stale).to_owned());
-            if member.why.is_some() { SyncPhase::Behind } else { SyncPhase::Applied }
-        }
+        SyncState::Applied => SyncPhase::Applied,
         SyncState::Behind => SyncPhase::Behind,
         SyncState::Fetching { version, done, total, elapsed_ms } => {
             member.version = Some(*version);

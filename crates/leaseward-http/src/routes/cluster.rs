@@ -162,7 +162,7 @@ fn warnings(state: &Clustered, voters: &[Node], others: &[Node]) -> Vec<String> 
     }
     // Of a full disk that is no news, and who does not vote gets no vote without it.
     for node in voters.iter().filter(|node| node.up && node.lacks_content && !node.disk_full) {
-        let what = "it fetches what it lacks; what no voter has must be published again (LW0801)";
+        let what = "it fetches what it lacks, and its log names what no voter has (LW0801)";
         warnings.push(format!("voter {} is not known to hold all config content: {what}", node.name));
     }
     if let [alone] = voters

@@ -142,11 +142,12 @@ fn of_state(page: &mut Exposition, state: &Clustered) {
     let mut members = std::collections::BTreeMap::new();
     for (name, set) in state.sets() {
         for (at, machine) in state.members_of(name, set) {
-            let phase = view::member(state, name, set, at, machine).phase;
-            *members.entry(format!("{{set=\"{name}\",state=\"{}\"}}", phase.as_str())).or_insert(0) += 1;
+            let member = view::member(state, name, set, at, machine);
+            let phase = if member.connected { member.phase.as_str() } else { "lost" };
+            *members.entry(format!("{{set=\"{name}\",state=\"{phase}\"}}")).or_insert(0) += 1;
         }
     }
-    page.gauge("leaseward_config_members", "Members of each config set by what they do", members);
+    page.gauge("leaseward_config_members", "Members of each config set by what they do; lost: nobody knows", members);
     let slowest = state.sets().filter_map(|(name, set)| {
         let took = synced_within(state, name, set)?;
         Some((format!("{{set=\"{name}\"}}"), took.as_secs_f64()))

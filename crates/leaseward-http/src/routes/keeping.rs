@@ -248,7 +248,8 @@ async fn member(
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
     let known = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
     let member = view::member(&state, &set, found, &machine, known);
-    let status = match member.phase {
+    // A policy, or a request to look, reaches all members at once: nobody must leave a load balancer for that.
+    let status = match view::member_by_numbers(&state, &set, found, &machine, known).phase {
         SyncPhase::Applied if member.connected => StatusCode::OK,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };

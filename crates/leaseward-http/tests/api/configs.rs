@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_state::command::Command;
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
+use leaseward_state::config::terms::Terms;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode, SyncState};
 use leaseward_state::propose::Propose;
 use leaseward_state::{MachineName, Reply, SetName};
@@ -328,6 +329,26 @@ async fn the_monitor_shows_every_member() {
     cluster.nodes[0].propose(end.into()).await.unwrap();
     let members = cluster.get("/v1/configs/app/members?consistency=linearizable").await.ok(200);
     assert_eq!(members["programs"], json!(null), "it ends with its session");
+    let session = cluster.machine("m2").await;
+    cluster.nodes[0].propose(Command::EndSession { session }.into()).await.unwrap();
+    let metrics = cluster.get("/metrics").await.text;
+    assert!(metrics.contains("{set=\"app\",state=\"lost\"} 1") && !metrics.contains("\"rejected\""), "{metrics}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_is_asked_to_look_is_behind_for_who_waits_and_stays_in_its_load_balancer() {
+    let cluster = Cluster::of(1).await;
+    cluster.machine("m1").await;
+    publish(&cluster, b"max = 1\n", "").await;
+    let (machine, set) = (MachineName::new("m1").unwrap(), SetName::new("app").unwrap());
+    let state = cluster.nodes[0].read().await.unwrap().state;
+    let found = state.set(&set).unwrap();
+    let terms = Box::new(Terms::of(found.attempt_of(&machine), &found.spec, &Default::default()));
+    let says = Command::ReportSyncUnder { machine, set: set.clone(), applied: 1, state: SyncState::Applied, terms };
+    for (command, phase) in [(says, "applied"), (Command::Resync { set, machines: Vec::new() }, "behind")] {
+        cluster.nodes[0].propose(command.into()).await.unwrap();
+        assert_eq!(cluster.get("/v1/configs/app/members/m1").await.ok(200)["phase"], phase);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
