@@ -20,7 +20,7 @@ const ZSTD: u8 = 1;
 /// As [`RAW`], and whoever keeps it compresses it when there is time, and has room for both forms meanwhile.
 const UNTRIED: u8 = 2;
 /// Magic 4, version 1, method 1, zero 2, plain length 4, crc32c 4 (of the first twelve bytes and the payload).
-const HEADER: usize = 16;
+pub(crate) const HEADER: usize = 16;
 
 /// Most bytes of a frame: a blob that does not compress, and the header.
 pub const FRAME_BYTES_MAX: usize = BLOB_BYTES_MAX + HEADER;
@@ -123,6 +123,11 @@ fn seal(frame: &mut [u8], method: u8, plain_bytes: usize) {
 /// [`Error::BlobCorrupt`] for anything that is not a frame.
 pub fn check(digest: Digest, frame: &[u8], origin: &Path) -> Result<()> {
     parts(digest, frame, origin).map(drop)
+}
+
+/// Returns how many plain bytes a frame says that it holds; nobody has looked whether it is whole.
+pub(crate) fn plain_length(header: &[u8; HEADER]) -> u32 {
+    u32::from_le_bytes([header[8], header[9], header[10], header[11]])
 }
 
 /// The method, the plain length and the payload of a frame.

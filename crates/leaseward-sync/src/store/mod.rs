@@ -6,7 +6,7 @@
 //! the name, or whoever gets them will); bad ones are never served; a crash leaves no half-written blob under a digest's name. One process owns a store
 //! at a time.
 //! What is written at one time is one pack (`pack.rs`), and memory knows where each blob is (`index.rs`). `settle.rs` makes packs durable,
-//! `compact.rs` gives room back. A loose pack is here
+//! `compact.rs` gives room back, `fits.rs` compares a manifest with them. A loose pack is here
 //! and not yet durable: it waits for [`BlobStore::settle`], which syncs once for all of them, under a name that a new start
 //! removes. A blob that is removed takes no room once the rest of its pack is moved ([`BlobStore::compact`]); until then a
 //! new start brings it back.
@@ -14,6 +14,7 @@
 
 mod batch;
 mod compact;
+mod fits;
 mod index;
 mod old_form;
 mod pack;

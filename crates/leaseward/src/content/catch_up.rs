@@ -461,3 +461,7 @@ mod tests {
         assert_eq!(has(&store, other), [true; 2]);
     }
 }
+
+#[cfg(test)]
+#[path = "ready_tests.rs"]
+mod ready_tests;

@@ -55,6 +55,7 @@ impl QuorumContent {
         };
         if let Some(change) = &change {
             if change.fits_entry() {
+                self.fits(next, beside).await?;
                 let base = base.flatten().map_or(0, |(number, _)| number);
                 return Ok(Ready { files, bytes, delta: Some(InlineDelta { base, bytes: change.delta.clone() }) });
             }
@@ -70,7 +71,13 @@ impl QuorumContent {
         let first: DigestSet = named.iter().copied().collect();
         named.extend(next.chunk_names().into_iter().filter(|name| !first.contains(name)));
         self.make_quorum_by(change.map(Arc::new), &named).await?;
+        self.fits(next, beside).await?;
         Ok(Ready { files, bytes, delta: None })
+    }
+
+    /// Refuses a manifest that says something wrong of its blobs, once they are here.
+    async fn fits(&self, next: Arc<Spelled>, old: Option<Arc<Spelled>>) -> Result<()> {
+        self.with(move |store| store.check_manifest(&next, &old.unwrap_or_default())).await
     }
 
     /// Returns the delta of a version, if it fits its entry or is worth being sent beside it.

@@ -1,0 +1,80 @@
+//! Whether a manifest says the truth of the blobs that it names: anybody may write one.
+//!
+//! Must stay true: no chunk is taken for another size than it has, for quotas and members' disks go by that; no file bears the name of another
+//! one that members have, for they would keep that. It costs a header for each chunk that is new at its path.
+//! Left out on purpose: the name of a new file of several chunks. All of it would have to be read; members do, and refuse it.
+
+use std::os::unix::fs::FileExt as _;
+
+use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
+
+use super::BlobStore;
+use crate::error::{Error, Result};
+use crate::{DigestMap, frame};
+
+impl BlobStore {
+    /// Compares what `next` says otherwise than `old` with the blobs that are whole here.
+    ///
+    /// # Errors
+    /// [`Error::IllegalTree`] with the first path of which it says something wrong.
+    pub fn check_manifest(&self, next: &Manifest, old: &Manifest) -> Result<()> {
+        let mut named = None;
+        let mut before = old.entries.iter().peekable();
+        for entry in &next.entries {
+            let ManifestNode::File { digest, chunks, .. } = &entry.node else { continue };
+            while before.next_if(|known| known.path < entry.path).is_some() {}
+            let known = before.peek().filter(|known| known.path == entry.path).map(|known| &known.node);
+            let had = known.map_or(&[][..], ManifestNode::chunks);
+            if had == chunks && matches!(known, Some(ManifestNode::File { digest: was, .. }) if was == digest) {
+                continue;
+            }
+            let had: DigestMap<u32> = had.iter().map(|chunk| (chunk.digest, chunk.size)).collect();
+            for chunk in chunks.iter().filter(|chunk| had.get(&chunk.digest) != Some(&chunk.size)) {
+                if let Some(size) = self.other_size(*chunk) {
+                    let why = format!("its chunk {} has {size} bytes, not {}", chunk.digest, chunk.size);
+                    return Err(Error::illegal(&entry.path, why));
+                }
+            }
+            if chunks.len() > 1 {
+                let named = named.get_or_insert_with(|| files_by_name(old, next));
+                if named.get(digest).is_some_and(Option::is_none)
+                    && self.name_of(chunks).is_some_and(|is| is != *digest)
+                {
+                    return Err(Error::illegal(&entry.path, "its digest is that of another file, not of its chunks"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the size of a chunk's blob, if that is not what it says.
+    fn other_size(&self, chunk: Chunk) -> Option<usize> {
+        let (_, file, place) = self.open_pack(chunk.digest).ok()?;
+        let mut header = [0; frame::HEADER];
+        file.read_exact_at(&mut header, u64::from(place.offset)).ok()?;
+        if frame::plain_length(&header) == chunk.size {
+            return None;
+        }
+        // A damaged header is not the manifest's fault.
+        Some(self.get(chunk.digest).ok()?.len())
+    }
+
+    fn name_of(&self, chunks: &[Chunk]) -> Option<Digest> {
+        let mut hasher = blake3::Hasher::new();
+        for chunk in chunks {
+            hasher.update(&self.get(chunk.digest).ok()?);
+        }
+        Some(Digest(hasher.finalize().into()))
+    }
+}
+
+/// Returns the chunks of each file by its name; `None` where two files of one name have different ones.
+fn files_by_name<'a>(old: &'a Manifest, next: &'a Manifest) -> DigestMap<Option<&'a [Chunk]>> {
+    let mut named = DigestMap::default();
+    for entry in old.entries.iter().chain(&next.entries) {
+        if let ManifestNode::File { digest, chunks, .. } = &entry.node {
+            named.entry(*digest).or_insert(Some(chunks.as_slice())).take_if(|known| *known != chunks.as_slice());
+        }
+    }
+    named
+}

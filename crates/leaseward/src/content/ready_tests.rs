@@ -1,0 +1,37 @@
+//! Manifests that somebody wrote by hand.
+
+use leaseward_state::config::{Chunk, Manifest, ManifestEntry, ManifestNode};
+use leaseward_sync::digest_of;
+
+use super::collect_tests::Voters;
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_manifest_that_says_something_wrong_of_its_blobs_is_refused() {
+    let voters = Voters::some(1).await;
+    let content = &voters.contents[0];
+    let put = |bytes: &[u8]| {
+        content.store.put(digest_of(bytes), bytes).unwrap();
+        digest_of(bytes)
+    };
+    let of_one_file = |pieces: &[(Digest, u32)], digest: Digest| {
+        let chunks: Vec<_> = pieces.iter().map(|(digest, size)| Chunk { digest: *digest, size: *size }).collect();
+        let size = chunks.iter().map(|chunk| u64::from(chunk.size)).sum();
+        let node = ManifestNode::File { mode: 0o644, size, digest, chunks };
+        put(&manifest::encode(&Manifest { entries: vec![ManifestEntry { path: "a".into(), node }], xattrs: None }))
+    };
+    let (known, other, large, live) = (put(b"max "), put(b"9999"), put(&vec![7; 3 << 20]), digest_of(b"max 1000"));
+    let first = of_one_file(&[(known, 4), (put(b"1000"), 4)], live);
+    for base in [None, Some(None), Some(Some((1, first)))] {
+        for (pieces, name) in [(vec![(large, 1)], large), (vec![(other, 5)], other), (vec![(known, 3)], known)] {
+            let refused = content.ready(base, of_one_file(&pieces, name)).await.unwrap_err();
+            assert_eq!(refused.code(), "LW0804", "{pieces:?}: {refused}");
+        }
+    }
+    let base = Some(Some((1, first)));
+    let refused = content.ready(base, of_one_file(&[(known, 4), (other, 4)], live)).await.unwrap_err();
+    assert!(refused.to_string().contains("that of another file"), "members would keep what they have: {refused}");
+    let elsewhere = of_one_file(&[(put(b"max"), 3), (put(b" 1000"), 5)], live);
+    content.ready(base, elsewhere).await.expect("it is the same file, cut elsewhere");
+    voters.replicas[0].stop().await;
+}
