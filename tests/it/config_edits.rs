@@ -478,6 +478,7 @@ async fn extended_attributes_survive_copies_and_tar_files_and_are_verified_there
         }
         fs::set_permissions(from.join(path), fs::Permissions::from_mode(mode)).expect("permitted");
     }
+    std::os::unix::fs::symlink(".//app.conf", from.join("link")).expect("a link");
     lab.works(&["config", "policy", "app", "xattrs=true"]);
     lab.works(&["config", "publish", "app", "--from", text(&from)]);
     let tar = lab.dir().join("app.tar");

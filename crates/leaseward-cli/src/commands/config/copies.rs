@@ -190,7 +190,12 @@ async fn pack(
                 header.set_entry_type(tar::EntryType::Symlink);
                 header.set_size(0);
                 let target = entry.target.as_deref().unwrap_or_default();
-                archive.append_link(&mut header, &entry.path, target).map_err(failed(to))?;
+                // The crate would tidy one that fits its header: `d/.` is not `d`.
+                match header.set_link_name_literal(target) {
+                    Ok(()) => archive.append_data(&mut header, &entry.path, std::io::empty()),
+                    Err(_) => archive.append_link(&mut header, &entry.path, target),
+                }
+                .map_err(failed(to))?;
             }
             FileKind::File => {
                 tarred::append_xattrs(&mut archive, &xattrs(entry)?).map_err(failed(to))?;
@@ -249,7 +254,7 @@ pub(super) async fn verify(
             None => say("extra", path),
             Some(wanted) if wanted == found => {}
             Some(wanted) if wanted.digest != found.digest || wanted.kind != found.kind => say("content", path),
-            Some(wanted) if wanted.target != found.target => say("content", path),
+            Some(wanted) if wanted.target != found.target || wanted.size != found.size => say("content", path),
             Some(wanted) if wanted.mode != found.mode => say("mode", path),
             Some(_) => say("xattr", path),
         }

@@ -25,8 +25,9 @@ const XATTR: &str = "SCHILY.xattr.";
 /// What bsdtar escapes in these names, beside all that is not ASCII.
 const BSDTAR: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'=');
 
-/// What a file begins with that gzip made.
-const GZIP: [u8; 2] = [0x1f, 0x8b];
+/// What compressed files begin with, and the program that made them.
+const PACKED: [(&[u8], &str); 4] =
+    [(b"\x1f\x8b", "gzip"), (b"\xfd7zXZ", "xz"), (b"BZh", "bzip2"), (b"\x28\xb5\x2f\xfd", "zstd")];
 
 /// A tar file is made of blocks of so many bytes; whoever writes one, by any tool, ends it with two of zeros.
 const BLOCK_BYTES: usize = 512;
@@ -128,14 +129,16 @@ fn damaged(tar: &Path, error: io::Error) -> Diagnostic {
     }
     let mut first = Vec::new();
     std::fs::File::open(tar).and_then(|file| file.take(BLOCK_BYTES as u64).read_to_end(&mut first)).ok();
-    let is_packed = first.starts_with(&GZIP);
-    if !is_packed && first.len() == BLOCK_BYTES && is_label(tar::Header::from_byte_slice(&first)) {
+    let packed = PACKED.iter().find(|(begin, _)| first.starts_with(begin));
+    if packed.is_none() && first.len() == BLOCK_BYTES && is_label(tar::Header::from_byte_slice(&first)) {
         let why = format!("{} begins with a volume label, which is not read", tar.display());
         return Diagnostic::new("LW0804", why).hint("write it without --label");
     }
-    let (why, hint) = match is_packed {
-        true => ("it is compressed".to_owned(), "gunzip -c FILE | leaseward config publish SET --tar -"),
-        false => (error.to_string(), "write it again: a full disk or a broken pipe may have cut it off"),
+    let (why, hint) = match packed {
+        Some((_, by)) => {
+            ("it is compressed".to_owned(), format!("{by} -dc FILE | leaseward config publish SET --tar -"))
+        }
+        None => (error.to_string(), "write it again: a full disk or a broken pipe may have cut it off".to_owned()),
     };
     Diagnostic::new("LW0804", format!("{} is no whole tar file: {why}", tar.display())).hint(hint)
 }
@@ -181,6 +184,10 @@ struct Named {
     link: Option<Vec<u8>>,
     /// None of a sparse file.
     size: Option<u64>,
+}
+
+fn is_regular(kind: tar::EntryType) -> bool {
+    kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse()
 }
 
 /// Returns whether it is a directory, if only by the slash of old tar files.
@@ -241,16 +248,16 @@ fn look(tar: impl Read, seen: &mut Vec<Named>) -> io::Result<Result<(), Diagnost
         let path = entry.path_bytes().into_owned();
         let refuse = |why: &str| Ok(Err(cannot_be(&path, why)));
         let kind = entry.header().entry_type();
-        let is_known = kind.is_file()
+        let is_known = is_regular(kind)
             || kind.is_dir()
             || kind.is_symlink()
             || kind.is_hard_link()
             || kind.is_pax_global_extensions();
-        if !is_known && !kind.is_contiguous() && !kind.is_gnu_sparse() {
+        if !is_known {
             return refuse("it is neither a file nor a directory nor a link");
         }
         let is_special = entry.header().mode().is_ok_and(|mode| mode & 0o7000 != 0);
-        if (kind.is_file() || kind.is_dir()) && is_special {
+        if (is_regular(kind) || kind.is_dir()) && is_special {
             return refuse("it has a setuid, setgid or sticky bit");
         }
         let Some(place) = unpacked(&path) else { return refuse("its path leads out of the tar file, or is not UTF-8") };
@@ -275,21 +282,24 @@ fn look(tar: impl Read, seen: &mut Vec<Named>) -> io::Result<Result<(), Diagnost
         let (link, size) = (entry.link_name_bytes().map(Vec::from), (!kind.is_gnu_sparse()).then(|| entry.size()));
         seen.push(Named { path, link, size });
     }
-    if ends(archive.into_inner())? {
+    ends(archive.into_inner())
+}
+
+/// Looks whether what ends a tar file is there, and nothing after it. The crate goes as far as the first block of zeros, or as the file does.
+fn ends(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
+    let mut zeros = 0;
+    for byte in io::BufReader::new(tar).bytes() {
+        if byte? != 0 {
+            let why = "it goes on after a block of zeros: it is damaged there, or several tar files in a row";
+            return Ok(Err(Diagnostic::new("LW0804", why).hint("write it again, as one")));
+        }
+        zeros += 1;
+    }
+    if zeros >= BLOCK_BYTES {
         return Ok(Ok(()));
     }
     let why = "it ends early: what ends a tar file, two blocks of zeros, is not there";
     Ok(Err(Diagnostic::new("LW0804", why).hint("write it again: a full disk or a broken pipe cut it off")))
-}
-
-/// Returns whether what ends a tar file is there. The crate goes as far as the first block of zeros, or as the file does.
-fn ends(mut tar: impl Read) -> io::Result<bool> {
-    let mut second = [1; BLOCK_BYTES];
-    match tar.read_exact(&mut second) {
-        Ok(()) => Ok(second == [0; BLOCK_BYTES]),
-        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),
-        Err(error) => Err(error),
-    }
 }
 
 /// Returns the extended attributes that any program may set, of all files of a tar file.
@@ -297,7 +307,7 @@ fn attributes(tar: impl Read) -> io::Result<BTreeMap<String, Xattrs>> {
     let mut found = BTreeMap::new();
     each_header(tar, |named, kind, lines| {
         let xattrs = lines.into_iter().filter_map(|(keyword, value)| Some((attribute(&keyword)?, value))).collect();
-        if let Some(path) = unpacked(&named.path).filter(|_| kind.is_file()) {
+        if let Some(path) = unpacked(&named.path).filter(|_| is_regular(kind)) {
             // The last file of a name is the one that stays.
             found.insert(path, xattrs);
         }

@@ -95,6 +95,7 @@ fn a_tar_file_that_was_cut_off_is_refused_wherever_it_ends() {
     assert!(is_taken(&whole) && is_taken(&[whole.as_slice(), &[0; 7168]].concat()));
     let alone = [&whole[..5 * BLOCK_BYTES], &whole[..BLOCK_BYTES]].concat();
     assert!(!is_taken(&alone), "one block of zeros ends nothing");
+    assert!(!is_taken(&[whole.as_slice(), &[0; 7168], &whole].concat()), "what comes after it would be left out");
 }
 
 #[test]
@@ -147,7 +148,7 @@ fn what_is_no_whole_tar_file_is_told_apart() {
         assert_eq!(error.code, "LW0804");
         error.to_string()
     };
-    assert!(said(&[&GZIP[..], &[8; 600]].concat()).contains("compressed"));
+    assert!(PACKED.iter().all(|(begin, _)| said(&[begin, &[8; 600][..]].concat()).contains("compressed")));
     assert!(said(&[7; 700]).contains("no whole tar file"));
 }
 
