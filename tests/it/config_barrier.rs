@@ -1,6 +1,7 @@
 //! Who waits for a set or for the cluster is let through when files and content are there, not when numbers say so.
 
 use std::fs;
+use std::path::PathBuf;
 
 use leaseward_tests::{Lab, Plan};
 use rand::RngCore;
@@ -22,6 +23,19 @@ fn changed_unheard(lab: &Lab, words: &[&str], why: &str) {
     lab.works(&SYNCED);
 }
 
+fn hook(lab: &Lab, name: &str, script: &str) {
+    lab.works(&["config", "policy", "app", &format!("{name}.command=[\"sh\", \"-c\", \"{script}\"]")]);
+}
+
+/// Gives the set a check that waits while the first of these files is there, and makes the second one when it begins.
+fn gated_check(lab: &Lab) -> (PathBuf, PathBuf) {
+    let [gate, checked] = ["gate", "checked"].map(|name| lab.dir().join(name));
+    let waits = format!("while test -e {}; do sleep 0.02; done", gate.display());
+    hook(lab, "check", &format!("touch {}; test -e {{tree}}/mode; {waits}", checked.display()));
+    lab.works(&["config", "policy", "app", "check.timeout=5m"]);
+    (gate, checked)
+}
+
 #[tokio::test]
 async fn a_barrier_waits_for_other_files_of_the_same_version() {
     let lab = lab(&["labels = { zone = \"a\" }".into()]).await;
@@ -40,16 +54,8 @@ async fn a_barrier_waits_for_other_files_of_the_same_version() {
 #[tokio::test]
 async fn files_of_a_policy_that_was_withdrawn_are_neither_loaded_nor_held_against_the_version() {
     let lab = lab(&["labels = { zone = \"a\" }".into()]).await;
-    let [gate, checked, loaded] = ["gate", "checked", "loaded"].map(|name| lab.dir().join(name));
-    let check = format!(
-        "touch {}; test -e {{tree}}/mode; while test -e {}; do sleep 0.02; done",
-        checked.display(),
-        gate.display()
-    );
-    let reload = format!("cat {{tree}}/mode >> {}; grep -q plain {{tree}}/mode", loaded.display());
-    for (hook, script) in [("check", check), ("reload", reload)] {
-        lab.works(&["config", "policy", "app", &format!("{hook}.command=[\"sh\", \"-c\", \"{script}\"]")]);
-    }
+    let ((gate, checked), loaded) = (gated_check(&lab), lab.dir().join("loaded"));
+    hook(&lab, "reload", &format!("cat {{tree}}/mode >> {}; grep -q plain {{tree}}/mode", loaded.display()));
     published(&lab, "app", &[("mode", "plain"), ("@zone=a/mode", "zone a")]);
     lab.works(&SYNCED);
     let policy = |overlays: bool| lab.works(&["config", "policy", "app", &format!("overlays={overlays}")]);
@@ -64,6 +70,9 @@ async fn files_of_a_policy_that_was_withdrawn_are_neither_loaded_nor_held_agains
     // Views come in order: who has this set has heard of the policy.
     lab.works(&["config", "put", "other", "a", "--text", "1", "--timeout", "60s"]);
     fs::remove_file(&gate).expect("it was there");
+    let staged = lab.set_dir(0, "app").with_file_name(".app.leaseward-next");
+    lab.until("they are gone", async |_| Some(staged.exists()), false).await;
+    lab.works(&["config", "sync", "app", "--no-wait"]);
     lab.works(&SYNCED);
     assert_eq!(fs::read_to_string(&loaded).expect("it was loaded"), "plain");
 
@@ -71,6 +80,21 @@ async fn files_of_a_policy_that_was_withdrawn_are_neither_loaded_nor_held_agains
     is_in("rejected").await;
     policy(false);
     is_in("applied").await;
+}
+
+#[tokio::test]
+async fn a_request_to_put_things_right_outlasts_a_policy_that_comes_in_between() {
+    let lab = lab(&[String::new()]).await;
+    let (gate, checked) = gated_check(&lab);
+    published(&lab, "app", &[("mode", "plain")]);
+    lab.works(&SYNCED);
+    fs::write(lab.set_dir(0, "app").join("mode"), "by hand").expect("written");
+    fs::write(&gate, "").and_then(|()| fs::remove_file(&checked)).expect("it was checked");
+    lab.works(&["config", "sync", "app", "--no-wait"]);
+    lab.until("the repair is checked", async |_| Some(checked.exists()), true).await;
+    lab.works(&["config", "policy", "app", "check.command=[\"true\"]"]);
+    let mode = async |lab: &Lab| fs::read_to_string(lab.set_dir(0, "app").join("mode")).ok();
+    lab.until("it is put right", mode, "plain".to_owned()).await;
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use std::process::Command;
 use leaseward_tests::{Lab, binary};
 use tempfile::TempDir;
 
-use crate::config::lab;
+use crate::config::{lab, members};
 
 /// A member with two keys, and a set that was published with the first one.
 struct Vault {
@@ -80,7 +80,17 @@ async fn no_member_gives_away_what_it_opened_though_its_set_was_forgotten() {
     let why = lab.until_some("it answers", answer).await;
     assert!(why.contains("were opened with a key"), "{why}");
 
-    lab.works(&["config", "put", "vault", "open", "--text", "1", "--timeout", "60s"]);
+    // What is ignored stays there.
+    let put = |text| lab.works(&["config", "put", "vault", "open", "--text", text, "--timeout", "60s"]);
+    lab.works(&["config", "policy", "vault", "ignore=[\"password\"]"]);
+    put("1");
+    put("2");
+    lab.works(&["config", "policy", "vault", "ignore=[]"]);
+    let phase = async |lab: &Lab| Some(members(lab, "vault").await?["m1"].0.clone());
+    lab.until("it is a change by hand now", phase, "drifted".to_owned()).await;
+    assert!(lab.run(&adopt).2.contains("were opened with a key"));
+
+    put("3");
     lab.until("a plain version can be adopted", async |lab| Some(lab.run(&adopt).0), Some(0)).await;
     assert!(!lab.works(&["config", "get", "vault"]).contains("password"));
 }

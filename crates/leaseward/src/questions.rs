@@ -73,9 +73,13 @@ impl Here {
     }
 
     fn tree(&mut self, set: SetName, ignore: &[String], only: Option<&[String]>, xattrs: bool) -> Told {
-        if self.sets.may_hold_secrets(&set) {
+        if let Some(note) = self.sets.note_of_secrets(&set) {
             let why = "were opened with a key, and would stand readable on every voter: publish them from a directory";
-            return failed("LW0101", format!("its files of config/{set} {why}"));
+            let note = note.display();
+            return failed(
+                "LW0101",
+                format!("its files of config/{set} {why}, or remove {note} there if no secret is left"),
+            );
         }
         let target = self.sets.dirs(&set).target;
         let scanned = Patterns::new(ignore).and_then(|ignore| {

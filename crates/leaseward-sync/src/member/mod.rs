@@ -264,10 +264,10 @@ impl MemberConfig {
         SetDirs { target, state_dir: self.state_dir.join(SETS).join(set.as_str()) }
     }
 
-    /// Returns whether files that were opened with a key may stand in a set's directory, also of a set that was forgotten since.
+    /// Returns the file that says so, if what was opened with a key may stand in a set's directory, also of a set that was forgotten since.
     #[must_use]
-    pub fn may_hold_secrets(&self, set: &SetName) -> bool {
-        secrets::are_noted(&self.dirs(set).state_dir)
+    pub fn note_of_secrets(&self, set: &SetName) -> Option<PathBuf> {
+        secrets::noted(&self.dirs(set).state_dir)
     }
 }
 

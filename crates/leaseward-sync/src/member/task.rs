@@ -193,7 +193,13 @@ impl SetTask {
             if let Some(want) = &want {
                 let asked = *answered.get_or_insert(want.attempt) != want.attempt;
                 self.terms = Terms::of(want.attempt, &want.spec, &self.facts.labels);
+                let tried = self.now.attempt;
                 let outcome = self.attempt(want).await;
+                let is_unfinished = self.now.astray || matches!(outcome, Ok(Outcome::Superseded));
+                if is_unfinished && tried.is_some() && !self.still_wanted(|now| now == want) {
+                    // A request that was called off is for the next attempt.
+                    self.now.attempt = tried;
+                }
                 if !matches!(outcome, Ok(Outcome::Superseded)) {
                     self.end_turn();
                 }
@@ -214,8 +220,8 @@ impl SetTask {
                         self.now.stays.nothing_is_refused();
                         if want.live.is_some() {
                             self.now.stays = Stays::default();
-                            if want.spec.key.is_none() {
-                                secrets::forget(&self.dirs.state_dir);
+                            if !self.now.astray {
+                                secrets::forget_if_plain(&self.dirs.state_dir, &want.spec);
                             }
                         }
                         answered = Some(want.attempt);
@@ -387,6 +393,9 @@ impl SetTask {
         let made_from = Some((want.spec.overlays, want.spec.templates));
         if self.now.made_from != made_from {
             // The same version is other files now.
+            if self.now.made_from.is_some() {
+                opened.with(Disk::unstage).await?;
+            }
             (self.now.made_from, self.now.settled) = (made_from, None);
         }
         if want.staged.is_none() || want.staged == want.live {

@@ -287,8 +287,13 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
     };
     if let Some(key) = key_of(key)? {
         fits(&set, &policy(session, &set).await?, Some(&key))?;
-        stays_whole(session, &set, &key, &changes.iter().map(|change| change.path.as_str()).collect::<Vec<_>>())
-            .await?;
+        let is_replaced = |change: &&FileChange| {
+            change.remove
+                || change.blob.is_some()
+                || [&change.content, &change.base64, &change.target].iter().any(|said| said.is_some())
+        };
+        let replaced: Vec<_> = changes.iter().filter(is_replaced).map(|change| change.path.as_str()).collect();
+        stays_whole(session, &set, &key, &replaced).await?;
         for change in &mut changes {
             seal_change(&key, change)?;
         }
