@@ -114,6 +114,9 @@ fn find(text: &str) -> Result<Owner> {
         },
         None => known.map_or(number, |user| user.gid.as_raw()),
     };
+    if number == u32::MAX || group == u32::MAX {
+        return Err(refuse("that number is nobody's: to the kernel it says that nothing changes"));
+    }
     Ok(Owner { user: number, group })
 }
 
@@ -127,6 +130,7 @@ mod tests {
         assert_eq!(find("0:12345").unwrap(), Owner { user: 0, group: 12345 });
         assert!(find("nobody-of-that-name").unwrap_err().to_string().contains("no such user"));
         assert!(find("root:nobody-of-that-name").is_err());
+        assert!(find("4294967295").is_err() && find("0:4294967295").is_err());
     }
 
     #[test]

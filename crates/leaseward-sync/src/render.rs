@@ -2,7 +2,8 @@
 //!
 //! Must stay true: equal inputs give equal trees, so every member can say which tree it has; a name that a template does
 //! not know is a failure and never an empty word; a secret is plain in the target only, for its owner alone.
-//! Left out on purpose: where keys come from (`secret.rs` reads them), and which sets ask for any of this.
+//! Left out on purpose: where keys come from (`secret.rs` reads them), and which sets ask for any of this. A template is bounded in its steps,
+//! not in its memory or depth: that would take a process of its own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,8 +57,8 @@ pub(crate) fn is_needed(spec: &SetSpec) -> bool {
     spec.overlays || spec.templates || spec.key.is_some()
 }
 
-/// Lays the layers for this member over the rest. Pure.
-pub(crate) fn lay(published: &Manifest, facts: &Facts) -> Laid {
+/// Lays the layers for this member over the rest. With `templates`, one and the file that it makes take each other's place. Pure.
+pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> Laid {
     let mut layers: Vec<(&str, Vec<&ManifestEntry>)> = Vec::new();
     let mut tree: BTreeMap<String, (&str, ManifestNode)> = BTreeMap::new();
     for entry in &published.entries {
@@ -89,7 +90,24 @@ pub(crate) fn lay(published: &Manifest, facts: &Facts) -> Laid {
                 }
                 tree.entry(path[..end].to_owned()).or_insert(("", ManifestNode::Directory { mode: 0o755 }));
             }
-            tree.insert(path.to_owned(), (&entry.path, entry.node.clone()));
+            let mut node = entry.node.clone();
+            match (&mut node, tree.get(path)) {
+                // Whoever makes a directory only to put a file into it opens nothing that was closed.
+                (ManifestNode::Directory { mode }, Some((_, ManifestNode::Directory { mode: below }))) => {
+                    *mode &= below
+                }
+                (ManifestNode::File { .. }, _) if templates => {
+                    let twin = path.strip_suffix(TEMPLATE).map_or_else(|| format!("{path}{TEMPLATE}"), str::to_owned);
+                    let is_below = |(from, node): &(&str, ManifestNode)| {
+                        matches!(node, ManifestNode::File { .. }) && from.split('/').next() != Some(layer)
+                    };
+                    if tree.get(&twin).is_some_and(is_below) {
+                        tree.remove(&twin);
+                    }
+                }
+                _ => {}
+            }
+            tree.insert(path.to_owned(), (&entry.path, node));
         }
     }
     // Attributes go along with the file that they were published with.

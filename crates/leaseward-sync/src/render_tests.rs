@@ -27,7 +27,8 @@ fn facts(machine: &str, labels: &[(&str, &str)]) -> Facts {
 
 /// Returns path and content of every file that the member has.
 fn has(scanned: &Scanned, spec: &SetSpec, facts: &Facts, keys: &Keys) -> Result<BTreeMap<String, String>> {
-    let laid = if spec.overlays { lay(scanned.manifest(), facts) } else { scanned.manifest().clone().into() };
+    let laid =
+        if spec.overlays { lay(scanned.manifest(), facts, spec.templates) } else { scanned.manifest().clone().into() };
     let done = render(laid, spec, facts, keys, &mut |digest| scanned.read(digest))?;
     let mut found = BTreeMap::new();
     for entry in &done.manifest.entries {
@@ -41,6 +42,25 @@ fn has(scanned: &Scanned, spec: &SetSpec, facts: &Facts, keys: &Keys) -> Result<
         }
     }
     Ok(found)
+}
+
+#[test]
+fn a_layer_replaces_a_template_by_a_file_and_the_other_way_round_and_opens_no_directory() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let (temp, _) = published(&[
+        ("keys/a.tmpl", "base"),
+        ("b", "base"),
+        ("@machine=m1/keys/a", "own"),
+        ("@machine=m1/b.tmpl", "{{ machine }}"),
+    ]);
+    std::fs::set_permissions(temp.path().join("keys"), std::fs::Permissions::from_mode(0o700)).unwrap();
+    let (scanned, m1) = (scan(temp.path()).unwrap(), facts("m1", &[]));
+    let spec = SetSpec { overlays: true, templates: true, ..SetSpec::default() };
+    let files = has(&scanned, &spec, &m1, &Keys::default()).unwrap();
+    assert_eq!(files, BTreeMap::from([("b".into(), "m1".into()), ("keys/a".into(), "own".into())]));
+    let laid = lay(scanned.manifest(), &m1, false).manifest;
+    assert_eq!(laid.entry("keys").unwrap().node, ManifestNode::Directory { mode: 0o700 });
+    assert!(laid.entry("keys/a.tmpl").is_some(), "where nothing is filled in it is a file as any other");
 }
 
 #[test]
@@ -81,7 +101,9 @@ fn attributes_go_along_with_the_file_that_they_were_published_with() {
     let tree = Manifest { xattrs: Some(all.into()), ..scanned.manifest().clone() };
     let spec = SetSpec { overlays: true, templates: true, ..SetSpec::default() };
     let m1 = facts("m1", &[("zone", "a")]);
-    let done = render(lay(&tree, &m1), &spec, &m1, &Keys::default(), &mut |digest| scanned.read(digest)).unwrap();
+    let done =
+        render(lay(&tree, &m1, spec.templates), &spec, &m1, &Keys::default(), &mut |digest| scanned.read(digest))
+            .unwrap();
     let expected = [("a", "zone"), ("b", "b")].map(|(path, value)| (path.to_owned(), xattr(value.as_bytes())));
     assert_eq!(done.manifest.xattrs, Some(expected.into()));
 }

@@ -145,6 +145,10 @@ impl Names {
     }
 }
 
+fn above(target: &Path) -> &Path {
+    target.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
 impl Applier {
     /// Opens a set, finishes or cleans up what a death interrupted, and finds out which version is live.
     ///
@@ -162,9 +166,8 @@ impl Applier {
 
     fn open_with(dirs: &SetDirs, ignore: Patterns, steps: Steps) -> Result<Self> {
         let names = Names::new(&dirs.target)?;
-        let above = dirs.target.parent().filter(|above| !above.as_os_str().is_empty());
         // The operator's own path may lead over links; what it leads to is ours from here on.
-        let above = above.unwrap_or(Path::new(".")).canonicalize().map_err(at("find", &dirs.target))?;
+        let above = above(&dirs.target).canonicalize().map_err(at("find", &dirs.target))?;
         let parent = Dir::open(&above)?;
         std::fs::create_dir_all(&dirs.state_dir).map_err(at("make directory", &dirs.state_dir))?;
         let state_dir = Dir::open(&dirs.state_dir)?;
@@ -478,6 +481,14 @@ impl Applier {
     #[must_use]
     pub fn target(&self) -> PathBuf {
         self.parent.path().join(&self.names.live)
+    }
+
+    /// Returns whether a path leads to where the set lives: a directory above it may have been replaced, or mounted over, since it was opened.
+    pub(crate) fn is_at(&self, target: &Path) -> bool {
+        let Ok(own) = self.parent.own_stat() else { return false };
+        let is_it =
+            |path: &Path| rustix::fs::stat(path).is_ok_and(|now| (now.st_dev, now.st_ino) == (own.st_dev, own.st_ino));
+        is_it(above(target)) && is_it(self.parent.path())
     }
 
     /// As [`Applier::apply`], with chunks from a store.

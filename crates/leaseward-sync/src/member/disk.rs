@@ -1,6 +1,6 @@
 //! A set on this disk, whichever way it is kept: as whole trees, or file by file.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use leaseward_state::config::spec::Layout;
@@ -63,6 +63,14 @@ impl Disk {
         match self {
             Self::Tree(disk) => disk.target(),
             Self::Files(disk) => disk.target().to_owned(),
+        }
+    }
+
+    /// Returns whether the path that it was opened by still leads to it. Single files are found by that path each time.
+    pub(crate) fn is_at(&self, target: &Path) -> bool {
+        match self {
+            Self::Tree(disk) => disk.is_at(target),
+            Self::Files(_) => true,
         }
     }
 

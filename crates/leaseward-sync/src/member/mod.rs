@@ -408,12 +408,15 @@ impl Claims {
     /// # Errors
     /// That one.
     pub(crate) fn take(&self, set: &SetName, target: &Path) -> Result<(), SetName> {
+        // Links above it are followed, as far as they are there.
+        let resolved = |above: &Path| Some(above.canonicalize().ok()?.join(target.strip_prefix(above).ok()?));
+        let target = target.ancestors().skip(1).find_map(resolved).unwrap_or_else(|| target.to_owned());
         let mut taken = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_in_the_way = |other: &PathBuf| other.starts_with(target) || target.starts_with(other);
+        let is_in_the_way = |other: &PathBuf| other.starts_with(&target) || target.starts_with(other);
         if let Some((by, _)) = taken.iter().find(|(other, theirs)| *other != set && is_in_the_way(theirs)) {
             return Err(by.clone());
         }
-        taken.insert(set.clone(), target.to_owned());
+        taken.insert(set.clone(), target);
         Ok(())
     }
 

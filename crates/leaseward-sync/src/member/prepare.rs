@@ -84,7 +84,7 @@ impl Member {
         }
         let published = fetch.manifest(want).await?;
         let laid = match self.spec.overlays {
-            true => render::lay(&published, &self.facts),
+            true => render::lay(&published, &self.facts, self.spec.templates),
             false => published.into_manifest().into(),
         };
         let mut sources = BTreeMap::new();

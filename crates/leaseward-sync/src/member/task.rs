@@ -101,6 +101,8 @@ pub(crate) struct Now {
     settled: Option<WantedVersion>,
     /// The operator's attempt that was made last.
     attempt: Option<u64>,
+    /// What he asked for was called off before it was done, as something else was wanted: it is for the next attempt.
+    is_asked_still: bool,
     refused: Option<Refused>,
     last: Option<Report>,
     /// The last attempt failed: what this machine was said to hold may have been the reason.
@@ -187,19 +189,14 @@ impl SetTask {
                 // Who forgot the set forgot what was said of it, too, and nobody looks at it until it is wanted again.
                 (self.now.last, self.now.settled, self.now.astray) = (None, None, true);
                 (self.now.attempt, answered, self.now.stays) = (None, None, Stays::nobodys());
+                self.now.is_asked_still = false;
                 self.come_back();
                 self.close().await;
             }
             if let Some(want) = &want {
                 let asked = *answered.get_or_insert(want.attempt) != want.attempt;
                 self.terms = Terms::of(want.attempt, &want.spec, &self.facts.labels);
-                let tried = self.now.attempt;
                 let outcome = self.attempt(want).await;
-                let is_unfinished = self.now.astray || matches!(outcome, Ok(Outcome::Superseded));
-                if is_unfinished && tried.is_some() && !self.still_wanted(|now| now == want) {
-                    // A request that was called off is for the next attempt.
-                    self.now.attempt = tried;
-                }
                 if !matches!(outcome, Ok(Outcome::Superseded)) {
                     self.end_turn();
                 }
@@ -351,7 +348,7 @@ impl SetTask {
         }
         if want.live.is_none() && want.staged.is_none() {
             // Whoever may change it does so unheard.
-            (self.now.settled, self.now.astray) = (None, true);
+            (self.now.settled, self.now.astray, self.now.is_asked_still) = (None, true, false);
             if self.now.opened.is_none() && live_at(&self.dirs.state_dir).is_some() {
                 // What is there is said, and stays as it is, whatever is wrong with it.
                 if let Err(error) = self.open(want).await {
@@ -382,6 +379,7 @@ impl SetTask {
         self.gate.has_version(&self.set, is_of_use);
         // The first attempt of this run is no request: it was answered by an earlier one, or there was none.
         let asked = self.now.attempt.replace(want.attempt).is_some_and(|last| last != want.attempt);
+        let asked = std::mem::take(&mut self.now.is_asked_still) || asked;
         if asked {
             // What is said now is an answer, also if it was said before.
             self.now.last = None;
@@ -406,7 +404,10 @@ impl SetTask {
             if self.now.settled != Some(goal) || asked {
                 match self.bring(want, goal, &opened, asked).await? {
                     Outcome::Settled => {}
-                    other => return Ok(other),
+                    other => {
+                        self.now.is_asked_still = asked;
+                        return Ok(other);
+                    }
                 }
             }
             // It may have left for a version that is not wanted any more.
@@ -426,6 +427,7 @@ impl SetTask {
                     let why = failure.to_string();
                     return Ok(if let Outcome::Settled = ready { Outcome::NotRepaired(why) } else { ready });
                 }
+                self.now.is_asked_still = asked && self.now.astray && !self.still_wanted(|now| now == want);
             } else if !is_left {
                 match next {
                     // That what is live is as it should be is no news while the next one is refused.
@@ -539,15 +541,17 @@ impl SetTask {
     async fn open(&mut self, want: &WantedSet) -> Result<Opened> {
         let layout = want.spec.layout;
         if let Some(opened) = &self.now.opened {
-            if opened.with(|disk| Ok(disk.layout())).await? == layout {
+            let target = self.dirs.target.clone();
+            if opened.with(move |disk| Ok(disk.layout() == layout && disk.is_at(&target))).await? {
                 let opened = opened.clone();
                 self.keep(want, &opened).await?;
                 return Ok(opened);
             }
-            // The set is kept in another way from now on. The lock goes with the old one.
-            let Now { last, live, attempt, is_out, was_of_use, served_before, .. } = std::mem::take(&mut self.now);
+            // The set is kept in another way from now on, or its path leads elsewhere. The lock goes with the old one.
+            let Now { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, .. } =
+                std::mem::take(&mut self.now);
             // What is live stays so, whether or not it can be kept in the new way.
-            self.now = Now { last, live, attempt, is_out, was_of_use, served_before, ..Now::default() };
+            self.now = Now { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, ..Now::default() };
         }
         let (dirs, reserve, room) = (self.dirs.clone(), self.reserve, Arc::clone(&self.room));
         let ignore = Patterns::new(&want.spec.ignore)?;

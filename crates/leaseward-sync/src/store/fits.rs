@@ -1,8 +1,8 @@
 //! Whether a manifest says the truth of the blobs that it names: anybody may write one.
 //!
 //! Must stay true: no chunk is taken for another size than it has, for quotas and members' disks go by that; no file bears the name of another
-//! one that members have, for they would keep that. It costs a header for each chunk that is new at its path.
-//! Left out on purpose: the name of a new file of several chunks. All of it would have to be read; members do, and refuse it.
+//! one of its version or of the one before, for members would keep that. It costs a header for each chunk that is new at its path.
+//! Left out on purpose: the name of a new file of several chunks. All of it would have to be read; members that write it do, and refuse it.
 
 use std::os::unix::fs::FileExt as _;
 
@@ -18,7 +18,7 @@ impl BlobStore {
     /// # Errors
     /// [`Error::IllegalTree`] with the first path of which it says something wrong.
     pub fn check_manifest(&self, next: &Manifest, old: &Manifest) -> Result<()> {
-        let mut named = None;
+        let (mut named, mut sizes) = (None, None);
         let mut before = old.entries.iter().peekable();
         for entry in &next.entries {
             let ManifestNode::File { digest, chunks, .. } = &entry.node else { continue };
@@ -30,7 +30,9 @@ impl BlobStore {
             }
             let had: DigestMap<u32> = had.iter().map(|chunk| (chunk.digest, chunk.size)).collect();
             for chunk in chunks.iter().filter(|chunk| had.get(&chunk.digest) != Some(&chunk.size)) {
-                if let Some(size) = self.other_size(*chunk) {
+                // A voter that is behind may lack what the version before names.
+                let before = || sizes.get_or_insert_with(|| sizes_in(old)).get(&chunk.digest).copied();
+                if let Some(size) = self.size_of(*chunk).or_else(before).filter(|size| *size != chunk.size) {
                     let why = format!("its chunk {} has {size} bytes, not {}", chunk.digest, chunk.size);
                     return Err(Error::illegal(&entry.path, why));
                 }
@@ -47,16 +49,16 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Returns the size of a chunk's blob, if that is not what it says.
-    fn other_size(&self, chunk: Chunk) -> Option<usize> {
+    /// Returns the size of a chunk's blob, if that is here.
+    fn size_of(&self, chunk: Chunk) -> Option<u32> {
         let (_, file, place) = self.open_pack(chunk.digest).ok()?;
         let mut header = [0; frame::HEADER];
         file.read_exact_at(&mut header, u64::from(place.offset)).ok()?;
         if frame::plain_length(&header) == chunk.size {
-            return None;
+            return Some(chunk.size);
         }
         // A damaged header is not the manifest's fault.
-        Some(self.get(chunk.digest).ok()?.len())
+        self.get(chunk.digest).ok()?.len().try_into().ok()
     }
 
     fn name_of(&self, chunks: &[Chunk]) -> Option<Digest> {
@@ -66,6 +68,10 @@ impl BlobStore {
         }
         Some(Digest(hasher.finalize().into()))
     }
+}
+
+fn sizes_in(manifest: &Manifest) -> DigestMap<u32> {
+    manifest.chunks().map(|chunk| (chunk.digest, chunk.size)).collect()
 }
 
 /// Returns the chunks of each file by its name; `None` where two files of one name have different ones.

@@ -509,8 +509,9 @@ async fn what_a_switch_left_to_be_done_is_not_waited_for_when_a_newer_version_co
 async fn of_two_sets_with_one_directory_the_one_whose_files_stand_there_has_it() {
     let mut world = World::new();
     world.stop().await;
-    let of = |world: &World, name: &str, below: &str| (set(name), world.path("shared").join(below));
-    let targets = BTreeMap::from([of(&world, "zz", ""), of(&world, "aa", "below")]);
+    let alias = world.temp.path().join("alias");
+    std::os::unix::fs::symlink("config", &alias).unwrap();
+    let targets = BTreeMap::from([(set("zz"), world.path("shared")), (set("aa"), alias.join("shared/below"))]);
     let config = |world: &World| MemberConfig { targets: targets.clone(), ..world.config() };
     world.start_with(config(&world));
     world.want("zz", world.voter.publish(1, &[("a", "1")]));

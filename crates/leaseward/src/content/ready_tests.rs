@@ -33,5 +33,8 @@ async fn a_manifest_that_says_something_wrong_of_its_blobs_is_refused() {
     assert!(refused.to_string().contains("that of another file"), "members would keep what they have: {refused}");
     let elsewhere = of_one_file(&[(put(b"max"), 3), (put(b" 1000"), 5)], live);
     content.ready(base, elsewhere).await.expect("it is the same file, cut elsewhere");
+    content.store.remove(known).unwrap();
+    let refused = content.ready(base, of_one_file(&[(known, 1), (put(b"1000"), 4)], other)).await.unwrap_err();
+    assert_eq!(refused.code(), "LW0804", "a voter that lacks it goes by the version before: {refused}");
     voters.replicas[0].stop().await;
 }

@@ -94,12 +94,16 @@ pub(super) async fn publish(
     let columns =
         [column("SET", |version| field(version, "set")), column("VERSION", |version| field(version, "version"))];
     printer::list(&session.output, &json!({ "items": versions }), &columns)?;
+    let mut outcome = Ok(());
     for (part, done) in parts.iter().zip(&done.outcomes) {
-        if let Some(version) = done.version {
-            spread::everywhere(session, &part.set, version).await?;
+        let Some(version) = done.version else { continue };
+        match spread::everywhere(session, &part.set, version).await {
+            Err(error) if outcome.is_err() => note!("✗ {}: {}", error.code, error.what()),
+            Err(error) => outcome = Err(error),
+            Ok(()) => {}
         }
     }
-    Ok(())
+    outcome
 }
 
 #[cfg(test)]

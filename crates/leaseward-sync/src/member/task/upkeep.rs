@@ -53,6 +53,11 @@ impl SetTask {
         if self.now.settled != Some(goal) {
             return Ok(());
         }
+        let target = self.dirs.target.clone();
+        if !opened.with(move |disk| Ok(disk.is_at(&target))).await? {
+            // What stands where it was is nobody's to put right: the next attempt opens it where it is.
+            return Ok(());
+        }
         // Before the look, so that what is changed meanwhile is heard.
         self.listen(&opened).await;
         self.now.astray = true;
