@@ -178,6 +178,12 @@ async fn a_second_restore_from_an_older_backup_goes_on_above_the_first() {
     let lost = publish(&lab, "app", "tuesday");
     let (tuesday, _) = backup(&lab, "tuesday.lwb");
     let data = lab.voter_data(0);
+    let pipe = monday.with_extension("pipe");
+    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().expect("it runs").success());
+    // Whoever reads it all the same does not wait for ever.
+    let mut writer = fs::File::options().read(true).write(true).open(&pipe).expect("it opens");
+    std::io::Write::write_all(&mut writer, &[0; 4096]).expect("written");
+    fails(&lab, &["backup", "restore", text(&pipe), "--to", text(&monday.with_extension("to"))], 2, "is a pipe");
     let mut newest = lost;
     for (file, generation, what) in [(&tuesday, "1", "tuesday"), (&monday, "2", "monday")] {
         lab.kill_voter(0);

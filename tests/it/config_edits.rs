@@ -531,3 +531,17 @@ async fn extended_attributes_survive_copies_and_tar_files_and_are_verified_there
     lab.works(&["config", "pull", "app", "--to", text(&bare)]);
     assert_eq!(xattr(&bare.join("app.conf")), None);
 }
+
+#[tokio::test]
+async fn each_set_of_one_commit_that_members_refuse_is_named() {
+    let lab = lab(1).await;
+    let temp = tempfile::tempdir().expect("a directory");
+    fs::write(temp.path().join("a.tmpl"), "{{ nothing }}").expect("written");
+    let from = temp.path().to_str().expect("text");
+    for set in ["one", "two"] {
+        lab.works(&["config", "policy", set, "templates=true"]);
+    }
+    let (code, _, why) = lab.run(&["config", "publish", "one", "--from", from, "--also", &format!("two={from}")]);
+    let is_named = |set: &str| why.lines().any(|line| line.contains("LW0") && line.contains(set));
+    assert!(code == Some(1) && is_named("one") && is_named("two"), "{why}");
+}

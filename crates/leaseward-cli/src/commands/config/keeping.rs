@@ -80,6 +80,8 @@ fn assign(table: &mut toml::Table, pair: &str) -> Result<(), Diagnostic> {
         .parse::<toml::Table>()
         .ok()
         .and_then(|mut table| table.remove("v"))
+        // A user's number is a word like his name.
+        .filter(|value| key != "owner" || !value.is_integer())
         .unwrap_or_else(|| Value::String(text.to_owned()));
     let mut at = table;
     let mut parts = key.split('.').peekable();
@@ -216,7 +218,9 @@ mod tests {
         {
             assign(&mut table, pair).unwrap();
         }
+        assign(&mut table, "owner=33").unwrap();
         let policy = SetPolicy::from_toml(&toml::to_string(&table).unwrap()).unwrap();
+        assert_eq!(policy.owner.as_deref(), Some("33"));
         assert_eq!(policy.rollout.canaries, 1);
         assert_eq!(policy.check.unwrap().command, ["nginx", "-t"]);
         assert_eq!(policy.key, None);
