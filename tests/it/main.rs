@@ -15,6 +15,7 @@ mod config_programs;
 mod config_secrets;
 mod config_shown;
 mod config_spread;
+mod config_templates;
 mod config_turns;
 mod console;
 mod crash;

@@ -226,6 +226,18 @@ pub const OUTPUT_BYTES_MAX: usize = 1024;
 /// Bytes of files that are filled in or decrypted in one version: they are held in memory.
 pub const RENDERED_BYTES_MAX: u64 = 256 << 20;
 
+/// Instructions of the engine for one template: an endless loop is refused in a moment, and alike on all members.
+pub const TEMPLATE_STEPS_MAX: u64 = 1_000_000;
+
+/// Memory for one template, beyond four times its own size.
+pub const TEMPLATE_MEMORY_BYTES: u64 = 256 << 20;
+
+/// The stack on which templates are filled in: what a main thread has by default.
+pub const TEMPLATE_STACK_BYTES: usize = 8 << 20;
+
+/// Processor time for all templates of a version. Its set takes no other version meanwhile.
+pub const TEMPLATES_PROCESSOR_SECONDS: u64 = 10;
+
 /// Switches of single files that could not be ended and are remembered besides the last one, until a version is wholly there.
 pub const HALVES_MAX: usize = 16;
 

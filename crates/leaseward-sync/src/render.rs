@@ -1,34 +1,25 @@
 //! From what was published to what one member should have: layers for its labels, files filled in, secrets opened.
 //!
-//! Must stay true: equal inputs give equal trees, so every member can say which tree it has; a name that a template does
-//! not know is a failure and never an empty word; a secret is plain in the target only, for its owner alone.
-//! Left out on purpose: where keys come from (`secret.rs` reads them), and which sets ask for any of this. A template is bounded in its steps,
-//! not in its memory or depth: that would take a process of its own.
+//! Must stay true: equal inputs give equal trees, so every member can say which tree it has; a secret is plain in the target only, for
+//! its owner alone.
+//! Left out on purpose: where keys come from (`secret.rs` reads them), what a template may say (`template.rs`), and which sets ask for
+//! any of this.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
-use minijinja::{Environment, ErrorKind, UndefinedBehavior, context};
 
 use crate::digest_of;
 use crate::error::{Error, Result};
 use crate::limits::{CHUNK_BYTES_MAX, RENDERED_BYTES_MAX};
 use crate::secret::{Keys, MORE_BYTES, is_sealed};
 use crate::tables::DigestMap;
+use crate::template::{Facts, Filling};
 
 /// The ending of a file that is filled in.
 const TEMPLATE: &str = ".tmpl";
-
-/// What a member is, as far as its config depends on it.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Facts {
-    /// The machine's name.
-    pub machine: String,
-    /// Its labels.
-    pub labels: BTreeMap<String, String>,
-}
 
 /// What one member should have.
 #[derive(Debug, Default)]
@@ -94,7 +85,7 @@ pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> Laid 
             match (&mut node, tree.get(path)) {
                 // Whoever makes a directory only to put a file into it opens nothing that was closed.
                 (ManifestNode::Directory { mode }, Some((_, ManifestNode::Directory { mode: below }))) => {
-                    *mode &= below
+                    *mode &= below;
                 }
                 (ManifestNode::File { .. }, _) if templates => {
                     let twin = path.strip_suffix(TEMPLATE).map_or_else(|| format!("{path}{TEMPLATE}"), str::to_owned);
@@ -145,7 +136,7 @@ pub(crate) fn sources<'a>(laid: &'a Manifest, spec: &'a SetSpec) -> impl Iterato
 pub(crate) fn render(
     Laid { manifest: laid, from }: Laid,
     spec: &SetSpec,
-    facts: &Facts,
+    mut filling: Filling<'_>,
     keys: &Keys,
     read: &mut dyn FnMut(Digest) -> Result<Vec<u8>>,
 ) -> Result<Rendered> {
@@ -181,7 +172,7 @@ pub(crate) fn render(
         }
         let mut to = path.clone();
         if template {
-            bytes = fill_in(&path, &bytes, facts, mode & 0o077 == 0)?;
+            bytes = filling.fill_in(&path, &bytes, mode & 0o077 == 0)?;
             to.truncate(path.len() - TEMPLATE.len());
             if let Some(all) = &mut xattrs
                 && let Some(found) = all.remove(&path)
@@ -236,39 +227,6 @@ fn put(tree: &mut BTreeMap<String, ManifestNode>, path: String, node: ManifestNo
     }
     tree.insert(path, node);
     Ok(())
-}
-
-/// Of a template that `is_secret` a refusal names the line alone: the engine quotes what it cannot read.
-fn fill_in(path: &str, bytes: &[u8], facts: &Facts, is_secret: bool) -> Result<Vec<u8>> {
-    let refuse = |why: String| Error::unusable(path, format!("it cannot be filled in: {why}"));
-    let text = std::str::from_utf8(bytes).map_err(|_| refuse("it is not UTF-8".into()))?;
-    let mut environment = Environment::new();
-    environment.set_undefined_behavior(UndefinedBehavior::Strict);
-    environment.set_keep_trailing_newline(true);
-    environment.set_fuel(Some(1_000_000));
-    // The longest text first: a reason is of one line.
-    let why = |error: &minijinja::Error| match error.kind() {
-        kind if is_secret => format!("line {}: {kind}", error.line().unwrap_or(1)),
-        ErrorKind::UndefinedError => unknown(&environment, text, facts, error),
-        _ => format!("{error:#}").lines().next().unwrap_or_default().to_owned(),
-    };
-    let known = context! { machine => facts.machine, labels => facts.labels };
-    environment.render_str(text, known).map(String::into_bytes).map_err(|error| refuse(why(&error)))
-}
-
-/// Returns which values a template asks for that this machine has not, and which it has: the engine names none.
-fn unknown(environment: &Environment<'_>, text: &str, facts: &Facts, error: &minijinja::Error) -> String {
-    let asked = environment.template_from_str(text).map(|template| template.undeclared_variables(true));
-    let is_known = |name: &str| match name.strip_prefix("labels.") {
-        Some(label) => facts.labels.contains_key(label),
-        None => name == "machine" || name == "labels",
-    };
-    let mut unknown: Vec<String> = asked.unwrap_or_default().into_iter().filter(|name| !is_known(name)).collect();
-    unknown.sort_unstable();
-    let line = error.line().map_or_else(String::new, |line| format!("line {line}: "));
-    let labels: Vec<&str> = facts.labels.keys().map(String::as_str).collect();
-    let labels = if labels.is_empty() { "none".to_owned() } else { labels.join(", ") };
-    format!("{line}{} has no value on {}; its labels: {labels}", unknown.join(", "), facts.machine)
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ fn facts(machine: &str, labels: &[(&str, &str)]) -> Facts {
 fn has(scanned: &Scanned, spec: &SetSpec, facts: &Facts, keys: &Keys) -> Result<BTreeMap<String, String>> {
     let laid =
         if spec.overlays { lay(scanned.manifest(), facts, spec.templates) } else { scanned.manifest().clone().into() };
-    let done = render(laid, spec, facts, keys, &mut |digest| scanned.read(digest))?;
+    let done = render(laid, spec, Filling::new(facts, None), keys, &mut |digest| scanned.read(digest))?;
     let mut found = BTreeMap::new();
     for entry in &done.manifest.entries {
         if let ManifestNode::File { chunks, .. } = &entry.node {
@@ -102,8 +102,10 @@ fn attributes_go_along_with_the_file_that_they_were_published_with() {
     let spec = SetSpec { overlays: true, templates: true, ..SetSpec::default() };
     let m1 = facts("m1", &[("zone", "a")]);
     let done =
-        render(lay(&tree, &m1, spec.templates), &spec, &m1, &Keys::default(), &mut |digest| scanned.read(digest))
-            .unwrap();
+        render(lay(&tree, &m1, spec.templates), &spec, Filling::new(&m1, None), &Keys::default(), &mut |digest| {
+            scanned.read(digest)
+        })
+        .unwrap();
     let expected = [("a", "zone"), ("b", "b")].map(|(path, value)| (path.to_owned(), xattr(value.as_bytes())));
     assert_eq!(done.manifest.xattrs, Some(expected.into()));
 }
@@ -148,9 +150,13 @@ fn a_secret_is_plain_on_the_member_and_for_its_owner_alone() {
     let spec = SetSpec { templates: true, key: Some(key.fingerprint()), ..SetSpec::default() };
     let found = has(&scanned, &spec, &facts("m1", &[]), &Keys::new([key.clone()])).unwrap();
     assert_eq!(found["db.conf"], "password of m1");
-    let done = render(scanned.manifest().clone().into(), &spec, &facts("m1", &[]), &Keys::new([key]), &mut |digest| {
-        scanned.read(digest)
-    });
+    let done = render(
+        scanned.manifest().clone().into(),
+        &spec,
+        Filling::new(&facts("m1", &[]), None),
+        &Keys::new([key]),
+        &mut |digest| scanned.read(digest),
+    );
     let ManifestNode::File { mode, .. } = done.unwrap().manifest.entries[0].node.clone() else { panic!() };
     assert_eq!(mode & 0o077, 0, "others may read it: {mode:o}");
     assert!(has(&scanned, &spec, &facts("m1", &[]), &Keys::default()).is_err());
@@ -179,10 +185,11 @@ fn more_secrets_than_are_held_in_memory_are_refused_before_one_is_read() {
     let key = Key::create(&temp.path().join("key")).unwrap();
     let spec = SetSpec { key: Some(key.fingerprint()), ..SetSpec::default() };
     let first = Manifest { entries: vec![file("a", RENDERED_BYTES_MAX + 1)], xattrs: None };
-    let refused = render(first.into(), &spec, &facts("m1", &[]), &Keys::new([key]), &mut |digest| {
-        assert_eq!(digest, chunks[0].digest, "more than what tells that it is a secret was read");
-        Ok(b"LWSEC\0\0\x01".to_vec())
-    });
+    let refused =
+        render(first.into(), &spec, Filling::new(&facts("m1", &[]), None), &Keys::new([key]), &mut |digest| {
+            assert_eq!(digest, chunks[0].digest, "more than what tells that it is a secret was read");
+            Ok(b"LWSEC\0\0\x01".to_vec())
+        });
     assert_eq!(refused.unwrap_err().code(), "LW0808");
 }
 
@@ -206,16 +213,22 @@ fn what_was_published_before_the_set_had_its_key_is_taken_as_it_is() {
     let (_temp, scanned) = published(&[("a", "plain"), ("empty", "")]);
     let spec = SetSpec { key: Some("0123456789abcdef".into()), ..SetSpec::default() };
     // Also by a member without the key.
-    let done = render(scanned.manifest().clone().into(), &spec, &facts("m1", &[]), &Keys::default(), &mut |digest| {
-        scanned.read(digest)
-    });
+    let done = render(
+        scanned.manifest().clone().into(),
+        &spec,
+        Filling::new(&facts("m1", &[]), None),
+        &Keys::default(),
+        &mut |digest| scanned.read(digest),
+    );
     assert_eq!(done.unwrap().manifest, *scanned.manifest());
 }
 
 #[test]
 fn nothing_is_quoted_of_a_secret_that_cannot_be_filled_in() {
     for text in ["\npw=x{%hunter2", "\npw={{hunter2}}", "\npw={{machine|hunter2}}"] {
-        let why = |is_secret| fill_in("a.tmpl", text.as_bytes(), &Facts::default(), is_secret).unwrap_err().to_string();
+        let why = |is_secret| {
+            Filling::new(&Facts::default(), None).fill_in("a.tmpl", text.as_bytes(), is_secret).unwrap_err().to_string()
+        };
         assert!(why(false).contains("hunter2"), "{}", why(false));
         assert!(!why(true).contains("hunter2") && why(true).contains("line 2"), "{}", why(true));
     }

@@ -25,6 +25,7 @@ use leaseward_state::{Command, MachineName, Revision, ServerName, SessionId, Set
 use leaseward_sync::Facts;
 use leaseward_sync::member::{Member, MemberConfig, Wanted};
 use leaseward_sync::secret::Keys;
+use leaseward_sync::template::Filler;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -93,6 +94,8 @@ pub struct AgentConfig {
     pub address: String,
     /// The keys of encrypted config sets that this machine holds.
     pub keys: Keys,
+    /// As [`MemberConfig::filler`].
+    pub filler: Option<Filler>,
     /// What load balancers are told.
     pub readiness: Arc<Readiness>,
     /// For so long servers are renewed while a config set comes to its end, after the agent was told to stop. Whoever does that waits a
@@ -127,6 +130,7 @@ impl AgentConfig {
             interfaces: BTreeMap::new(),
             address: String::new(),
             keys: Keys::default(),
+            filler: None,
             readiness,
             renewed_while_stopping: RENEWED_WHILE_STOPPING,
             blobs: None,
@@ -252,6 +256,7 @@ impl Agent {
         let source = Arc::new(FromVoters::of(&self.client).beside(self.config.blobs.clone()));
         sync_config.facts = Facts { machine: self.config.machine.to_string(), labels: self.config.labels.clone() };
         sync_config.keys = self.config.keys.clone();
+        sync_config.filler = self.config.filler.clone();
         let member = Member::spawn(sync_config, wanted_sets, source, gate, sync_reports);
         // A reload may take longer than the session lives: servers are renewed until it is over.
         let (told, stop, renewed) = (stop, CancellationToken::new(), self.config.renewed_while_stopping);

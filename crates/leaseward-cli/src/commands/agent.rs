@@ -13,6 +13,7 @@ use leaseward::voter::Voter;
 use leaseward::{MachineName, SetName};
 use leaseward_http::Api;
 use leaseward_sync::secret::{Key, Keys};
+use leaseward_sync::template::Filler;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
@@ -147,6 +148,7 @@ pub(crate) fn agent_config(settings: &Settings) -> Result<AgentConfig, Diagnosti
         .map_err(|error| Diagnostic::new("LW0101", format!("node.name: {error}")))?;
     let shim = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("leaseward"));
     let mut config = AgentConfig::new(name, settings.node.data.join("agent"), shim);
+    config.filler = Some(Filler::this_program());
     if let Some(dir) = &settings.machine.run_dir {
         config.run_dir.clone_from(dir);
     }

@@ -36,8 +36,8 @@ use self::task::{Due, Now, SetTask};
 use crate::apply::{SetDirs, is_record};
 use crate::inplace::LIVE;
 use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES};
-use crate::render::Facts;
 use crate::secret::Keys;
+use crate::template::{Facts, Filler};
 
 /// Below the state's directory: what is known of each set.
 const SETS: &str = "sets";
@@ -230,6 +230,8 @@ pub struct MemberConfig {
     pub facts: Facts,
     /// The keys that it holds.
     pub keys: Keys,
+    /// What fills in templates. `None`: this process does, and a template can take all its memory, or end it.
+    pub filler: Option<Filler>,
     /// Sets live at `<config_dir>/<set>`. Made if it is not there.
     pub config_dir: PathBuf,
     /// What Leaseward knows about its trees, and chunks of versions that are not complete.
@@ -249,6 +251,7 @@ impl MemberConfig {
         Self {
             facts: Facts::default(),
             keys: Keys::default(),
+            filler: None,
             config_dir: config_dir.into(),
             state_dir: state_dir.into(),
             targets: BTreeMap::new(),
@@ -377,6 +380,7 @@ async fn run(
                     gate: Arc::clone(&gate),
                     facts: Arc::clone(&facts),
                     keys: Arc::clone(&keys),
+                    filler: config.filler.clone(),
                     terms: Terms::of(now[&set].attempt, &now[&set].spec, &facts.labels),
                     set,
                     now: Now::default(),

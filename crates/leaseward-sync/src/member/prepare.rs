@@ -21,9 +21,10 @@ use crate::error::{Error, Result};
 use crate::frame;
 use crate::limits::FETCHED_LATE_WITHIN;
 use crate::program::Run;
-use crate::render::{self, Facts};
+use crate::render;
 use crate::secret::Keys;
 use crate::tables::DigestMap;
+use crate::template::{Facts, Filler, Filling};
 
 /// A version as this member should have it.
 #[derive(Debug, Clone)]
@@ -69,6 +70,7 @@ pub(crate) struct Member {
     pub(crate) spec: Arc<SetSpec>,
     pub(crate) facts: Arc<Facts>,
     pub(crate) keys: Arc<Keys>,
+    pub(crate) filler: Option<Filler>,
     pub(crate) running: Running,
     pub(crate) state_dir: PathBuf,
 }
@@ -96,9 +98,8 @@ impl Member {
         fetch.chunks(sources.into_values().collect()).await?;
         let (member, cache) = (self.clone(), Arc::clone(&fetch.cache));
         let rendered = blocking(move || {
-            render::render(laid, &member.spec, &member.facts, &member.keys, &mut |digest| {
-                Ok(cache.get(digest)?.to_vec())
-            })
+            let filling = Filling::new(&member.facts, member.filler.as_ref());
+            render::render(laid, &member.spec, filling, &member.keys, &mut |digest| Ok(cache.get(digest)?.to_vec()))
         })
         .await?;
         let made = Arc::new(rendered.made);

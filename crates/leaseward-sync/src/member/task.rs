@@ -40,8 +40,9 @@ use crate::owner::Owners;
 use crate::pace::Pace;
 use crate::patterns::Patterns;
 use crate::program::end_left;
-use crate::render::{self, Facts};
+use crate::render;
 use crate::secret::Keys;
+use crate::template::{Facts, Filler};
 pub(super) use due::Due;
 use staying::Stays;
 
@@ -72,6 +73,7 @@ pub(crate) struct SetTask {
     pub(crate) reports: mpsc::Sender<Report>,
     pub(crate) facts: Arc<Facts>,
     pub(crate) keys: Arc<Keys>,
+    pub(crate) filler: Option<Filler>,
     pub(crate) parallel: usize,
     pub(crate) reserve: u64,
     /// What the caches of all sets may hold in memory.

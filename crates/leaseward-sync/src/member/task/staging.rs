@@ -110,6 +110,7 @@ impl SetTask {
             spec: Arc::clone(&want.spec),
             facts: Arc::clone(&self.facts),
             keys: Arc::clone(&self.keys),
+            filler: self.filler.clone(),
             running: Running::default(),
             state_dir: self.dirs.state_dir.clone(),
         }

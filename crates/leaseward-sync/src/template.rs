@@ -1,0 +1,110 @@
+//! Filling in a template with what a member is.
+//!
+//! Must stay true: a name that a template does not know is a failure and never an empty word; a refusal quotes nothing of a secret.
+//! Left out on purpose: which files are templates (`render.rs`). The engine bounds a template's steps alone: its memory, depth and time
+//! are bounded by a process of its own (`template/filler.rs`).
+
+mod filler;
+
+use std::collections::BTreeMap;
+
+use minijinja::value::{StringInput, ValueKind};
+use minijinja::{Environment, ErrorKind, State, UndefinedBehavior, Value, context, escape_formatter, filters};
+
+pub(crate) use filler::Filling;
+pub use filler::{Filler, WORD, main};
+
+use crate::limits::TEMPLATE_STEPS_MAX;
+
+/// What a member is, as far as its config depends on it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Facts {
+    /// The machine's name.
+    pub machine: String,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// Returns the file, or why there is none. Of a template that `is_secret` that names the line alone: the engine quotes what it cannot read.
+fn fill_in(bytes: &[u8], facts: &Facts, is_secret: bool) -> Result<Vec<u8>, String> {
+    let text = std::str::from_utf8(bytes).map_err(|_| "it is not UTF-8".to_owned())?;
+    let environment = environment();
+    // The longest text first: a reason is of one line.
+    let why = |error: minijinja::Error| match error.kind() {
+        kind if is_secret => format!("line {}: {kind}", error.line().unwrap_or(1)),
+        ErrorKind::UndefinedError => unknown(&environment, text, facts, &error),
+        _ => format!("{error:#}").lines().next().unwrap_or_default().to_owned(),
+    };
+    let known = context! { machine => facts.machine, labels => facts.labels };
+    environment.render_str(text, known).map(String::into_bytes).map_err(why)
+}
+
+fn environment() -> Environment<'static> {
+    let mut environment = Environment::new();
+    environment.set_undefined_behavior(UndefinedBehavior::Strict);
+    environment.set_keep_trailing_newline(true);
+    environment.set_fuel(Some(TEMPLATE_STEPS_MAX));
+    // The engine is strict with a value, and not with its items.
+    environment.set_formatter(|out, state, value| {
+        has_all_items(state, value)?;
+        escape_formatter(out, state, value)
+    });
+    environment.add_filter("join", |state: &State<'_, '_>, list: &Value, between: Option<StringInput<'_>>| {
+        has_all_items(state, list)?;
+        filters::join(state, list, between)
+    });
+    environment
+}
+
+/// Refuses a list or a map with an item that has no value. That of an `if` without `else` is meant to be empty.
+fn has_all_items(state: &State<'_, '_>, value: &Value) -> Result<(), minijinja::Error> {
+    let is_map = value.kind() == ValueKind::Map;
+    if !is_map && !matches!(value.kind(), ValueKind::Seq | ValueKind::Iterable) {
+        return Ok(());
+    }
+    value.try_iter()?.try_for_each(|item| match if is_map { value.get_item(&item)? } else { item } {
+        item if item.is_undefined() => state.format(item).map(drop),
+        item => has_all_items(state, &item),
+    })
+}
+
+/// Returns which values a template asks for that this machine has not, and which it has: the engine names none.
+fn unknown(environment: &Environment<'_>, text: &str, facts: &Facts, error: &minijinja::Error) -> String {
+    let asked = environment.template_from_str(text).map(|template| template.undeclared_variables(true));
+    let is_known = |name: &str| match name.strip_prefix("labels.") {
+        Some(label) => facts.labels.contains_key(label),
+        None => name == "machine" || name == "labels",
+    };
+    let mut unknown: Vec<String> = asked.unwrap_or_default().into_iter().filter(|name| !is_known(name)).collect();
+    unknown.sort_unstable();
+    let line = error.line().map_or_else(String::new, |line| format!("line {line}: "));
+    let labels: Vec<&str> = facts.labels.keys().map(String::as_str).collect();
+    let labels = if labels.is_empty() { "none".to_owned() } else { labels.join(", ") };
+    format!("{line}{} has no value on {}; its labels: {labels}", unknown.join(", "), facts.machine)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_without_a_value_is_refused_as_an_item_too() {
+        let facts = Facts { machine: "m1".into(), labels: BTreeMap::from([("zone".into(), "a".into())]) };
+        let filled = |text: &str| fill_in(text.as_bytes(), &facts, false).map(|done| String::from_utf8(done).unwrap());
+        for text in [
+            "{{ [labels.zone, labels.rack] | join(',') }}",
+            "{{ [labels.zone, labels.rack] | sort | join }}",
+            "{{ [[labels.rack]] }}",
+            "{{ {'rack': labels.rack} }}",
+        ] {
+            assert_eq!(filled(text), Err("line 1: labels.rack has no value on m1; its labels: zone".into()), "{text}");
+        }
+        for (text, expected) in [
+            ("{{ [labels.zone, labels.rack] | select('defined') | join(',') }}", "a"),
+            ("{{ ['x' if false, machine] | join(',') }}", ",m1"),
+            ("{{ range(3) | join }} {{ labels }}", "012 {\"zone\": \"a\"}"),
+        ] {
+            assert_eq!(filled(text).as_deref(), Ok(expected), "{text}");
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! The process that fills in the templates of one version, and the member's end of it.
+//!
+//! Must stay true: whatever a template does to memory, stack or processor, it ends this process and not the agent; secrets go through
+//! pipes only, and into no core file; it ends when its input does. A death that no template caused is an error that is tried again.
+//! Left out on purpose: versions of the format. Both ends are the same program.
+
+use std::ffi::OsString;
+use std::io::{self, BufReader, Read, Write};
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::path::PathBuf;
+use std::process::{Child, ChildStdin, ChildStdout, Command, ExitCode, ExitStatus, Stdio};
+
+use rustix::process::{DumpableBehavior, Resource, Rlimit, Signal, getrlimit, set_dumpable_behavior, setrlimit};
+
+use super::{Facts, fill_in};
+use crate::error::{Error, Result};
+use crate::limits::{TEMPLATE_MEMORY_BYTES, TEMPLATE_STACK_BYTES, TEMPLATES_PROCESSOR_SECONDS};
+
+/// The first argument with which the `leaseward` binary runs [`main`].
+pub const WORD: &str = "fill-in";
+
+/// The exit code of a filler whose engine panicked.
+const PANICKED: u8 = 101;
+
+/// A program that runs [`main`] of this very build.
+#[derive(Debug, Clone)]
+pub struct Filler {
+    /// The program.
+    pub exe: PathBuf,
+    /// What makes it do so.
+    pub arguments: Vec<OsString>,
+}
+
+impl Filler {
+    /// Returns the running program with [`WORD`], also after its file was replaced.
+    #[must_use]
+    pub fn this_program() -> Self {
+        Self { exe: "/proc/self/exe".into(), arguments: vec![WORD.into()] }
+    }
+}
+
+/// What goes through the pipes: the machine and each label's name and value, then a template and its answer in turns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Machine,
+    Label,
+    Value,
+    Template,
+    Secret,
+    Filled,
+    Refused,
+}
+
+impl Kind {
+    const ALL: [Self; 7] =
+        [Self::Machine, Self::Label, Self::Value, Self::Template, Self::Secret, Self::Filled, Self::Refused];
+}
+
+fn send(to: &mut impl Write, kind: Kind, bytes: &[u8]) -> io::Result<()> {
+    let [a, b, c, d] = u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes();
+    to.write_all(&[kind as u8, a, b, c, d])?;
+    to.write_all(bytes)?;
+    to.flush()
+}
+
+/// Tells `will_be` the length before anything is allocated for it.
+fn receive(from: &mut impl Read, will_be: impl Fn(u64) -> io::Result<()>) -> io::Result<(Kind, Vec<u8>)> {
+    let mut head = [0; 5];
+    from.read_exact(&mut head)?;
+    let [kind, length @ ..] = head;
+    let kind = *Kind::ALL.get(usize::from(kind)).ok_or(io::ErrorKind::InvalidData)?;
+    let length = u32::from_le_bytes(length);
+    will_be(length.into())?;
+    let mut bytes = vec![0; length as usize];
+    from.read_exact(&mut bytes)?;
+    Ok((kind, bytes))
+}
+
+/// The templates of one version being filled in: by a filler, started for the first one, or without one in this process.
+pub(crate) struct Filling<'a> {
+    facts: &'a Facts,
+    filler: Option<&'a Filler>,
+    running: Option<Running>,
+}
+
+impl<'a> Filling<'a> {
+    pub(crate) fn new(facts: &'a Facts, filler: Option<&'a Filler>) -> Self {
+        Self { facts, filler, running: None }
+    }
+
+    /// Returns the file that a template makes. Blocks.
+    ///
+    /// # Errors
+    /// [`Error::Unusable`] if it is the template's fault; [`Error::Io`] if the filler cannot be started, or somebody ended it.
+    pub(crate) fn fill_in(&mut self, path: &str, template: &[u8], is_secret: bool) -> Result<Vec<u8>> {
+        let filled = match self.filler {
+            None => fill_in(template, self.facts, is_secret),
+            Some(filler) => self.ask(filler, template, is_secret).map_err(|error| Error::io("fill in", path, error))?,
+        };
+        filled.map_err(|why| Error::unusable(path, format!("it cannot be filled in: {why}")))
+    }
+
+    fn ask(&mut self, filler: &Filler, template: &[u8], is_secret: bool) -> io::Result<Result<Vec<u8>, String>> {
+        let mut running = self.running.take().map_or_else(|| Running::start(filler, self.facts), Ok)?;
+        let asked = send(&mut running.input, if is_secret { Kind::Secret } else { Kind::Template }, template);
+        let answer = match asked.and_then(|()| receive(&mut running.output, |_| Ok(()))) {
+            Ok((Kind::Filled, file)) => Ok(file),
+            Ok((_, why)) => Err(String::from_utf8_lossy(&why).into_owned()),
+            Err(_) => return blame(running.end()?).map(Err),
+        };
+        self.running = Some(running);
+        Ok(answer)
+    }
+}
+
+/// Returns what a template did to end a filler so.
+fn blame(status: ExitStatus) -> io::Result<String> {
+    match status.signal().and_then(Signal::from_named_raw) {
+        Some(Signal::XCPU) => Ok(format!("the templates of a version have {TEMPLATES_PROCESSOR_SECONDS} s to compute")),
+        // Rust aborts when memory is refused and when a stack is full.
+        Some(Signal::ABORT | Signal::SEGV) => {
+            Ok(format!("it needs more than {} MiB of memory, or is nested too deeply", TEMPLATE_MEMORY_BYTES >> 20))
+        }
+        _ if status.code() == Some(PANICKED.into()) => Ok("the template engine failed on it".to_owned()),
+        _ => Err(io::Error::other(format!("the process that does it ended: {status}"))),
+    }
+}
+
+/// A filler that runs, until this is dropped.
+struct Running {
+    child: Child,
+    input: ChildStdin,
+    output: BufReader<ChildStdout>,
+}
+
+impl Running {
+    fn start(filler: &Filler, facts: &Facts) -> io::Result<Self> {
+        let mut command = Command::new(&filler.exe);
+        command.arg0("leaseward").args(&filler.arguments).env_clear().process_group(0);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+        let (input, output) = child.stdin.take().zip(child.stdout.take()).ok_or(io::ErrorKind::BrokenPipe)?;
+        let mut running = Self { child, input, output: BufReader::new(output) };
+        send(&mut running.input, Kind::Machine, facts.machine.as_bytes())?;
+        for (name, value) in &facts.labels {
+            send(&mut running.input, Kind::Label, name.as_bytes())?;
+            send(&mut running.input, Kind::Value, value.as_bytes())?;
+        }
+        Ok(running)
+    }
+
+    /// Returns how it ended. One that has closed its pipes by dying has its status already.
+    fn end(&mut self) -> io::Result<ExitStatus> {
+        self.child.kill()?;
+        self.child.wait()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // It can only fail for a child that is gone.
+        self.end().ok();
+    }
+}
+
+/// Fills in the templates that come on standard input, until that ends. For a process that does nothing else: it lowers the process's limits.
+#[must_use]
+pub fn main() -> ExitCode {
+    // A stack of one size wherever it runs, so that members agree on what is too deep.
+    let serving = confine().and_then(|()| std::thread::Builder::new().stack_size(TEMPLATE_STACK_BYTES).spawn(serve));
+    match serving.map(std::thread::JoinHandle::join) {
+        Ok(Ok(Err(error))) if error.kind() == io::ErrorKind::UnexpectedEof => ExitCode::SUCCESS,
+        Ok(Err(_)) => ExitCode::from(PANICKED),
+        _ => ExitCode::FAILURE,
+    }
+}
+
+fn confine() -> io::Result<()> {
+    // On a machine with less memory than its limit it is the first to go. Without `/proc` it is one among others.
+    std::fs::write("/proc/self/oom_score_adj", "1000").ok();
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+    limit(Resource::Core, 0)?;
+    limit(Resource::Cpu, TEMPLATES_PROCESSOR_SECONDS)
+}
+
+fn limit(resource: Resource, to: u64) -> io::Result<()> {
+    let maximum = getrlimit(resource).maximum;
+    Ok(setrlimit(resource, Rlimit { current: Some(to.min(maximum.unwrap_or(to))), maximum })?)
+}
+
+fn serve() -> io::Result<()> {
+    let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
+    let (mut facts, mut label) = (Facts::default(), String::new());
+    let text = |bytes| String::from_utf8(bytes).map_err(io::Error::other);
+    loop {
+        // The template, and the file, which may be twice too large and is copied when it grows.
+        let (kind, bytes) = receive(&mut input, |length| limit(Resource::Data, TEMPLATE_MEMORY_BYTES + 4 * length))?;
+        match kind {
+            Kind::Machine => facts.machine = text(bytes)?,
+            Kind::Label => label = text(bytes)?,
+            Kind::Value => drop(facts.labels.insert(std::mem::take(&mut label), text(bytes)?)),
+            Kind::Template | Kind::Secret => match fill_in(&bytes, &facts, kind == Kind::Secret) {
+                Ok(file) => send(&mut output, Kind::Filled, &file)?,
+                Err(why) => send(&mut output, Kind::Refused, why.as_bytes())?,
+            },
+            Kind::Filled | Kind::Refused => return Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_death_that_no_template_caused_is_tried_again() {
+        let facts = Facts::default();
+        for (exe, script) in [("/bin/sh", "kill -KILL $$"), ("/bin/sh", "exit 1"), ("/no/such/program", "")] {
+            let filler = Filler { exe: exe.into(), arguments: vec!["-c".into(), script.into()] };
+            let error = Filling::new(&facts, Some(&filler)).fill_in("a.tmpl", b"x", false).unwrap_err();
+            assert!(error.is_retryable(), "{script}: {error}");
+        }
+    }
+}
