@@ -2,7 +2,14 @@
 
 use std::fs;
 
+use leaseward_tests::eventually;
+
 use crate::config::{all_at, lab, members, published};
+
+/// Returns a template that makes a value anew from itself, so many times.
+fn again(times: u32, step: &str) -> String {
+    format!("{{% set n = namespace(x='x') %}}{{% for _ in range({times}) %}}{{% set n.x = {step} %}}{{% endfor %}}")
+}
 
 #[tokio::test]
 async fn a_template_without_bounds_is_refused_and_the_agent_goes_on() {
@@ -17,9 +24,6 @@ async fn a_template_without_bounds_is_refused_and_the_agent_goes_on() {
         assert!([here("a"), here("b"), here("c")] == ["m1 in a", &large, more]);
     };
     good("before").await;
-    let again = |times, step| {
-        format!("{{% set n = namespace(x='x') %}}{{% for _ in range({times}) %}}{{% set n.x = {step} %}}{{% endfor %}}")
-    };
     for (template, expected) in [
         (again(30, "n.x ~ n.x"), "more than 256 MiB"),
         ("{% set n = namespace() %}{% set n.x = n %}{{ n ~ '' }}".to_owned(), "nested too deeply"),
@@ -30,4 +34,40 @@ async fn a_template_without_bounds_is_refused_and_the_agent_goes_on() {
         assert!(code != Some(0) && why.contains("c.tmpl: it cannot be filled in") && why.contains(expected), "{why}");
     }
     good("after").await;
+}
+
+/// Returns the parent and the processor time, in ticks of 10 ms, of a filler that runs.
+fn filler(pid: u32) -> Option<(u32, u64)> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
+    let is_one = fs::read(format!("/proc/{pid}/cmdline")).ok()?.ends_with(b"\0fill-in\0");
+    is_one.then_some((fields[1].parse().ok()?, fields[11].parse().ok()?))
+}
+
+#[tokio::test]
+async fn a_template_that_nobody_waits_for_any_more_is_given_up() {
+    let mut lab = lab(&[String::new()]).await;
+    lab.works(&["config", "policy", "app", "templates=true"]);
+    let agent = lab.agent_pid(0);
+    for is_superseded in [true, false] {
+        published(&lab, "app", &[("a.tmpl", &again(50_000, "range(100000) | sum"))]);
+        let mut found = None;
+        eventually("it computes", async || {
+            let all = fs::read_dir("/proc").expect("it is there").flatten();
+            let mut pids = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+            found = pids.find(|pid| filler(*pid).is_some_and(|(parent, ticks)| parent == agent && ticks > 0));
+            found.is_some()
+        })
+        .await;
+        match is_superseded {
+            true => drop(published(&lab, "app", &[("a", "plain")])),
+            false => lab.kill_agent(0),
+        }
+        eventually("it ends", async || {
+            let runs = found.and_then(filler);
+            assert!(runs.is_none_or(|(_, ticks)| ticks < 900), "it uses up its time");
+            runs.is_none()
+        })
+        .await;
+    }
 }

@@ -8,13 +8,13 @@ mod filler;
 
 use std::collections::BTreeMap;
 
-use minijinja::value::{StringInput, ValueKind};
+use minijinja::value::{Rest, StringInput, ValueKind};
 use minijinja::{Environment, ErrorKind, State, UndefinedBehavior, Value, context, escape_formatter, filters};
 
 pub(crate) use filler::Filling;
 pub use filler::{Filler, WORD, main};
 
-use crate::limits::TEMPLATE_STEPS_MAX;
+use crate::limits::{OUTPUT_BYTES_MAX, TEMPLATE_STEPS_MAX};
 
 /// What a member is, as far as its config depends on it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,7 +36,11 @@ fn fill_in(bytes: &[u8], facts: &Facts, is_secret: bool) -> Result<Vec<u8>, Stri
         _ => format!("{error:#}").lines().next().unwrap_or_default().to_owned(),
     };
     let known = context! { machine => facts.machine, labels => facts.labels };
-    environment.render_str(text, known).map(String::into_bytes).map_err(why)
+    environment.render_str(text, known).map(String::into_bytes).map_err(|error| {
+        // It goes into the log of every voter, and a template can have anything quoted.
+        let why = why(error);
+        why[..why.floor_char_boundary(OUTPUT_BYTES_MAX)].to_owned()
+    })
 }
 
 fn environment() -> Environment<'static> {
@@ -52,6 +56,10 @@ fn environment() -> Environment<'static> {
     environment.add_filter("join", |state: &State<'_, '_>, list: &Value, between: Option<StringInput<'_>>| {
         has_all_items(state, list)?;
         filters::join(state, list, between)
+    });
+    environment.add_filter("format", |state: &State<'_, '_>, text: &Value, values: Rest<Value>| {
+        has_all_items(state, &Value::from(values.0.clone()))?;
+        filters::format(state, text, values)
     });
     environment
 }
@@ -77,6 +85,7 @@ fn unknown(environment: &Environment<'_>, text: &str, facts: &Facts, error: &min
     };
     let mut unknown: Vec<String> = asked.unwrap_or_default().into_iter().filter(|name| !is_known(name)).collect();
     unknown.sort_unstable();
+    unknown.extend(unknown.is_empty().then(|| "something".to_owned()));
     let line = error.line().map_or_else(String::new, |line| format!("line {line}: "));
     let labels: Vec<&str> = facts.labels.keys().map(String::as_str).collect();
     let labels = if labels.is_empty() { "none".to_owned() } else { labels.join(", ") };
@@ -88,12 +97,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_reason_is_short_whatever_it_quotes() {
+        let why = fill_in("{% include 'ä' * 100000 %}".as_bytes(), &Facts::default(), false).unwrap_err();
+        assert!(why.contains("ää") && why.len() <= OUTPUT_BYTES_MAX, "{} bytes", why.len());
+    }
+
+    #[test]
     fn a_name_without_a_value_is_refused_as_an_item_too() {
         let facts = Facts { machine: "m1".into(), labels: BTreeMap::from([("zone".into(), "a".into())]) };
         let filled = |text: &str| fill_in(text.as_bytes(), &facts, false).map(|done| String::from_utf8(done).unwrap());
         for text in [
             "{{ [labels.zone, labels.rack] | join(',') }}",
             "{{ [labels.zone, labels.rack] | sort | join }}",
+            "{{ '%s:%s' | format(labels.zone, labels.rack) }}",
             "{{ [[labels.rack]] }}",
             "{{ {'rack': labels.rack} }}",
         ] {
@@ -102,6 +118,7 @@ mod tests {
         for (text, expected) in [
             ("{{ [labels.zone, labels.rack] | select('defined') | join(',') }}", "a"),
             ("{{ ['x' if false, machine] | join(',') }}", ",m1"),
+            ("{{ '%s:%d' | format(machine, 80) }}", "m1:80"),
             ("{{ range(3) | join }} {{ labels }}", "012 {\"zone\": \"a\"}"),
         ] {
             assert_eq!(filled(text).as_deref(), Ok(expected), "{text}");

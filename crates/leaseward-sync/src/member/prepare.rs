@@ -97,8 +97,11 @@ impl Member {
         }
         fetch.chunks(sources.into_values().collect()).await?;
         let (member, cache) = (self.clone(), Arc::clone(&fetch.cache));
+        // The thread goes on when this is dropped; the filler does not.
+        let filler = self.filler.as_ref().filter(|_| self.spec.templates);
+        let (tied, _waits) = filler.map(Filler::tie).transpose()?.unzip();
         let rendered = blocking(move || {
-            let filling = Filling::new(&member.facts, member.filler.as_ref());
+            let filling = Filling::new(&member.facts, tied.as_ref());
             render::render(laid, &member.spec, filling, &member.keys, &mut |digest| Ok(cache.get(digest)?.to_vec()))
         })
         .await?;

@@ -1,11 +1,12 @@
 //! The process that fills in the templates of one version, and the member's end of it.
 //!
 //! Must stay true: whatever a template does to memory, stack or processor, it ends this process and not the agent; secrets go through
-//! pipes only, and into no core file; it ends when its input does. A death that no template caused is an error that is tried again.
+//! pipes only, and into no core file; it ends as soon as nobody waits for it, also when the agent dies. A death that no template caused
+//! is an error that is tried again.
 //! Left out on purpose: versions of the format. Both ends are the same program.
 
 use std::ffi::OsString;
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, PipeReader, PipeWriter, Read, Write};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, ChildStdout, Command, ExitCode, ExitStatus, Stdio};
@@ -37,6 +38,18 @@ impl Filler {
     pub fn this_program() -> Self {
         Self { exe: "/proc/self/exe".into(), arguments: vec![WORD.into()] }
     }
+
+    /// Returns it with a lifeline, whose other end is to be held by whoever waits for it.
+    pub(crate) fn tie(&self) -> Result<(Tied, PipeWriter)> {
+        let (lifeline, held) = io::pipe().map_err(|error| Error::io("make a pipe for", &self.exe, error))?;
+        Ok((Tied { filler: self.clone(), lifeline }, held))
+    }
+}
+
+/// A filler that ends when the other end of a pipe is closed. It has that in the place of its standard error, so it can write nothing there.
+pub(crate) struct Tied {
+    filler: Filler,
+    lifeline: PipeReader,
 }
 
 /// What goes through the pipes: the machine and each label's name and value, then a template and its answer in turns.
@@ -79,12 +92,12 @@ fn receive(from: &mut impl Read, will_be: impl Fn(u64) -> io::Result<()>) -> io:
 /// The templates of one version being filled in: by a filler, started for the first one, or without one in this process.
 pub(crate) struct Filling<'a> {
     facts: &'a Facts,
-    filler: Option<&'a Filler>,
+    filler: Option<&'a Tied>,
     running: Option<Running>,
 }
 
 impl<'a> Filling<'a> {
-    pub(crate) fn new(facts: &'a Facts, filler: Option<&'a Filler>) -> Self {
+    pub(crate) fn new(facts: &'a Facts, filler: Option<&'a Tied>) -> Self {
         Self { facts, filler, running: None }
     }
 
@@ -100,7 +113,7 @@ impl<'a> Filling<'a> {
         filled.map_err(|why| Error::unusable(path, format!("it cannot be filled in: {why}")))
     }
 
-    fn ask(&mut self, filler: &Filler, template: &[u8], is_secret: bool) -> io::Result<Result<Vec<u8>, String>> {
+    fn ask(&mut self, filler: &Tied, template: &[u8], is_secret: bool) -> io::Result<Result<Vec<u8>, String>> {
         let mut running = self.running.take().map_or_else(|| Running::start(filler, self.facts), Ok)?;
         let asked = send(&mut running.input, if is_secret { Kind::Secret } else { Kind::Template }, template);
         let answer = match asked.and_then(|()| receive(&mut running.output, |_| Ok(()))) {
@@ -134,10 +147,10 @@ struct Running {
 }
 
 impl Running {
-    fn start(filler: &Filler, facts: &Facts) -> io::Result<Self> {
+    fn start(Tied { filler, lifeline }: &Tied, facts: &Facts) -> io::Result<Self> {
         let mut command = Command::new(&filler.exe);
         command.arg0("leaseward").args(&filler.arguments).env_clear().process_group(0);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(lifeline.try_clone()?).spawn()?;
         let (input, output) = child.stdin.take().zip(child.stdout.take()).ok_or(io::ErrorKind::BrokenPipe)?;
         let mut running = Self { child, input, output: BufReader::new(output) };
         send(&mut running.input, Kind::Machine, facts.machine.as_bytes())?;
@@ -177,6 +190,11 @@ pub fn main() -> ExitCode {
 fn confine() -> io::Result<()> {
     // On a machine with less memory than its limit it is the first to go. Without `/proc` it is one among others.
     std::fs::write("/proc/self/oom_score_adj", "1000").ok();
+    std::thread::Builder::new().spawn(|| {
+        // Nothing ever comes.
+        rustix::io::retry_on_intr(|| rustix::io::read(io::stderr(), &mut [0])).ok();
+        std::process::exit(1);
+    })?;
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     limit(Resource::Core, 0)?;
     limit(Resource::Cpu, TEMPLATES_PROCESSOR_SECONDS)
@@ -216,7 +234,8 @@ mod tests {
         let facts = Facts::default();
         for (exe, script) in [("/bin/sh", "kill -KILL $$"), ("/bin/sh", "exit 1"), ("/no/such/program", "")] {
             let filler = Filler { exe: exe.into(), arguments: vec!["-c".into(), script.into()] };
-            let error = Filling::new(&facts, Some(&filler)).fill_in("a.tmpl", b"x", false).unwrap_err();
+            let (tied, _held) = filler.tie().unwrap();
+            let error = Filling::new(&facts, Some(&tied)).fill_in("a.tmpl", b"x", false).unwrap_err();
             assert!(error.is_retryable(), "{script}: {error}");
         }
     }
