@@ -92,6 +92,24 @@ pub enum Error {
         /// The other set.
         by: String,
     },
+    /// A directory above the target was replaced, mounted over or unmounted, and the set's files stand where it was.
+    #[error(
+        "{} no longer leads to the set's files, as a directory above it was replaced, mounted over or unmounted: undo that, or have `leaseward config sync` take the new place",
+        path.display()
+    )]
+    TargetMoved {
+        /// The target.
+        path: PathBuf,
+    },
+    /// What a program wrote into the set's directory would stay behind in the old tree. Nothing was switched.
+    #[error(
+        "{} is ignored, and the agent's user may not take it along to a new version: give it to that user, move it out of the set, or use layout=files",
+        path.display()
+    )]
+    NotCarried {
+        /// The file, or a directory that cannot be looked into.
+        path: PathBuf,
+    },
     /// Something is mounted inside the set's directory. Nothing was moved, replaced or removed there.
     #[error(
         "{} is on another file system than the set's directory, and cannot be switched or removed with it: unmount it, or name another target",
@@ -192,7 +210,11 @@ impl Error {
             Self::BlobCorrupt { .. } => "LW0802",
             Self::NotEnoughSpace { .. } => "LW0803",
             Self::IllegalTree { .. } | Self::Unusable { .. } | Self::NoOwner { .. } => "LW0804",
-            Self::TargetNotOurs { .. } | Self::TargetTaken { .. } | Self::OtherFileSystem { .. } => "LW0805",
+            Self::TargetNotOurs { .. }
+            | Self::TargetTaken { .. }
+            | Self::TargetMoved { .. }
+            | Self::NotCarried { .. }
+            | Self::OtherFileSystem { .. } => "LW0805",
             Self::BadManifest { .. } => "LW0806",
             Self::Changed { .. } => "LW0807",
             Self::TooLarge { .. } => "LW0808",
@@ -222,6 +244,8 @@ impl Error {
             | Self::NotEnoughSpace { .. }
             | Self::TargetNotOurs { .. }
             | Self::TargetTaken { .. }
+            | Self::TargetMoved { .. }
+            | Self::NotCarried { .. }
             | Self::OtherFileSystem { .. }
             | Self::NoXattrs { .. }
             | Self::NoOwner { .. }

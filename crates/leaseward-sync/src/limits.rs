@@ -313,3 +313,6 @@ pub const CARRY_SWAPS_MAX: usize = 8;
 
 /// Bytes that a pack of one blob has beside those of the blob, at most.
 pub const PACKED_BYTES_MORE: u64 = 128;
+
+/// How long other sets wait until it is known where the path of a new one leads.
+pub const RESOLVED_WITHIN: Duration = Duration::from_secs(1);

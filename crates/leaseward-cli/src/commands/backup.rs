@@ -90,7 +90,8 @@ async fn check(file: PathBuf) -> Result<Contents, Diagnostic> {
 fn of_backup(error: BackupError) -> Diagnostic {
     let diagnostic = Diagnostic::new(error.code(), error.to_string());
     match error {
-        BackupError::NotWhole(_) => diagnostic.hint("leaseward backup create FILE      make another one"),
+        BackupError::NotWhole(_) => diagnostic
+            .hint("leaseward backup create FILE      make another one, or take an older one if the cluster is lost"),
         BackupError::Newer(_) => diagnostic.hint("use the release that wrote it, or a later one"),
         BackupError::Directory { .. } => diagnostic.hint("--to DIR      name an empty directory"),
         BackupError::Io(_) | BackupError::Unfit(_) => diagnostic,

@@ -113,7 +113,7 @@ async fn with_reason(session: &Session, name: &str, late: Diagnostic) -> Diagnos
         Ok(Some(set)) if set.pins.iter().any(|pin| pin.machine.is_none()) => {
             format!("every member is pinned, so none is waited for: leaseward config unpin {name}")
         }
-        Ok(Some(set)) => format!("{} of its {} members have v{}", set.in_sync, set.members, set.version),
+        Ok(Some(set)) => format!("{} of its {} members are in sync with v{}", set.in_sync, set.members, set.version),
         Ok(None) => return late.why("the set does not exist"),
         Err(_) => return late,
     };

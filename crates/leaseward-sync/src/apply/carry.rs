@@ -5,15 +5,17 @@
 //! were taken along (put another file there, removed one, made one) is done in the new tree as well, unless the program
 //! has been at the same path there since: its later word stands, and is not even replaced for a moment that it could miss.
 //! What the file system will not link (protected files of other users, a file with too many names) is moved once the switch is
-//! durable, and what cannot be moved either is said and stays in the old tree.
+//! durable. Where modes forbid that, too, the version is refused beforehand; what fails all the same is said and stays in the old tree.
 //! Left out on purpose: a death between the exchange and the end of this; a program's first write, in the moment of the exchange, where the new
 //! version brings another file. Then the old tree, which is kept, has it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
+use std::io::ErrorKind::PermissionDenied;
 
 use leaseward_state::config::{Manifest, ManifestNode};
-use rustix::fs::Stat;
+use rustix::fs::{Access, AtFlags, Stat, accessat};
+use rustix::io::Errno;
 
 use super::drift::{DriftKind, differs};
 use super::record::{Expected, Stamp};
@@ -57,8 +59,24 @@ impl Carried {
         let mut carried = Self::default();
         if !ignore.is_empty() {
             carried.take_all(trees, &named(manifest), ignore, steps)?;
+            carried.refuse_left_behind(trees.from)?;
         }
         Ok(carried)
+    }
+
+    /// Refuses a switch after which a program would miss something: what is in a directory that cannot be looked into, or can be neither
+    /// linked nor moved.
+    fn refuse_left_behind(&self, from: &Dir) -> Result<()> {
+        let is_denied = |error: &Error| matches!(error, Error::Io { source, .. } if source.kind() == PermissionDenied);
+        let mut directories = self.taken.iter().filter(|(_, taken)| taken.directory).map(|(key, _)| key);
+        let shut = directories.find(|(path, _)| from.child(path).is_err_and(|error| is_denied(&error)));
+        let is_stuck = |(path, name): &&Key| {
+            matches!(below(from, path, |dir| Ok(dir.stat(name)?.map(|stat| gives_up(dir, &stat)))), Ok(Some(false)))
+        };
+        match shut.or_else(|| self.refused.iter().find(is_stuck)) {
+            Some((path, _)) => Err(Error::NotCarried { path: from.path().join(path) }),
+            None => Ok(()),
+        }
     }
 
     /// Takes along what programs made of files that the new version names: those only stand in until a program writes its own. `old` is
@@ -264,6 +282,14 @@ impl Carried {
         }
         Ok(!all.is_empty())
     }
+}
+
+/// Returns whether this user may move a file out of a directory. One of his own he can open for that.
+fn gives_up(dir: &Dir, file: &Stat) -> bool {
+    let (Ok(own), me) = (dir.own_stat(), rustix::process::geteuid()) else { return true };
+    let is_denied = accessat(dir, ".", Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS);
+    let is_sticky = own.st_mode & 0o1000 != 0 && file.st_uid != me.as_raw() && !me.is_root();
+    own.st_uid == me.as_raw() || !(is_denied || is_sticky)
 }
 
 /// Returns whether what the old tree has is not what was taken along.

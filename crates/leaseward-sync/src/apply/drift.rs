@@ -91,6 +91,11 @@ pub(crate) fn compare(
     let mut wanted: BTreeMap<&str, (usize, &ManifestNode)> =
         manifest.entries.iter().enumerate().map(|(i, entry)| (entry.path.as_str(), (i, &entry.node))).collect();
     let mut drifts = Vec::new();
+    // Whoever has the directory itself may put anything in the place of what is there. Its mode is no version's.
+    let top = root.own_stat()?;
+    if owners.of("").is_some_and(|owner| (owner.user, owner.group) != (top.st_uid, top.st_gid)) {
+        drifts.push(Drift::found("", DriftKind::Owner, &top));
+    }
     root.roam(&mut |path, dir, name, stat| {
         let known = wanted.remove(path);
         if ignore.ignores(path) {

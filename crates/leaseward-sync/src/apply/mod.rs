@@ -145,6 +145,17 @@ impl Names {
     }
 }
 
+/// Where the path of an open set leads: a directory above it may have been replaced, mounted over or unmounted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Leads {
+    /// To what is open.
+    Here,
+    /// Elsewhere, and nothing is left behind: the set can be opened anew.
+    Anew,
+    /// Elsewhere, while the live tree stands where it stood, with what programs wrote. That may be undone.
+    Astray,
+}
+
 fn above(target: &Path) -> &Path {
     target.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
@@ -483,12 +494,16 @@ impl Applier {
         self.parent.path().join(&self.names.live)
     }
 
-    /// Returns whether a path leads to where the set lives: a directory above it may have been replaced, or mounted over, since it was opened.
-    pub(crate) fn is_at(&self, target: &Path) -> bool {
-        let Ok(own) = self.parent.own_stat() else { return false };
+    /// Returns where the path that the set was opened by leads now.
+    pub(crate) fn leads(&self, target: &Path) -> Leads {
+        let Ok(own) = self.parent.own_stat() else { return Leads::Anew };
         let is_it =
             |path: &Path| rustix::fs::stat(path).is_ok_and(|now| (now.st_dev, now.st_ino) == (own.st_dev, own.st_ino));
-        is_it(above(target)) && is_it(self.parent.path())
+        match is_it(above(target)) {
+            true if is_it(self.parent.path()) => Leads::Here,
+            false if self.target_is_ours().unwrap_or(false) => Leads::Astray,
+            _ => Leads::Anew,
+        }
     }
 
     /// As [`Applier::apply`], with chunks from a store.

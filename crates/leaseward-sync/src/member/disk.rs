@@ -8,7 +8,7 @@ use leaseward_state::config::{Digest, Manifest};
 
 use super::cache::Cache;
 use super::hear::{Heeded, Watched};
-use crate::apply::{Applied, Applier, Drift, Live, Needs, SetDirs, Source};
+use crate::apply::{Applied, Applier, Drift, Leads, Live, Needs, SetDirs, Source};
 use crate::error::{Error, Result};
 use crate::inplace::whole;
 use crate::owner::Owners;
@@ -66,11 +66,12 @@ impl Disk {
         }
     }
 
-    /// Returns whether the path that it was opened by still leads to it. Single files are found by that path each time.
-    pub(crate) fn is_at(&self, target: &Path) -> bool {
+    /// Returns where the path that it was opened by leads. Single files are found by that path each time, if their directory is there.
+    pub(crate) fn leads(&self, target: &Path) -> Leads {
         match self {
-            Self::Tree(disk) => disk.is_at(target),
-            Self::Files(_) => true,
+            Self::Tree(disk) => disk.leads(target),
+            Self::Files(disk) if matches!(disk.target().try_exists(), Ok(false)) => Leads::Anew,
+            Self::Files(_) => Leads::Here,
         }
     }
 

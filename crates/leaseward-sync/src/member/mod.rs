@@ -30,12 +30,13 @@ use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::timeout;
 
 use self::cache::Room;
 use self::task::{Due, Now, SetTask};
 use crate::apply::{SetDirs, is_record};
 use crate::inplace::LIVE;
-use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES};
+use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES, RESOLVED_WITHIN};
 use crate::secret::Keys;
 use crate::template::{Facts, Filler};
 
@@ -363,7 +364,9 @@ async fn run(
         // Of two that ask for one directory the one whose files stand there has it: it was live last.
         new.sort_by_key(|(_, dirs)| Reverse(live_at(&dirs.state_dir)));
         for (set, dirs) in &new {
-            claims.take(set, &dirs.target).ok();
+            // Other sets do not wait for a file system that hangs.
+            let target = timeout(RESOLVED_WITHIN, resolved(dirs.target.clone())).await;
+            claims.take(set, target.unwrap_or_else(|_| dirs.target.clone())).ok();
         }
         for (set, dirs) in new {
             known.insert(set.clone());
@@ -402,6 +405,16 @@ async fn run(
     while tasks.join_next().await.is_some() {}
 }
 
+/// Returns a target with the links above it followed, as far as they are there.
+async fn resolved(target: PathBuf) -> PathBuf {
+    let given = target.clone();
+    let found = tokio::task::spawn_blocking(move || {
+        let by = |above: &Path| Some(above.canonicalize().ok()?.join(target.strip_prefix(above).ok()?));
+        target.ancestors().skip(1).find_map(by)
+    });
+    found.await.ok().flatten().unwrap_or(given)
+}
+
 /// Which set has which directory of this machine.
 #[derive(Debug, Default)]
 pub(crate) struct Claims(Mutex<BTreeMap<SetName, PathBuf>>);
@@ -411,10 +424,7 @@ impl Claims {
     ///
     /// # Errors
     /// That one.
-    pub(crate) fn take(&self, set: &SetName, target: &Path) -> Result<(), SetName> {
-        // Links above it are followed, as far as they are there.
-        let resolved = |above: &Path| Some(above.canonicalize().ok()?.join(target.strip_prefix(above).ok()?));
-        let target = target.ancestors().skip(1).find_map(resolved).unwrap_or_else(|| target.to_owned());
+    pub(crate) fn take(&self, set: &SetName, target: PathBuf) -> Result<(), SetName> {
         let mut taken = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_in_the_way = |other: &PathBuf| other.starts_with(&target) || target.starts_with(other);
         if let Some((by, _)) = taken.iter().find(|(other, theirs)| *other != set && is_in_the_way(theirs)) {

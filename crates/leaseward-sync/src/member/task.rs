@@ -9,6 +9,7 @@
 
 mod due;
 mod leaving;
+mod opening;
 mod staging;
 mod staying;
 mod switching;
@@ -38,8 +39,6 @@ use crate::error::{Error, Result};
 use crate::limits::{HELD_FOR, RETRY_FIRST, RETRY_LONGEST, WATCH_SETTLES};
 use crate::owner::Owners;
 use crate::pace::Pace;
-use crate::patterns::Patterns;
-use crate::program::end_left;
 use crate::render;
 use crate::secret::Keys;
 use crate::template::{Facts, Filler};
@@ -272,6 +271,10 @@ impl SetTask {
                     Waited::Ended => return,
                     Waited::Look => {
                         let Some(want) = &want else { break };
+                        if self.has_moved().await {
+                            self.now.heard.store(false, Ordering::Relaxed);
+                            break;
+                        }
                         if is_refused {
                             // What is refused is not tried again for that.
                             self.look_after_what_stays(want, false).await;
@@ -339,15 +342,7 @@ impl SetTask {
     }
 
     async fn attempt(&mut self, want: &WantedSet) -> Result<Outcome, Failure> {
-        if let Err(by) = self.claims.take(&self.set, &self.dirs.target) {
-            let is_given_back = !self.wanted.borrow().contains_key(&by);
-            let taken = Error::TargetTaken { path: self.dirs.target.clone(), by: by.to_string() };
-            // Whoever was forgotten a moment ago is about to let go of it: that is nobody's refusal.
-            return Err(match is_given_back {
-                true => Failure::Source { why: taken.to_string(), is_answered: false },
-                false => taken.into(),
-            });
-        }
+        self.claim().await?;
         if want.live.is_none() && want.staged.is_none() {
             // Whoever may change it does so unheard.
             (self.now.settled, self.now.astray, self.now.is_asked_still) = (None, true, false);
@@ -492,6 +487,7 @@ impl SetTask {
             return Ok(Outcome::Superseded);
         }
         let switched = match is_news {
+            _ if self.has_moved().await => Ok(Outcome::Superseded),
             true => self.switch_or_again(want, goal, opened).await,
             false => self.renumber(opened).await,
         };
@@ -538,71 +534,6 @@ impl SetTask {
             DrainRule::First => !self.now.was_of_use,
             DrainRule::Always => true,
         }
-    }
-
-    async fn open(&mut self, want: &WantedSet) -> Result<Opened> {
-        let layout = want.spec.layout;
-        if let Some(opened) = &self.now.opened {
-            let target = self.dirs.target.clone();
-            if opened.with(move |disk| Ok(disk.layout() == layout && disk.is_at(&target))).await? {
-                let opened = opened.clone();
-                self.keep(want, &opened).await?;
-                return Ok(opened);
-            }
-            // The set is kept in another way from now on, or its path leads elsewhere. The lock goes with the old one.
-            let Now { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, .. } =
-                std::mem::take(&mut self.now);
-            // What is live stays so, whether or not it can be kept in the new way.
-            self.now = Now { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, ..Now::default() };
-        }
-        let (dirs, reserve, room) = (self.dirs.clone(), self.reserve, Arc::clone(&self.room));
-        let ignore = Patterns::new(&want.spec.ignore)?;
-        let (opened, live, is_half) = blocking(move || {
-            if let Some(parent) = dirs.target.parent() {
-                std::fs::create_dir_all(parent).map_err(crate::error::at("make directory", parent))?;
-            }
-            let disk = Disk::open(&dirs, layout, &ignore, reserve)?;
-            end_left(&dirs.state_dir);
-            let cache = Cache::open(&dirs.state_dir.join("blobs"), reserve, room)?;
-            let (live, is_half) = (disk.live(), disk.live().is_none() && disk.last_whole().is_some());
-            Ok((Opened { disk: Arc::new(Mutex::new(disk)), cache: Arc::new(cache) }, live, is_half))
-        })
-        .await?;
-        self.now.live = live;
-        self.now.was_of_use |= is_half;
-        self.now.was_cut_short = Due::of(&self.dirs).was_cut_short();
-        // What became of it while nobody had it open is not known.
-        self.now.astray = true;
-        // An earlier run may have left something.
-        self.now.came_for = Some(Digest([0; 32]));
-        self.keep(want, &opened).await?;
-        self.now.opened = Some(opened.clone());
-        Ok(opened)
-    }
-
-    async fn keep(&mut self, want: &WantedSet, opened: &Opened) -> Result<()> {
-        let (ignore, named) = (Patterns::new(&want.spec.ignore)?, want.spec.owner.clone());
-        let known = self.now.found.clone();
-        let of_secrets = want.spec.key.is_some().then(|| self.dirs.state_dir.clone());
-        let found = opened.with(move |disk| {
-            of_secrets.as_deref().map_or(Ok(()), secrets::note)?;
-            let found = match named {
-                None => None,
-                Some(name) => match (Owners::find(&name), known) {
-                    (Ok(owners), _) => Some((name, owners)),
-                    // Whoever was known a moment ago is: a directory service may be away.
-                    (Err(_), Some((before, owners))) if before == name => Some((name, owners)),
-                    (Err(error), _) => return Err(error),
-                },
-            };
-            disk.keep(ignore, found.as_ref().map_or_else(Owners::default, |(_, owners)| owners.clone()));
-            Ok(found)
-        });
-        self.now.found = found.await?;
-        let ignored = self.now.ignored.replace(want.spec.ignore.clone());
-        // What was a program's is the set's now, or the other way round: nobody has looked at that.
-        self.now.astray |= ignored.is_some_and(|before| before != want.spec.ignore);
-        Ok(())
     }
 
     fn still_wanted(&self, is: impl Fn(&WantedSet) -> bool) -> bool {

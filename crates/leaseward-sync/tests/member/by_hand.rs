@@ -518,19 +518,3 @@ async fn what_was_changed_while_a_machine_was_left_as_it_is_is_seen_at_once_afte
     drifted(&mut world, |said| has(said, "a content")).await;
     assert!(!world.seen[before..].iter().any(|report| report.state == SyncState::Applied), "it said that all is well");
 }
-
-#[tokio::test]
-async fn a_set_follows_its_path_when_a_directory_above_it_is_replaced() {
-    for replaced in ["mv config old; cp -a old config", "mv config old", "rm -r config; mkdir config"] {
-        let mut world = World::new();
-        world.want("app", world.voter.publish(1, &[("a", "1")]));
-        world.applied("app", 1).await;
-        world.at_rest("app").await;
-        assert!(Command::new("sh").args(["-ec", replaced]).current_dir(&world.temp).status().unwrap().success());
-        world.keep("app", |spec| spec.scan_each_ms = 50);
-        world.until_file("app/a", "1").await;
-        world.want("app", world.voter.publish(2, &[("a", "2")]));
-        world.applied("app", 2).await;
-        assert_eq!(world.read("app/a"), "2", "{replaced}");
-    }
-}

@@ -356,3 +356,30 @@ fn directories_that_their_owner_may_not_change_go_along_with_what_is_in_them() {
     assert!(!machine.path("cache/deep/z").exists());
     assert_eq!(["", "ours", "cache", "cache/deep"].map(mode), [0o555; 4]);
 }
+
+#[test]
+fn a_version_that_would_leave_a_programs_files_behind_is_refused() {
+    let is_root = rustix::process::geteuid().is_root();
+    for (mode, of_another_user, left) in [(0o000, false, "cache/deep is"), (0o755, true, "cache/deep/y is")] {
+        if of_another_user && !is_root {
+            eprintln!("left out: a directory of another user, which only root can make");
+            continue;
+        }
+        let (machine, two) = machine();
+        let deep = machine.path("cache/deep");
+        let give = |user, mode| {
+            std::os::unix::fs::chown(&deep, Some(user).filter(|_| of_another_user), None).unwrap();
+            fs::set_permissions(&deep, fs::Permissions::from_mode(mode)).unwrap();
+        };
+        give(12345, mode);
+        by_the_modes(|| {
+            let (mut applier, _no_links) = (machine.open(), NoLinks::now());
+            ignoring(&mut applier);
+            let refused = put(&mut applier, 2, &two).unwrap_err();
+            assert!(refused.code() == "LW0805" && refused.to_string().contains(left), "{refused}");
+            give(0, 0o755);
+            put(&mut applier, 2, &two).unwrap();
+        });
+        assert_eq!(["cache/deep/y", "kept.db"].map(|path| read(machine.path(path))), ["old"; 2]);
+    }
+}

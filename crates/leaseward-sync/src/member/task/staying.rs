@@ -74,7 +74,7 @@ impl SetTask {
     pub(super) async fn look_after_what_stays(&mut self, want: &WantedSet, deep: bool) {
         let live = self.now.live.or(self.now.stays.half);
         let (Some(opened), Some(live)) = (self.now.opened.clone(), live) else { return };
-        if want.live.is_none() || self.now.stays.is_nobodys {
+        if want.live.is_none() || self.now.stays.is_nobodys || self.has_moved().await {
             return;
         }
         self.listen(&opened).await;

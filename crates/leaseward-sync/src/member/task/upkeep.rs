@@ -53,11 +53,6 @@ impl SetTask {
         if self.now.settled != Some(goal) {
             return Ok(());
         }
-        let target = self.dirs.target.clone();
-        if !opened.with(move |disk| Ok(disk.is_at(&target))).await? {
-            // What stands where it was is nobody's to put right: the next attempt opens it where it is.
-            return Ok(());
-        }
         // Before the look, so that what is changed meanwhile is heard.
         self.listen(&opened).await;
         self.now.astray = true;
@@ -85,7 +80,8 @@ impl SetTask {
         }
         if self.now.is_given_away && drifts.iter().all(|drift| drift.kind == DriftKind::Owner) {
             // The policy is to be as true as a version.
-            return self.repair(want, goal, &opened).await;
+            let told = self.told(&drifts).await;
+            return self.repair_or_say(want, goal, &opened, (&told, drifts.len() as u64)).await;
         }
         tracing::warn!(set = %self.set, files = drifts.len(), first = %drifts[0].path, "files were changed by hand");
         if want.spec.drift != DriftRule::Repair && !deep {
@@ -104,14 +100,25 @@ impl SetTask {
                 self.report(self.drifted(None, &told, all)).await;
                 return Err(Error::Changed { path: self.dirs.target.clone() }.into());
             }
-            let repaired = self.repair(want, goal, &opened).await;
-            if let Err(Failure::Local(error)) = &repaired {
-                self.now.not_repaired = Some(format!("not put right: {}: {error}", error.code()));
-                self.report(self.drifted(None, &told, all)).await;
-            }
-            repaired?;
+            self.repair_or_say(want, goal, &opened, (&told, all)).await?;
         }
         Ok(())
+    }
+
+    /// Puts differences right, or says them with why that failed.
+    async fn repair_or_say(
+        &mut self,
+        want: &WantedSet,
+        goal: WantedVersion,
+        opened: &Opened,
+        (told, all): (&[DriftedPath], u64),
+    ) -> Result<(), Failure> {
+        let repaired = self.repair(want, goal, opened).await;
+        if let Err(Failure::Local(error)) = &repaired {
+            self.now.not_repaired = Some(format!("not put right: {}: {error}", error.code()));
+            self.report(self.drifted(None, told, all)).await;
+        }
+        repaired
     }
 
     /// Returns what is said of the first differences, and who was seen at them.
@@ -140,6 +147,9 @@ impl SetTask {
     async fn not_adopted(&self, want: &WantedSet, drifts: &[Drift], opened: &Opened) -> Option<String> {
         if want.spec.drift != DriftRule::Adopt {
             return None;
+        }
+        if want.spec.key.is_some() {
+            return Some("not adopted: the set is encrypted: publish it with its key instead".to_owned());
         }
         if render::is_needed(&want.spec) {
             return Some("not adopted: it is made from what was published: publish its sources instead".to_owned());

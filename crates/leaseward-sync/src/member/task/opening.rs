@@ -1,0 +1,117 @@
+//! Taking a set's directory, and holding it open while its path leads there.
+//!
+//! Must stay true: nothing is switched or put right where the path no longer leads; a live tree that it no longer leads to is given up
+//! only when an operator asks, for whoever mounted something may take it away again; a file system that hangs holds no thread of the runtime.
+
+use std::sync::{Arc, Mutex};
+
+use leaseward_state::config::Digest;
+
+use super::{Due, Now, Opened, SetTask};
+use crate::apply::Leads;
+use crate::error::{Error, Result};
+use crate::member::cache::Cache;
+use crate::member::disk::Disk;
+use crate::member::fetch::{Failure, blocking};
+use crate::member::{WantedSet, resolved, secrets};
+use crate::owner::Owners;
+use crate::patterns::Patterns;
+use crate::program::end_left;
+
+impl SetTask {
+    /// Takes the set's directory from other sets. Who has it open has done so.
+    pub(super) async fn claim(&self) -> Result<(), Failure> {
+        if self.now.opened.is_some() {
+            return Ok(());
+        }
+        let Err(by) = self.claims.take(&self.set, resolved(self.dirs.target.clone()).await) else { return Ok(()) };
+        let is_given_back = !self.wanted.borrow().contains_key(&by);
+        let taken = Error::TargetTaken { path: self.dirs.target.clone(), by: by.to_string() };
+        // Whoever was forgotten a moment ago is about to let go of it: that is nobody's refusal.
+        Err(match is_given_back {
+            true => Failure::Source { why: taken.to_string(), is_answered: false },
+            false => taken.into(),
+        })
+    }
+
+    /// Returns whether the set is open, and its path leads elsewhere: the next attempt says so, or opens it anew.
+    pub(super) async fn has_moved(&self) -> bool {
+        let (Some(opened), target) = (&self.now.opened, self.dirs.target.clone()) else { return false };
+        opened.with(move |disk| Ok(disk.leads(&target))).await.is_ok_and(|leads| leads != Leads::Here)
+    }
+
+    /// Returns the set on its disk, kept as it is wanted.
+    pub(super) async fn open(&mut self, want: &WantedSet) -> Result<Opened> {
+        let layout = want.spec.layout;
+        if let Some(opened) = &self.now.opened {
+            let target = self.dirs.target.clone();
+            let is_asked = self.now.attempt.is_some_and(|last| last != want.attempt);
+            match opened.with(move |disk| Ok((disk.leads(&target), disk.layout() == layout))).await? {
+                (Leads::Here, true) => {
+                    let opened = opened.clone();
+                    self.keep(want, &opened).await?;
+                    return Ok(opened);
+                }
+                (Leads::Astray, _) if !is_asked => {
+                    // It is looked at when it is back.
+                    self.now.astray = true;
+                    return Err(Error::TargetMoved { path: self.dirs.target.clone() });
+                }
+                _ => {}
+            }
+            // The set is kept in another way from now on, or its path leads elsewhere. The lock goes with the old one.
+            let Now { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, .. } =
+                std::mem::take(&mut self.now);
+            // What is live stays so, whether or not it can be kept in the new way.
+            self.now = Now { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, ..Now::default() };
+        }
+        let (dirs, reserve, room) = (self.dirs.clone(), self.reserve, Arc::clone(&self.room));
+        let ignore = Patterns::new(&want.spec.ignore)?;
+        let (opened, live, is_half) = blocking(move || {
+            if let Some(parent) = dirs.target.parent() {
+                std::fs::create_dir_all(parent).map_err(crate::error::at("make directory", parent))?;
+            }
+            let disk = Disk::open(&dirs, layout, &ignore, reserve)?;
+            end_left(&dirs.state_dir);
+            let cache = Cache::open(&dirs.state_dir.join("blobs"), reserve, room)?;
+            let (live, is_half) = (disk.live(), disk.live().is_none() && disk.last_whole().is_some());
+            Ok((Opened { disk: Arc::new(Mutex::new(disk)), cache: Arc::new(cache) }, live, is_half))
+        })
+        .await?;
+        self.now.live = live;
+        self.now.was_of_use |= is_half;
+        self.now.was_cut_short = Due::of(&self.dirs).was_cut_short();
+        // What became of it while nobody had it open is not known.
+        self.now.astray = true;
+        // An earlier run may have left something.
+        self.now.came_for = Some(Digest([0; 32]));
+        self.keep(want, &opened).await?;
+        self.now.opened = Some(opened.clone());
+        Ok(opened)
+    }
+
+    async fn keep(&mut self, want: &WantedSet, opened: &Opened) -> Result<()> {
+        let (ignore, named) = (Patterns::new(&want.spec.ignore)?, want.spec.owner.clone());
+        let known = self.now.found.clone();
+        let of_secrets = want.spec.key.is_some().then(|| self.dirs.state_dir.clone());
+        let found = opened.with(move |disk| {
+            of_secrets.as_deref().map_or(Ok(()), secrets::note)?;
+            let found = match named {
+                None => None,
+                Some(name) => match (Owners::find(&name), known) {
+                    (Ok(owners), _) => Some((name, owners)),
+                    // Whoever was known a moment ago is: a directory service may be away.
+                    (Err(_), Some((before, owners))) if before == name => Some((name, owners)),
+                    (Err(error), _) => return Err(error),
+                },
+            };
+            disk.keep(ignore, found.as_ref().map_or_else(Owners::default, |(_, owners)| owners.clone()));
+            Ok(found)
+        });
+        self.now.found = found.await?;
+        let ignored = self.now.ignored.replace(want.spec.ignore.clone());
+        // What was a program's is the set's now, or the other way round: nobody has looked at that.
+        self.now.astray |= ignored.is_some_and(|before| before != want.spec.ignore);
+        Ok(())
+    }
+}

@@ -1,0 +1,99 @@
+//! What becomes of a set's directory itself, and of those above it.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::process::Command;
+
+use leaseward_state::config::SyncState;
+use leaseward_state::config::spec::{DriftRule, Layout};
+
+use super::script;
+use crate::world::*;
+
+fn sh(world: &World, text: &str) {
+    assert!(Command::new("sh").args(["-ec", text]).current_dir(&world.temp).status().unwrap().success(), "{text}");
+}
+
+/// Returns a member with a first version, who looks often and repairs.
+async fn repairing(layout: Layout) -> World {
+    let mut world = World::new();
+    world.want("app", world.voter.publish(1, &[("a", "1")]));
+    world.keep("app", |spec| (spec.layout, spec.drift, spec.scan_each_ms) = (layout, DriftRule::Repair, 50));
+    world.applied("app", 1).await;
+    if layout == Layout::Tree {
+        world.at_rest("app").await;
+    }
+    world
+}
+
+async fn says_that_it_moved(world: &mut World) {
+    world
+        .until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if why.contains("no longer leads")))
+        .await;
+}
+
+#[tokio::test]
+async fn a_set_whose_directory_is_removed_is_made_anew() {
+    for (layout, removed) in [(Layout::Tree, "config"), (Layout::Files, "config"), (Layout::Files, "config/app")] {
+        let mut world = repairing(layout).await;
+        sh(&world, &format!("mv {removed} gone; until rm -rf gone; do :; done"));
+        world.until_file("app/a", "1").await;
+        world.want("app", world.voter.publish(2, &[("a", "2")]));
+        world.applied("app", 2).await;
+        assert_eq!(world.read("app/a"), "2", "{layout:?}: {removed}");
+    }
+}
+
+#[tokio::test]
+async fn a_set_whose_path_leads_elsewhere_says_so_until_that_is_undone_or_an_operator_takes_the_new_place() {
+    for is_undone in [true, false] {
+        let mut world = repairing(Layout::Tree).await;
+        sh(&world, "mv config old; mkdir config; echo by hand > old/app/a");
+        says_that_it_moved(&mut world).await;
+        world.want("app", world.voter.publish(2, &[("a", "2")]));
+        assert!(world.rejected(2).await.contains("no longer leads"));
+        assert_eq!(fs::read_to_string(world.temp.path().join("old/app/a")).unwrap(), "by hand\n");
+        match is_undone {
+            true => sh(&world, "rmdir config; mv old config"),
+            false => world.order("app", |wanted| wanted.attempt = 1),
+        }
+        world.applied("app", 2).await;
+        assert_eq!(world.read("app/a"), "2");
+    }
+}
+
+#[tokio::test]
+async fn no_version_is_called_live_where_the_path_led_before_its_check() {
+    let mut world = repairing(Layout::Tree).await;
+    let temp = world.temp.path().display().to_string();
+    let check = script(&format!(": {{tree}}; cd {temp}; mv config old; mkdir config"));
+    let two = world.voter.publish(2, &[("a", "2")]);
+    world.keep("app", |spec| (spec.check, spec.scan_each_ms) = (check, 600_000));
+    world.want("app", two);
+    says_that_it_moved(&mut world).await;
+    assert!(world.seen.iter().all(|report| report.applied < 2), "{:?}", world.story());
+}
+
+#[tokio::test]
+async fn an_owner_that_cannot_be_had_is_said() {
+    let mut world = repairing(Layout::Tree).await;
+    // An ordinary user fails at the owner, and root at the check.
+    world.keep("app", |spec| (spec.owner, spec.check) = (Some("12345".into()), script(": {tree}; false")));
+    let is_said = |state: &SyncState| matches!(state, SyncState::Drifted { paths, .. } if format!("{paths:?}").contains("not put right"));
+    world.until(|report| is_said(&report.state)).await;
+}
+
+#[tokio::test]
+async fn the_owner_of_the_directory_itself_is_watched() {
+    if !rustix::process::geteuid().is_root() {
+        return eprintln!("left out: only root gives a directory away");
+    }
+    let mut world = repairing(Layout::Tree).await;
+    world.keep("app", |spec| spec.owner = Some("root".into()));
+    world.until(|report| report.terms.owner.is_some() && report.state == SyncState::Applied).await;
+    world.at_rest("app").await;
+    chown(world.path("app"), Some(12345), None).unwrap();
+    world.until(|report| matches!(report.state, SyncState::Drifted { .. })).await;
+    world.applied("app", 1).await;
+    assert_eq!(fs::metadata(world.path("app")).unwrap().uid(), 0);
+}
