@@ -92,7 +92,7 @@ async fn a_request_to_put_things_right_outlasts_a_policy_that_comes_in_between()
     fs::write(&gate, "").and_then(|()| fs::remove_file(&checked)).expect("it was checked");
     lab.works(&["config", "sync", "app", "--no-wait"]);
     lab.until("the repair is checked", async |_| Some(checked.exists()), true).await;
-    lab.works(&["config", "policy", "app", "check.command=[\"true\"]"]);
+    lab.works(&["config", "policy", "app", "check.command=[\"true\", \"{tree}\"]"]);
     let mode = async |lab: &Lab| fs::read_to_string(lab.set_dir(0, "app").join("mode")).ok();
     lab.until("it is put right", mode, "plain".to_owned()).await;
 }
