@@ -35,6 +35,7 @@ use crate::limits::{DRIFTS_MAX, RESERVE_BYTES};
 use crate::manifest::{check, encode};
 use crate::owner::{Owner, Owners};
 use crate::patterns::Patterns;
+use crate::place::{Leads, identity};
 use crate::space;
 use crate::tables::DigestMap;
 use crate::{Applied, BlobStore, SetDirs, Space, digest_of, frame};
@@ -53,6 +54,8 @@ const LEFT: &str = "left";
 #[derive(Debug)]
 pub struct InPlace {
     target: PathBuf,
+    /// The [`identity`] of the directory above it, when it was opened.
+    above: Option<(u64, u64)>,
     state_dir: Dir,
     live: Option<(u64, Manifest)>,
     ready: Option<Ready>,
@@ -112,6 +115,7 @@ impl InPlace {
         let target = dirs.target.canonicalize().map_err(at("find", &dirs.target))?;
         let state_dir = Dir::open(&dirs.state_dir)?;
         let mut this = Self {
+            above: target.parent().and_then(identity),
             target,
             state_dir,
             live: None,
@@ -233,6 +237,16 @@ impl InPlace {
     #[must_use]
     pub fn target(&self) -> &Path {
         &self.target
+    }
+
+    /// Returns where the path that the set was opened by leads now. Files are found by their paths each time, in whichever directory is there.
+    pub(crate) fn leads(&self, target: &Path) -> Leads {
+        let is_gone = matches!(self.target.try_exists(), Ok(false));
+        if !is_gone && identity(target) == identity(&self.target) {
+            return Leads::Here;
+        }
+        let is_removed = is_gone && self.target.parent().and_then(identity) == self.above;
+        if is_removed || self.live.is_none() { Leads::Anew } else { Leads::Astray }
     }
 
     /// Returns how the files of the live version differ from it. Other files in the directory are none of ours.

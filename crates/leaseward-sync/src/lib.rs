@@ -25,6 +25,7 @@ pub mod pace;
 mod parallel;
 pub mod patch;
 pub mod patterns;
+mod place;
 mod program;
 mod render;
 pub mod rollout;

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::io::ErrorKind::PermissionDenied;
+use std::path::{Path, PathBuf};
 
 use leaseward_state::config::{Manifest, ManifestNode};
 use rustix::fs::{Access, AtFlags, Stat, accessat};
@@ -51,6 +52,35 @@ pub(super) struct Carried {
     refused: BTreeSet<Key>,
     /// Files that had other names before, with how they looked then and look with one more: one of the others may be the set's.
     relinked: Vec<(Stamp, Stamp)>,
+}
+
+/// What could not be taken along, with whose it and its directory were, and their modes.
+#[derive(Debug)]
+pub(super) struct Stuck {
+    path: PathBuf,
+    rights: [Option<(u32, u32, u32)>; 2],
+}
+
+impl Stuck {
+    /// Returns what a switch failed for, if it was that.
+    pub(super) fn of(error: &Error) -> Option<Self> {
+        let Error::NotCarried { path } = error else { return None };
+        Some(Self { path: path.clone(), rights: Self::rights(path) })
+    }
+
+    /// Refuses as the switch did, unless somebody has changed something about it.
+    pub(super) fn refuse_again(&self, target: &Path, ignore: &Patterns) -> Result<()> {
+        let is_ignored = self.path.strip_prefix(target).is_ok_and(|path| ignore.ignores(&path.to_string_lossy()));
+        match is_ignored && self.rights[0].is_some() && Self::rights(&self.path) == self.rights {
+            true => Err(Error::NotCarried { path: self.path.clone() }),
+            false => Ok(()),
+        }
+    }
+
+    fn rights(path: &Path) -> [Option<(u32, u32, u32)>; 2] {
+        let of = |path| rustix::fs::lstat(path).ok().map(|stat| (stat.st_uid, stat.st_gid, stat.st_mode));
+        [of(path), path.parent().and_then(of)]
+    }
 }
 
 impl Carried {

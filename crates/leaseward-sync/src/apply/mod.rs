@@ -52,6 +52,7 @@ use crate::limits::{AHEAD_FILES_MIN, RESERVE_BYTES};
 use crate::manifest::{check, encode};
 use crate::owner::Owners;
 use crate::patterns::Patterns;
+use crate::place::{Leads, identity};
 use crate::space::Space;
 use crate::writeback::Writeback;
 use crate::{BlobStore, Scanned, Spelled, digest_of};
@@ -108,6 +109,8 @@ pub struct Applier {
     unfinished: Option<Vec<Stamp>>,
     /// What programs wrote themselves, which the tree that was live before has, too.
     carried: Option<carry::Carried>,
+    /// What the last switch was refused for, as it would have stayed behind.
+    stuck: Option<carry::Stuck>,
     steps: Steps,
     _lock: Lock,
 }
@@ -143,17 +146,6 @@ impl Names {
         let ours = |suffix| format!(".{live}.leaseward-{suffix}");
         Ok(Self { live: live.to_owned(), next: ours("next"), previous: ours("prev"), gone: ours("gone") })
     }
-}
-
-/// Where the path of an open set leads: a directory above it may have been replaced, mounted over or unmounted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Leads {
-    /// To what is open.
-    Here,
-    /// Elsewhere, and nothing is left behind: the set can be opened anew.
-    Anew,
-    /// Elsewhere, while the live tree stands where it stood, with what programs wrote. That may be undone.
-    Astray,
 }
 
 fn above(target: &Path) -> &Path {
@@ -200,6 +192,7 @@ impl Applier {
             planned: None,
             unfinished: None,
             carried: None,
+            stuck: None,
             steps,
             _lock: lock,
         };
@@ -408,6 +401,8 @@ impl Applier {
             return Ok(());
         }
         self.ready = None;
+        // Now and not at the switch, for which a machine may leave its load balancer.
+        self.stuck.as_ref().map_or(Ok(()), |stuck| stuck.refuse_again(&self.target(), &self.ignore))?;
         self.finish_if_possible()?;
         let outcome = self.build(wanted, manifest, source);
         self.cleaned_up(outcome)
@@ -426,6 +421,7 @@ impl Applier {
     /// [`Applier::stage`] looks at every file.
     pub fn switch(&mut self) -> Result<Applied> {
         let outcome = self.switch_to_ready();
+        self.stuck = outcome.as_ref().err().and_then(carry::Stuck::of);
         self.cleaned_up(outcome)
     }
 
@@ -496,11 +492,9 @@ impl Applier {
 
     /// Returns where the path that the set was opened by leads now.
     pub(crate) fn leads(&self, target: &Path) -> Leads {
-        let Ok(own) = self.parent.own_stat() else { return Leads::Anew };
-        let is_it =
-            |path: &Path| rustix::fs::stat(path).is_ok_and(|now| (now.st_dev, now.st_ino) == (own.st_dev, own.st_ino));
-        match is_it(above(target)) {
-            true if is_it(self.parent.path()) => Leads::Here,
+        let Ok(own) = self.parent.own_stat().map(|own| Some((own.st_dev, own.st_ino))) else { return Leads::Anew };
+        match identity(above(target)) == own {
+            true if identity(self.parent.path()) == own => Leads::Here,
             false if self.target_is_ours().unwrap_or(false) => Leads::Astray,
             _ => Leads::Anew,
         }

@@ -8,11 +8,12 @@ use leaseward_state::config::{Digest, Manifest};
 
 use super::cache::Cache;
 use super::hear::{Heeded, Watched};
-use crate::apply::{Applied, Applier, Drift, Leads, Live, Needs, SetDirs, Source};
+use crate::apply::{Applied, Applier, Drift, Live, Needs, SetDirs, Source};
 use crate::error::{Error, Result};
 use crate::inplace::whole;
 use crate::owner::Owners;
 use crate::patterns::Patterns;
+use crate::place::Leads;
 use crate::{InPlace, Scanned, Spelled};
 
 /// A set that is open.
@@ -66,12 +67,11 @@ impl Disk {
         }
     }
 
-    /// Returns where the path that it was opened by leads. Single files are found by that path each time, if their directory is there.
+    /// Returns where the path that it was opened by leads.
     pub(crate) fn leads(&self, target: &Path) -> Leads {
         match self {
             Self::Tree(disk) => disk.leads(target),
-            Self::Files(disk) if matches!(disk.target().try_exists(), Ok(false)) => Leads::Anew,
-            Self::Files(_) => Leads::Here,
+            Self::Files(disk) => disk.leads(target),
         }
     }
 

@@ -185,7 +185,7 @@ impl SetTask {
             let want = self.wanted.borrow_and_update().get(&self.set).cloned();
             let mut again = None;
             let mut look = None;
-            let mut is_refused = false;
+            let (mut is_refused, mut had_moved) = (false, false);
             if want.is_none() {
                 // Who forgot the set forgot what was said of it, too, and nobody looks at it until it is wanted again.
                 (self.now.last, self.now.settled, self.now.astray) = (None, None, true);
@@ -224,7 +224,7 @@ impl SetTask {
                         }
                         answered = Some(want.attempt);
                         // Where it is disabled, somebody may put files there.
-                        let looks = want.live.is_some() || want.staged.is_none() && self.has_nothing();
+                        let looks = want.live.is_some() || want.staged.is_none() && self.has_nothing().await;
                         look = looks.then(|| Duration::from_millis(want.spec.scan_each_ms));
                         self.drop_unwanted(want).await;
                         self.put_down().await;
@@ -237,6 +237,7 @@ impl SetTask {
                         self.now.has_failed = true;
                         self.failed(want, &failure).await;
                         is_refused = matches!(failure, Failure::Local(_));
+                        had_moved = matches!(failure, Failure::Local(Error::TargetMoved { .. }));
                         if is_refused || self.now.was_cut_short {
                             self.look_after_what_stays(want, asked && is_refused).await;
                             // Otherwise it was called off, and is for the next attempt.
@@ -271,7 +272,7 @@ impl SetTask {
                     Waited::Ended => return,
                     Waited::Look => {
                         let Some(want) = &want else { break };
-                        if self.has_moved().await {
+                        if had_moved || self.has_moved().await {
                             self.now.heard.store(false, Ordering::Relaxed);
                             break;
                         }
@@ -353,7 +354,7 @@ impl SetTask {
                 }
             }
             // Nobody waits for a version here, but nobody serves with nothing.
-            if want.spec.drain != DrainRule::Never && self.has_nothing() {
+            if want.spec.drain != DrainRule::Never && self.has_nothing().await {
                 self.end_turn();
                 self.lack();
             } else {

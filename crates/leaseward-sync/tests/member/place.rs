@@ -7,6 +7,8 @@ use std::process::Command;
 use leaseward_state::config::SyncState;
 use leaseward_state::config::spec::{DriftRule, Layout};
 
+use leaseward_sync::member::MemberConfig;
+
 use super::script;
 use crate::world::*;
 
@@ -34,7 +36,7 @@ async fn says_that_it_moved(world: &mut World) {
 
 #[tokio::test]
 async fn a_set_whose_directory_is_removed_is_made_anew() {
-    for (layout, removed) in [(Layout::Tree, "config"), (Layout::Files, "config"), (Layout::Files, "config/app")] {
+    for (layout, removed) in [(Layout::Tree, "config"), (Layout::Files, "config/app")] {
         let mut world = repairing(layout).await;
         sh(&world, &format!("mv {removed} gone; until rm -rf gone; do :; done"));
         world.until_file("app/a", "1").await;
@@ -46,8 +48,10 @@ async fn a_set_whose_directory_is_removed_is_made_anew() {
 
 #[tokio::test]
 async fn a_set_whose_path_leads_elsewhere_says_so_until_that_is_undone_or_an_operator_takes_the_new_place() {
-    for is_undone in [true, false] {
-        let mut world = repairing(Layout::Tree).await;
+    for (layout, is_undone) in
+        [Layout::Tree, Layout::Files].into_iter().flat_map(|layout| [(layout, true), (layout, false)])
+    {
+        let mut world = repairing(layout).await;
         sh(&world, "mv config old; mkdir config; echo by hand > old/app/a");
         says_that_it_moved(&mut world).await;
         world.want("app", world.voter.publish(2, &[("a", "2")]));
@@ -96,4 +100,21 @@ async fn the_owner_of_the_directory_itself_is_watched() {
     world.until(|report| matches!(report.state, SyncState::Drifted { .. })).await;
     world.applied("app", 1).await;
     assert_eq!(fs::metadata(world.path("app")).unwrap().uid(), 0);
+}
+
+#[tokio::test]
+async fn a_set_that_takes_a_new_place_has_it_for_itself() {
+    let mut world = World::new();
+    world.stop().await;
+    sh(&world, "mkdir a b; ln -s a link");
+    let targets = [("app", "link/app"), ("inner", "b/app/inner")];
+    let targets = targets.map(|(name, path)| (set(name), world.temp.path().join(path))).into();
+    world.start_with(MemberConfig { targets, ..world.config() });
+    world.want("app", world.voter.publish(1, &[("a", "1")]));
+    world.applied("app", 1).await;
+    sh(&world, "ln -sfn b link");
+    world.order("app", |wanted| wanted.attempt = 1);
+    world.until(|report| report.terms.attempt == 1 && report.state == SyncState::Applied).await;
+    world.want("inner", world.voter.publish(2, &[("b", "1")]));
+    assert!(world.rejected(2).await.contains("directory of set app"));
 }

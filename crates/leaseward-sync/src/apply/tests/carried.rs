@@ -375,8 +375,12 @@ fn a_version_that_would_leave_a_programs_files_behind_is_refused() {
         by_the_modes(|| {
             let (mut applier, _no_links) = (machine.open(), NoLinks::now());
             ignoring(&mut applier);
-            let refused = put(&mut applier, 2, &two).unwrap_err();
-            assert!(refused.code() == "LW0805" && refused.to_string().contains(left), "{refused}");
+            let stage = |applier: &mut Applier| applier.stage(2, &two.manifest, &mut |digest| two.give(digest));
+            stage(&mut applier).unwrap();
+            // The second time no machine leaves its load balancer for it.
+            for refused in [applier.switch().unwrap_err(), stage(&mut applier).unwrap_err()] {
+                assert!(refused.code() == "LW0805" && refused.to_string().contains(left), "{refused}");
+            }
             give(0, 0o755);
             put(&mut applier, 2, &two).unwrap();
         });

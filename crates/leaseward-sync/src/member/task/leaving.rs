@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::SetTask;
 use super::due::Due;
 use crate::limits::REPAIR_PAUSE_MAX;
+use crate::member::fetch::blocking;
 use crate::member::{Wanted, WantedSet, WantedVersion, inside};
 
 impl SetTask {
@@ -107,8 +108,9 @@ impl SetTask {
     }
 
     /// Returns whether no version is live, and nobody has put anything else there.
-    pub(super) fn has_nothing(&self) -> bool {
-        self.now.live.is_none() && inside(&self.dirs.target).next().is_none()
+    pub(super) async fn has_nothing(&self) -> bool {
+        let target = self.dirs.target.clone();
+        self.now.live.is_none() && blocking(move || Ok(inside(&target).next().is_none())).await.unwrap_or(true)
     }
 
     pub(super) fn come_back_if_of_use(&mut self) {

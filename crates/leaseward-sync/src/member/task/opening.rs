@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use leaseward_state::config::Digest;
 
 use super::{Due, Now, Opened, SetTask};
-use crate::apply::Leads;
 use crate::error::{Error, Result};
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
@@ -16,6 +15,7 @@ use crate::member::fetch::{Failure, blocking};
 use crate::member::{WantedSet, resolved, secrets};
 use crate::owner::Owners;
 use crate::patterns::Patterns;
+use crate::place::Leads;
 use crate::program::end_left;
 
 impl SetTask {
@@ -41,7 +41,7 @@ impl SetTask {
     }
 
     /// Returns the set on its disk, kept as it is wanted.
-    pub(super) async fn open(&mut self, want: &WantedSet) -> Result<Opened> {
+    pub(super) async fn open(&mut self, want: &WantedSet) -> Result<Opened, Failure> {
         let layout = want.spec.layout;
         if let Some(opened) = &self.now.opened {
             let target = self.dirs.target.clone();
@@ -55,7 +55,7 @@ impl SetTask {
                 (Leads::Astray, _) if !is_asked => {
                     // It is looked at when it is back.
                     self.now.astray = true;
-                    return Err(Error::TargetMoved { path: self.dirs.target.clone() });
+                    return Err(Error::TargetMoved { path: self.dirs.target.clone() }.into());
                 }
                 _ => {}
             }
@@ -64,6 +64,7 @@ impl SetTask {
                 std::mem::take(&mut self.now);
             // What is live stays so, whether or not it can be kept in the new way.
             self.now = Now { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, ..Now::default() };
+            self.claim().await?;
         }
         let (dirs, reserve, room) = (self.dirs.clone(), self.reserve, Arc::clone(&self.room));
         let ignore = Patterns::new(&want.spec.ignore)?;

@@ -86,7 +86,7 @@ impl SetTask {
     pub(super) async fn report(&mut self, state: SyncState) {
         let applied = self.now.live.map_or(0, |live| live.version);
         // Where it is disabled, an operator answers for what stands there.
-        let has = state == SyncState::Disabled && !self.has_nothing() || self.is_of_use();
+        let has = state == SyncState::Disabled && !self.has_nothing().await || self.is_of_use();
         self.gate.has_version(&self.set, has);
         let report = Report { set: self.set.clone(), applied, state, terms: self.terms.clone() };
         if self.now.last.as_ref() != Some(&report) {

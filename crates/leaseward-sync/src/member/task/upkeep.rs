@@ -194,7 +194,7 @@ impl SetTask {
         if !self.stage(want, &prepared, opened).await? {
             return Ok(());
         }
-        let switched = match !self.drains(want) || self.leave_for(goal, want).await {
+        let switched = match !self.has_moved().await && (!self.drains(want) || self.leave_for(goal, want).await) {
             true => self.switch_or_again(want, goal, opened).await,
             false => Ok(Outcome::Superseded),
         };
