@@ -542,6 +542,6 @@ async fn each_set_of_one_commit_that_members_refuse_is_named() {
         lab.works(&["config", "policy", set, "templates=true"]);
     }
     let (code, _, why) = lab.run(&["config", "publish", "one", "--from", from, "--also", &format!("two={from}")]);
-    let is_named = |set: &str| why.lines().any(|line| line.contains("LW0") && line.contains(set));
+    let is_named = |set: &str| why.lines().any(|line| line.contains("LW0") && line.contains(&format!(" {set} v1")));
     assert!(code == Some(1) && is_named("one") && is_named("two"), "{why}");
 }

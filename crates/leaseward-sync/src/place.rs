@@ -2,7 +2,7 @@
 //!
 //! Must stay true: files that are only hidden are never taken for gone; whoever mounted something over them may take it away again.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Where the path of an open set leads: a directory above it may have been replaced, mounted over or unmounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,4 +18,14 @@ pub(crate) enum Leads {
 /// Returns the device and the inode that a path leads to, over links too.
 pub(crate) fn identity(path: &Path) -> Option<(u64, u64)> {
     rustix::fs::stat(path).ok().map(|found| (found.st_dev, found.st_ino))
+}
+
+/// Returns a target with the links above it followed, as far as they are there.
+pub(crate) async fn resolved(target: PathBuf) -> PathBuf {
+    let given = target.clone();
+    let found = tokio::task::spawn_blocking(move || {
+        let by = |above: &Path| Some(above.canonicalize().ok()?.join(target.strip_prefix(above).ok()?));
+        target.ancestors().skip(1).find_map(by)
+    });
+    found.await.ok().flatten().unwrap_or(given)
 }

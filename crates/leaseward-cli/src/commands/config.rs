@@ -2,6 +2,7 @@
 
 mod contents;
 mod copies;
+mod edit;
 mod files;
 mod keeping;
 mod monitor;
@@ -62,7 +63,7 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
         ConfigCommand::Get { set, path, version, key } => files::get(session, &set, path, version, key).await?,
         ConfigCommand::Publish(arguments) => files::publish(session, arguments).await?,
         ConfigCommand::Put(arguments) => files::put(session, arguments).await?,
-        ConfigCommand::Edit { set, path, key, message } => files::edit(session, &set, &path, key, message).await?,
+        ConfigCommand::Edit { set, path, key, message } => edit::edit(session, &set, &path, key, message).await?,
         ConfigCommand::Diff { set, from, to } => return files::diff(session, &set, from, to).await,
         ConfigCommand::Pull { set, to, tar, version, key } => {
             copies::pull(session, &set, to, tar, version, key).await?;

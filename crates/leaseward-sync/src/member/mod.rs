@@ -37,6 +37,7 @@ use self::task::{Due, Now, SetTask};
 use crate::apply::{SetDirs, is_record};
 use crate::inplace::LIVE;
 use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES, RESOLVED_WITHIN};
+use crate::place::resolved;
 use crate::secret::Keys;
 use crate::template::{Facts, Filler};
 
@@ -403,16 +404,6 @@ async fn run(
     }
     drop(copy);
     while tasks.join_next().await.is_some() {}
-}
-
-/// Returns a target with the links above it followed, as far as they are there.
-async fn resolved(target: PathBuf) -> PathBuf {
-    let given = target.clone();
-    let found = tokio::task::spawn_blocking(move || {
-        let by = |above: &Path| Some(above.canonicalize().ok()?.join(target.strip_prefix(above).ok()?));
-        target.ancestors().skip(1).find_map(by)
-    });
-    found.await.ok().flatten().unwrap_or(given)
 }
 
 /// Which set has which directory of this machine.

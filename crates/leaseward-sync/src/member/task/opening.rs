@@ -12,10 +12,10 @@ use crate::error::{Error, Result};
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
 use crate::member::fetch::{Failure, blocking};
-use crate::member::{WantedSet, resolved, secrets};
+use crate::member::{WantedSet, secrets};
 use crate::owner::Owners;
 use crate::patterns::Patterns;
-use crate::place::Leads;
+use crate::place::{Leads, resolved};
 use crate::program::end_left;
 
 impl SetTask {

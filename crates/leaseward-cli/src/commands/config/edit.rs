@@ -1,0 +1,198 @@
+//! One file of a set in somebody's editor.
+//!
+//! Must stay true: it is edited under a lease, and published under that lease's token upon the version that was read, so no update is lost.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use leaseward_http::model::{ChangeFiles, ConfigSet, ConfigVersion, FileKind};
+use leaseward_sync::secret::{Key, is_sealed};
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::signal::ctrl_c;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::contents::{file, key_of};
+use super::files::{change_of, failed, listing, policy, published, small_enough, text_diff};
+use super::sealing::{fits, seal_change, stays_whole};
+use super::{contents, copies, spread};
+use crate::diagnostic::Diagnostic;
+use crate::printer::{self, Output, field, note};
+use crate::route::Route;
+use crate::session::{Session, person};
+use crate::unfinished::private_dir;
+
+/// The time to live of the lease under which a file is edited; it is renewed while the editor is open.
+const EDIT_TTL: &str = "30s";
+const EDIT_RENEWED_EACH: Duration = Duration::from_secs(8);
+
+pub(super) async fn edit(
+    session: &Session,
+    set: &str,
+    path: &str,
+    key: Option<PathBuf>,
+    message: String,
+) -> Result<(), Diagnostic> {
+    let key = key_of(key)?;
+    fits(set, &policy(session, set).await?, key.as_ref())?;
+    if let Some(key) = &key {
+        stays_whole(session, set, key, &[path]).await?;
+    }
+    let named = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
+    let editor = named("VISUAL").or_else(|| named("EDITOR")).unwrap_or_else(|| "vi".into());
+    let api = &session.api;
+    let lease = format!("config-edit/{set}");
+    let (lease_route, _) = (Route::lease(&lease)?, Route::file(set, 0, path)?);
+    let opened: Value =
+        api.call(Method::POST, "/v1/sessions", Some(&json!({ "name": person(), "ttl": EDIT_TTL }))).await?;
+    let id = opened["id"].as_str().or_else(|| opened["session"].as_str()).unwrap_or_default().to_owned();
+    let ask = json!({ "session": id, "holder": person() });
+    let held: Result<Value, Diagnostic> = api.call(Method::PUT, lease_route, Some(&ask)).await;
+    let outcome = match held {
+        Ok(held) => {
+            let token = field(&held, "token");
+            let renewing = api.clone();
+            let renewed = id.clone();
+            let renew = tokio::spawn(async move {
+                loop {
+                    tokio::time::sleep(EDIT_RENEWED_EACH).await;
+                    let ask = json!({ "sessions": [{ "session": renewed }] });
+                    let _: Result<Value, _> = renewing.call(Method::POST, "/v1/leases:renew", Some(&ask)).await;
+                }
+            });
+            let done = edit_held(session, (set, path), key.as_ref(), message, &editor, (&lease, &token)).await;
+            renew.abort();
+            done
+        }
+        Err(error) if error.code == "LW0202" => {
+            Err(error.hint(format!("leaseward lease get {lease}      see who edits this set now")))
+        }
+        Err(error) => Err(error),
+    };
+    let closed = api.call(Method::DELETE, Route::from("/v1/sessions").then(&id), None::<&()>);
+    let _: Result<Value, _> = unless_interrupted(closed).await;
+    // Others may edit meanwhile.
+    let Some(version) = outcome? else { return Ok(()) };
+    if !shows_text(session) {
+        return unless_interrupted(published(session, set, &version)).await;
+    }
+    note!("✓ {set} v{}", version.version);
+    unless_interrupted(spread::everywhere(session, set, version.version)).await
+}
+
+/// Gives up at Ctrl-C, which does not end this program any more once an editor has run.
+async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Diagnostic>>) -> Result<T, Diagnostic> {
+    tokio::select! {
+        done = work => done,
+        Ok(()) = ctrl_c() => Err(Diagnostic::new("LW0104", "interrupted; what was sent may be published").exit(130)),
+    }
+}
+
+/// Returns what a file of a version says; nothing if the version has no such file.
+async fn now(session: &Session, set: &str, version: u64, path: &str) -> Result<Vec<u8>, Diagnostic> {
+    if version == 0 {
+        return Ok(Vec::new());
+    }
+    // That something does not exist may be said of the set, of the version or of the route too: the listing tells.
+    let listing = listing(session, set, version).await?;
+    match listing.entries.iter().find(|entry| entry.path == path) {
+        None => Ok(Vec::new()),
+        Some(entry) if entry.kind == FileKind::File => file(session, set, version, entry).await,
+        Some(_) => Err(Diagnostic::new("LW0104", format!("{path} of {set} v{version} is no file"))
+            .hint(format!("leaseward config get {set}      lists its files"))),
+    }
+}
+
+/// Returns the version that was published, if anything was changed.
+async fn edit_held(
+    session: &Session,
+    (set, path): (&str, &str),
+    key: Option<&Key>,
+    message: String,
+    editor: &str,
+    fence: (&str, &str),
+) -> Result<Option<ConfigVersion>, Diagnostic> {
+    let read: ConfigSet = session.api.get(Route::set(set)?).await?;
+    let mut before = now(session, set, read.version, path).await?;
+    if is_sealed(&before) {
+        let none = || Diagnostic::new("LW0804", format!("{path} is encrypted, and {set} names no key any more"));
+        before = contents::opened(Some(key.ok_or_else(none)?), path, before)?;
+    }
+    // It outlives a terminal that is closed: what was written there is nowhere else.
+    let dir = private_dir()?;
+    let draft = dir.join(Path::new(path).file_name().unwrap_or_default());
+    let done = match copies::write_new(&draft, &before, 0o600) {
+        Ok(()) => edit_draft(session, &read, (path, key), message, editor, (&draft, &before), fence).await,
+        Err(error) => {
+            std::fs::remove_dir_all(&dir).ok();
+            return Err(error);
+        }
+    };
+    let is_written = match std::fs::read(&draft) {
+        Ok(now) => now != before,
+        Err(error) => error.kind() != ErrorKind::NotFound,
+    };
+    match done {
+        Err(error) if is_written => Err(error.hint(format!("what you wrote is kept in {}", draft.display()))),
+        done => {
+            // What cannot be removed is the system's to clean.
+            std::fs::remove_dir_all(&dir).ok();
+            done
+        }
+    }
+}
+
+/// Opens a draft in an editor and publishes what was written.
+async fn edit_draft(
+    session: &Session,
+    read: &ConfigSet,
+    (path, key): (&str, Option<&Key>),
+    message: String,
+    editor: &str,
+    (draft, before): (&Path, &[u8]),
+    (lease, token): (&str, &str),
+) -> Result<Option<ConfigVersion>, Diagnostic> {
+    // Ctrl-C is for the editor alone: if that ends of it, the set is free at once.
+    let _interrupts = signal(SignalKind::interrupt());
+    let script = format!("trap : INT; {editor} \"$1\"");
+    let status = tokio::process::Command::new("sh").args(["-c", &script, "sh"]).arg(draft).status().await;
+    match status {
+        Ok(status) if status.success() => {}
+        Ok(status) => return Err(Diagnostic::new("LW0104", format!("{editor}: {status}; nothing was published"))),
+        Err(error) => return Err(Diagnostic::new("LW0104", format!("{editor}: {error}; nothing was published"))),
+    }
+    let after = std::fs::read(draft).map_err(failed(draft))?;
+    if after == before {
+        note!("nothing was changed");
+        return Ok(None);
+    }
+    let difference = match key {
+        Some(_) => format!("{path} is encrypted, and changes\n"),
+        None => text_diff(path, before, &after),
+    };
+    if shows_text(session) {
+        let shown = printer::try_content(difference.as_bytes());
+        shown.map_err(|error| printer::unwritten(&error).why("nothing was published: nobody saw what changes"))?;
+    } else {
+        note!("{difference}");
+    }
+    let mut change = change_of(path.to_owned(), Some(after), None, false);
+    if let Some(key) = key {
+        seal_change(key, &mut change)?;
+    }
+    let ask = ChangeFiles { parent: Some(read.version), changes: vec![change], author: person(), message };
+    small_enough(&ask)?;
+    let set = &read.name;
+    // The numbers of a set that is made anew begin alike, so its parent tells nothing.
+    if unless_interrupted(session.api.get::<ConfigSet>(Route::set(set)?)).await?.created != read.created {
+        return Err(Diagnostic::new("LW0404", format!("{set} was forgotten and made anew; nothing was published")));
+    }
+    let fence = [("Leaseward-Fence", format!("{lease};{token}"))];
+    let made = session.api.send(Method::POST, Route::set(set)?.then("changes"), Some(&ask), &fence);
+    unless_interrupted(made).await.map(Some)
+}
+/// Returns whether a person reads what is printed, and no program.
+fn shows_text(session: &Session) -> bool {
+    matches!(session.output, Output::Table | Output::Wide)
+}
