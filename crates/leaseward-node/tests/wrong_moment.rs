@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use leaseward_node::{BootInstant, StopMode};
 use leaseward_state::server::HookStep;
+use nix::sys::prctl::set_child_subreaper;
 use rustix::process::Signal;
 use support::around::{at_steps, lines};
 use support::node::{TOKEN, later, order, pay, shell, supervise, words};
@@ -76,25 +77,29 @@ async fn a_shim_whose_agent_died_before_it_began_begins_nothing() {
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
     told["order"]["deadline"] = later().0.into();
     told["order"]["attempt"] = 1.into();
-    for stays in [false, true] {
+    let start_a_shim = |agent_stays: bool| {
         let (mut ours, theirs) = UnixStream::pair().unwrap();
         ours.write_all(format!("x{}\n", told["order"]).as_bytes()).unwrap();
-        let ours = stays.then_some(ours);
+        let ours = agent_stays.then_some(ours);
         let mut shim = Command::new(stage.lab());
         shim.args(["shim", "--"]).stdin(Stdio::from(OwnedFd::from(theirs))).stdout(Stdio::null()).stderr(Stdio::null());
-        let mut child = shim.spawn().unwrap();
-        // The command holds a copy of the shim's end.
-        drop(shim);
-        if stays {
-            wait_for("the server's line", PATIENCE, || (lines(&began).len() == 2).then_some(()));
-        } else {
-            assert!(!child.wait().unwrap().success());
-            assert_eq!(lines(&began).len(), 1, "it runs, and nobody knows");
-        }
-        drop(ours);
-        child.kill().unwrap();
-        child.wait().unwrap();
-    }
+        (ours, shim.spawn().unwrap())
+    };
+    // An init that outlives its shim does so by a moment only, with the server's lock. As our child it stays to be seen.
+    set_child_subreaper(true).unwrap();
+    let (_, mut shim) = start_a_shim(false);
+    let ended = shim.wait().unwrap();
+    set_child_subreaper(false).unwrap();
+    assert!(!ended.success());
+    assert_eq!(lines(&began).len(), 1, "it runs, and nobody knows");
+    let live = fs::read(stage.path().join("run/pay-0.live")).unwrap();
+    let init = serde_json::from_slice::<serde_json::Value>(&live).unwrap()["init"]["pid"].as_u64().unwrap();
+    assert!(!fs::exists(format!("/proc/{init}")).unwrap(), "its init is in the way of the next start");
+
+    let (_ours, mut shim) = start_a_shim(true);
+    wait_for("the line of a server whose agent stays", PATIENCE, || (lines(&began).len() == 2).then_some(()));
+    shim.kill().unwrap();
+    shim.wait().unwrap();
 }
 
 /// Returns the process that guards the hook of this agent.

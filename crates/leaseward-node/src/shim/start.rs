@@ -2,6 +2,7 @@
 //!
 //! Must stay true: in this order. The timer is armed before the first fork; the run is on record before the server's
 //! first instruction, and whoever ordered it lives then; the server's lock is held before its socket is touched.
+//! A beginning that fails leaves no init behind.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -9,9 +10,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
 use std::time::Duration;
 
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, send, setsockopt, socketpair, sockopt};
+use nix::sys::wait::waitpid;
+use nix::unistd::Pid;
 
 use super::Channel;
 use super::exec::{Job, silence_stdin, silence_stdout};
@@ -69,6 +72,7 @@ impl Shim {
             init::run(&theirs, &job, stop.as_ref(), locked && privileged)
         })
         .map_err(|e| format!("fork: {e}"))?;
+        let held_back = HeldBack(Some(Pid::from_raw(pid)));
         drop(theirs);
         let (Some(init_link), Some(signals)) = (ours, signals) else {
             return Err("fork returned twice".to_owned());
@@ -100,6 +104,7 @@ impl Shim {
             return Err("whoever ordered it is gone".to_owned());
         }
         send(init_link.as_raw_fd(), &[GO], MsgFlags::MSG_NOSIGNAL).map_err(|e| format!("let init go: {e}"))?;
+        held_back.has_gone_ahead();
         Ok(Self {
             order,
             status,
@@ -117,6 +122,26 @@ impl Shim {
             kill_at: None,
             lock,
         })
+    }
+}
+
+/// An init that has not been let go. Dropping this ends it and waits for its end: it shares the server's lock, and
+/// left to end by itself it would outlive the shim long enough to have the next start refused.
+struct HeldBack(Option<Pid>);
+
+impl HeldBack {
+    fn has_gone_ahead(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for HeldBack {
+    fn drop(&mut self) {
+        // Our child, and not reaped: the number is nobody else's.
+        if let Some(init) = self.0 {
+            let _ = kill(init, Signal::SIGKILL);
+            let _ = waitpid(init, None);
+        }
     }
 }
 
