@@ -3,6 +3,7 @@
 //! Must stay true: nobody campaigns before a quorum has said that it would vote for it and has lost the leader too
 //! (pre-vote), so a node that was cut off deposes nobody when it returns, and a single cut link deposes nobody at
 //! all. A broken connection to the leader starts the question at once; silence starts it after the election timeout.
+//! A leader that was started again asks at once, and its followers take its word that it is gone.
 //! Left out on purpose: the vote itself, which is openraft's.
 
 use std::collections::BTreeSet;
@@ -105,7 +106,8 @@ impl Heard {
         self.lock().yes_to_other = Some(Instant::now());
     }
 
-    fn lost_connection(&self) {
+    /// Notes that the leader is gone, so that nobody waits out its silence.
+    pub(crate) fn lost_leader(&self) {
         self.lock().lost = true;
         self.changed.notify_waiters();
         self.changed.notify_one();
@@ -133,6 +135,12 @@ impl Heard {
     }
 }
 
+/// Returns whether a node votes beside others. The only voter has nobody to ask, and who has no vote could not campaign.
+pub(crate) fn has_rivals(node: NodeId, membership: &Membership) -> bool {
+    let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().collect();
+    voters.contains(&node) && voters.len() > 1
+}
+
 /// What the election task needs.
 #[derive(Clone)]
 pub(crate) struct Elections {
@@ -146,17 +154,19 @@ pub(crate) struct Elections {
 }
 
 impl Elections {
-    /// Answers another node's pre-vote: would this node vote for it now?
-    pub(crate) fn would_vote(&self, last: Option<LogPosition>) -> bool {
+    /// Answers another node's pre-vote: would this node vote for it now, in that term?
+    pub(crate) fn would_vote(&self, candidate: Option<NodeId>, term: u64, last: Option<LogPosition>) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
+        // It was started again: nobody knows better that it leads no more.
+        let is_own_leader = candidate.is_some() && candidate == metrics.current_leader && term > metrics.current_term;
         if metrics.state == ServerState::Leader {
             // A leader that a quorum still follows is no reason for an election.
             let patience = self.timing.election_min.as_millis() as u64;
             if metrics.millis_since_quorum_ack.is_some_and(|millis| millis < patience) {
                 return false;
             }
-        } else if !self.has_lost_leader() {
+        } else if !is_own_leader && !self.has_lost_leader() {
             return false;
         }
         let up_to_date = last >= self.log.last();
@@ -286,7 +296,7 @@ impl Elections {
             };
             let Ok(connection) = self.links.connection(leader, &address, Purpose::Control).await else {
                 // It answers nobody, or only us: the question of the pre-vote tells.
-                self.heard.lost_connection();
+                self.heard.lost_leader();
                 sleep(Duration::from_millis(50)).await;
                 continue;
             };
@@ -295,7 +305,7 @@ impl Elections {
                     // A living leader takes a new connection at once.
                     if self.links.connection(leader, &address, Purpose::Control).await.is_err() {
                         debug!(leader, "the connection to the leader broke");
-                        self.heard.lost_connection();
+                        self.heard.lost_leader();
                     }
                 }
                 changed = changed_leader(&mut metrics, leader) => if !changed { return },

@@ -150,6 +150,15 @@ impl LogStore {
         self.promise.clone()
     }
 
+    /// Has the core that is about to start find this node not elected, if it led when it ended. Returns whether it did.
+    ///
+    /// openraft would let it lead on in its term. If its disk lost entries that a follower has and nobody knew to be committed, it
+    /// would write others under the same positions, and that follower would apply its own (`docs/notes/0004-restarted-leader.md`).
+    pub(crate) fn resign(&self, node: NodeId) -> bool {
+        let mut index = self.lock();
+        index.vote.as_mut().filter(|vote| vote.node == node).is_some_and(|vote| std::mem::take(&mut vote.committed))
+    }
+
     /// Returns for how long entries have been waiting for the disk; zero if none wait.
     #[must_use]
     pub fn waits_for_disk(&self) -> Duration {

@@ -10,7 +10,7 @@ use crate::types::Raft;
 /// Publishes the term in which this node leads, from the moment on at which everything that was in the log when it
 /// began to lead is applied.
 ///
-/// Waiting for the new leader's own first entry is not enough: a leader that is started again in its own term leads
+/// Waiting for the new leader's own first entry is not enough: the only voter, started again, leads on in its term
 /// without a new one, and its log may hold the end of a session that it proposed before, not yet applied. It must
 /// not answer that session's renewals (rule R2).
 pub(crate) async fn follow(raft: Raft, reign: watch::Sender<Option<Term>>) {

@@ -25,7 +25,7 @@ use crate::blobs::Blobs;
 use crate::clock::{GrantClock, KernelClock};
 use crate::cluster_time::ClusterTime;
 use crate::confirm::{Confirmer, Rounds};
-use crate::election::{Elections, Heard};
+use crate::election::{self, Elections, Heard};
 use crate::freshness::Freshness;
 use crate::housekeeping;
 use crate::identity::{DataDir, Identity, IdentityError};
@@ -442,7 +442,10 @@ impl Shared {
     }
 
     async fn start_core(self: Arc<Self>, opened: Opened, clock: Arc<dyn GrantClock>, bootstrap: bool) {
-        let Opened { log, machine, .. } = opened;
+        let Opened { log, machine, membership } = opened;
+        if election::has_rivals(self.identity.node, &membership) && log.resign(self.identity.node) {
+            self.heard.lost_leader();
+        }
         let heartbeat = self.settings.timing.heartbeat.as_millis() as u64;
         let config = Config {
             cluster_name: "leaseward".into(),

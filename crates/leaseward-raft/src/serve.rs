@@ -210,7 +210,7 @@ impl Shared {
                 self.append(core, vote, previous, entries, committed).await
             }
             Ask::Vote { vote, last } => vote_answer(core, vote, last).await,
-            Ask::PreVote { last, .. } => Answer::Yes(core.elections.would_vote(last)),
+            Ask::PreVote { term, last } => Answer::Yes(core.elections.would_vote(from.node, term, last)),
             Ask::Confirm { vote, acknowledged, renewed } => {
                 self.memory.learn(&acknowledged);
                 self.heard.vote(&vote);

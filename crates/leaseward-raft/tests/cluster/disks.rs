@@ -5,9 +5,10 @@ use std::time::Duration;
 use leaseward_raft::net::wire::{Answer, Ask, MemberChange};
 use leaseward_raft::{Replica, Settings};
 use leaseward_state::Reply;
+use leaseward_state::propose::Propose;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::nodes::{Cluster, PATIENCE, acquire, eventually, open_session, put_server};
+use crate::nodes::{Cluster, PATIENCE, acquire, eventually, open, open_session, put_server};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everything_survives_a_restart_of_all_nodes_and_logs_are_purged() {
@@ -178,7 +179,66 @@ async fn remembered(cluster: &Cluster, node: usize, of: usize) -> Option<u64> {
     }
 }
 
-/// A leader that comes back in its own term with a shorter log would write other entries under the same positions.
+/// Nobody remembers what was never committed, so the leader is not kept out. In its old term it would write another entry under the
+/// same position, and the follower would take the one that it has for it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_lost_an_entry_which_a_follower_has_does_not_split_the_state() {
+    let mut cluster = Cluster::with(5, |settings| settings.snapshot_after_bytes = u64::MAX).await;
+    let leader = cluster.leader().await;
+    let [follower, third, fourth, fifth] = [1, 2, 3, 4].map(|i| (leader + i) % 5);
+    for i in [fifth, fourth] {
+        cluster.stop(i).await;
+    }
+    let session = open_session(cluster.node(leader), 3_600_000).await;
+    let (log, backup) = (cluster.settings(leader).data.join("wal"), cluster.dir.path().join("backup"));
+    cluster.stop(third).await;
+    copy_tree(&log, &backup);
+    let before = cluster.node(leader).status();
+    tokio::select! {
+        _ = async {
+            // It cannot be committed, and after a while the leader says so.
+            cluster.node(leader).propose(open(1_800_000)).await.expect_err("two of five");
+            std::future::pending::<()>().await;
+        } => {}
+        () = eventually("the follower has it", || cluster.node(follower).status().last_index > before.last_index) => {}
+    }
+    cluster.stop(leader).await;
+    std::fs::remove_dir_all(&log).expect("removed");
+    copy_tree(&backup, &log);
+    for i in [leader, third] {
+        cluster.start(i).await;
+    }
+    let next = cluster.leader().await;
+    assert!(matches!(acquire(cluster.node(next), session, "after").await, Reply::Granted { .. }));
+    let last = cluster.node(next).status().last_index;
+    eventually("all have applied it", || cluster.live().all(|(_, node)| node.status().applied_index >= last)).await;
+    let known = |node: &Replica| {
+        let state = std::sync::Arc::clone(&node.published().borrow().state);
+        (state.sessions().count(), state.leases().count())
+    };
+    assert_eq!(known(cluster.node(follower)), known(cluster.node(leader)));
+    assert!(cluster.node(next).status().term > before.term);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_was_started_again_is_elected_without_an_election_timeout() {
+    let mut cluster = Cluster::with(3, |settings| {
+        (settings.timing.election_min, settings.timing.election_max) = (3 * PATIENCE, 4 * PATIENCE);
+    })
+    .await;
+    let leader = cluster.leader().await;
+    let before = cluster.node(leader).status().term;
+    // It is the last to go and the first to come: no follower ever misses it.
+    for i in [1, 2, 0] {
+        cluster.stop((leader + i) % 3).await;
+    }
+    for i in 0..3 {
+        cluster.start((leader + i) % 3).await;
+    }
+    assert!(cluster.node(cluster.leader().await).status().term > before);
+}
+
+/// What a leader had is known even where no confirmation round has said it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_has_applied_an_entry_remembers_that_its_leader_had_it() {
     let cluster = Cluster::of(3).await;
