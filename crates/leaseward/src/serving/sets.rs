@@ -71,7 +71,8 @@ impl Sets {
         for set in spec.needs_sets.iter().filter_map(|name| SetName::new(name.clone()).ok()) {
             let given = view.sets.get(&set);
             let wanted = given.and_then(|given| given.live).map(|live| live.number);
-            let why = match (self.applied.get(&set), self.refused.get(&set)) {
+            // What a set left here that was forgotten, or is for others now, is no copy of it: the next agent would not know it either.
+            let why = match (given.and(self.applied.get(&set)), self.refused.get(&set)) {
                 (Some(applied), _) if wanted.is_none_or(|wanted| wanted == *applied) => continue,
                 // An operator answers for what stands there.
                 _ if given.is_some_and(|given| given.live.is_none() && given.staged.is_none()) => continue,
@@ -148,8 +149,9 @@ mod tests {
         assert_eq!(story(as_is, 0, SyncState::Disabled).await, [Here]);
         assert_eq!(story(live, 3, refused()).await, [awaited(true), Here]);
         assert_eq!(story(live, 0, refused()).await, [awaited(true), missing("it is refused: no")]);
-        let none = missing("there is no version of it for this machine");
-        assert_eq!(story(None, 0, SyncState::Disabled).await, [awaited(true), none]);
+        let none = || missing("there is no version of it for this machine");
+        assert_eq!(story(None, 0, SyncState::Disabled).await, [awaited(true), none()]);
+        assert_eq!(story(None, 4, SyncState::Applied).await, [awaited(true), none()], "it was for this machine once");
         let late = missing("it did not come within the server's start_timeout");
         assert_eq!(story(coming, 0, SyncState::OnDisk { version: 4 }).await, [awaited(true), awaited(false), late]);
     }
