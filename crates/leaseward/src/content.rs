@@ -220,6 +220,8 @@ pub struct QuorumContent {
     made_up_to: Arc<AtomicU64>,
     /// The states of which backups are being made.
     backups: Arc<Mutex<Vec<Weak<State>>>>,
+    /// The manifests of which the log says that they are not complete here, each with the code of the reason.
+    said_to_lack: Arc<Mutex<BTreeSet<(Digest, String)>>>,
 }
 
 impl QuorumContent {
@@ -242,6 +244,7 @@ impl QuorumContent {
             givings: Arc::default(),
             made_up_to: Arc::default(),
             backups: Arc::default(),
+            said_to_lack: Arc::default(),
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use leaseward_raft::machine::Published;
@@ -155,7 +155,9 @@ impl QuorumContent {
                             {
                                 self.room.lacks(version.manifest, spare);
                             }
-                            warn!(set = %name, version = version.number, %error, "content is not here yet");
+                            if self.said_to_lack().insert((version.manifest, error.code().to_owned())) {
+                                warn!(set = %name, version = version.number, %error, "content is not here yet");
+                            }
                             continue;
                         }
                     }
@@ -164,8 +166,15 @@ impl QuorumContent {
             }
         }
         *seen = kept;
+        if complete && !std::mem::take(&mut *self.said_to_lack()).is_empty() {
+            info!("no content is lacking here any more");
+        }
         self.made_up_to.fetch_max(state.revision().0, Ordering::Release);
         complete
+    }
+
+    fn said_to_lack(&self) -> MutexGuard<'_, BTreeSet<(Digest, String)>> {
+        self.said_to_lack.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns whether the disk had no room for a version lately, and has no more now.
