@@ -94,3 +94,23 @@ async fn no_member_gives_away_what_it_opened_though_its_set_was_forgotten() {
     lab.until("a plain version can be adopted", async |lab| Some(lab.run(&adopt).0), Some(0)).await;
     assert!(!lab.works(&["config", "get", "vault"]).contains("password"));
 }
+
+#[tokio::test]
+async fn a_first_publish_says_that_a_private_directory_will_not_be_one() {
+    let lab = lab(&[]).await;
+    let from = tempfile::tempdir().expect("a directory");
+    let file = from.path().join("db.conf");
+    fs::write(&file, "password").expect("written");
+    for (set, modes, is_said) in [
+        ("a", [0o700, 0o644], true),
+        ("a", [0o700, 0o644], false),
+        ("b", [0o700, 0o600], false),
+        ("c", [0o755, 0o644], false),
+    ] {
+        for (path, mode) in [from.path(), &file].into_iter().zip(modes) {
+            fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("it is ours");
+        }
+        let (code, _, said) = lab.run(&["config", "publish", set, "--from", from.path().to_str().expect("text")]);
+        assert_eq!((code, said.contains("files like db.conf may be read by everybody")), (Some(0), is_said), "{said}");
+    }
+}

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::io::{Read, stdin};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use leaseward_http::limits::BLOB_BYTES_MAX;
@@ -193,6 +194,7 @@ pub(super) async fn prepared(
     let prepared = Prepared::of(&session.api, set, tree).await?;
     if sealed.is_none() {
         refuse_sealed(set, from, prepared.tree())?;
+        say_if_laid_open(session, set, from, prepared.tree()).await?;
     }
     note!("{set}: {}", prepared.summary());
     let ignore = Patterns::new(&policy.ignore).unwrap_or_default();
@@ -223,6 +225,24 @@ fn say_ignored(set: &str, tree: &Manifest, ignore: &Patterns) {
             "{set}: {all} of them match `ignore`, first {path}: a member whose program has written its own keeps that"
         );
     }
+}
+
+/// Says of a first version that its directory kept others from files which members will not keep them from: its own mode is no part of
+/// a version.
+async fn say_if_laid_open(session: &Session, set: &str, from: &Path, tree: &Manifest) -> Result<(), Diagnostic> {
+    let Some(mode) = from.metadata().ok().map(|found| found.mode() & 0o777).filter(|mode| mode & 0o001 == 0) else {
+        return Ok(());
+    };
+    let is_open = |node: &ManifestNode| matches!(node, ManifestNode::File { mode, .. } if mode & 0o004 != 0);
+    if let Some(entry) = tree.entries.iter().find(|entry| is_open(&entry.node))
+        && replaced(session, set).await?.is_none()
+    {
+        let (from, path) = (from.display(), &entry.path);
+        note!(
+            "{set}: {from} has mode {mode:o}, and on members it gets 755: files like {path} may be read by everybody there"
+        );
+    }
+    Ok(())
 }
 
 /// Returns the version that the next one takes the place of.
