@@ -1,7 +1,7 @@
 //! Whether a node that was started may take part: its peers say what it acknowledged before (`recall.rs`).
 //!
-//! Must stay true: it neither votes nor acknowledges before a quorum, itself included, has answered; whoever is kept out says why, to
-//! everybody who asks.
+//! Must stay true: it neither votes nor acknowledges before a quorum, itself included, has answered; the only voter asks those who stand
+//! by, once, and waits for none that is away; whoever is kept out says why, to everybody who asks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -27,6 +27,8 @@ const RECALLED_WITHIN: Duration = Duration::from_millis(300);
 /// The longest that this becomes: a dead one must not hold up the others' words.
 const RECALLED_WITHIN_MAX: Duration = Duration::from_secs(1);
 
+const NOBODY_TO_JOIN: &str = ". It was the only voter, so there is nobody to join: see `leaseward explain LW0603`";
+
 impl Shared {
     /// Asks the peers what they remember. Returns false if this node must take no part. Meanwhile it may be given up by whoever wanted it.
     pub(crate) async fn recall(node: &Weak<Self>, opened: &Opened) -> bool {
@@ -34,18 +36,24 @@ impl Shared {
             return true;
         }
         let Some(me) = node.upgrade().map(|shared| shared.identity.node) else { return false };
-        let others: BTreeSet<NodeId> =
+        let mut others: BTreeSet<NodeId> =
             opened.membership.voters.iter().flatten().copied().filter(|id| *id != me).collect();
         let last_index = opened.log.last().map_or(0, |last| last.index);
         let mut answered = BTreeSet::from([me]);
         let is_voter = opened.membership.voters.iter().flatten().any(|id| *id == me);
+        let is_only_voter = is_voter && others.is_empty();
+        if is_only_voter {
+            others.extend(opened.membership.nodes.keys().filter(|id| **id != me));
+        }
         // Somebody does not know yet whether another process is this node: its word is waited for.
         let mut unclear: BTreeMap<NodeId, Instant> = BTreeMap::new();
         let (begun, mut said, mut asked) = (Instant::now(), false, false);
         // Nodes that are busy with everybody who comes back at once answer late: each time they have twice as long.
         let mut within = RECALLED_WITHIN;
         loop {
-            let enough = if is_voter {
+            let enough = if is_only_voter {
+                asked || others.is_empty()
+            } else if is_voter {
                 is_quorum(&opened.membership, &answered)
             } else {
                 others.is_empty() || answered.len() > 1
@@ -72,9 +80,10 @@ impl Shared {
                 match this.links.call(*id, &node.peer_address, Purpose::Control, &ask, within).await {
                     Ok(Answer::Recalled { acknowledged }) => {
                         if let Some(acknowledged) = acknowledged.filter(|index| *index > last_index) {
+                            let advice = if is_only_voter { NOBODY_TO_JOIN } else { "" };
                             this.quarantine(format!(
                                 "node {me} acknowledged entry {acknowledged}, and its log ends at {last_index}: this \
-                                 data directory was restored from a backup, copied, or lost writes"
+                                 data directory was restored from a backup, copied, or lost writes{advice}"
                             ));
                             return false;
                         }

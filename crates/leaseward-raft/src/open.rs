@@ -65,7 +65,7 @@ pub(crate) async fn stores(
         let whose = WalIdentity { cluster: identity.cluster, node: identity.node };
         let (wal, recovered) = Wal::open(Arc::clone(&disk), whose, segment_bytes)?;
         let purged = recovered.purged.map_or(0, |purged| purged.index);
-        let in_log = recovered.memberships.last_key_value().map(|(_, membership)| membership.clone());
+        let in_log = recovered.memberships.last_key_value().map(|(index, membership)| (*index, membership.clone()));
         let writer = Writer::start(wal, disk, segment_bytes, fatal).map_err(io("cannot start the log"))?;
         let log = LogStore::new(writer, recovered).with_word(word);
 
@@ -100,18 +100,23 @@ pub(crate) async fn stores(
                 ),
             });
         }
-        // The newest that is known, committed or not: the stored state may lag behind the log.
-        let membership = in_log.unwrap_or_else(|| applied.membership.membership.clone());
+        // The stored state may lag behind the log, and the log behind a snapshot.
+        let in_log = in_log.filter(|(index, _)| applied.position.is_none_or(|at| at.index < *index));
+        let membership = applied.membership.membership.clone();
         let (machine, published, keeper) = Machine::new(state, applied, snapshots, current, store);
         if !is_kept {
             machine.keep_whole();
         }
-        Ok((Opened { log, machine, membership }, installed, published, keeper))
+        Ok((Opened { log, machine, membership }, in_log, installed, published, keeper))
     };
     let opened = background::blocking(open).await.map_err(|error| StartError::Core(error.to_string()))?;
-    let (opened, installed, published, keeper) = opened?;
+    let (mut opened, in_log, installed, published, keeper) = opened?;
     if let Some(position) = installed {
         opened.log.begin_after(position).await.map_err(|error| StartError::Core(error.to_string()))?;
+    }
+    // Unless it went with the entries that a snapshot showed to be wrong.
+    if let Some((_, newer)) = in_log.filter(|(index, _)| opened.log.last().is_some_and(|last| *index <= last.index)) {
+        opened.membership = newer;
     }
     Ok((opened, published, keeper))
 }

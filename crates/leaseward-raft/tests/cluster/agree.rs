@@ -113,7 +113,6 @@ async fn a_new_leader_ends_nobody_before_its_time() {
             "rule R4: it ended {listened:?} after the leader, before anybody could be heard"
         );
         cluster.start(leader).await;
-        // At first it leads again in its own term, for all it knows.
         let new = cluster.node(next).node();
         eventually("it follows", || cluster.node(leader).status().leader == Some(new)).await;
     }

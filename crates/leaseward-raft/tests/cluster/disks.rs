@@ -8,7 +8,7 @@ use leaseward_state::Reply;
 use leaseward_state::propose::Propose;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::nodes::{Cluster, PATIENCE, acquire, eventually, open, open_session, put_server};
+use crate::nodes::{Cluster, PATIENCE, acquire, eventually, free_address, open, open_session, put_server, voters};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everything_survives_a_restart_of_all_nodes_and_logs_are_purged() {
@@ -109,6 +109,17 @@ async fn a_log_is_purged_however_often_its_node_is_started_again() {
     assert_eq!(cluster.node(leader).read().await.expect("readable").state.servers().count(), servers);
 }
 
+/// Leaves a node that is stopped with the snapshots of another one, as if it had just been sent them.
+fn give_snapshots(cluster: &Cluster, from: usize, to: usize) {
+    let snapshots = |i: usize| cluster.settings(i).data.join("snapshots");
+    // The giver may be at its next one, and a file go or get its name while we look.
+    let copy = |file: std::io::Result<std::fs::DirEntry>| {
+        file.and_then(|file| std::fs::copy(file.path(), snapshots(to).join(file.file_name()))).is_ok()
+    };
+    let whole = (0..100).any(|_| std::fs::read_dir(snapshots(from)).expect("readable").all(copy));
+    assert!(whole, "they cannot be copied");
+}
+
 /// Its power went when the snapshot from the leader had its name and nothing else had been done about it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_that_was_not_installed_to_its_end_is_installed_at_the_next_start() {
@@ -124,11 +135,7 @@ async fn a_snapshot_that_was_not_installed_to_its_end_is_installed_at_the_next_s
     }
     // More than is kept behind it: the log alone takes nobody on from where the victim was.
     servers = fill(cluster.node(leader), servers, 512 << 10).await;
-    let snapshots = |i: usize| cluster.settings(i).data.join("snapshots");
-    for file in std::fs::read_dir(snapshots(leader)).expect("readable") {
-        let file = file.expect("readable");
-        std::fs::copy(file.path(), snapshots(victim).join(file.file_name())).expect("copied");
-    }
+    give_snapshots(&cluster, leader, victim);
     cluster.start(victim).await;
     let last = cluster.node(leader).status().last_index;
     eventually("it follows", || cluster.node(victim).status().applied_index >= last).await;
@@ -168,6 +175,67 @@ async fn a_restored_data_directory_is_recognised_and_takes_no_part() {
     cluster.start(victim).await;
     eventually("it is quarantined", || cluster.node(victim).status().quarantined.is_some()).await;
     assert!(timeout(Duration::from_millis(500), cluster.node(victim).ready()).await.is_err(), "it takes no part");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_voter_is_recognised_by_its_standby_when_it_is_restored() {
+    let mut cluster = Cluster::of(1).await;
+    cluster.addresses.push(free_address());
+    cluster.nodes.push(None);
+    cluster.start(1).await;
+    let (data, backup) = (cluster.settings(0).data, cluster.dir.path().join("backup"));
+    for is_restored in [false, true] {
+        let session = open_session(cluster.node(cluster.leader().await), 3_600_000).await;
+        acquire(cluster.node(0), session, &format!("lease/{is_restored}")).await;
+        let last = cluster.node(0).status().last_index;
+        eventually("the standby has it", || cluster.node(1).status().applied_index >= last).await;
+        assert_eq!(voters(cluster.node(0)), 1);
+        cluster.stop(0).await;
+        if is_restored {
+            std::fs::remove_dir_all(&data).expect("removed");
+            copy_tree(&backup, &data);
+        } else {
+            copy_tree(&data, &backup);
+        }
+        cluster.start(0).await;
+    }
+    eventually("it is quarantined", || cluster.node(0).status().quarantined.is_some()).await;
+    // An operator's way out, and any start while the standby is down: nobody is waited for.
+    for i in 0..2 {
+        cluster.stop(i).await;
+    }
+    cluster.start(0).await;
+    assert_eq!(cluster.leader().await, 0);
+}
+
+/// Its log still has the entry that named five voters, though a snapshot has taken that entry's place.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_waits_for_no_voters_that_a_snapshot_says_are_gone() {
+    let mut cluster = Cluster::with(5, purged_early).await;
+    let leader = cluster.leader().await;
+    let [victim, other, fourth, fifth] = [1, 2, 3, 4].map(|i| (leader + i) % 5);
+    let behind = cluster.node(leader).status().last_index;
+    eventually("it follows", || cluster.node(victim).status().applied_index >= behind).await;
+    cluster.stop(victim).await;
+    for gone in [fourth, fifth] {
+        let (id, began) = (cluster.node(gone).node(), Instant::now());
+        while cluster.node(leader).status().membership.nodes.contains_key(&id) {
+            let answer = cluster.node(leader).ask_self(Ask::Members(MemberChange::Remove(id))).await;
+            assert!(began.elapsed() < PATIENCE, "{answer:?}");
+        }
+        cluster.stop(gone).await;
+    }
+    let (changed, mut servers) = (cluster.node(leader).status().last_index, 0);
+    while cluster.node(leader).status().snapshot_index <= changed {
+        servers = fill(cluster.node(leader), servers, 512 << 10).await;
+    }
+    cluster.stop(other).await;
+    give_snapshots(&cluster, leader, victim);
+    for _ in 0..2 {
+        cluster.start(victim).await;
+        timeout(PATIENCE, cluster.node(victim).ready()).await.expect("two of three are a quorum");
+        cluster.stop(victim).await;
+    }
 }
 
 /// Returns what one node remembers of another one.
