@@ -223,8 +223,9 @@ impl SetTask {
                             }
                         }
                         answered = Some(want.attempt);
-                        // Where it is disabled, somebody may put files there.
-                        let looks = want.live.is_some() || want.staged.is_none() && self.has_nothing().await;
+                        // Where it is disabled, somebody may put files there, or has since the machine was kept out for want of any.
+                        let looks = want.live.is_some()
+                            || want.staged.is_none() && (self.now.is_out || self.has_nothing().await);
                         look = looks.then(|| Duration::from_millis(want.spec.scan_each_ms));
                         self.drop_unwanted(want).await;
                         self.put_down().await;
