@@ -27,6 +27,9 @@ use crate::unfinished::private_dir;
 const EDIT_TTL: &str = "30s";
 const EDIT_RENEWED_EACH: Duration = Duration::from_secs(8);
 
+/// For so long it is tried to give that lease back; otherwise it runs out.
+const EDIT_CLOSED_WITHIN: Duration = Duration::from_secs(5);
+
 pub(super) async fn edit(
     session: &Session,
     set: &str,
@@ -71,7 +74,8 @@ pub(super) async fn edit(
         Err(error) => Err(error),
     };
     let closed = api.call(Method::DELETE, Route::from("/v1/sessions").then(&id), None::<&()>);
-    let _: Result<Value, _> = unless_interrupted(closed).await;
+    // Not given up at Ctrl-C: the one that ended the editor may be told to us only now.
+    let _: Result<Result<Value, _>, _> = tokio::time::timeout(EDIT_CLOSED_WITHIN, closed).await;
     // Others may edit meanwhile.
     let Some(version) = outcome? else { return Ok(()) };
     if !shows_text(session) {
