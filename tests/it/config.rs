@@ -11,8 +11,10 @@ use std::process::Command;
 use leaseward_tests::{Lab, Plan};
 use serde_json::{Value, json};
 
+/// Starts a lab with a machine for each of these settings. Their sessions outlast a slow moment: nothing waits for a member that has none.
 pub(crate) async fn lab(settings: &[String]) -> Lab {
-    Lab::start(Plan { machines: settings.len(), machine_settings: settings.to_vec(), ..Plan::default() }).await
+    Lab::start(Plan { machines: settings.len(), machine_settings: settings.to_vec(), ttl: "4s", ..Plan::default() })
+        .await
 }
 
 pub(crate) fn published(lab: &Lab, set: &str, files: &[(&str, &str)]) -> u64 {

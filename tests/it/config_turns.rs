@@ -273,12 +273,12 @@ async fn a_machine_whose_agent_died_in_a_reload_is_out_before_any_voter_answers(
     published(&lab, "app", &[("page", "v2")]);
     reload.has_begun(2).await;
     lab.kill_agent(0);
-    lab.kill_voter(0);
+    (0..3).for_each(|i| lab.kill_voter(i));
     lab.start_machine(0);
     eventually("it listens", async || tokio::net::TcpStream::connect(("127.0.0.1", checks)).await.is_ok()).await;
     assert_eq!(checked(checks).await, "drain\n");
     fs::remove_file(&reload.hangs).expect("removed");
-    lab.start_voter(0);
+    (0..3).for_each(|i| lab.start_voter(i));
     eventually("it serves", async || checked(checks).await == "ready up\n").await;
     assert_eq!(reload.times(), 3);
 }

@@ -460,7 +460,10 @@ mod tests {
                         while let Ok(count @ 1..) = says.read(&mut some).await
                             && told.write_all(&some[..count]).await.is_ok()
                         {
-                            tokio::time::sleep(takes / 64).await;
+                            // Even no time would be a tick of the timer.
+                            if !takes.is_zero() {
+                                tokio::time::sleep(takes / 64).await;
+                            }
                         }
                     });
                 }

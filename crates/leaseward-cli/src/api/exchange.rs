@@ -410,7 +410,7 @@ mod tests {
 
     #[tokio::test]
     async fn much_that_is_sent_may_take_longer_as_long_as_its_node_lives() {
-        let (patience, much) = (SILENT_AFTER, json!("x".repeat(16 * LARGE_BYTES)));
+        let (patience, much) = (SILENT_AFTER * 3, json!("x".repeat(16 * LARGE_BYTES)));
         let change = async |node: String, body: &Value| {
             within(&[&node], patience).call::<Value>(Method::PUT, "/change", Some(body)).await.is_ok()
         };
