@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 
@@ -27,7 +28,7 @@ const RECALLED_WITHIN: Duration = Duration::from_millis(300);
 /// The longest that this becomes: a dead one must not hold up the others' words.
 const RECALLED_WITHIN_MAX: Duration = Duration::from_secs(1);
 
-const NOBODY_TO_JOIN: &str = ". It was the only voter, so there is nobody to join: see `leaseward explain LW0603`";
+const NOBODY_TO_JOIN: &str = ". It knows of no other voter; if there is none to join, see `leaseward explain LW0603`";
 
 impl Shared {
     /// Asks the peers what they remember. Returns false if this node must take no part. Meanwhile it may be given up by whoever wanted it.
@@ -35,7 +36,9 @@ impl Shared {
         if broken(Rule::Recall) {
             return true;
         }
-        let Some(me) = node.upgrade().map(|shared| shared.identity.node) else { return false };
+        let Some((me, timing)) = node.upgrade().map(|shared| (shared.identity.node, shared.settings.timing)) else {
+            return false;
+        };
         let mut others: BTreeSet<NodeId> =
             opened.membership.voters.iter().flatten().copied().filter(|id| *id != me).collect();
         let last_index = opened.log.last().map_or(0, |last| last.index);
@@ -49,7 +52,8 @@ impl Shared {
         let mut unclear: BTreeMap<NodeId, Instant> = BTreeMap::new();
         let (begun, mut said, mut asked) = (Instant::now(), false, false);
         // Nodes that are busy with everybody who comes back at once answer late: each time they have twice as long.
-        let mut within = RECALLED_WITHIN;
+        // The only voter has one try.
+        let mut within = if is_only_voter { RECALLED_WITHIN_MAX.max(timing.election_max) } else { RECALLED_WITHIN };
         loop {
             let enough = if is_only_voter {
                 asked || others.is_empty()
@@ -74,10 +78,13 @@ impl Shared {
                 sleep(Duration::from_millis(50)).await;
             }
             let Some(this) = node.upgrade() else { return false };
-            for id in others.difference(&answered.clone()) {
-                let Some(node) = opened.membership.nodes.get(id) else { continue };
-                let ask = Ask::Recall { node: me, last_index };
-                match this.links.call(*id, &node.peer_address, Purpose::Control, &ask, within).await {
+            let (links, ask) = (&this.links, &Ask::Recall { node: me, last_index });
+            let calls = others.difference(&answered).filter_map(|&id| {
+                let address = &opened.membership.nodes.get(&id)?.peer_address;
+                Some(async move { (id, links.call(id, address, Purpose::Control, ask, within).await) })
+            });
+            for (id, answer) in join_all(calls).await {
+                match answer {
                     Ok(Answer::Recalled { acknowledged }) => {
                         if let Some(acknowledged) = acknowledged.filter(|index| *index > last_index) {
                             let advice = if is_only_voter { NOBODY_TO_JOIN } else { "" };
@@ -87,15 +94,15 @@ impl Shared {
                             ));
                             return false;
                         }
-                        answered.insert(*id);
-                        unclear.remove(id);
+                        answered.insert(id);
+                        unclear.remove(&id);
                     }
                     Err(CallError::Refused { code, why }) if code == "LW0603" || this.is_over(&code, &why) => {
                         this.quarantine(why);
                         return false;
                     }
                     Err(CallError::Refused { code, .. }) if code == "LW0613" => {
-                        unclear.insert(*id, Instant::now());
+                        unclear.insert(id, Instant::now());
                     }
                     Ok(_) | Err(_) => {}
                 }

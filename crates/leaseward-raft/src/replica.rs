@@ -408,14 +408,21 @@ impl Replica {
     /// Stops the node. What is acknowledged is durable already; this only saves the others a timeout. When it
     /// returns, the data directory may be opened again.
     pub async fn stop(&self) {
-        self.shared.tasks.lock().expect("no holder of this lock panics").abort_all();
-        let Some(core) = self.shared.core.get() else { return };
-        self.shared.memory.as_leader(&core.raft);
-        core.raft.shutdown().await.ok();
-        let (log, shared) = (core.log.clone(), Arc::clone(&self.shared));
+        let mut tasks = std::mem::take(&mut *self.shared.tasks.lock().expect("no holder of this lock panics"));
+        tasks.abort_all();
+        if self.shared.core.get().is_none() {
+            // It waits for its peers, or is kept out: a task has the log and the state.
+            tasks.shutdown().await;
+        }
+        let core = self.shared.core.get();
+        if let Some(core) = core {
+            self.shared.memory.as_leader(&core.raft);
+            core.raft.shutdown().await.ok();
+        }
+        let (log, shared) = (core.map(|core| core.log.clone()), Arc::clone(&self.shared));
         let close = move || {
             shared.memory.close();
-            log.writer().close();
+            log.inspect(|log| log.writer().close());
             let keeper = shared.keeper.lock().expect("no holder of this lock panics").take();
             if let Some(keeper) = keeper {
                 keeper.join().ok();

@@ -201,7 +201,8 @@ async fn the_only_voter_is_recognised_by_its_standby_when_it_is_restored() {
     }
     eventually("it is quarantined", || cluster.node(0).status().quarantined.is_some()).await;
     // An operator's way out, and any start while the standby is down: nobody is waited for.
-    for i in 0..2 {
+    let _stopped_but_not_dropped = cluster.node(0).clone();
+    for i in [1, 0] {
         cluster.stop(i).await;
     }
     cluster.start(0).await;
@@ -251,7 +252,12 @@ async fn remembered(cluster: &Cluster, node: usize, of: usize) -> Option<u64> {
 /// same position, and the follower would take the one that it has for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_lost_an_entry_which_a_follower_has_does_not_split_the_state() {
-    let mut cluster = Cluster::with(5, |settings| settings.snapshot_after_bytes = u64::MAX).await;
+    let mut cluster = Cluster::with(5, |settings| {
+        settings.snapshot_after_bytes = u64::MAX;
+        // A slow disk changes nobody's part.
+        (settings.timing.election_min, settings.timing.election_max) = (PATIENCE / 5, PATIENCE / 4);
+    })
+    .await;
     let leader = cluster.leader().await;
     let [follower, third, fourth, fifth] = [1, 2, 3, 4].map(|i| (leader + i) % 5);
     for i in [fifth, fourth] {
