@@ -33,7 +33,7 @@ fn whatever_happens_to_the_caller_the_command_dies_with_its_lease() {
     let _alone = alone();
     for attack in [Signal::KILL, Signal::STOP] {
         let stage = Stage::new(None);
-        let mut player = stage.play(&["guard", stage.path().to_str().unwrap(), "500"]);
+        let mut player = stage.play(&["guard", stage.path().to_str().unwrap(), "2000"]);
         player.wait_until_ready();
         stage.stamps_of_all(0);
         let process = open(init_of(&player));

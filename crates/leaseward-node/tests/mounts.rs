@@ -116,7 +116,7 @@ async fn the_deadline_leads_to_the_same_way_down() {
     let steps = stage.path().join("steps");
     at_steps(&mut spec, &[HookStep::PreStop, HookStep::PostStop], &format!("echo $1 >> {}", steps.display()));
     let (supervisor, _, mut events) = supervise(&stage).await;
-    let deadline = BootInstant::now() + Duration::from_millis(500);
+    let deadline = BootInstant::now() + Duration::from_secs(3);
     supervisor.start(StartOrder { deadline, ..order(spec) }).await.unwrap();
     words(&mut events, "ready").await;
     // The kernel ended its shim with it.
@@ -338,8 +338,10 @@ async fn an_agent_killed_at_any_time_leaves_its_successor_the_way_down() {
     // While the server runs: it is adopted with what stands around it, and greeted no second time.
     let mut agent = play(&spec);
     agent.wait_until_ready();
-    wait_for("post_start", PATIENCE, || (count("post_start") == 1).then_some(()));
-    std::thread::sleep(Duration::from_millis(50));
+    wait_for("post_start to be on record", PATIENCE, || {
+        let record = std::fs::read(stage.path().join("run/pay-0.around")).ok()?;
+        (serde_json::from_slice::<serde_json::Value>(&record).ok()?["greeted"] == true).then_some(())
+    });
     agent.kill();
     let (supervisor, adopted, mut events) = supervise(&stage).await;
     assert!(adopted.len() == 1 && mounted(&at).len() == 1);

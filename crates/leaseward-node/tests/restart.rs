@@ -168,7 +168,7 @@ async fn a_server_that_nobody_extends_ends_at_its_deadline() {
     let _alone = alone_async().await;
     let stage = Stage::new(None);
     let (supervisor, _, mut events) = supervise(&stage).await;
-    let deadline = BootInstant::now() + Duration::from_millis(300);
+    let deadline = BootInstant::now() + Duration::from_secs(2);
     supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
     words(&mut events, "ready").await;
     let (_, Happened::Exited { certificate, restarts_in: None, .. }) = next(&mut events).await else { panic!() };

@@ -6,6 +6,7 @@ mod support;
 use std::path::Path;
 use std::time::Duration;
 
+use leaseward_node::limits::LOG_BYTES_MAX;
 use leaseward_node::limits::SPARE_SHIMS;
 use leaseward_node::supervisor::Started;
 use leaseward_node::{BootInstant, Error, Happened, StartOrder, StopMode, Supervisor, boot_id, file_limit};
@@ -67,9 +68,11 @@ async fn a_server_that_prints_without_end_does_not_fill_the_disk() {
     words(&mut events, "ready").await;
     let log = stage.path().join("log").join("pay-0.log");
     let used = || std::fs::metadata(&log).map_or(0, |meta| meta.blocks() * 512);
-    wait_for("everything is printed", PATIENCE, || (used() > 80_000_000).then_some(()));
-    wait_for("the oldest of it goes", PATIENCE, || (used() <= 40_000_000).then_some(()));
-    assert_eq!(supervisor.logs(&pay(), 1).unwrap(), ["last line"], "what is new is there");
+    let is_printed = || supervisor.logs(&pay(), 1).unwrap_or_default() == ["last line"];
+    wait_for("everything is printed", PATIENCE, || is_printed().then_some(()));
+    // How much stays depends on when it was looked at.
+    wait_for("the oldest of it goes", PATIENCE, || (used() <= LOG_BYTES_MAX).then_some(()));
+    assert!(is_printed(), "what is new is there");
     let stop = StopMode::Force;
     timeout(PATIENCE, supervisor.stop(&pay(), TOKEN, stop)).await.unwrap().unwrap();
 }

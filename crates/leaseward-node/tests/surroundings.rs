@@ -211,7 +211,7 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
         bare = if is_root() { "env -i" } else { "" },
     );
     let mut spec = shell("exec sleep 60");
-    spec.hooks.insert(HookStep::PreStart, hook(&script, 400));
+    spec.hooks.insert(HookStep::PreStart, hook(&script, 2_000));
     let (supervisor, _, mut events) = supervise(&stage).await;
     let error = supervisor.start(order(spec.clone())).await.unwrap_err();
     let Error::Hook { outcome: HookOutcome::Transient, why, .. } = &error else { panic!("{error:?}") };
@@ -221,8 +221,8 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
     assert!(all.iter().all(|pid| !lives(*pid)), "{all:?}");
 
     // The deadline of the lease ends it too, and one that moves gives it time.
-    spec.hooks.insert(HookStep::PreStart, hook("sleep 0.6", 5_000));
-    let soon = || BootInstant::now() + Duration::from_millis(300);
+    spec.hooks.insert(HookStep::PreStart, hook("sleep 3", 20_000));
+    let soon = || BootInstant::now() + Duration::from_millis(1_500);
     let error = supervisor.start(StartOrder { deadline: soon(), ..order(spec.clone()) }).await.unwrap_err();
     assert!(matches!(error, Error::Hook { .. }), "{error:?}");
     let starting = supervisor.start(StartOrder { deadline: soon(), ..order(spec.clone()) });

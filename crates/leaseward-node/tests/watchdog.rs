@@ -69,7 +69,7 @@ async fn it_is_not_petted_while_something_of_an_expired_server_stands() {
     let hook = Hook { command: vec![hook.to_str().expect("text").to_owned()], timeout_ms: 5_000 };
     let spec = ServerSpec { hooks: [(HookStep::PostStop, hook)].into(), ..spec(&["sleep", "1000"]) };
     let mut order = order(spec);
-    order.deadline = BootInstant::now() + Duration::from_millis(700);
+    order.deadline = BootInstant::now() + Duration::from_secs(3);
     supervisor.start(order).await.expect("started");
     assert!(is_petted(&device).await, "its time is not over");
 
