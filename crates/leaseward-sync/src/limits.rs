@@ -223,6 +223,9 @@ pub const STAMP_OLD_ENOUGH: Duration = Duration::from_secs(3);
 /// Bytes of output that a check or reload may say in a reason; the last ones.
 pub const OUTPUT_BYTES_MAX: usize = 1024;
 
+/// For so long the end of that output is waited for, once the program has failed.
+pub const SAID_WITHIN: Duration = Duration::from_secs(1);
+
 /// Bytes of files that are filled in or decrypted in one version: they are held in memory.
 pub const RENDERED_BYTES_MAX: u64 = 256 << 20;
 

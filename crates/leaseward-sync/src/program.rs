@@ -12,6 +12,7 @@ mod shield;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use leaseward_state::config::spec::SetHook;
@@ -21,7 +22,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 pub(crate) use left::end_left;
 
-use crate::limits::{AWAITED_LOOK_EACH, OUTPUT_BYTES_MAX};
+use crate::limits::{AWAITED_LOOK_EACH, OUTPUT_BYTES_MAX, SAID_WITHIN};
 
 /// What stands for the new tree in a command.
 const TREE: &str = "{tree}";
@@ -72,7 +73,7 @@ impl Run<'_> {
             .stdin(Stdio::null());
         use std::os::unix::process::CommandExt as _;
         command.process_group(0);
-        let (mut output, write) = std::io::pipe().map_err(|error| error.to_string())?;
+        let (output, write) = std::io::pipe().map_err(|error| error.to_string())?;
         let errors = write.try_clone().map_err(|error| error.to_string())?;
         command.stdout(write).stderr(errors);
         let note = left::Note::write(self.state_dir, &mut command);
@@ -87,15 +88,14 @@ impl Run<'_> {
         };
         // The ends that the program has are its own now.
         drop(command);
-        let said = std::thread::spawn(move || last_of(&mut output));
+        let said = Said::by(output);
         let within = Duration::from_millis(self.hook.timeout_ms);
         let outcome = child.and_then(|child| wait(child, within, is_awaited, &note));
         drop(note);
         drop(place);
-        // A daemon that it left running may hold the pipe: it is not waited for.
         let said = match outcome {
             Ok(has_ended) => return Ok(has_ended),
-            Err(_) => settled(said),
+            Err(_) => said.last(),
         };
         outcome.map_err(|why| {
             let name = argv.join(" ");
@@ -165,7 +165,7 @@ fn wait(mut child: Child, within: Duration, is_awaited: &dyn Fn() -> bool, note:
     if let Some(leader) = group {
         note.is(leader);
     }
-    let (ended, waiting) = std::sync::mpsc::channel();
+    let (ended, waiting) = mpsc::channel();
     let waiter = std::thread::spawn(move || {
         let status = child.wait();
         // Nobody listens any more if it was killed for its time.
@@ -193,30 +193,36 @@ fn wait(mut child: Child, within: Duration, is_awaited: &dyn Fn() -> bool, note:
     }
 }
 
-/// Returns what came last, on one line.
-fn last_of(output: &mut impl std::io::Read) -> String {
-    let mut tail = Vec::new();
-    let mut some = [0; 4096];
-    while let Ok(count) = output.read(&mut some)
-        && count > 0
-    {
-        tail.extend_from_slice(&some[..count]);
-        let surplus = tail.len().saturating_sub(OUTPUT_BYTES_MAX);
-        tail.drain(..surplus);
-    }
-    let text = String::from_utf8_lossy(&tail);
-    text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" | ")
+/// The end of what a program says, read by a thread of its own for as long as anybody has the pipe.
+struct Said {
+    tail: Arc<Mutex<Vec<u8>>>,
+    /// Nothing is sent: it ends with the pipe.
+    open: mpsc::Receiver<()>,
 }
 
-/// Returns what a reader found, if it ends soon.
-fn settled(reader: std::thread::JoinHandle<String>) -> String {
-    for _ in 0..50 {
-        if reader.is_finished() {
-            return reader.join().unwrap_or_default();
-        }
-        std::thread::sleep(Duration::from_millis(2));
+impl Said {
+    fn by(mut output: impl std::io::Read + Send + 'static) -> Self {
+        let (tail, (is_open, open)) = (Arc::new(Mutex::new(Vec::new())), mpsc::channel());
+        let kept = Arc::clone(&tail);
+        std::thread::spawn(move || {
+            let (_is_open, mut some) = (is_open, [0; 4096]);
+            while let Ok(count @ 1..) = output.read(&mut some) {
+                let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
+                kept.extend_from_slice(&some[..count]);
+                let surplus = kept.len().saturating_sub(OUTPUT_BYTES_MAX);
+                kept.drain(..surplus);
+            }
+        });
+        Self { tail, open }
     }
-    String::new()
+
+    /// Returns it on one line. A daemon that the program left running may hold the pipe: that is not waited for long.
+    fn last(self) -> String {
+        self.open.recv_timeout(SAID_WITHIN).ok();
+        let tail = self.tail.lock().unwrap_or_else(PoisonError::into_inner);
+        let text = String::from_utf8_lossy(&tail);
+        text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" | ")
+    }
 }
 
 #[cfg(test)]
@@ -253,6 +259,8 @@ mod tests {
         assert!(why.contains("exited with 1") && why.contains("not shown") && !why.contains("line 1"), "{why}");
         // A daemon that holds the output is not waited for.
         assert_eq!(run(&["sh", "-c", "sleep 5 &"], 5_000, here, here), Ok(()));
+        let why = run(&["sh", "-c", "echo in $0; sleep 5 & exit 1", "use"], 5_000, here, here).unwrap_err();
+        assert!(why.ends_with("exited with 1: in use"), "{why}");
     }
 
     #[test]
