@@ -109,8 +109,9 @@ fn what_was_read_is_read_again_only_if_it_changed_however_well_that_is_hidden() 
     young.remember(&seen).unwrap();
     assert!(!seen.exists());
     for _ in 0..600 {
-        scan_again(dir.path(), false, &seen).unwrap().remember(&seen).unwrap();
-        if seen.exists() {
+        let scanned = scan_again(dir.path(), false, &seen).unwrap();
+        scanned.remember(&seen).unwrap();
+        if scanned.read_now().count() == 0 {
             break;
         }
         std::thread::sleep(std::time::Duration::from_millis(50));

@@ -63,7 +63,7 @@ async fn who_changes_a_file_by_hand_is_named() {
     world.applied("app", 1).await;
     world.at_rest("app").await;
     // It lives until it is asked to end: of who is gone nothing is known.
-    let work = "echo by hand > d/b; rm d/c; mkdir new; echo x > new/e; read -r _";
+    let work = "echo by hand > d/b; rm d/c; mkdir ../new; echo x > ../new/e; mv ../new new; read -r _";
     let mut editor = Command::new("sh");
     editor.args(["-c", work]).current_dir(world.path("app")).stdin(Stdio::piped());
     let mut editor = editor.spawn().unwrap();
@@ -71,12 +71,14 @@ async fn who_changes_a_file_by_hand_is_named() {
     drop(editor.stdin.take());
     editor.wait().unwrap();
     assert!(has(&said, "d/b content by ") && has(&said, "root with sh"), "{said:?}");
-    // `rm` and `mkdir` may be gone by then.
+    // `rm` and `mv` may be gone by then.
     assert!(has(&said, "d/c missing") && has(&said, "new extra"), "{said:?}");
     // What is put right is nobody's any more.
     world.order("app", |wanted| wanted.attempt = 1);
     world.applied("app", 1).await;
-    fs::write(world.path("app/d/b"), "by this process").unwrap();
+    // Not written in place: a child that another story is starting might be the last to close it.
+    fs::write(world.temp.path().join("b"), "by this process").unwrap();
+    fs::rename(world.temp.path().join("b"), world.path("app/d/b")).unwrap();
     let said = drifted(&mut world, |said| has(said, "d/b content")).await;
     assert!(!has(&said, " by "), "{said:?}");
 }
@@ -339,9 +341,16 @@ async fn a_set_that_was_forgotten_and_made_anew_is_spoken_of_again() {
     world.applied("app", 1).await;
     // Nobody knows any more what was said.
     let forget = async |world: &World| {
-        // While it is busy it does not look: what is forgotten and wanted again meanwhile was never forgotten.
-        world.at_rest("app").await;
         world.wanted.send_modify(|wanted| drop(wanted.remove(&set("app"))));
+        // While it is busy it does not look: what is forgotten and wanted again meanwhile was never forgotten.
+        let lock = fs::File::open(world.temp.path().join("state/sets/app/lock")).unwrap();
+        let let_go = async {
+            while lock.try_lock().is_err() {
+                tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+            }
+        };
+        tokio::time::timeout(BOUND, let_go).await.expect("it lets go of the set");
+        lock.unlock().unwrap();
     };
     forget(&world).await;
     world.want("other", one);
@@ -460,8 +469,11 @@ async fn the_version_that_stays_is_looked_after_while_another_one_is_refused() {
         fs::write(world.path("app/b"), "by hand").unwrap();
         world.until_file("app/b", "1").await;
         assert_eq!(world.read("app/a"), "good");
-        let last = world.last().await;
-        assert!(matches!(&last.state, SyncState::Rejected { version: 2, why } if !why.contains("by hand")), "{last:?}");
+        world
+            .ends_with(
+                |last| matches!(&last.state, SyncState::Rejected { version: 2, why } if !why.contains("by hand")),
+            )
+            .await;
     }
 }
 

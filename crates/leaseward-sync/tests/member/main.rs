@@ -24,7 +24,7 @@ use leaseward_sync::{Facts, digest_of};
 
 use self::world::*;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn versions_arrive_one_after_the_other_and_each_step_is_reported_once() {
     let mut world = World::new();
     world.want("app", world.voter.publish(1, &[("a", "1"), ("d/b", "1")]));

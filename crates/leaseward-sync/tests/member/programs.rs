@@ -259,6 +259,12 @@ async fn who_is_told_of_newer_versions_all_the_time_stays_out_until_its_sessions
     for number in 2.. {
         assert!(number < 100, "it never takes any: {:?}", world.story());
         world.want("app", world.voter.publish(number, &[("a", &number.to_string())]));
+        // Not before this one is ready: a slow disk would make none so.
+        if world.until(|report| report.applied > 1 || matches!(report.state, SyncState::Draining { .. })).await.applied
+            > 1
+        {
+            break;
+        }
         let some = world.until(|report| report.applied > 1);
         if tokio::time::timeout(std::time::Duration::from_millis(100), some).await.is_ok() {
             break;

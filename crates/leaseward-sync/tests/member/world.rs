@@ -273,12 +273,17 @@ impl World {
         assert!(said.is_ok(), "{path} says {:?} in place of {text:?}", self.read(path));
     }
 
-    /// Returns the last report, once no other one comes for a moment.
-    pub(crate) async fn last(&mut self) -> Report {
-        while let Ok(Some(report)) = tokio::time::timeout(Duration::from_millis(300), self.reports.recv()).await {
-            self.seen.push(report);
+    /// Waits until `found` holds of the last report, and no other one has come for a moment.
+    pub(crate) async fn ends_with(&mut self, found: impl Fn(&Report) -> bool) {
+        loop {
+            while let Ok(Some(report)) = tokio::time::timeout(Duration::from_millis(300), self.reports.recv()).await {
+                self.seen.push(report);
+            }
+            if self.seen.last().is_some_and(&found) {
+                return;
+            }
+            self.until(&found).await;
         }
-        self.seen.last().cloned().expect("something was reported")
     }
 
     /// Says how the set is kept, and asks for nothing new.
