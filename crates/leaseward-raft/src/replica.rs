@@ -416,6 +416,8 @@ impl Replica {
         }
         let core = self.shared.core.get();
         if let Some(core) = core {
+            // Those of a core that came about meanwhile.
+            self.shared.tasks.lock().expect("no holder of this lock panics").abort_all();
             self.shared.memory.as_leader(&core.raft);
             core.raft.shutdown().await.ok();
         }
