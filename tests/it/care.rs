@@ -202,11 +202,11 @@ async fn a_paused_server_is_left_as_it_is() {
     story.on(0).await;
     let old = story.newest().await;
     assert_eq!(story.operate(&["server", "pause", NAME, "-m", "surgery"]), 0);
-    // The machine has heard of it once it says so of itself.
     let pid = story.server().await["pid"].as_u64().expect("it runs");
     let knows = async |_: &_| {
-        let order = story.server().await;
-        (order["paused"]["reason"] == "surgery").then_some(())
+        let log = std::fs::read_to_string(story.path("log/m1.log")).ok()?;
+        (log.contains("paused servers are left as they are") && story.server().await["paused"]["reason"] == "surgery")
+            .then_some(())
     };
     story.lab.until_some("it is paused", knows).await;
     assert_eq!(story.operate(&["machine", "drain", "m1", "-m", "x", "--no-wait"]), 0);

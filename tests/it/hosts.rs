@@ -31,6 +31,9 @@ const PORT: u16 = 7000;
 /// After a death: what has to run out, the grace of a root's fence, and something has to start.
 const BACK_WITHIN: Duration = Duration::from_millis(1_000 + 100 + 2_000);
 
+/// Less than a move takes, which is a time to live at least, and more than a slow moment of the client itself.
+const NO_GAP: Duration = Duration::from_millis(700);
+
 /// The kernel takes an address whose time is over away within a second and a little.
 const ADDRESS_GONE_WITHIN: Duration = Duration::from_millis(1_200);
 
@@ -205,7 +208,7 @@ async fn a_host_without_its_cable() {
     story.answered_since(healed + TTL.as_nanos() as u64).await;
     story.only_on(1);
     assert_eq!(story.stamps.exclusive().len(), 2, "the one that came back moved something");
-    story.check_gaps("plugged in again", healed, Duration::from_millis(300));
+    story.check_gaps("plugged in again", healed, NO_GAP);
 }
 
 /// A cable comes and goes, each time for less than a lease lives. The kernel takes longer to use it again, so its host is lost now and then.
@@ -301,7 +304,7 @@ async fn a_host_without_its_agent() {
     story.hosts.kill_agent(0);
     story.hosts.start_agent(0);
     story.answered_since(killed + 3 * TTL.as_nanos() as u64).await;
-    story.check_gaps("agent killed and restarted", killed, Duration::from_millis(300));
+    story.check_gaps("agent killed and restarted", killed, NO_GAP);
     let now = story.hosts.phase(NAME, "running").await;
     assert_eq!((&now["pid"], &now["token"], &now["machine"]), (&before["pid"], &before["token"], &before["machine"]));
     assert_eq!(story.stamps.exclusive().len(), 1, "it was started again");

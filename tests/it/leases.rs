@@ -132,6 +132,8 @@ async fn a_lease_outlives_its_leader() {
         };
         lab.until_some("it is renewed under a new leader", look).await;
         lab.start_voter(leader);
+        let read = async |lab: &Lab| lab.get_at(leader, "/v1/leases?consistency=linearizable").await;
+        lab.until_some("it takes part again", read).await;
     }
     assert!(!cancelled.is_cancelled());
     let shown: Value = lab.get(&format!("/v1/leases/{NAME}")).await.expect("it is held");

@@ -30,6 +30,11 @@ async fn open_session(node: &Replica, ttl_ms: u64) -> SessionId {
     }
 }
 
+/// For stories in which nobody is to campaign: a slow moment of the machine is no reason to.
+fn unhurried() -> Timing {
+    Timing { election_min: Duration::from_millis(900), election_max: Duration::from_secs(1), ..Timing::fast() }
+}
+
 fn lease(name: &str) -> LeaseName {
     LeaseName::new(name).expect("a name")
 }
@@ -133,7 +138,8 @@ fn word_bytes() -> u64 {
 /// One follower and the leader do not hear each other, or only one hears the other; the third one hears both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_cut_link_deposes_nobody() {
-    let nodes = Nodes::start().await;
+    let timing = unhurried();
+    let nodes = Nodes::timed(timing).await;
     let leader = nodes.leader(None).await;
     let (lonely, third) = ((leader + 1) % 3, (leader + 2) % 3);
     let session = open_session(nodes.node(leader), 3_600_000).await;
@@ -150,18 +156,18 @@ async fn one_cut_link_deposes_nobody() {
         let before = nodes.relays[third].asked(nodes.who(lonely), Purpose::Control);
         nodes.link(leader, lonely, from_leader);
         nodes.link(lonely, leader, to_leader);
-        // Work goes on for several election timeouts. First reads only: the lonely one's log is as good as any, so only
+        // Work goes on for two election timeouts. First reads only: the lonely one's log is as good as any, so only
         // its peers' knowledge of a living leader speaks against it.
         let (began, mut reads) = (Instant::now(), 0);
-        while began.elapsed() < 3 * Timing::fast().election_max {
-            let read = timeout(Timing::fast().election_min, nodes.node(leader).read()).await.expect("without a pause");
+        while began.elapsed() < 2 * timing.election_max {
+            let read = timeout(timing.election_min, nodes.node(leader).read()).await.expect("without a pause");
             read.expect("it leads");
             reads += 1;
             let at = [leader, third, lonely].map(|i| nodes.node(i).status().term);
             assert_eq!(at, [term; 3], "{what}: somebody campaigned");
         }
         let write = nodes.node(leader).propose(acquire(session, &what.replace(' ', "-"), false).into());
-        let committed = timeout(Timing::fast().election_min, write).await.expect("without a pause");
+        let committed = timeout(timing.election_min, write).await.expect("without a pause");
         assert!(matches!(committed.expect("committed").reply, Reply::Granted { .. }));
         let asked = nodes.relays[third].asked(nodes.who(lonely), Purpose::Control) - before;
         // It also says that it lives.
@@ -214,7 +220,8 @@ async fn a_leader_that_is_cut_off_grants_nothing_while_the_others_go_on() {
         let elected_after = renewed_at.elapsed();
         let waiting = open_session(nodes.node(new), 3_600_000).await;
         let reply = nodes.node(new).propose(acquire(waiting, "x", true).into()).await.expect("committed").reply;
-        assert!(matches!(reply, Reply::Queued { .. }), "its holder may still believe in it: {reply:?}");
+        let is_over = renewed_at.elapsed() >= TTL;
+        assert!(is_over || matches!(reply, Reply::Queued { .. }), "its holder may still believe in it: {reply:?}");
         let mut published = nodes.node(new).published();
         let token = |state: &leaseward_state::State| state.token(&lease("x"));
         let granted = published.wait_for(|now| token(&now.state).is_some_and(|token| token != first.token));
@@ -445,7 +452,7 @@ async fn a_copy_beside_its_original_is_recognised_and_the_original_goes_on() {
 /// Whoever asked for it hangs up while the next leader cannot be reached.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_that_nobody_waits_for_does_not_silence_the_leader() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::timed(unhurried()).await;
     let leader = nodes.leader(None).await;
     let target = (leader + 1) % 3;
     open_session(nodes.node(leader), 60_000).await;

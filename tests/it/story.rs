@@ -13,6 +13,9 @@ use serde_json::Value;
 /// Time to live of the machines' sessions.
 pub(crate) const TTL: Duration = Duration::from_secs(1);
 
+/// That of stories in which a slow moment must cost no session ([`Story::unhurried`]).
+pub(crate) const LONG_TTL: Duration = Duration::from_secs(4);
+
 /// A machine without privileges has a grace of two seconds, and something has to start.
 pub(crate) const GRACE_AND_START: Duration = Duration::from_millis(2_500);
 
@@ -33,6 +36,11 @@ impl Story {
     /// Starts a lab whose machines can end servers; without that there is nothing to see, and it says so.
     pub(crate) async fn lab() -> Option<Self> {
         Self::planned(Plan::default()).await
+    }
+
+    /// As [`Story::planned`], with sessions that live for [`LONG_TTL`].
+    pub(crate) async fn unhurried(plan: Plan) -> Option<Self> {
+        Self::planned(Plan { ttl: "4s", ..plan }).await
     }
 
     pub(crate) async fn planned(plan: Plan) -> Option<Self> {

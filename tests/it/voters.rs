@@ -12,7 +12,7 @@ use leaseward_tests::{Lab, Plan, binary, eventually, free_port};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::story::{GRACE_AND_START, NAME, Story, TTL, after};
+use crate::story::{GRACE_AND_START, LONG_TTL, NAME, Story, TTL, after};
 use crate::sync::Blocked;
 
 /// The shortest silence after which a voter is lost.
@@ -83,7 +83,7 @@ fn set_policy(lab: &Lab, pairs: &[&str]) {
 
 #[tokio::test]
 async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again() {
-    let Some(mut story) = Story::planned(Plan { voters: 5, ..Plan::default() }).await else { return };
+    let Some(mut story) = Story::unhurried(Plan { voters: 5, ..Plan::default() }).await else { return };
     set_policy(&story.lab, &[SILENCE]);
     story.apply(&[], "");
     let server = story.next_life(0).await;
@@ -109,7 +109,7 @@ async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again
 
     // Whoever spoke to the last one that was lost has found the one that is left: to look for it among four that are just starting takes
     // longer than so short a time to live.
-    story.lives_beyond(&server, boot_ns() + TTL.as_nanos() as u64).await;
+    story.lives_beyond(&server, boot_ns() + LONG_TTL.as_nanos() as u64).await;
     for node in lost {
         story.lab.start_voter(node);
     }

@@ -58,6 +58,8 @@ fn the_agent_of_this_machine_is_found_by_its_socket() {
         if found.status.success() || begun.elapsed() > Duration::from_secs(30) {
             break found;
         }
+        // On one processor, process after process would leave the agent none of it.
+        std::thread::sleep(Duration::from_millis(20));
     };
     assert_eq!(String::from_utf8_lossy(&found.stdout), "solo\n", "{}", String::from_utf8_lossy(&found.stderr));
     let mode = fs::metadata(&socket).expect("it is there").permissions().mode();

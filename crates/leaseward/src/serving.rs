@@ -354,7 +354,10 @@ impl Serving<'_> {
         here.held = Some(held.clone());
         let supervisor = self.supervisor.clone();
         steps.spawn(async move {
-            supervisor.hold(held).await.ok();
+            let paused: Vec<_> = held.iter().map(ToString::to_string).collect();
+            if supervisor.hold(held).await.is_ok() && !paused.is_empty() {
+                info!(servers = paused.join(", "), "paused servers are left as they are");
+            }
             Step::Told
         });
     }

@@ -53,23 +53,24 @@ async fn a_request_in_flight_while_the_leader_dies_is_applied_exactly_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_lives_while_it_is_renewed_and_ends_exactly_when_it_is_not() {
+    const TTL: Duration = Duration::from_secs(2);
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader).clone();
-    let session = open_session(&node, 400).await;
+    let session = open_session(&node, TTL.as_millis() as u64).await;
     let renewal = Renewal { session, known: Revision(0) };
-    for _ in 0..6 {
+    for _ in 0..25 {
         let renewed = node.renew(vec![renewal.clone()]).await.expect("it leads");
         assert!(matches!(renewed[0], Renewed::Alive { .. }));
-        sleep(Duration::from_millis(200)).await;
+        sleep(TTL / 20).await;
     }
     let sent = Instant::now();
     node.renew(vec![renewal.clone()]).await.expect("it leads");
     let mut published = node.published();
     timeout(PATIENCE, published.wait_for(|p| p.state.session(session).is_none())).await.expect("it ends").expect("on");
     let lived = sent.elapsed();
-    assert!(lived >= Duration::from_millis(400), "it ended {lived:?} after its last renewal, before its time");
-    println!("overshoot {:?}", lived - Duration::from_millis(400));
+    assert!(lived >= TTL, "it ended {lived:?} after its last renewal, before its time");
+    println!("overshoot {:?}", lived - TTL);
     assert!(matches!(node.renew(vec![renewal]).await.expect("it leads")[0], Renewed::Over));
 }
 

@@ -260,9 +260,8 @@ async fn who_is_told_of_newer_versions_all_the_time_stays_out_until_its_sessions
         assert!(number < 100, "it never takes any: {:?}", world.story());
         world.want("app", world.voter.publish(number, &[("a", &number.to_string())]));
         // Not before this one is ready: a slow disk would make none so.
-        if world.until(|report| report.applied > 1 || matches!(report.state, SyncState::Draining { .. })).await.applied
-            > 1
-        {
+        let ready = world.until(|report| report.applied > 1 || report.state == SyncState::Draining).await;
+        if ready.applied > 1 {
             break;
         }
         let some = world.until(|report| report.applied > 1);
