@@ -20,6 +20,7 @@ use crate::open::Opened;
 use crate::replica::Shared;
 use crate::rules::{Rule, broken};
 use crate::serve::cluster_in;
+use crate::stored::Membership;
 use crate::types::NodeId;
 
 /// A peer that says nothing of us for so long is asked again, after the others.
@@ -74,10 +75,15 @@ impl Shared {
                      If they were replaced for good meanwhile, start it with an empty data directory and `cluster.replace = true`"
                 );
             }
-            if std::mem::replace(&mut asked, true) {
+            let is_again = std::mem::replace(&mut asked, true);
+            if is_again {
                 sleep(Duration::from_millis(50)).await;
             }
             let Some(this) = node.upgrade() else { return false };
+            if is_again && !is_voter {
+                // Its voters may be gone, and those who came after them need a vote that it does not know it has.
+                others.extend(this.voting_since(&opened.membership, &others, within).await);
+            }
             let (links, ask) = (&this.links, &Ask::Recall { node: me, last_index });
             let calls = others.difference(&answered).filter_map(|&id| {
                 let address = &opened.membership.nodes.get(&id)?.peer_address;
@@ -109,6 +115,20 @@ impl Shared {
             }
             within = (within * 2).min(RECALLED_WITHIN_MAX);
         }
+    }
+
+    /// Returns the other nodes, beside those that are `known` to, that say that they vote.
+    async fn voting_since(&self, members: &Membership, known: &BTreeSet<NodeId>, within: Duration) -> Vec<NodeId> {
+        let rest = members.nodes.iter().filter(|(id, _)| **id != self.identity.node && !known.contains(id));
+        let calls = rest.map(|(&id, node)| async move {
+            match self.links.call(id, &node.peer_address, Purpose::Control, &Ask::Status, within).await {
+                Ok(Answer::Status(status)) => {
+                    status.membership.voters.iter().any(|voters| voters.contains(&id)).then_some(id)
+                }
+                _ => None,
+            }
+        });
+        join_all(calls).await.into_iter().flatten().collect()
     }
 
     /// Returns whether a node said that this cluster was restored meanwhile, and lives on as another one. Who only has the address of a
