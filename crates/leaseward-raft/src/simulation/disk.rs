@@ -363,7 +363,10 @@ impl DiskFile for SimFile {
         let mut content = self.lock();
         for (offset, written) in std::mem::take(&mut content.pending) {
             lay_over(&mut content.durable, 0, offset, &written);
-            // Whoever wrote there again has made good for it.
+            // Whoever wrote there again has made good for it, or for a part of it.
+            for (at, lost) in &mut content.forgotten {
+                lay_over(lost, *at as usize, offset, &written);
+            }
             let end = offset + written.len() as u64;
             content.forgotten.retain(|(at, lost)| *at < offset || at + lost.len() as u64 > end);
         }

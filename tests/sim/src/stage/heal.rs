@@ -8,6 +8,7 @@ use leaseward_state::server::Wanted;
 
 use super::{Errand, Stage};
 use crate::clocks::{At, MS, SECOND};
+use crate::host::Lost;
 
 /// How often an operator looks whether the servers run, once all faults have ended: a minute, all in all.
 const OPERATOR_LOOKS: usize = 12;
@@ -42,7 +43,11 @@ impl Stage {
             machine.host.disk().keep_power();
             machine.host.forgive_writes();
             self.judge.stick(id, false);
-            if !machine.is_up() {
+            // Its process may live on, where it has written nothing since that it must die of.
+            if let Some(lost) = machine.host.take_end_at_disk() {
+                self.crash(id, lost == Lost::Power);
+            }
+            if !self.world.machines[id].is_up() {
                 self.boot(id);
             }
         }
