@@ -57,7 +57,7 @@ impl Promise {
         allowed
     }
 
-    fn raise(&self, vote: Vote) {
+    pub(crate) fn raise(&self, vote: Vote) {
         let mut promised = self.0.lock().expect("no holder of this lock panics");
         if promised.is_none_or(|given| (given.term, given.node) < (vote.term, vote.node)) {
             *promised = Some(vote);

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::last_word::Ballots;
 use crate::limits::{APPENDED_WITHIN, SNAPSHOT_PIECE_BYTES, VOTE_WITHIN};
+use crate::log_store::Promise;
 use crate::net::connection::CallError;
 use crate::net::links::Links;
 use crate::net::wire::{Answer, Appended, Ask, Purpose};
@@ -35,6 +36,7 @@ pub(crate) struct Network {
     pub(crate) links: Links,
     pub(crate) ballots: Ballots,
     pub(crate) outgoing: Outgoing,
+    pub(crate) promise: Promise,
 }
 
 /// openraft's way to one node.
@@ -42,6 +44,7 @@ pub(crate) struct Peer {
     links: Links,
     ballots: Ballots,
     outgoing: Outgoing,
+    promise: Promise,
     node: NodeId,
     address: String,
     /// The append that has no answer yet.
@@ -89,9 +92,9 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, node: &NodeInfo) -> Peer {
-        let Self { links, ballots, outgoing } = self.clone();
+        let Self { links, ballots, outgoing, promise } = self.clone();
         let address = node.peer_address.clone();
-        Peer { links, ballots, outgoing, node: target, address, underway: None, agreed: None }
+        Peer { links, ballots, outgoing, promise, node: target, address, underway: None, agreed: None }
     }
 }
 
@@ -218,6 +221,11 @@ impl RaftNetwork<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, Rpc<openraft::error::Infallible>> {
         let (vote, previous) = (request.vote.into(), request.prev_log_id.map(Into::into));
+        // openraft lets a deposed leader's replication run on for a while, over a log that follows another leader by now: what it
+        // has read may not go on from `previous`. The newer vote was promised before the log changed.
+        if !self.promise.allows(&vote) {
+            return Err(unreachable(&CallError::Broken("this node leads no more".to_owned())));
+        }
         let entries: Vec<Entry> = request.entries.iter().map(Into::into).collect();
         let committed = request.leader_commit.map(Into::into);
         let wanted = entries.last().map(|entry| entry.position);
@@ -372,7 +380,9 @@ mod tests {
     async fn peer(links: Links, address: String) -> Peer {
         let ballots = Ballots::of(LastWord::default());
         let node = NodeInfo { peer_address: address, ..NodeInfo::default() };
-        Network { links, ballots, outgoing: Outgoing::default() }.new_client(2, &node).await
+        Network { links, ballots, outgoing: Outgoing::default(), promise: Promise::default() }
+            .new_client(2, &node)
+            .await
     }
 
     #[tokio::test]
@@ -415,6 +425,21 @@ mod tests {
         let newer = Vote::from(openraft::Vote::new_committed(4, 1));
         peer.append(newer, Some(at(7)), entries, None, heartbeat).await.expect("it answers");
         assert_eq!(busy.appends.load(Ordering::Relaxed), 2);
+    }
+
+    #[tokio::test]
+    async fn who_has_promised_a_newer_vote_sends_nothing_under_the_old_one() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound").to_string();
+        tokio::spawn(listener::run(listener, Arc::new(Busy::default())));
+        let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
+        for (promised, is_sent) in [((3, 1), true), ((4, 2), false)] {
+            peer.promise.raise(openraft::Vote::new(promised.0, promised.1).into());
+            let vote = openraft::Vote::new_committed(3, 1);
+            let request = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+            let answer = peer.append_entries(request, RPCOption::new(Duration::from_secs(20))).await;
+            assert_eq!(answer.is_ok(), is_sent, "{answer:?}");
+        }
     }
 
     /// A follower that has the log up to an entry.

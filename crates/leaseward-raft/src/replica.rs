@@ -477,7 +477,12 @@ impl Shared {
             Err(error) => return (self.settings.fatal)(&format!("openraft refuses its configuration: {error}")),
         };
         let ballots = Ballots::of(log.word().clone());
-        let network = Network { links: self.links.clone(), ballots: ballots.clone(), outgoing: self.outgoing.clone() };
+        let network = Network {
+            links: self.links.clone(),
+            ballots: ballots.clone(),
+            outgoing: self.outgoing.clone(),
+            promise: log.promise(),
+        };
         let raft = match Raft::new(self.identity.node, config, network, log.clone(), machine).await {
             Ok(raft) => raft,
             Err(error) => return (self.settings.fatal)(&format!("the consensus core does not start: {error}")),

@@ -307,6 +307,10 @@ impl Shared {
         entries: Vec<Entry>,
         committed: Option<LogPosition>,
     ) -> Answer {
+        // openraft looks at this in debug builds only, and a deposed leader of an earlier release may send it.
+        if entries.first().is_some_and(|first| first.position.index != previous.map_or(0, |at| at.index + 1)) {
+            return failed("LW0607", "these entries do not go on from the one that is named before them");
+        }
         let (heard, upto) = (Instant::now(), committed.map_or(0, |at| at.index));
         let request = AppendEntriesRequest {
             vote: vote.into(),

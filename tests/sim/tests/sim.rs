@@ -122,7 +122,7 @@ fn these_seeds_hold_and_a_few_new_ones() {
     let mut work: Vec<(u64, &str)> = aimed.flat_map(|scenario| [(1, scenario.name), (new, scenario.name)]).collect();
     // They failed once.
     work.extend([3, 4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "nobody-leads")));
-    work.extend([(103, "stalled-leader"), (944_201_115_063, "broken-clocks")]);
+    work.extend([(103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
     work.extend((2..=4).flat_map(|seed| [(seed, "broken-clocks"), (seed, "upgrade"), (seed, "stalled-leader")]));
     work.extend((1..=12).chain(new..new + 4).map(|seed| (seed, "chaos")));
     work.extend((1..=3).chain(new..new + 1).map(|seed| (seed, "crowd")));

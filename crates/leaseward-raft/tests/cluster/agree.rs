@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use leaseward_raft::net::wire::{Answer, Ask, MemberChange, Renewal, Renewed};
+use leaseward_raft::stored::{Entry, LogPosition, Payload, Vote};
 use leaseward_raft::{Replica, Start};
 use leaseward_state::propose::Propose;
 use leaseward_state::{LeaseName, Reply, Request, RequestKey, Revision};
@@ -197,4 +198,16 @@ async fn a_node_that_was_removed_learns_it_and_answers_nobody() {
         open_session(cluster.node(node), 60_000).await;
         assert_eq!(cluster.node(node).status().quarantined, None);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_that_would_leave_a_hole_in_the_log_are_refused() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.node(cluster.leader().await).status();
+    let follower = cluster.live().map(|(_, node)| node).find(|node| node.node() != leader.node).expect("two are");
+    let (term, node) = (leader.term, leader.node);
+    let entries = vec![Entry { position: LogPosition { term, node, index: 1_000 }, payload: Payload::Blank }];
+    let ask = Ask::Append { vote: Vote { term, node, committed: true }, previous: None, entries, committed: None };
+    let answer = follower.ask_self(ask).await;
+    assert!(matches!(&answer, Answer::Failed { why, .. } if why.contains("do not go on")), "{answer:?}");
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leaseward_raft::net::wire::{Answer, Ask, MemberChange};
-use leaseward_raft::{Replica, Settings};
+use leaseward_raft::{NodeId, Replica, Settings};
 use leaseward_state::Reply;
 use leaseward_state::propose::Propose;
 use tokio::time::{Instant, sleep, timeout};
@@ -32,6 +32,11 @@ async fn everything_survives_a_restart_of_all_nodes_and_logs_are_purged() {
     assert!(state.revision() >= before);
     assert_eq!(state.leases().count(), 400);
     state.check_invariants().expect("whole");
+}
+
+/// A slow disk changes nobody's part.
+fn unhurried(settings: &mut Settings) {
+    (settings.timing.election_min, settings.timing.election_max) = (PATIENCE / 5, PATIENCE / 4);
 }
 
 /// A log that is purged early: 256 KiB are kept behind a snapshot, which is made each 512 KiB.
@@ -239,6 +244,30 @@ async fn a_node_waits_for_no_voters_that_a_snapshot_says_are_gone() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_vote_takes_part_though_the_only_voter_that_it_knew_is_gone() {
+    let mut cluster = Cluster::with(3, unhurried).await;
+    let leader = cluster.leader().await;
+    let [away, heir] = [1, 2].map(|i| (leader + i) % 3);
+    let [old, demoted, by] = [leader, away, heir].map(|i| cluster.node(i).node());
+    let change = async |cluster: &Cluster, change: MemberChange, at: usize, voters: &[NodeId]| {
+        let began = Instant::now();
+        // Not while the change before it is under way.
+        while cluster.node(leader).ask_self(Ask::Members(change.clone())).await != Answer::Done {
+            assert!(began.elapsed() < PATIENCE, "never: {change:?}");
+            sleep(Duration::from_millis(20)).await;
+        }
+        let wanted = [voters.iter().copied().collect()];
+        eventually("they vote, and no others", || cluster.node(at).status().membership.voters == wanted).await;
+    };
+    change(&cluster, MemberChange::Demote(demoted), away, &[old]).await;
+    cluster.stop(away).await;
+    change(&cluster, MemberChange::Replace { old, by }, heir, &[by]).await;
+    cluster.stop(leader).await;
+    cluster.start(away).await;
+    timeout(PATIENCE, cluster.node(away).ready()).await.expect("whoever votes now answers for them");
+}
+
 /// Returns what one node remembers of another one.
 async fn remembered(cluster: &Cluster, node: usize, of: usize) -> Option<u64> {
     let ask = Ask::Recall { node: cluster.node(of).node(), last_index: 0 };
@@ -254,8 +283,7 @@ async fn remembered(cluster: &Cluster, node: usize, of: usize) -> Option<u64> {
 async fn a_leader_that_lost_an_entry_which_a_follower_has_does_not_split_the_state() {
     let mut cluster = Cluster::with(5, |settings| {
         settings.snapshot_after_bytes = u64::MAX;
-        // A slow disk changes nobody's part.
-        (settings.timing.election_min, settings.timing.election_max) = (PATIENCE / 5, PATIENCE / 4);
+        unhurried(settings);
     })
     .await;
     let leader = cluster.leader().await;
