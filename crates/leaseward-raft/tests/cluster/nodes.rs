@@ -1,9 +1,10 @@
 //! The nodes of these stories, and what is asked of them.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use leaseward_raft::{Replica, Settings, Start, Timing};
@@ -16,8 +17,11 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
+/// Returns a port at a loopback address of its own: at 127.0.0.1 the kernel may give it to the next one who asks, until its node has it.
 pub(crate) fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").expect("a free port").local_addr().expect("an address")
+    static NEXT: AtomicU32 = AtomicU32::new(1);
+    let own = Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + NEXT.fetch_add(1, Ordering::Relaxed));
+    TcpListener::bind((own, 0)).expect("a free port").local_addr().expect("an address")
 }
 
 pub(crate) struct Cluster {

@@ -6,7 +6,7 @@ use leaseward_state::propose::Propose;
 use leaseward_state::{Generation, LeaseName, UnixMillis};
 use tokio::time::timeout;
 
-use crate::nodes::{Cluster, PATIENCE, acquire, eventually, open, open_session, voters};
+use crate::nodes::{Cluster, PATIENCE, acquire, eventually, free_address, open, open_session, voters};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_directory_begins_a_cluster_that_others_join() {
@@ -46,8 +46,7 @@ async fn a_restored_directory_begins_a_cluster_that_others_join() {
 
     // Others join it with empty directories, and have everything.
     for _ in 0..2 {
-        let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-        new.addresses.push(address.expect("a free port"));
+        new.addresses.push(free_address());
         new.nodes.push(None);
         new.start(new.nodes.len() - 1).await;
     }
