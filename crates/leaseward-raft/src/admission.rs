@@ -23,7 +23,7 @@ use crate::serve::cluster_in;
 use crate::stored::Membership;
 use crate::types::NodeId;
 
-/// A peer that says nothing of us for so long is asked again, after the others.
+/// A peer that says nothing of us for so long is asked again in the next round.
 const RECALLED_WITHIN: Duration = Duration::from_millis(300);
 
 /// The longest that this becomes: a dead one must not hold up the others' words.
