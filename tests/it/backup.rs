@@ -185,11 +185,18 @@ async fn a_second_restore_from_an_older_backup_goes_on_above_the_first() {
     std::io::Write::write_all(&mut writer, &[0; 4096]).expect("written");
     fails(&lab, &["backup", "restore", text(&pipe), "--to", text(&monday.with_extension("to"))], 2, "is a pipe");
     let mut newest = lost;
-    for (file, generation, what) in [(&tuesday, "1", "tuesday"), (&monday, "2", "monday")] {
+    // The second one finds the mark of the first. The third is a copy in another directory, which has none.
+    let copy = lab.dir().join("source").join("copy.lwb");
+    fs::copy(&monday, &copy).expect("copied");
+    let named = ["--generation", "3"];
+    for (file, options, taken, what) in
+        [(&tuesday, &[][..], "0", "tuesday"), (&monday, &[], "1", "monday"), (&copy, &named, "0", "monday")]
+    {
         lab.kill_voter(0);
         fs::remove_dir_all(&data).and_then(|()| fs::create_dir_all(data.join("lost+found"))).expect("a new disk");
-        fails(&lab, &["backup", "restore", text(file), "--to", text(&data), "--generation", "0"], 2, "LW0104");
-        works(&lab, &["backup", "restore", text(file), "--to", text(&data), "--generation", generation]);
+        let restore = ["backup", "restore", text(file), "--to", text(&data)];
+        fails(&lab, &[&restore[..], &["--generation", taken]].concat(), 2, "LW0104");
+        works(&lab, &[&restore[..], options].concat());
         lab.start_voter(0);
         works(&lab, &["wait", "config/app=synced"]);
         on_disk(&lab, 0, what).await;

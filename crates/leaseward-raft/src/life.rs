@@ -63,6 +63,12 @@ impl Life {
         u128::from(self.lineage) << LINEAGE_BITS | u128::from(low)
     }
 
+    /// Returns what all lives of the cluster share, and no other cluster.
+    #[must_use]
+    pub fn lineage(self) -> u64 {
+        self.lineage
+    }
+
     /// Returns how often the cluster was restored by then.
     #[must_use]
     pub fn generation(self) -> Generation {

@@ -5,11 +5,13 @@
 //! (`leaseward-raft/life.rs`, `leaseward-state/apply/anew.rs`).
 //! Left out on purpose: the servers' own data, keys of encrypted sets, settings of machines, and when backups are made.
 //!
-//! `format.rs` is the file, `create.rs` writes it, `check.rs` reads it, `restore.rs` makes a data directory of it.
+//! `format.rs` is the file, `create.rs` writes it, `check.rs` reads it, `restore.rs` makes a data directory of it, and
+//! `marks.rs` tells the next restore of that.
 
 mod check;
 mod create;
 mod format;
+mod marks;
 mod restore;
 
 pub use check::{Contents, verify};

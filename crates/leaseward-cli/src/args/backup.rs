@@ -42,8 +42,8 @@ pub(crate) enum BackupCommand {
         /// machine that came later with a longer `timing.lease_ttl`, or a server with a longer `grace`, is not in it.
         #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::duration::parse)]
         wait: Duration,
-        /// Where the cluster was restored already since this backup was made: one more than the `generation` that the last restore
-        /// printed, so that tokens and versions go on above those of that life. By itself it is one more than the backup's.
+        /// One more than the `generation` that the last restore printed, so that tokens and versions go on above those of that life.
+        /// By itself it is one more than the backup's, and than that of each restore that left its mark beside the backup.
         #[arg(long, value_name = "N")]
         generation: Option<u16>,
     },

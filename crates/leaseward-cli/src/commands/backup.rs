@@ -66,11 +66,17 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
             shown["revision"] = json!(restored.revision.0.to_string());
             shown["data"] = json!(to);
             show(output, &shown)?;
+            let this = restored.generation.0;
             if generation.is_none() {
-                let this = restored.generation.0;
                 note!(
-                    "if the cluster was restored before, since this backup was made: empty it again, and name a --generation above that one's; this is {this}"
+                    "if the cluster was restored before from a backup in another directory: empty it again, and name a --generation above that one's; this is {this}"
                 );
+            }
+            match &restored.mark {
+                Ok(mark) => note!("keep {} with the backups: the next restore goes on above it", mark.display()),
+                Err(why) => note!(
+                    "no mark is left beside the backup ({why}): give the next restore a --generation above {this}"
+                ),
             }
             note!(
                 "next: start the agent whose `node.data` is {}; the other voters join it with empty directories",

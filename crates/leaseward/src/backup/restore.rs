@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::check::{Contents, read};
 use super::format::BackupError;
+use super::marks::Marks;
 use crate::limits::TTL;
 
 /// The longest grace that a master adds without a certificate, where the operator says nothing (fence level F1).
@@ -39,11 +40,14 @@ pub struct Restored {
     pub generation: Generation,
     /// The revision with which it begins.
     pub revision: Revision,
+    /// The mark that it left beside the backup, by which the next restore from that directory goes on above this one; or why it left none.
+    pub mark: Result<PathBuf, String>,
 }
 
 /// Makes `dir` the data directory of the first voter of a cluster with what is in the backup. Durable when it returns.
 /// Takes as long as a copy of a server may live by what is in the backup, and `at_least` so long, for what came after it:
-/// not cancel safe, `dir` must be emptied then. `generation`: one above that of the cluster's last life, where that is not the backup's.
+/// not cancel safe, `dir` must be emptied then. `generation`: one above that of the cluster's last life. Without it, one above
+/// the backup's and above each restore of the cluster that left its mark in the backup's directory, as this one does.
 ///
 /// # Errors
 /// [`BackupError`]; `dir` cannot be started then, and must be emptied unless it was refused.
@@ -59,32 +63,57 @@ pub async fn restore(
         raft::claimable(&to).map_err(refused)?;
         unpack(&file, &to, generation)
     };
-    let (contents, state) = spawn(reading).await?;
+    let Unpacked { contents, state, generation, marks } = spawn(reading).await?;
     let anew = next_life(&state, generation)?;
-    let life = Life::of(contents.head.cluster).restored(anew.generation(), random::unique());
-    let (generation, revision) = (anew.generation(), anew.revision());
+    let (life, revision) = (Life::of(contents.head.cluster).restored(generation, random::unique()), anew.revision());
     sleep_until(began + copies_end_within(&state).max(at_least)).await;
-    spawn(move || raft::lay_down(&dir, life, &anew).map_err(refused)).await?;
-    Ok(Restored { contents, cluster: life.id(), generation, revision })
+    let mark = spawn(move || {
+        // Backups are often kept where nobody may write, and that is no reason to leave a cluster down.
+        let mark = marks.leave(generation).map_err(|error| format!("{}: {error}", marks.of(generation).display()));
+        raft::lay_down(&dir, life, &anew).map_err(refused)?;
+        Ok(mark)
+    })
+    .await?;
+    Ok(Restored { contents, cluster: life.id(), generation, revision, mark })
 }
 
-fn next_life(state: &State, generation: Option<Generation>) -> Result<State, BackupError> {
-    let (now, own) = (UnixMillis(wall_millis()), state.generation().0);
-    match generation {
-        None => state
-            .anew(now)
-            .ok_or_else(|| BackupError::NotWhole("it was restored too often for tokens to grow on".into())),
-        Some(asked) => state.anew_as(asked, now).ok_or_else(|| {
-            BackupError::Unfit(format!(
-                "the backup is of generation {own}: {} is not above it, or too far for tokens",
-                asked.0
-            ))
-        }),
+/// Returns the generation of the life after that of a backup, `own`, and after those that left marks.
+fn next_generation(own: Generation, marks: &Marks, asked: Option<Generation>) -> Result<Generation, BackupError> {
+    let unfit = |why| Err(BackupError::Unfit(why));
+    match (asked, marks.last()) {
+        (Some(asked), _) if asked.0 <= own.0 => {
+            unfit(format!("the backup is of generation {}: {} is not above it", own.0, asked.0))
+        }
+        (Some(asked), Ok(Some(last))) if asked.0 <= last.0 => unfit(format!(
+            "the cluster was restored as generation {} already: name a greater one, or remove {} if that life was never used",
+            last.0,
+            marks.of(last).display()
+        )),
+        (Some(asked), _) => Ok(asked),
+        (None, Ok(last)) => Ok(Generation(last.map_or(own.0, |last| last.0.max(own.0)).saturating_add(1))),
+        (None, Err(error)) => {
+            unfit(format!("earlier restores cannot be looked for beside the backup ({error}): name a generation"))
+        }
     }
 }
 
+fn next_life(state: &State, generation: Generation) -> Result<State, BackupError> {
+    state.anew_as(generation, UnixMillis(wall_millis())).ok_or_else(|| {
+        BackupError::Unfit(format!("tokens have no room for generation {} after this backup", generation.0))
+    })
+}
+
+/// A backup whose blobs are in the new directory.
+struct Unpacked {
+    contents: Contents,
+    state: State,
+    /// That of the new life.
+    generation: Generation,
+    marks: Marks,
+}
+
 /// Checks all of the backup, and puts its blobs into the content store of `dir`.
-fn unpack(file: &Path, dir: &Path, generation: Option<Generation>) -> Result<(Contents, State), BackupError> {
+fn unpack(file: &Path, dir: &Path, generation: Option<Generation>) -> Result<Unpacked, BackupError> {
     let named = |error| BackupError::Io(std::io::Error::other(format!("{}: {error}", file.display())));
     let open = || Ok::<_, BackupError>(BufReader::with_capacity(1 << 20, File::open(file).map_err(named)?));
     if file.metadata().map_err(named)?.file_type().is_fifo() {
@@ -100,14 +129,16 @@ fn unpack(file: &Path, dir: &Path, generation: Option<Generation>) -> Result<(Co
             format!("its feature level is {}, and this release reads {FEATURE_LEVEL}", contents.head.feature_level);
         return Err(BackupError::Newer(why));
     }
+    let marks = Marks::beside(file, Life::of(contents.head.cluster));
+    let generation = next_generation(state.generation(), &marks, generation)?;
     next_life(&state, generation)?;
     drop(state);
     let blob_error =
         |error: leaseward_sync::Error| BackupError::Directory { code: error.code().to_owned(), why: error.to_string() };
     let store = BlobStore::open(&dir.join("blobs")).map_err(blob_error)?;
-    let done = read(open()?, file, |blobs| store.put_loose(&blobs).map_err(blob_error))?;
+    let (contents, state) = read(open()?, file, |blobs| store.put_loose(&blobs).map_err(blob_error))?;
     store.settle().map_err(blob_error)?;
-    Ok(done)
+    Ok(Unpacked { contents, state, generation, marks })
 }
 
 /// Returns how long a copy of a server may live without a renewal, and how much longer a machine may take to end it, as

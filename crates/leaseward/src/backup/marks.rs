@@ -1,0 +1,51 @@
+//! What a restore leaves beside its backup for the next one: an empty file that names the cluster and the generation.
+//!
+//! Must stay true: a mark is durable before its life can be started; none is ever removed here.
+//! Left out on purpose: restores from other directories, and those that run at one time. The operator names a generation then.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use leaseward_raft::life::Life;
+use leaseward_state::Generation;
+
+/// The marks of one cluster, in all its lives, in the directory of one backup.
+#[derive(Debug)]
+pub(super) struct Marks {
+    dir: PathBuf,
+    /// What their names begin with.
+    stem: String,
+}
+
+impl Marks {
+    /// Returns those beside a backup of this life; beside what it leads to, if it is a link.
+    pub(super) fn beside(backup: &Path, life: Life) -> Self {
+        let backup = backup.canonicalize().unwrap_or_else(|_| backup.to_owned());
+        Self { dir: backup.with_file_name(""), stem: format!("leaseward-{:016x}.restored-", life.lineage()) }
+    }
+
+    /// Returns where the mark of a generation stands.
+    pub(super) fn of(&self, generation: Generation) -> PathBuf {
+        self.dir.join(format!("{}{}", self.stem, generation.0))
+    }
+
+    /// Returns the greatest generation that has one.
+    pub(super) fn last(&self) -> io::Result<Option<Generation>> {
+        let mut last = None;
+        for entry in fs::read_dir(&self.dir)? {
+            let name = entry?.file_name();
+            last = last.max(name.to_str().and_then(|name| name.strip_prefix(&self.stem)?.parse().ok()));
+        }
+        Ok(last.map(Generation))
+    }
+
+    /// Leaves one, durably, and returns where.
+    pub(super) fn leave(&self, generation: Generation) -> io::Result<PathBuf> {
+        let path = self.of(generation);
+        // Others may write there: no link is followed.
+        File::create_new(&path)?.sync_all()?;
+        File::open(&self.dir)?.sync_all()?;
+        Ok(path)
+    }
+}
