@@ -1,21 +1,23 @@
 //! Whether a node that was started may take part: its peers say what it acknowledged before (`recall.rs`).
 //!
-//! Must stay true: it neither votes nor acknowledges before a quorum, itself included, has answered; the only voter asks those who stand
-//! by, once, and waits for none that is away; whoever is kept out says why, to everybody who asks.
+//! Must stay true: it neither votes nor acknowledges before a quorum, itself included, has answered: of the voters that it knows, or of
+//! those that somebody names who is further on. One without a log asks who they are. The only voter asks those who stand by, once, and waits for none that is
+//! away. Whoever is kept out says why, to everybody who asks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
 
 use crate::confirm::is_quorum;
+use crate::join::exchange;
 use crate::life::{Life, Meeting};
 use crate::limits::{RECALL_MISSED_AFTER, SILENT_MAX};
 use crate::net::connection::CallError;
-use crate::net::wire::{Answer, Ask, Purpose};
+use crate::net::wire::{Answer, Ask, Hello, NodeStatus, PROTOCOL, Purpose};
 use crate::open::Opened;
 use crate::replica::Shared;
 use crate::rules::{Rule, broken};
@@ -31,65 +33,88 @@ const RECALLED_WITHIN_MAX: Duration = Duration::from_secs(1);
 
 const NOBODY_TO_JOIN: &str = ". It knows of no other voter; if there is none to join, see `leaseward explain LW0603`";
 
+/// What a node that was started has found out so far.
+struct Hearing {
+    me: NodeId,
+    /// The members as its own disk has them, and as each other node has said that is further on: voters come and go while one is away.
+    views: BTreeMap<NodeId, Membership>,
+    /// Those who remember nothing against it, and itself.
+    answered: BTreeSet<NodeId>,
+}
+
+impl Hearing {
+    fn is_enough(&self) -> bool {
+        self.views.values().any(|view| match view.voters.iter().any(|voters| voters.contains(&self.me)) {
+            true => is_quorum(view, &self.answered),
+            false => view.voters.iter().flatten().any(|id| self.answered.contains(id)),
+        })
+    }
+
+    /// Returns all other nodes, with their addresses.
+    fn others(&self) -> BTreeMap<NodeId, &str> {
+        let nodes = self.views.values().flat_map(|view| &view.nodes);
+        nodes.filter(|(id, _)| **id != self.me).map(|(id, node)| (*id, node.peer_address.as_str())).collect()
+    }
+
+    /// Returns those who are yet to answer: voters, and with `all` those who stand by.
+    fn missed(&self, all: bool) -> BTreeMap<NodeId, &str> {
+        let votes = |id| self.views.values().flat_map(|view| &view.voters).any(|voters| voters.contains(&id));
+        let mut missed = self.others();
+        missed.retain(|id, _| !self.answered.contains(id) && (all || votes(*id)));
+        missed
+    }
+
+    /// Takes a node's word of the members, if it has more than is `applied` here and is not kept out itself.
+    fn learn(&mut self, said: NodeStatus, applied: u64) {
+        if said.node != self.me && said.quarantined.is_none() && said.last_index.max(said.applied_index) > applied {
+            self.views.insert(said.node, said.membership);
+        }
+    }
+}
+
 impl Shared {
     /// Asks the peers what they remember. Returns false if this node must take no part. Meanwhile it may be given up by whoever wanted it.
-    pub(crate) async fn recall(node: &Weak<Self>, opened: &Opened) -> bool {
+    /// `join`: where it asks who its peers are, if its disk does not say.
+    pub(crate) async fn recall(node: &Weak<Self>, opened: &Opened, join: &[String]) -> bool {
         if broken(Rule::Recall) {
             return true;
         }
         let Some((me, timing)) = node.upgrade().map(|shared| (shared.identity.node, shared.settings.timing)) else {
             return false;
         };
-        let mut others: BTreeSet<NodeId> =
-            opened.membership.voters.iter().flatten().copied().filter(|id| *id != me).collect();
-        let last_index = opened.log.last().map_or(0, |last| last.index);
-        let mut answered = BTreeSet::from([me]);
-        let is_voter = opened.membership.voters.iter().flatten().any(|id| *id == me);
-        let is_only_voter = is_voter && others.is_empty();
-        if is_only_voter {
-            others.extend(opened.membership.nodes.keys().filter(|id| **id != me));
+        let own = &opened.membership;
+        let (is_only_voter, join) = match own.voters.is_empty() {
+            true => (false, join),
+            false => (own.voters.iter().flatten().all(|id| *id == me), &[][..]),
+        };
+        if own.voters.is_empty() && join.is_empty() {
+            let why =
+                format!("node {me} has lost its log, and `cluster.join` names nobody who could say what was in it");
+            node.upgrade().inspect(|this| this.quarantine(why));
+            return false;
         }
+        let last_index = opened.log.last().map_or(0, |last| last.index);
+        let mut hearing = Hearing { me, views: BTreeMap::from([(me, own.clone())]), answered: BTreeSet::from([me]) };
         // Somebody does not know yet whether another process is this node: its word is waited for.
         let mut unclear: BTreeMap<NodeId, Instant> = BTreeMap::new();
-        let (begun, mut said, mut asked) = (Instant::now(), false, false);
+        let (begun, mut said, mut is_again) = (Instant::now(), false, false);
         // Nodes that are busy with everybody who comes back at once answer late: each time they have twice as long.
         // The only voter has one try.
         let mut within = if is_only_voter { RECALLED_WITHIN_MAX.max(timing.election_max) } else { RECALLED_WITHIN };
         loop {
-            let enough = if is_only_voter {
-                asked || others.is_empty()
-            } else if is_voter {
-                is_quorum(&opened.membership, &answered)
-            } else {
-                others.is_empty() || answered.len() > 1
-            };
-            unclear.retain(|_, said| said.elapsed() < SILENT_MAX);
-            if enough && unclear.is_empty() {
-                return true;
-            }
-            if begun.elapsed() >= RECALL_MISSED_AFTER && !std::mem::replace(&mut said, true) {
-                let missed: Vec<_> = others.difference(&answered).collect();
-                warn!(
-                    ?missed,
-                    "waits for voters that it knows: it votes once a majority of them has said what they remember of it. \
-                     If they were replaced for good meanwhile, start it with an empty data directory and `cluster.replace = true`"
-                );
-            }
-            let is_again = std::mem::replace(&mut asked, true);
-            if is_again {
-                sleep(Duration::from_millis(50)).await;
-            }
             let Some(this) = node.upgrade() else { return false };
-            if is_again && !is_voter {
-                // Its voters may be gone, and those who came after them need a vote that it does not know it has.
-                others.extend(this.voting_since(&opened.membership, &others, within).await);
-            }
             let (links, ask) = (&this.links, &Ask::Recall { node: me, last_index });
-            let calls = others.difference(&answered).filter_map(|&id| {
-                let address = &opened.membership.nodes.get(&id)?.peer_address;
-                Some(async move { (id, links.call(id, address, Purpose::Control, ask, within).await) })
-            });
-            for (id, answer) in join_all(calls).await {
+            let calls = hearing
+                .missed(is_only_voter)
+                .into_iter()
+                .map(|(id, address)| async move { (id, links.call(id, address, Purpose::Control, ask, within).await) });
+            // Most starts have no need of that.
+            let others = if std::mem::replace(&mut is_again, true) { hearing.others() } else { BTreeMap::new() };
+            let (answers, statuses) = tokio::join!(join_all(calls), this.statuses(&others, join, within));
+            for status in statuses {
+                hearing.learn(status, this.applied());
+            }
+            for (id, answer) in answers {
                 match answer {
                     Ok(Answer::Recalled { acknowledged }) => {
                         if let Some(acknowledged) = acknowledged.filter(|index| *index > last_index) {
@@ -100,7 +125,7 @@ impl Shared {
                             ));
                             return false;
                         }
-                        answered.insert(id);
+                        hearing.answered.insert(id);
                         unclear.remove(&id);
                     }
                     Err(CallError::Refused { code, why }) if code == "LW0603" || this.is_over(&code, &why) => {
@@ -113,22 +138,36 @@ impl Shared {
                     Ok(_) | Err(_) => {}
                 }
             }
+            unclear.retain(|_, said| said.elapsed() < SILENT_MAX);
+            if hearing.is_enough() && unclear.is_empty() {
+                return true;
+            }
+            if begun.elapsed() >= RECALL_MISSED_AFTER && !std::mem::replace(&mut said, true) {
+                warn!(
+                    missed = ?hearing.missed(false).keys(),
+                    ?join,
+                    "waits for voters that it knows: it votes once a majority of them has said what they remember of it. \
+                     If they were replaced for good meanwhile, start it with an empty data directory and `cluster.replace = true`"
+                );
+            }
+            drop(this);
             within = (within * 2).min(RECALLED_WITHIN_MAX);
+            sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Returns the other nodes, beside those that are `known` to, that say that they vote.
-    async fn voting_since(&self, members: &Membership, known: &BTreeSet<NodeId>, within: Duration) -> Vec<NodeId> {
-        let rest = members.nodes.iter().filter(|(id, _)| **id != self.identity.node && !known.contains(id));
-        let calls = rest.map(|(&id, node)| async move {
-            match self.links.call(id, &node.peer_address, Purpose::Control, &Ask::Status, within).await {
-                Ok(Answer::Status(status)) => {
-                    status.membership.voters.iter().any(|voters| voters.contains(&id)).then_some(id)
-                }
-                _ => None,
-            }
-        });
-        join_all(calls).await.into_iter().flatten().collect()
+    /// Returns how these nodes are, and whoever of this cluster is at the addresses `join`, as far as they say so in time.
+    async fn statuses(&self, nodes: &BTreeMap<NodeId, &str>, join: &[String], within: Duration) -> Vec<NodeStatus> {
+        let (cluster, instance) = (Some(self.identity.cluster), self.instance);
+        let hello = Hello { protocol: PROTOCOL, cluster, node: None, instance, purpose: Purpose::Client };
+        let known =
+            nodes.iter().map(|(id, address)| self.links.call(*id, address, Purpose::Control, &Ask::Status, within));
+        let named = join.iter().map(|address| timeout(within, exchange(&self.settings, address, &hello, &Ask::Status)));
+        let (known, named) = tokio::join!(join_all(known), join_all(named));
+        let answers = known.into_iter().chain(named.into_iter().flatten());
+        answers
+            .filter_map(|answer| if let Ok(Answer::Status(status)) = answer { Some(*status) } else { None })
+            .collect()
     }
 
     /// Returns whether a node said that this cluster was restored meanwhile, and lives on as another one. Who only has the address of a
@@ -157,5 +196,60 @@ impl Shared {
     /// Returns why this node is kept out of its cluster, if it is.
     pub(crate) fn quarantined(&self) -> Option<String> {
         self.quarantined.lock().expect("no holder of this lock panics").clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leaseward_state::Revision;
+
+    use super::*;
+
+    fn members(voters: &[NodeId]) -> Membership {
+        let nodes = (1..=6).map(|id| (id, crate::NodeInfo::default())).collect();
+        Membership { voters: vec![voters.iter().copied().collect()], nodes }
+    }
+
+    fn status(node: NodeId, voters: &[NodeId], last_index: u64) -> NodeStatus {
+        NodeStatus {
+            node,
+            name: String::new(),
+            version: String::new(),
+            term: 1,
+            leader: None,
+            last_index,
+            applied_index: 0,
+            revision: Revision(0),
+            snapshot_index: 0,
+            quarantined: None,
+            membership: members(voters),
+            log_syncs: 0,
+            feature_level: 1,
+            content_complete: Revision(0),
+        }
+    }
+
+    /// Node 1 knows 6 as the only voter, who is gone; 2 has answered.
+    fn hearing() -> Hearing {
+        Hearing { me: 1, views: BTreeMap::from([(1, members(&[6]))]), answered: BTreeSet::from([1, 2]) }
+    }
+
+    #[test]
+    fn who_learns_that_it_has_a_vote_needs_a_quorum() {
+        let mut hearing = hearing();
+        hearing.learn(status(2, &[1, 2, 3, 4, 5], 20), 10);
+        assert!(!hearing.is_enough());
+        hearing.answered.insert(3);
+        assert!(hearing.is_enough());
+    }
+
+    #[test]
+    fn who_is_behind_or_kept_out_names_no_voters() {
+        let mut hearing = hearing();
+        hearing.learn(status(2, &[2], 10), 10);
+        hearing.learn(NodeStatus { quarantined: Some("why".into()), ..status(2, &[2], 20) }, 10);
+        assert!(!hearing.is_enough());
+        hearing.learn(status(2, &[2], 20), 10);
+        assert!(hearing.is_enough());
     }
 }

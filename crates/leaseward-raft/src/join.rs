@@ -75,7 +75,13 @@ fn passes(code: &str) -> bool {
     matches!(code, "LW0501" | "LW0502" | "LW0609")
 }
 
-async fn exchange(settings: &Settings, address: &str, hello: &Hello, ask: &Ask) -> Result<Answer, CallError> {
+/// Asks one question on a connection of its own.
+pub(crate) async fn exchange(
+    settings: &Settings,
+    address: &str,
+    hello: &Hello,
+    ask: &Ask,
+) -> Result<Answer, CallError> {
     let connection = Connection::open(settings.transport, address, hello).await?;
     connection.call(ask, Duration::from_secs(10)).await
 }

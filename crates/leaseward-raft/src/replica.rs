@@ -188,6 +188,7 @@ impl Replica {
     ) -> Result<Self, StartError> {
         let mut data = DataDir::open(&settings.data)?;
         let instance = random::unique();
+        let is_new = data.identity().is_none();
         let identity = match data.identity() {
             Some(identity) => identity.clone(),
             None => match &start {
@@ -245,7 +246,10 @@ impl Replica {
         let replica = Self { shared: Arc::clone(&shared) };
         let weak = Arc::downgrade(&shared);
         shared.spawn(async move {
-            let takes_part = Shared::recall(&weak, &opened).await;
+            let join = if let Start::Join { addresses, .. } = &start { addresses.as_slice() } else { &[] };
+            // Nobody remembers anything of a node that has never been.
+            let has_no_past = is_new || bootstrap && opened.membership.voters.is_empty();
+            let takes_part = has_no_past || Shared::recall(&weak, &opened, join).await;
             let Some(shared) = weak.upgrade() else { return };
             if takes_part {
                 shared.start_core(opened, clock, bootstrap).await;

@@ -151,7 +151,13 @@ impl Shared {
 
     pub(crate) async fn answer(self: Arc<Self>, from: &Hello, ask: Ask) -> Answer {
         match ask {
-            Ask::Recall { node, .. } => Answer::Recalled { acknowledged: self.memory.acknowledged(node) },
+            Ask::Recall { node, .. } => {
+                // A leader knows more than its last confirmation round has said, and could not go on with a follower that lost that.
+                if let Some(core) = self.core.get() {
+                    self.memory.as_leader(&core.raft);
+                }
+                Answer::Recalled { acknowledged: self.memory.acknowledged(node) }
+            }
             Ask::Ping => Answer::Done,
             Ask::Full => Answer::Yes(self.disk_full.load(Ordering::Relaxed)),
             Ask::Status => Answer::Status(Box::new(self.status())),
@@ -311,7 +317,11 @@ impl Shared {
         if entries.first().is_some_and(|first| first.position.index != previous.map_or(0, |at| at.index + 1)) {
             return failed("LW0607", "these entries do not go on from the one that is named before them");
         }
-        let (heard, upto) = (Instant::now(), committed.map_or(0, |at| at.index));
+        // Or what its successor wrote into its log, behind an entry that is no longer there.
+        if entries.iter().any(|entry| (entry.position.term, entry.position.node) > (vote.term, vote.node)) {
+            return failed("LW0607", "these entries are those of a later leader");
+        }
+        let heard = Instant::now();
         let request = AppendEntriesRequest {
             vote: vote.into(),
             prev_log_id: previous.map(Into::into),
@@ -321,7 +331,10 @@ impl Shared {
         match core.raft.append_entries(request).await {
             Ok(answer) => Answer::Appended(match answer {
                 AppendEntriesResponse::Success => {
-                    self.fresh.heard(upto, heard, self.applied());
+                    // A sign of life beside a slow append does not say what is committed.
+                    if let Some(upto) = committed {
+                        self.fresh.heard(upto.index, heard, self.applied());
+                    }
                     self.heard_leader(Appended::Success)
                 }
                 AppendEntriesResponse::PartialSuccess(at) => self.heard_leader(Appended::Partial(at.map(Into::into))),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leaseward_raft::net::wire::{Answer, Ask, MemberChange, Renewal, Renewed};
+use leaseward_raft::net::wire::{Answer, Appended, Ask, MemberChange, NodeStatus, Renewal, Renewed};
 use leaseward_raft::stored::{Entry, LogPosition, Payload, Vote};
 use leaseward_raft::{Replica, Start};
 use leaseward_state::propose::Propose;
@@ -201,13 +201,35 @@ async fn a_node_that_was_removed_learns_it_and_answers_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn entries_that_would_leave_a_hole_in_the_log_are_refused() {
+async fn entries_that_would_leave_a_hole_or_that_a_later_leader_wrote_are_refused() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.node(cluster.leader().await).status();
     let follower = cluster.live().map(|(_, node)| node).find(|node| node.node() != leader.node).expect("two are");
     let (term, node) = (leader.term, leader.node);
-    let entries = vec![Entry { position: LogPosition { term, node, index: 1_000 }, payload: Payload::Blank }];
-    let ask = Ask::Append { vote: Vote { term, node, committed: true }, previous: None, entries, committed: None };
-    let answer = follower.ask_self(ask).await;
-    assert!(matches!(&answer, Answer::Failed { why, .. } if why.contains("do not go on")), "{answer:?}");
+    let at = |term, index| LogPosition { term, node, index };
+    for (previous, position, said) in
+        [(None, at(term, 1_000), "do not go on"), (Some(at(term, 999)), at(term + 1, 1_000), "a later leader")]
+    {
+        let entries = vec![Entry { position, payload: Payload::Blank }];
+        let ask = Ask::Append { vote: Vote { term, node, committed: true }, previous, entries, committed: None };
+        let answer = follower.ask_self(ask).await;
+        assert!(matches!(&answer, Answer::Failed { why, .. } if why.contains(said)), "{answer:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sign_of_life_of_its_leader_makes_the_state_of_a_follower_no_newer() {
+    let mut cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let (NodeStatus { term, node, .. }, follower) = (cluster.node(leader).status(), (leader + 1) % 3);
+    eventually("it has heard its leader", || cluster.node(follower).state_age().is_some()).await;
+    for i in [2, 0] {
+        cluster.stop((leader + i) % 3).await;
+    }
+    let (follower, old) = (cluster.node(follower), Some(Duration::from_millis(200)));
+    eventually("its state grows old", || follower.state_age() >= old).await;
+    let vote = Vote { term, node, committed: true };
+    let answer = follower.ask_self(Ask::Append { vote, previous: None, entries: Vec::new(), committed: None }).await;
+    assert_eq!(answer, Answer::Appended(Appended::Success));
+    assert!(follower.state_age() >= old, "{:?}", follower.state_age());
 }

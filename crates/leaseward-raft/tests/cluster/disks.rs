@@ -244,28 +244,84 @@ async fn a_node_waits_for_no_voters_that_a_snapshot_says_are_gone() {
     }
 }
 
+/// Has the leader change the members, and waits until the node `at` knows that these vote.
+async fn change(cluster: &Cluster, leader: usize, change: MemberChange, at: usize, voters: &[NodeId]) {
+    let began = Instant::now();
+    // Not while the change before it is under way.
+    while cluster.node(leader).ask_self(Ask::Members(change.clone())).await != Answer::Done {
+        assert!(began.elapsed() < PATIENCE, "never: {change:?}");
+        sleep(Duration::from_millis(20)).await;
+    }
+    let wanted = [voters.iter().copied().collect()];
+    eventually("they vote, and no others", || cluster.node(at).status().membership.voters == wanted).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_vote_takes_part_though_the_only_voter_that_it_knew_is_gone() {
     let mut cluster = Cluster::with(3, unhurried).await;
     let leader = cluster.leader().await;
     let [away, heir] = [1, 2].map(|i| (leader + i) % 3);
     let [old, demoted, by] = [leader, away, heir].map(|i| cluster.node(i).node());
-    let change = async |cluster: &Cluster, change: MemberChange, at: usize, voters: &[NodeId]| {
-        let began = Instant::now();
-        // Not while the change before it is under way.
-        while cluster.node(leader).ask_self(Ask::Members(change.clone())).await != Answer::Done {
-            assert!(began.elapsed() < PATIENCE, "never: {change:?}");
-            sleep(Duration::from_millis(20)).await;
-        }
-        let wanted = [voters.iter().copied().collect()];
-        eventually("they vote, and no others", || cluster.node(at).status().membership.voters == wanted).await;
-    };
-    change(&cluster, MemberChange::Demote(demoted), away, &[old]).await;
+    change(&cluster, leader, MemberChange::Demote(demoted), away, &[old]).await;
     cluster.stop(away).await;
-    change(&cluster, MemberChange::Replace { old, by }, heir, &[by]).await;
+    change(&cluster, leader, MemberChange::Replace { old, by }, heir, &[by]).await;
     cluster.stop(leader).await;
     cluster.start(away).await;
     timeout(PATIENCE, cluster.node(away).ready()).await.expect("whoever votes now answers for them");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_that_was_away_makes_a_quorum_with_one_that_got_its_vote_meanwhile() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.addresses.push(free_address());
+    cluster.nodes.push(None);
+    cluster.start(3).await;
+    let leader = cluster.leader().await;
+    let [away, replaced, heir] = [(leader + 1) % 3, (leader + 2) % 3, 3];
+    let [stays, back, old, by] = [leader, away, replaced, heir].map(|i| cluster.node(i).node());
+    let last = cluster.node(leader).status().last_index;
+    eventually("all know the fourth", || cluster.live().all(|(_, node)| node.status().applied_index >= last)).await;
+    cluster.stop(away).await;
+    change(&cluster, leader, MemberChange::Replace { old, by }, heir, &[stays, back, by]).await;
+    for gone in [replaced, leader] {
+        cluster.stop(gone).await;
+    }
+    cluster.start(away).await;
+    assert_eq!(cluster.leader().await, heir);
+}
+
+/// Somebody removed what seemed broken, and left the rest. With a vote it would elect whoever asks first.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_that_has_lost_all_but_its_identity_takes_no_part() {
+    // The first one has no address to ask at; the second one asks the first.
+    for victim in [0, 1] {
+        let mut cluster = Cluster::with(3, unhurried).await;
+        open_session(cluster.node(cluster.leader().await), 3_600_000).await;
+        let last = cluster.node(0).status().last_index;
+        eventually("all have it", || cluster.live().all(|(_, node)| node.status().applied_index >= last)).await;
+        cluster.stop(victim).await;
+        for dir in ["wal", "state", "snapshots"] {
+            std::fs::remove_dir_all(cluster.settings(victim).data.join(dir)).expect("removed");
+        }
+        cluster.start(victim).await;
+        timeout(PATIENCE, cluster.node(victim).ready_or_kept_out()).await.expect("in time").expect_err("kept out");
+    }
+}
+
+/// No confirmation round need have come since, and the leader could not go on with it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_remembers_what_a_follower_acknowledged_a_moment_ago() {
+    let cluster = Cluster::with(3, unhurried).await;
+    let leader = cluster.leader().await;
+    let (node, follower) = (cluster.node(leader), (leader + 1) % 3);
+    for i in 0..5 {
+        put_server(node, &format!("s{i}"), 1).await;
+        let (id, last) = (cluster.node(follower).node(), node.status().applied_index);
+        let has = || node.replication().iter().any(|(of, at)| *of == id && *at >= Some(last));
+        eventually("it has acknowledged it", has).await;
+        // The core says a moment later what is applied.
+        assert!(remembered(&cluster, leader, follower).await >= Some(last - 1));
+    }
 }
 
 /// Returns what one node remembers of another one.
