@@ -35,6 +35,11 @@ fn not_now() -> Answer {
     failed("LW0501", "the cluster has no leader that answers")
 }
 
+/// Returns who votes once this one does not. Where a change was cut short, those whom it was to take the vote from lose it, too.
+fn voters_without(membership: &Membership, removed: NodeId) -> BTreeSet<NodeId> {
+    membership.voters.last().into_iter().flatten().copied().filter(|id| *id != removed).collect()
+}
+
 impl Shared {
     /// Lets a node in as a learner. Returns its id.
     pub(crate) async fn let_in(self: &Arc<Self>, mut info: NodeInfo, replace: bool, feature_level: u32) -> Answer {
@@ -215,8 +220,7 @@ impl Shared {
     /// Refuses to remove a voter if those who are left and answer would be no majority. They are asked: how far one got says
     /// nothing of whether it still lives.
     async fn keeps_quorum(&self, core: &Core, membership: &Membership, removed: NodeId) -> Result<(), Answer> {
-        let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().collect();
-        let left: BTreeSet<NodeId> = voters.into_iter().filter(|id| *id != removed).collect();
+        let left = voters_without(membership, removed);
         if left.is_empty() {
             return Err(failed("LW0610", "the last voter cannot be removed"));
         }
@@ -322,5 +326,16 @@ impl<'a> Silence<'a> {
 impl Drop for Silence<'_> {
     fn drop(&mut self) {
         self.0.raft.runtime_config().heartbeat(true);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_is_losing_his_vote_already_does_not_count_for_the_quorum_that_is_left() {
+        let joint = Membership { voters: vec![[1, 4, 6, 8].into(), [1, 4, 8].into()], ..Membership::default() };
+        assert_eq!(voters_without(&joint, 8), [1, 4].into());
     }
 }

@@ -53,7 +53,9 @@ pub(super) struct Choice {
 /// Returns who should vote, if others do now. `calm`: nobody is to be replaced for being silent.
 pub(super) fn choose(seats: &[Seat], leader: NodeId, bounds: Bounds, calm: bool) -> Option<Choice> {
     let voters: BTreeSet<NodeId> = seats.iter().filter(|seat| seat.votes).map(|seat| seat.id).collect();
-    if let Some(choice) = take_over(seats, &voters) {
+    let heard = |id: &&NodeId| seats.iter().any(|seat| seat.id == **id && seat.heard == Heard::Well);
+    let has_quorum = |voters: &BTreeSet<NodeId>| voters.iter().filter(heard).count() * 2 > voters.len();
+    if let Some(choice) = take_over(seats, &voters).filter(|choice| has_quorum(&choice.voters)) {
         return Some(choice);
     }
     let absent = |seat: &Seat, gone: bool| match seat.heard {
@@ -66,8 +68,7 @@ pub(super) fn choose(seats: &[Seat], leader: NodeId, bounds: Bounds, calm: bool)
     let with_gone = pick(seats, leader, bounds, |seat| absent(seat, false));
     let chosen = if without_gone.len() >= with_gone.len() { without_gone } else { with_gone };
     let shrinks_too_far = chosen.len() < voters.len() && chosen.len() < bounds.min;
-    let heard = |id: &NodeId| seats.iter().any(|seat| seat.id == *id && seat.heard == Heard::Well);
-    if chosen == voters || shrinks_too_far || chosen.iter().filter(|id| heard(id)).count() * 2 <= chosen.len() {
+    if chosen == voters || shrinks_too_far || !has_quorum(&chosen) {
         return None;
     }
     let why = reason(seats, &voters, &chosen);
@@ -96,7 +97,10 @@ fn pick(seats: &[Seat], leader: NodeId, bounds: Bounds, absent: impl Fn(&Seat) -
         can && seat.standing != Standing::Learner
     };
     let mut fit: Vec<&Seat> = seats.iter().filter(fit).collect();
-    fit.sort_by_key(|seat| (seat.id != leader, !seat.votes, seat.standing == Standing::Witness, seat.id));
+    // Of one too many, one that is silent goes first: without one that answers, the next failure would stop the cluster.
+    fit.sort_by_key(|seat| {
+        (seat.id != leader, !seat.votes, seat.heard != Heard::Well, seat.standing == Standing::Witness, seat.id)
+    });
     let most = fit.len().min(bounds.max);
     let odd = if most.is_multiple_of(2) { most.saturating_sub(1) } else { most };
     fit.into_iter().take(odd).map(|seat| seat.id).collect()
@@ -180,6 +184,7 @@ mod tests {
             ("1 2 3 4 5 6s 7s", "as it is"),
             ("1 2", "1: an odd number of voters without n2"),
             ("1 2 3 4", "1 2 3: an odd number of voters without n4"),
+            ("1 2? 3 4", "1 3 4: an odd number of voters without n2"),
             ("1 2 3?", "as it is"),
             ("1 2 3? 4s", "as it is"),
             ("1 2 3g", "as it is"),
@@ -193,6 +198,15 @@ mod tests {
             ("1 2s 3sl", "as it is"),
         ] {
             assert_eq!(says(seen, USUAL), expected, "{seen}");
+        }
+    }
+
+    #[test]
+    fn nobody_gives_up_his_place_to_one_who_may_not_vote_where_the_rest_would_be_no_quorum() {
+        for (seen, goes) in [("1 2 3 4sl", true), ("1 2 3? 4sl", false)] {
+            let mut seats = seats(seen);
+            seats[3].replaces = Some(2);
+            assert_eq!(choose(&seats, 1, USUAL, false).is_some(), goes, "{seen}");
         }
     }
 
