@@ -64,9 +64,9 @@ impl Hearing {
         missed
     }
 
-    /// Takes a node's word of the members, if it has more than is `applied` here and is not kept out itself.
-    fn learn(&mut self, said: NodeStatus, applied: u64) {
-        if said.node != self.me && said.quarantined.is_none() && said.last_index.max(said.applied_index) > applied {
+    /// Takes a node's word of the members, if it has entries beyond `known`, as of which our own hold, and is not kept out itself.
+    fn learn(&mut self, said: NodeStatus, known: u64) {
+        if said.node != self.me && said.quarantined.is_none() && said.last_index.max(said.applied_index) > known {
             self.views.insert(said.node, said.membership);
         }
     }
@@ -111,8 +111,9 @@ impl Shared {
             // Most starts have no need of that.
             let others = if std::mem::replace(&mut is_again, true) { hearing.others() } else { BTreeMap::new() };
             let (answers, statuses) = tokio::join!(join_all(calls), this.statuses(&others, join, within));
+            let asked: BTreeSet<NodeId> = answers.iter().map(|(id, _)| *id).collect();
             for status in statuses {
-                hearing.learn(status, this.applied());
+                hearing.learn(status, opened.membership_as_of);
             }
             for (id, answer) in answers {
                 match answer {
@@ -139,7 +140,9 @@ impl Shared {
                 }
             }
             unclear.retain(|_, said| said.elapsed() < SILENT_MAX);
-            if hearing.is_enough() && unclear.is_empty() {
+            // Whom it has only just heard of may be the one who remembers.
+            let are_all_asked = hearing.missed(false).keys().all(|id| asked.contains(id));
+            if hearing.is_enough() && are_all_asked && unclear.is_empty() {
                 return true;
             }
             if begun.elapsed() >= RECALL_MISSED_AFTER && !std::mem::replace(&mut said, true) {

@@ -35,6 +35,8 @@ pub(crate) struct Opened {
     pub(crate) machine: Machine,
     /// The newest members that are known, committed or not.
     pub(crate) membership: Membership,
+    /// The index of an entry after which these were the members.
+    pub(crate) membership_as_of: u64,
 }
 
 /// Opens everything. Returns what the state publishes, and the thread that keeps it on disk, too.
@@ -102,12 +104,13 @@ pub(crate) async fn stores(
         }
         // The stored state may lag behind the log, and the log behind a snapshot.
         let in_log = in_log.filter(|(index, _)| applied.position.is_none_or(|at| at.index < *index));
-        let membership = applied.membership.membership.clone();
+        let (membership, membership_as_of) =
+            (applied.membership.membership.clone(), applied.position.map_or(0, |at| at.index));
         let (machine, published, keeper) = Machine::new(state, applied, snapshots, current, store);
         if !is_kept {
             machine.keep_whole();
         }
-        Ok((Opened { log, machine, membership }, in_log, installed, published, keeper))
+        Ok((Opened { log, machine, membership, membership_as_of }, in_log, installed, published, keeper))
     };
     let opened = background::blocking(open).await.map_err(|error| StartError::Core(error.to_string()))?;
     let (mut opened, in_log, installed, published, keeper) = opened?;
@@ -115,8 +118,9 @@ pub(crate) async fn stores(
         opened.log.begin_after(position).await.map_err(|error| StartError::Core(error.to_string()))?;
     }
     // Unless it went with the entries that a snapshot showed to be wrong.
-    if let Some((_, newer)) = in_log.filter(|(index, _)| opened.log.last().is_some_and(|last| *index <= last.index)) {
-        opened.membership = newer;
+    if let Some((index, newer)) = in_log.filter(|(index, _)| opened.log.last().is_some_and(|last| *index <= last.index))
+    {
+        (opened.membership, opened.membership_as_of) = (newer, index);
     }
     Ok((opened, published, keeper))
 }

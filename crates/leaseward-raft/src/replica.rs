@@ -455,7 +455,7 @@ impl Shared {
     }
 
     async fn start_core(self: Arc<Self>, opened: Opened, clock: Arc<dyn GrantClock>, bootstrap: bool) {
-        let Opened { log, machine, membership } = opened;
+        let Opened { log, machine, membership, .. } = opened;
         if election::has_rivals(self.identity.node, &membership) && log.resign(self.identity.node) {
             self.heard.lost_leader();
         }
