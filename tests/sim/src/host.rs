@@ -510,6 +510,7 @@ impl Machine {
         let forward = at_to.saturating_sub(self.local_ms + late);
         let host = &self.host;
         let _here = simulation::enter(Arc::clone(host) as Arc<dyn simulation::Host>);
+        let _logged = tracing::error_span!("host", name = %host.name, ms = from / crate::clocks::MS).entered();
         runtime.block_on(async {
             if late > 0 {
                 // It stood still: all clocks went on, and it sees the last moment only.

@@ -21,9 +21,11 @@ struct Wanted {
     broken: Option<String>,
     /// Every event is printed.
     trace: bool,
+    /// What the hosts log is printed, as far as this lets it through.
+    log: Option<tracing_subscriber::filter::Targets>,
 }
 
-const USAGE: &str = "leaseward-sim [--seeds N] [--from SEED] [--minutes M] [--seed SEED [--trace]] [--scenario NAME] \
+const USAGE: &str = "leaseward-sim [--seeds N] [--from SEED] [--minutes M] [--seed SEED [--trace] [--log FILTER]] [--scenario NAME] \
                      [--break RULE]";
 
 fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Wanted, String> {
@@ -42,6 +44,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Wanted, String> 
             "--scenario" => wanted.scenario = Some(value()?),
             "--break" => wanted.broken = Some(value()?),
             "--trace" => wanted.trace = true,
+            "--log" => wanted.log = Some(value()?.parse().map_err(|error| format!("--log: {error}"))?),
             other => return Err(format!("{other}?")),
         }
     }

@@ -10,6 +10,8 @@ use leaseward_sim::report::replay;
 use leaseward_sim::scenario::Scenario;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
+use tracing_subscriber::fmt;
+use tracing_subscriber::prelude::*;
 
 use super::Wanted;
 
@@ -36,6 +38,10 @@ pub(super) fn play(seed: u64, wanted: &Wanted) -> ExitCode {
     };
     let again = replay(seed, name, wanted.broken.as_deref());
     end_in_time(format!("seed {seed} of {name} hangs: nothing came of it in {TAKES_MAX:?}\nreplay it: {again}"));
+    if let Some(filter) = wanted.log.clone() {
+        // No filter with hash maps: each one that is made changes the order in all later ones, and so the run.
+        tracing_subscriber::registry().with(filter).with(fmt::layer().without_time().with_ansi(false)).init();
+    }
     let stage = scenario.play(seed, mutant, wanted.trace);
     // Of the processor, so that it says the same on a busy machine.
     let used = clock_gettime(ClockId::ProcessCPUTime);

@@ -115,6 +115,16 @@ fn one_seed_is_one_trace() {
 }
 
 #[test]
+fn a_run_is_the_same_when_its_hosts_log() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_leaseward-sim"));
+    let logged = command.args(["--seed", "7", "--scenario", "calm", "--log", "info,openraft=off"]).output();
+    let logged = logged.expect("it runs");
+    let said = String::from_utf8_lossy(&logged.stdout);
+    assert!(said.lines().any(|line| line.contains("name=n0") && line.contains("takes part")), "{said}");
+    assert_eq!(figures(&logged)["trace"], figures(&sim(7, "calm", None))["trace"]);
+}
+
+#[test]
 fn these_seeds_hold_and_a_few_new_ones() {
     let new = RandomState::new().hash_one(std::process::id()) % 1_000_000_000;
     println!("new seeds from {new}");
