@@ -317,10 +317,19 @@ impl Web {
 
     /// Returns what a set's policy says of both programs.
     fn policy(&self) -> [String; 2] {
-        let Self { nginx, haproxy, live, run_dir, .. } = self;
+        let Self { nginx, haproxy, live, run_dir, front, .. } = self;
         let (nginx, haproxy, live, run) = (nginx.display(), haproxy.display(), live.display(), run_dir.display());
+        // A signal has no answer, and HAProxy may be busy with the one before: it is told until it serves the version.
+        let tell = format!(
+            r#"serves() (exec 3<>/dev/tcp/127.0.0.1/{front}; printf 'HEAD / HTTP/1.0\r\n\r\n' >&3; grep -qiw "x-haproxy: v$LEASEWARD_VERSION" <&3)
+            while kill -USR2 "$(cat {run}/haproxy.pid)"; do
+                for _ in $(seq 40); do serves && exit 0; sleep 0.05; done
+            done
+            exit 1"#
+        );
+        fs::write(run_dir.join("tell"), tell).expect("written");
         let check = format!("{nginx} -t -c {live}/nginx.conf && {haproxy} -c -f {live}/haproxy.cfg");
-        let reload = format!("{nginx} -c {live}/nginx.conf -s reload && kill -USR2 $(cat {run}/haproxy.pid)");
+        let reload = format!("{nginx} -c {live}/nginx.conf -s reload && bash {run}/tell");
         [("check", check), ("reload", reload)]
             .map(|(hook, script)| format!("{hook}.command=[\"sh\", \"-c\", \"{script}\"]"))
     }
