@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use leaseward_state::config::SyncState;
+use leaseward_state::config::{MemberSync, SyncState};
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::server::{
     Cause, Failure, FenceLevel, HookStep, ManagerKind, Placement, Readiness, ResourceLimits, Server, ServerSpec, Wanted,
@@ -340,7 +340,8 @@ pub(crate) fn awaits_set(state: &State, spec: &ServerSpec, machine: &MachineName
     lacked_sets(state, spec, machine).next().is_some()
 }
 
-/// Returns the config sets that a server would wait for on a machine: no version of them is there, and no operator answers for what is.
+/// Returns the config sets that a server would wait for on a machine: no version of them is there, and no operator answers for what is. What
+/// a set left there that is for others now does not count, as its agent sees it.
 fn lacked_sets<'a>(
     state: &'a State,
     spec: &'a ServerSpec,
@@ -348,14 +349,18 @@ fn lacked_sets<'a>(
 ) -> impl Iterator<Item = SetName> + 'a {
     let sets = spec.needs_sets.iter().filter_map(|set| SetName::new(set.clone()).ok());
     sets.filter(|set| {
-        state.sync(set, machine).is_none_or(|sync| sync.applied == 0 && sync.state != SyncState::Disabled)
+        let of_both = state.set(set).zip(state.machine(machine));
+        let has_none =
+            |sync: &MemberSync| sync.applied == 0 && sync.state != SyncState::Disabled || sync.state.is_gone();
+        of_both.is_some_and(|(set, machine)| !set.spec.is_for(&machine.profile.labels))
+            || state.sync(set, machine).is_none_or(has_none)
     })
 }
 
-/// Returns whether a machine is to get a config set, and has not refused it.
+/// Returns whether a machine is to get a config set, and has neither refused it nor lost its directory.
 fn comes(state: &State, set: &SetName, machine: &MachineName) -> bool {
-    let is_refused = state.sync(set, machine).is_some_and(|sync| matches!(sync.state, SyncState::Rejected { .. }));
-    !is_refused && state.wanted_sets(machine).any(|(wanted, _)| wanted == set)
+    let is_stuck = |sync: &MemberSync| matches!(sync.state, SyncState::Rejected { .. }) || sync.state.is_gone();
+    !state.sync(set, machine).is_some_and(is_stuck) && state.wanted_sets(machine).any(|(wanted, _)| wanted == set)
 }
 
 /// Returns the machines that may run a server, best first; `None` if all may.

@@ -457,6 +457,13 @@ pub enum SetStep {
 }
 
 impl SyncState {
+    /// Returns whether the set's whole directory is gone from the member.
+    #[must_use]
+    pub fn is_gone(&self) -> bool {
+        let is_root_missing = |drifted: &DriftedPath| drifted.path.is_empty() && drifted.what.starts_with("missing");
+        matches!(self, Self::Drifted { paths, .. } if paths.iter().any(is_root_missing))
+    }
+
     /// Returns whether `other` differs in nothing but how many bytes came.
     #[must_use]
     pub fn is_like(&self, other: &Self) -> bool {

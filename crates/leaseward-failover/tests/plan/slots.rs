@@ -1,9 +1,10 @@
 //! How much a machine carries, and how many servers are on their way up at a time.
 
 use expect_test::expect;
-use leaseward_state::Term;
-use leaseward_state::config::SyncState;
+use leaseward_state::config::spec::SetSpec;
+use leaseward_state::config::{DriftedPath, SyncState};
 use leaseward_state::server::{Failback, Wanted};
+use leaseward_state::{Command, SetName, Term};
 
 use crate::care::{check, of, settle};
 use crate::world::machines;
@@ -255,4 +256,23 @@ fn where_no_machine_is_known_to_have_its_config_set_a_server_goes_round_its_cand
     world.ready("a");
     world.drain("m1", "new disk");
     assert!(world.plan(Term(1)).commands.is_empty());
+}
+
+#[test]
+fn a_machine_that_had_a_servers_config_set_is_passed_over_once_that_is_for_others_or_its_directory_is_gone() {
+    for is_gone in [false, true] {
+        let mut world = of(&["m1"]);
+        world.machine_with("m2", |profile| drop(profile.labels.insert("role".into(), "web".into())));
+        world.server("a", |spec| (spec.needs_sets, spec.candidates) = (vec!["app".into()], machines(&["m1", "m2"])));
+        ["m1", "m2"].into_iter().for_each(|machine| world.set_is(machine, 1, SyncState::Applied));
+        check(&mut world, &expect!["assign a to m1 (Started)\n"]);
+        if is_gone {
+            let root = DriftedPath { path: String::new(), what: "missing by ann".into(), owner: None, at: None };
+            world.set_is("m1", 1, SyncState::Drifted { paths: vec![root], all: 1 });
+        } else {
+            let spec = Box::new(SetSpec { members: [("role".into(), "web".into())].into(), ..SetSpec::default() });
+            world.apply(Command::PutSet { set: SetName::new("app").unwrap(), spec, if_version: None });
+        }
+        check(&mut world, &expect!["assign a to m2 (Started)\n"]);
+    }
 }

@@ -58,7 +58,7 @@ impl Dice {
 }
 
 impl World {
-    fn apply(&mut self, command: Command) -> Reply {
+    pub(crate) fn apply(&mut self, command: Command) -> Reply {
         let entry = Entry {
             revision: self.state.revision().next(),
             term: Term(1),

@@ -20,8 +20,9 @@ use crate::limits::SETS_WITHIN;
 /// What this machine has of config sets, and who waits for them.
 #[derive(Default)]
 pub(super) struct Sets {
-    /// The version on this disk. Changed by hand, or while a newer one is refused, it is there all the same.
+    /// The version on this disk. Changed by hand, or while a newer one is refused, it is there all the same; not if its directory is gone.
     applied: BTreeMap<SetName, u64>,
+    /// Why no version is to be expected.
     refused: BTreeMap<SetName, String>,
     waiting: BTreeMap<ServerName, Waited>,
 }
@@ -48,11 +49,16 @@ pub(super) enum Needed {
 
 impl Sets {
     pub(super) fn heard_of(&mut self, report: &Report) {
+        if report.state.is_gone() {
+            self.applied.remove(&report.set);
+            self.refused.insert(report.set.clone(), "its directory is gone".to_owned());
+            return;
+        }
         if report.applied > 0 {
             self.applied.insert(report.set.clone(), report.applied);
         }
         match &report.state {
-            SyncState::Rejected { why, .. } => self.refused.insert(report.set.clone(), why.clone()),
+            SyncState::Rejected { why, .. } => self.refused.insert(report.set.clone(), format!("it is refused: {why}")),
             _ => self.refused.remove(&report.set),
         };
     }
@@ -82,7 +88,7 @@ impl Sets {
                     continue;
                 }
                 (None, _) if given.is_none() => Some("there is no version of it for this machine".to_owned()),
-                (None, Some(why)) => Some(format!("it is refused: {why}")),
+                (None, Some(why)) => Some(why.clone()),
                 // A large one takes its time, and a first one may wait for its turn.
                 (None, None) if since.elapsed() < Duration::from_millis(spec.start_timeout_ms) => None,
                 (None, None) => Some("it did not come within the server's start_timeout".to_owned()),
@@ -102,9 +108,9 @@ impl Sets {
 #[cfg(test)]
 mod tests {
     use leaseward_raft::net::wire::{SetOrder, VersionOrder};
-    use leaseward_state::config::Digest;
     use leaseward_state::config::spec::SetSpec;
     use leaseward_state::config::terms::Terms;
+    use leaseward_state::config::{Digest, DriftedPath};
     use leaseward_state::order::Action;
     use tokio::time::advance;
 
@@ -149,6 +155,9 @@ mod tests {
         assert_eq!(story(as_is, 0, SyncState::Disabled).await, [Here]);
         assert_eq!(story(live, 3, refused()).await, [awaited(true), Here]);
         assert_eq!(story(live, 0, refused()).await, [awaited(true), missing("it is refused: no")]);
+        let root = DriftedPath { path: String::new(), what: "missing".into(), owner: None, at: None };
+        let gone = SyncState::Drifted { paths: vec![root], all: 1 };
+        assert_eq!(story(live, 4, gone).await, [awaited(true), missing("its directory is gone")]);
         let none = || missing("there is no version of it for this machine");
         assert_eq!(story(None, 0, SyncState::Disabled).await, [awaited(true), none()]);
         assert_eq!(story(None, 4, SyncState::Applied).await, [awaited(true), none()], "it was for this machine once");
