@@ -269,10 +269,11 @@ impl MemberConfig {
         SetDirs { target, state_dir: self.state_dir.join(SETS).join(set.as_str()) }
     }
 
-    /// Returns the file that says so, if what was opened with a key may stand in a set's directory, also of a set that was forgotten since.
+    /// Returns the file that says so, if what was opened with a key may stand in a set's directory, also of a set that was forgotten since or had
+    /// another name. Blocks on the disk.
     #[must_use]
     pub fn note_of_secrets(&self, set: &SetName) -> Option<PathBuf> {
-        secrets::noted(&self.dirs(set).state_dir)
+        secrets::noted(&self.dirs(set))
     }
 }
 

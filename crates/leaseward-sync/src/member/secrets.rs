@@ -1,25 +1,43 @@
 //! That opened secrets may stand in a set's directory: noted before any does, forgotten when a whole plain tree has taken their place.
 //!
-//! Must stay true: the note outlives the set. Files stay when a set is forgotten, and the next one of its name knows nothing of their key.
+//! Must stay true: the note outlives the set. Files stay when a set is forgotten, and neither the next one of its name nor another one that
+//! is given their directory knows of their key.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use leaseward_state::config::spec::{Layout, SetSpec};
 
+use super::inside;
+use crate::apply::SetDirs;
 use crate::dir::Dir;
 use crate::error::Result;
 
-/// An empty file in the set's state.
+/// A file in the set's state, with each directory that the set had meanwhile and a zero byte after it.
 const NAME: &str = "had-secrets";
 
-/// Returns the note, if it is there.
-pub(super) fn noted(state_dir: &Path) -> Option<PathBuf> {
-    Some(state_dir.join(NAME)).filter(|note| note.exists())
+/// Returns the note of this set, or that of another one whose directory was the same, or above or below it. Blocks on the disk.
+pub(super) fn noted(dirs: &SetDirs) -> Option<PathBuf> {
+    let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let target = real(&dirs.target);
+    let overlaps = |other: PathBuf| other.starts_with(&target) || target.starts_with(&other);
+    let is_of_target = |note: &PathBuf| targets(&std::fs::read(note).unwrap_or_default()).map(real).any(overlaps);
+    let others = || inside(dirs.state_dir.parent()?).map(|set| set.join(NAME)).find(is_of_target);
+    Some(dirs.state_dir.join(NAME)).filter(|own| own.exists()).or_else(others)
+}
+
+fn targets(note: &[u8]) -> impl Iterator<Item = &Path> {
+    note.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(|path| Path::new(OsStr::from_bytes(path)))
 }
 
 /// Notes it, durably. Blocks on the disk.
-pub(super) fn note(state_dir: &Path) -> Result<()> {
-    if noted(state_dir).is_some() { Ok(()) } else { Dir::open(state_dir)?.write_durably(NAME, &[]) }
+pub(super) fn note(dirs: &SetDirs) -> Result<()> {
+    let before = std::fs::read(dirs.state_dir.join(NAME)).unwrap_or_default();
+    if targets(&before).any(|target| target == dirs.target) {
+        return Ok(());
+    }
+    Dir::open(&dirs.state_dir)?.write_durably(NAME, &[&before, dirs.target.as_os_str().as_bytes(), &[0]])
 }
 
 /// Forgets it, if a directory that is as a live version of this set should be has nothing else: single files stand among others, and what

@@ -94,9 +94,9 @@ impl SetTask {
     async fn keep(&mut self, want: &WantedSet, opened: &Opened) -> Result<()> {
         let (ignore, named) = (Patterns::new(&want.spec.ignore)?, want.spec.owner.clone());
         let known = self.now.found.clone();
-        let of_secrets = want.spec.key.is_some().then(|| self.dirs.state_dir.clone());
+        let of_secrets = want.spec.key.is_some().then(|| self.dirs.clone());
         let found = opened.with(move |disk| {
-            of_secrets.as_deref().map_or(Ok(()), secrets::note)?;
+            of_secrets.as_ref().map_or(Ok(()), secrets::note)?;
             let found = match named {
                 None => None,
                 Some(name) => match (Owners::find(&name), known) {
