@@ -69,9 +69,10 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     let members = Members::of(state, name, set, rollout);
     if members.all.is_empty() {
         // Where an operator keeps everybody where they are, nothing has proven itself: it goes on when he lets somebody go.
-        // Nor where those who had their turn are no members for a moment, as of a mistyped label.
+        // Nor where those who had their turn, or an earlier version, are no members for a moment, as of a mistyped label.
         let had_members = rollout.released.iter().chain(rollout.kept.keys()).any(|had| state.machine(had).is_some());
-        let has_members = had_members || state.members_of(name, set).next().is_some();
+        let is_kept = state.machines().any(|(machine, _)| state.sync(name, machine).is_some());
+        let has_members = had_members || is_kept || state.members_of(name, set).next().is_some();
         return if has_members { Next::Wait(None) } else { Next::Step(RolloutStep::Finish) };
     }
     if goes_back {

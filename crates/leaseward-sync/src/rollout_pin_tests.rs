@@ -120,3 +120,63 @@ fn a_set_that_has_no_members_for_a_moment_skips_no_bake() {
     cluster.publish();
     assert_eq!(cluster.step(0), "wait");
 }
+
+#[test]
+fn a_version_that_is_published_while_its_set_has_no_members_waits_for_its_canary() {
+    let mut cluster = Cluster::baking();
+    cluster.steer(2, Steer::Finish);
+    let spec = SetSpec::clone(&cluster.state.set(&app()).unwrap().spec);
+    let mistyped = SetSpec { members: [("role".into(), "typo".into())].into(), ..spec.clone() };
+    cluster.done(Command::PutSet { set: app(), spec: Box::new(mistyped), if_version: None });
+    cluster.publish();
+    assert_eq!(cluster.step(0), "wait");
+    cluster.done(Command::PutSet { set: app(), spec: Box::new(spec), if_version: None });
+    assert_eq!(cluster.step(0), "m1");
+}
+
+/// Version 2 is for everybody, and these refuse it. Nobody has it.
+fn refused_by(machines: &[&str]) -> Cluster {
+    let mut cluster = Cluster::baking();
+    cluster.steer(2, Steer::Finish);
+    cluster.applied(&MACHINES, 1);
+    for machine in machines {
+        cluster.report(machine, 1, SyncState::Rejected { version: 2, why: "its check fails".into() });
+    }
+    cluster
+}
+
+#[test]
+fn a_version_that_everybody_refuses_is_no_way_back_and_is_not_what_a_restore_brings() {
+    let mut cluster = refused_by(&MACHINES);
+    let restored = cluster.state.anew(UnixMillis(0)).unwrap();
+    assert_eq!(restored.set(&app()).unwrap().newest().unwrap().parent, 1);
+    cluster.publish();
+    assert_eq!((cluster.base(), cluster.wanted()), (1, [2, 2, 2]), "nobody is told of an older one");
+    assert_eq!((cluster.step(0), cluster.wanted()), ("m1".into(), [3, 2, 2]));
+    cluster.applied(&["m1"], 3);
+    cluster.steer(3, Steer::Abort);
+    assert_eq!(cluster.state.set(&app()).unwrap().newest().unwrap().message, "back to v1: v3 aborted");
+    cluster.state.check_invariants().unwrap();
+}
+
+#[test]
+fn who_was_away_while_the_others_refused_a_version_has_no_turn_for_that() {
+    let mut cluster = refused_by(&["m1", "m2"]);
+    cluster.lose("m3");
+    cluster.publish();
+    cluster.open("m3");
+    assert_eq!((cluster.base(), cluster.wanted()), (1, [2, 2, 1]));
+}
+
+#[test]
+fn a_version_stays_the_way_back_while_somebody_has_it_or_may_yet_take_it() {
+    for has_it in [false, true] {
+        let mut cluster = refused_by(&["m1", "m2"]);
+        if has_it {
+            cluster.applied(&["m3"], 2);
+            cluster.lose("m3");
+        }
+        cluster.publish();
+        assert_eq!(cluster.base(), 2);
+    }
+}

@@ -68,7 +68,9 @@ impl State {
 
         let sets: Vec<_> = state.sets.iter().map(|(name, set)| (name.clone(), set.clone())).collect();
         for (name, mut set) in sets {
-            if let Some(number) = go_on(&mut set, lives, self.revision, revision, state.now) {
+            // A rollout that was under way is given up: its version may have turned out to be bad after the backup.
+            let common = self.had_instead_of(&name, &set, set.settled()).unwrap_or_else(|| set.settled());
+            if let Some(number) = go_on(&mut set, common, lives, self.revision, revision, state.now) {
                 state.forget_old_versions(&name, &mut set);
                 let message = set.newest().map(|newest| newest.message.clone()).unwrap_or_default();
                 events.push(Event::SetPublished {
@@ -90,15 +92,17 @@ impl State {
     }
 }
 
-/// Gives a set a new version with what its members had in common, numbered above everything that they may have had.
+/// Gives a set a new version with what its members had in `common`, or else the newest, numbered above everything that they may have had.
 /// Returns its number; `None` if the set has no version.
-fn go_on(set: &mut ConfigSet, lives: u64, from: Revision, revision: Revision, now: UnixMillis) -> Option<u64> {
-    // A rollout that was under way is given up: its version may have turned out to be bad after the backup.
-    let settled = match set.settled() {
-        0 => set.head,
-        settled => settled,
-    };
-    let version = set.versions.get(&settled).or_else(|| set.versions.get(&set.head))?;
+fn go_on(
+    set: &mut ConfigSet,
+    common: u64,
+    lives: u64,
+    from: Revision,
+    revision: Revision,
+    now: UnixMillis,
+) -> Option<u64> {
+    let version = set.versions.get(&common).or_else(|| set.versions.get(&set.head))?;
     let number = set.head + lives * ANEW_VERSIONS;
     let next = Version {
         number,

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use super::Outcome;
 use super::config::no_set;
-use super::feature::{DRAINS_IN_TURN, FIRST_GOES_ROUND, LIVE_IS_GOOD, PINS_OF_THE_GONE, PINS_PROVE_NOTHING};
+use super::feature::{
+    DRAINS_IN_TURN, FIRST_GOES_ROUND, LIVE_IS_GOOD, PINS_OF_THE_GONE, PINS_PROVE_NOTHING, REFUSED_IS_NO_WAY_BACK,
+};
 use super::machine::not_found as no_machine;
 use crate::command::Reply;
 use crate::config::Version;
@@ -136,7 +138,8 @@ impl State {
     /// What it begins from is what everybody goes back to if it fails: the version before it. If that one was under way
     /// itself, it is taken for good where it is live everywhere it was wanted ([`Self::is_live_everywhere`]), whether or
     /// not it had the time to prove itself: nobody refused it, so a fault of this one takes it from nobody. Otherwise the base
-    /// stays what the one before began from. A first version begins from 0: there is no way back from it.
+    /// stays what the one before began from. Where everybody refuses the version before, it is what they have instead. A first version
+    /// begins from 0: there is no way back from it.
     pub(super) fn begin_rollout(&self, set: &mut ConfigSet, base: u64, events: &mut Vec<Event>, name: &SetName) {
         let running = set.rollout.take();
         if base == 0 && self.feature_level < FIRST_GOES_ROUND {
@@ -152,7 +155,16 @@ impl State {
                 kept.extend(running.released.iter().map(|machine| (machine.clone(), running.version)));
                 (running.base, kept)
             }
-            None => (base, BTreeMap::new()),
+            None => match self.had_instead_of(name, set, base).filter(|_| self.feature_level >= REFUSED_IS_NO_WAY_BACK)
+            {
+                // They go on being told of it: one may be taking it in this moment, and must not go back in numbers.
+                Some(had) => {
+                    let refusing =
+                        self.members_of(name, set).filter(|(machine, _)| self.has_refused(name, machine, base));
+                    (had, refusing.map(|(machine, _)| (machine.clone(), base)).collect())
+                }
+                None => (base, BTreeMap::new()),
+            },
         };
         if set.spec.rollout.is_at_once() && !self.drains_in_turn(set, base) {
             return;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::program::ProgramSync;
 use super::spec::SetSpec;
 use super::{SyncState, Version};
 use crate::apply::feature::{PINS_PROVE_NOTHING, SCRIPTS_KEEP_NO_SETS};
@@ -178,6 +179,25 @@ impl State {
     pub(crate) fn has_refused(&self, set: &SetName, machine: &MachineName, number: u64) -> bool {
         let refused = |state: &SyncState| matches!(state, SyncState::Rejected { version, .. } if *version == number);
         self.sync(set, machine).is_some_and(|sync| refused(&sync.state))
+    }
+
+    /// Returns the version that most members have in the place of one that is live nowhere, and that each program refuses, and each member who is
+    /// connected and not pinned. `None` if that is not so, or if what they have is forgotten or was taken back.
+    pub(crate) fn had_instead_of(&self, name: &SetName, set: &ConfigSet, number: u64) -> Option<u64> {
+        let mut had = BTreeMap::<u64, usize>::new();
+        for (machine_name, machine) in self.members_of(name, set) {
+            let applied = self.sync(name, machine_name).map_or(0, |sync| sync.applied);
+            let counts = machine.session.is_some() && set.pin_of(machine_name).is_none();
+            if applied == number || counts && !self.has_refused(name, machine_name, number) {
+                return None;
+            }
+            if counts && applied < number && set.versions.contains_key(&applied) && !set.bad.contains_key(&applied) {
+                *had.entry(applied).or_default() += 1;
+            }
+        }
+        let refuses = |program: &ProgramSync| program.report.rejected.as_ref().is_some_and(|it| it.version == number);
+        let is_in_use = self.programs_of(name).any(|(_, program)| !refuses(program));
+        had.into_iter().max_by_key(|(_, members)| *members).map(|(version, _)| version).filter(|_| !is_in_use)
     }
 
     /// Returns whether a rollout has nothing left to do but to wait until its version has proven itself: nobody refused it,
