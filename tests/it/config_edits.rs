@@ -142,6 +142,26 @@ async fn a_blob_is_not_taken_for_a_file_of_another_size() {
 }
 
 #[tokio::test]
+async fn whoever_would_be_surprised_by_a_policy_is_told() {
+    let lab = lab(2).await;
+    let told = |words: &[&str]| lab.run(&[&["config"], words].concat()).2;
+    lab.works(&["config", "put", "app", "app.conf", "--text", "1"]);
+    let why = told(&["policy", "app", "rollout.canary_labels.env=test"]);
+    assert!(why.contains("set `rollout.canaries`, too"), "{why}");
+    lab.works(&["config", "policy", "app", "rollout.canaries=1", "rollout.bake=1h", "ignore=[\"*.db\"]"]);
+    let put = |path| told(&["put", "app", path, "--text", "2", "--no-wait"]);
+    assert!(!put("app.conf").contains("stands still"));
+    lab.works(&["config", "rollout", "app", "halt"]);
+    let why = put("other");
+    assert!(why.contains("v2 stands still"), "{why}");
+    assert!(!told(&["policy", "app", "drift=repair"]).contains("has no rollout"));
+    let why = told(&["policy", "app", "overlays=true"]);
+    assert!(why.contains("a policy has no rollout"), "{why}");
+    let why = told(&["rm", "app"]);
+    assert!(why.contains("`ignore` (*.db)"), "{why}");
+}
+
+#[tokio::test]
 async fn an_edit_of_a_set_that_was_forgotten_meanwhile_overwrites_nothing_of_the_next_one() {
     let lab = lab(0).await;
     lab.works(&["config", "put", "app", "app.conf", "--text", "old"]);

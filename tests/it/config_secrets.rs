@@ -68,6 +68,38 @@ async fn a_new_key_comes_with_every_file_and_what_is_pulled_is_for_its_owner_alo
 }
 
 #[tokio::test]
+async fn a_version_is_verified_with_its_own_key_whichever_one_the_set_has_by_now() {
+    let vault = Vault::new().await;
+    let (lab, [(old, _), (new, policy)]) = (&vault.lab, &vault.keys);
+    lab.works(&["config", "policy", "vault", policy]);
+    let live = lab.set_dir(0, "vault");
+    let verify = |key| lab.run(&["config", "verify", "vault", "--dir", text(&live), "--key", key]);
+    assert_eq!(verify(old).0, Some(0));
+    let (_, said, why) = verify(new);
+    assert!(said.is_empty() && why.contains("v1 is encrypted with another key"), "{said}{why}");
+}
+
+#[tokio::test]
+async fn an_edit_shows_nothing_that_only_its_owner_may_read() {
+    let lab = lab(&[]).await;
+    let source = lab.dir().join("source");
+    fs::create_dir_all(source.join("keys")).expect("made");
+    for path in ["open", "own", "keys/below"] {
+        fs::write(source.join(path), "hunter2").expect("written");
+    }
+    for (path, mode) in [("open", 0o644), ("own", 0o600), ("keys/below", 0o644), ("keys", 0o700)] {
+        fs::set_permissions(source.join(path), fs::Permissions::from_mode(mode)).expect("our own");
+    }
+    lab.works(&["config", "publish", "app", "--from", text(&source)]);
+    for path in ["open", "own", "keys/below"] {
+        let edit =
+            lab.command(&["config", "edit", "app", path]).env("VISUAL", "sed -i s/2/3/").output().expect("it runs");
+        let said = String::from_utf8_lossy(&[edit.stdout, edit.stderr].concat()).into_owned();
+        assert!(edit.status.success() && said.contains("hunter") == (path == "open"), "{path}: {said}");
+    }
+}
+
+#[tokio::test]
 async fn no_member_gives_away_what_it_opened_though_its_set_was_forgotten() {
     let Vault { mut lab, dir: _keys, .. } = Vault::new().await;
     lab.works(&["config", "rm", "vault"]);
@@ -93,6 +125,23 @@ async fn no_member_gives_away_what_it_opened_though_its_set_was_forgotten() {
     put("3");
     lab.until("a plain version can be adopted", async |lab| Some(lab.run(&adopt).0), Some(0)).await;
     assert!(!lab.works(&["config", "get", "vault"]).contains("password"));
+}
+
+#[tokio::test]
+async fn no_member_gives_away_what_it_opened_as_a_set_of_another_name() {
+    let Vault { mut lab, dir: _keys, .. } = Vault::new().await;
+    lab.works(&["config", "rm", "vault"]);
+    lab.works(&["config", "policy", "renamed", "drift=report"]);
+    lab.stop_agent(0).await;
+    let settings = lab.dir().join("m1.toml");
+    let targets = format!("targets = {{ renamed = \"{}\" }}\nkeys =", text(&lab.set_dir(0, "vault")));
+    fs::write(&settings, fs::read_to_string(&settings).expect("readable").replace("keys =", &targets))
+        .expect("written");
+    lab.start_machine(0);
+    let adopt = ["config", "publish", "renamed", "--from-member", "m1"];
+    let answer = async |lab: &Lab| Some(lab.run(&adopt).2).filter(|why| !why.contains("LW0346"));
+    let why = lab.until_some("it answers", answer).await;
+    assert!(why.contains("were opened with a key"), "{why}");
 }
 
 #[tokio::test]

@@ -165,8 +165,12 @@ fn an_edit_begins_with_what_the_file_says_and_empty_only_if_there_is_none() {
 
 #[test]
 fn a_program_that_edits_reads_the_version_and_people_what_changes() {
-    let fake = Fake::start(|method, path| {
-        edits(method, path).or_else(|| listed(path)).unwrap_or_else(|| refusal(404, "LW0404", "it does not exist"))
+    // Of a file for its owner alone they would read nothing.
+    let open =
+        |(status, body): Answer| (status, String::from_utf8_lossy(&body).replace("\"600\"", "\"644\"").into_bytes());
+    let fake = Fake::start(move |method, path| {
+        let found = edits(method, path).or_else(|| listed(path).map(open));
+        found.unwrap_or_else(|| refusal(404, "LW0404", "it does not exist"))
     });
     let edit = |more: &[&str]| {
         let mut command = fake.command(&["config", "edit", "app", "conf"]);

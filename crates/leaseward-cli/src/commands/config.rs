@@ -99,11 +99,18 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
         ConfigCommand::Key { file, create } => keeping::key(&file, create)?,
         ConfigCommand::Rm { set } => {
             let route = Route::set(&set)?;
+            let ignore = files::policy(session, &set).await?.ignore;
             session.confirm(&format!(
                 "{set} is forgotten; its files stay where they are, until another set is kept there."
             ))?;
             let _: Value = api.call(Method::DELETE, route, None::<&()>).await?;
             note!("✓ {set} is forgotten");
+            if !ignore.is_empty() {
+                let paths = ignore.join(", ");
+                note!(
+                    "so is its `ignore` ({paths}): set that again before you publish it anew, or what programs wrote there is removed"
+                );
+            }
         }
     }
     Ok(0)

@@ -82,6 +82,11 @@ async fn put_policy(
                       as a whole at {tree} only: name that in `check.command`";
         return Err(problem::of(Code::Invalid, detail).into());
     }
+    if spec.rollout.canaries == 0 && !spec.rollout.canary_labels.is_empty() {
+        // Everybody would get each version at once.
+        let detail = "`rollout.canary_labels` says which members are the canaries, and there are none: set `rollout.canaries`, too";
+        return Err(problem::of(Code::Invalid, detail).into());
+    }
     let revision = keep_so(&api, &write, &set, spec).await?;
     let state = api.after(revision, "the policy")?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;

@@ -19,7 +19,7 @@ use serde_json::json;
 
 use super::contents::{Contents, key_of};
 use super::files::{failed, listing, newest, policy};
-use super::sealing::fits;
+use super::sealing::opens;
 use super::tarred;
 use crate::diagnostic::Diagnostic;
 use crate::printer::{self, Output, line, note};
@@ -222,11 +222,11 @@ pub(super) async fn verify(
 ) -> Result<u8, Diagnostic> {
     let key = key_of(key)?;
     let policy = policy(session, set).await?;
-    if key.is_some() {
-        fits(set, &policy, key.as_ref())?;
-    }
     let version = newest(session, set, version).await?;
     let mut listing = listing(session, set, version).await?;
+    if let Some(key) = &key {
+        opens(session, (set, version), &listing.entries, key).await?;
+    }
     let (place, ignored) = (dir.to_owned(), Patterns::new(&policy.ignore).map_err(refused)?);
     let xattrs = listing.entries.iter().any(|entry| entry.xattrs.is_some());
     listing.entries.retain(|entry| !ignored.ignores(&entry.path));

@@ -14,7 +14,7 @@ use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::contents::{file, key_of};
-use super::files::{change_of, failed, listing, policy, published, small_enough, text_diff};
+use super::files::{change_of, failed, is_private, listing, policy, published, say_if_halted, small_enough, text_diff};
 use super::sealing::{fits, seal_change, stays_whole};
 use super::{contents, copies, spread};
 use crate::diagnostic::Diagnostic;
@@ -93,16 +93,28 @@ async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Diagnostic>>
     }
 }
 
-/// Returns what a file of a version says; nothing if the version has no such file.
-async fn now(session: &Session, set: &str, version: u64, path: &str) -> Result<Vec<u8>, Diagnostic> {
+/// A file before it is edited.
+#[derive(Default)]
+struct Before {
+    /// What it says; nothing if there is none.
+    bytes: Vec<u8>,
+    /// Only its owner may read it, by its own mode or by that of a directory above it.
+    is_private: bool,
+}
+
+/// Returns a file of a version.
+async fn now(session: &Session, set: &str, version: u64, path: &str) -> Result<Before, Diagnostic> {
     if version == 0 {
-        return Ok(Vec::new());
+        return Ok(Before::default());
     }
     // That something does not exist may be said of the set, of the version or of the route too: the listing tells.
     let listing = listing(session, set, version).await?;
+    let is_private = listing.entries.iter().any(|entry| Path::new(path).starts_with(&entry.path) && is_private(entry));
     match listing.entries.iter().find(|entry| entry.path == path) {
-        None => Ok(Vec::new()),
-        Some(entry) if entry.kind == FileKind::File => file(session, set, version, entry).await,
+        None => Ok(Before { bytes: Vec::new(), is_private }),
+        Some(entry) if entry.kind == FileKind::File => {
+            Ok(Before { bytes: file(session, set, version, entry).await?, is_private })
+        }
         Some(_) => Err(Diagnostic::new("LW0104", format!("{path} of {set} v{version} is no file"))
             .hint(format!("leaseward config get {set}      lists its files"))),
     }
@@ -119,14 +131,14 @@ async fn edit_held(
 ) -> Result<Option<ConfigVersion>, Diagnostic> {
     let read: ConfigSet = session.api.get(Route::set(set)?).await?;
     let mut before = now(session, set, read.version, path).await?;
-    if is_sealed(&before) {
+    if is_sealed(&before.bytes) {
         let none = || Diagnostic::new("LW0804", format!("{path} is encrypted, and {set} names no key any more"));
-        before = contents::opened(Some(key.ok_or_else(none)?), path, before)?;
+        before.bytes = contents::opened(Some(key.ok_or_else(none)?), path, before.bytes)?;
     }
     // It outlives a terminal that is closed: what was written there is nowhere else.
     let dir = private_dir()?;
     let draft = dir.join(Path::new(path).file_name().unwrap_or_default());
-    let done = match copies::write_new(&draft, &before, 0o600) {
+    let done = match copies::write_new(&draft, &before.bytes, 0o600) {
         Ok(()) => edit_draft(session, &read, (path, key), message, editor, (&draft, &before), fence).await,
         Err(error) => {
             std::fs::remove_dir_all(&dir).ok();
@@ -134,7 +146,7 @@ async fn edit_held(
         }
     };
     let is_written = match std::fs::read(&draft) {
-        Ok(now) => now != before,
+        Ok(now) => now != before.bytes,
         Err(error) => error.kind() != ErrorKind::NotFound,
     };
     match done {
@@ -154,7 +166,7 @@ async fn edit_draft(
     (path, key): (&str, Option<&Key>),
     message: String,
     editor: &str,
-    (draft, before): (&Path, &[u8]),
+    (draft, before): (&Path, &Before),
     (lease, token): (&str, &str),
 ) -> Result<Option<ConfigVersion>, Diagnostic> {
     // Ctrl-C is for the editor alone: if that ends of it, the set is free at once.
@@ -167,14 +179,16 @@ async fn edit_draft(
         Err(error) => return Err(Diagnostic::new("LW0104", format!("{editor}: {error}; nothing was published"))),
     }
     let after = std::fs::read(draft).map_err(failed(draft))?;
-    if after == before {
+    if after == before.bytes {
         note!("nothing was changed");
         return Ok(None);
     }
     let difference = match key {
         Some(_) => format!("{path} is encrypted, and changes\n"),
-        None => text_diff(path, before, &after),
+        None if before.is_private => format!("only its owner may read {path}, and it changes\n"),
+        None => text_diff(path, &before.bytes, &after),
     };
+    say_if_halted(read);
     if shows_text(session) {
         let shown = printer::try_content(difference.as_bytes());
         shown.map_err(|error| printer::unwritten(&error).why("nothing was published: nobody saw what changes"))?;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use leaseward_http::limits::BLOB_BYTES_MAX;
 use leaseward_http::model::{
     AdoptFiles, ChangeFiles, ConfigDiff, ConfigSet, ConfigVersion, FileChange, FileDiffKind, FileEntry, FileKind,
-    ManifestListing, SetPolicy,
+    ManifestListing, RolloutView, SetPolicy,
 };
 use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_sync::patterns::Patterns;
@@ -22,6 +22,7 @@ use super::sealing::{Sealing, fits, refuse_sealed, seal_change, stays_whole};
 use super::together::{self, Part};
 use super::{contents, plan, spread, tarred, version_columns};
 use crate::args::{PublishArguments, PutArguments};
+use crate::commands::wait::absent;
 use crate::diagnostic::Diagnostic;
 use crate::printer::{self, Output, column, field, line, note, one_line, wide};
 use crate::publish::{Prepared, Tree};
@@ -311,6 +312,9 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
             seal_change(&key, change)?;
         }
     }
+    if let Some(found) = absent(session.api.get::<ConfigSet>(Route::set(&set)?).await)? {
+        say_if_halted(&found);
+    }
     let ask = ChangeFiles { parent: if_version, changes, author: person(), message };
     small_enough(&ask)?;
     let mut tries = PUT_TRIES;
@@ -322,6 +326,13 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
         }
     };
     published(session, &set, &version).await
+}
+
+/// Says that a change of single files takes along what somebody, or a refusal, has stopped.
+pub(super) fn say_if_halted(set: &ConfigSet) {
+    if let Some(RolloutView { version, halted: Some(why), .. }) = &set.rollout {
+        note!("{}: v{version} stands still ({why}); what it changed goes round again with this version", set.name);
+    }
 }
 
 /// Refuses what no node would read to its end: who stops reading cannot say why.
@@ -407,8 +418,8 @@ pub(super) async fn diff(session: &Session, set: &str, from: u64, to: Option<u64
     Ok(u8::from(!diff.files.is_empty()))
 }
 
-/// Returns whether a file is for its owner alone: then nobody sees it by the way.
-fn is_private(entry: &FileEntry) -> bool {
+/// Returns whether a file or a directory is for its owner alone: then nobody sees it by the way.
+pub(super) fn is_private(entry: &FileEntry) -> bool {
     let mode = entry.mode.as_deref().and_then(|mode| u32::from_str_radix(mode, 8).ok());
     mode.is_some_and(|mode| mode & 0o077 == 0)
 }

@@ -1,5 +1,6 @@
 //! How a set is kept on its members: policy, pins, rollouts, keys.
 
+use std::io::{IsTerminal as _, stdin};
 use std::path::{Path, PathBuf};
 
 use leaseward_http::model::{ConfigSet, PinView, Problem, Resync, SetPolicy, SteerRollout, SteerWord, Unpin};
@@ -50,6 +51,7 @@ pub(super) async fn policy(
         Err(error) => return Err(error),
     };
     let version = known.as_ref().map_or(0, |set| set.policy_version);
+    let live = known.as_ref().filter(|set| set.version > 0).map(|set| set.policy.clone());
     let text = match file {
         Some(file) => std::fs::read_to_string(&file)
             .map_err(|error| Diagnostic::new("LW0104", format!("{}: {error}", file.display())))?,
@@ -64,6 +66,13 @@ pub(super) async fn policy(
         }
     };
     let policy = SetPolicy::from_toml(&text).map_err(told)?;
+    if live.is_some_and(|before| skips_rollout(&before, &policy)) {
+        let what = format!(
+            "This can change the files of {set}, and a policy has no rollout: all members follow it now, without canaries or a way back."
+        );
+        // Scripts are not asked.
+        if stdin().is_terminal() && !session.global.yes { session.confirm(&what)? } else { note!("{what}") }
+    }
     let condition = match version {
         0 => ("If-None-Match", "*".to_owned()),
         version => ("If-Match", format!("\"v{version}\"")),
@@ -71,6 +80,12 @@ pub(super) async fn policy(
     let _: SetPolicy = session.api.send(Method::PUT, &route, Some(&policy), &[condition]).await?;
     note!("✓ policy v{} of {set}", version + 1);
     Ok(())
+}
+
+/// Returns whether members make other files of the same version from now on, in a set whose versions go round in steps.
+fn skips_rollout(before: &SetPolicy, next: &SetPolicy) -> bool {
+    let is_alike = (before.overlays, before.templates, &before.owner) == (next.overlays, next.templates, &next.owner);
+    !is_alike && (next.rollout.canaries > 0 || next.rollout.max_unavailable > 0)
 }
 
 /// Sets `a.b=value`; the value is TOML, or else a word.

@@ -66,6 +66,23 @@ pub(super) async fn stays_whole(session: &Session, set: &str, key: &Key, changed
         .hint(format!("leaseward config publish {set} --from DIR --key NEW")))
 }
 
+/// Refuses a key with which the version of these entries is not encrypted, whichever one the set names by now.
+pub(super) async fn opens(
+    session: &Session,
+    (set, version): (&str, u64),
+    entries: &[FileEntry],
+    key: &Key,
+) -> Result<(), Diagnostic> {
+    let files = entries.iter().filter(|entry| entry.kind == FileKind::File);
+    let Some(entry) = files.min_by_key(|entry| entry.size) else { return Ok(()) };
+    let bytes = file(session, set, version, entry).await?;
+    if !is_sealed(&bytes) {
+        return Err(Diagnostic::new("LW0101", format!("{set} v{version} is not encrypted")).hint("leave out --key"));
+    }
+    let other = |_| Diagnostic::new("LW0101", format!("{set} v{version} is encrypted with another key"));
+    key.open(&entry.path, bytes).map(drop).map_err(other)
+}
+
 /// Refuses a tree of which every file is encrypted, for a set without a key. Single ones may be: somebody keeps them so.
 pub(super) fn refuse_sealed(set: &str, from: &Path, tree: &Manifest) -> Result<(), Diagnostic> {
     let begins_sealed = |path: &str| {
