@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::limits::{APPEND_ENTRIES_MAX, ASK_NODES_EACH, GONE_SHARE, MISSED_AFTER, STEADY_SHARE};
-use crate::net::wire::{Answer, Ask, NodeStatus, Purpose};
+use crate::net::wire::{Answer, Ask, MemberChange, NodeStatus, Purpose};
 use crate::replica::{Core, Shared};
 use crate::stored::Membership;
 use crate::types::{NodeId, NodeInfo};
@@ -102,7 +102,7 @@ pub(crate) async fn run(weak: Weak<Shared>) {
         shared.listen(&membership, &mut known, &mut lately).await;
         let state = Arc::clone(&shared.published().borrow().state);
         if let Some(choice) = shared.who_should_vote(core, &membership, &known, &state) {
-            shared.seat(core, choice, term).await;
+            shared.seat(core, &membership, choice, term).await;
         }
     }
 }
@@ -252,9 +252,33 @@ impl Shared {
         positions.filter_map(|(id, at)| Some((*id, at.as_ref()?.index))).collect()
     }
 
-    async fn seat(self: &Arc<Self>, core: &Core, choice: Choice, term: Term) {
-        let Ok(_one_at_a_time) = core.changing.try_lock() else { return };
+    /// Hands the lead to one who votes now and is among `next`, if this node is not. With the entry that takes its vote it would neither
+    /// campaign nor vote for a shorter log. Returns whether another one leads.
+    async fn leaves_it_to_another(self: &Arc<Self>, core: &Core, now: &Membership, next: &BTreeSet<NodeId>) -> bool {
+        if next.contains(&self.identity.node) {
+            return false;
+        }
+        let votes = |id: &&NodeId| now.voters.iter().any(|voters| voters.contains(id));
+        let heirs: Vec<NodeId> = self.caught_up(core).intersection(next).filter(votes).copied().collect();
+        for heir in heirs {
+            if self.change_members(MemberChange::Transfer(Some(heir))).await == Answer::Done {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Carries out a choice that was made among these members.
+    async fn seat(self: &Arc<Self>, core: &Core, among: &Membership, choice: Choice, term: Term) {
         let Choice { voters, settled, why } = choice;
+        if self.status().membership == *among && self.leaves_it_to_another(core, among, &voters).await {
+            return;
+        }
+        let Ok(_one_at_a_time) = core.changing.try_lock() else { return };
+        // An operator may have changed them while the nodes were asked.
+        if self.status().membership != *among || self.leading() != Some(term) {
+            return;
+        }
         let mut steps = vec![ChangeMembers::ReplaceAllVoters(voters.clone())];
         if let Some((id, old)) = settled {
             let mut info = self.status().membership.nodes.get(&id).cloned().unwrap_or_default();

@@ -3,6 +3,7 @@
 //! Must stay true: openraft gives an append as long as a heartbeat lasts, and then sends it anew. What a follower needs longer for, on a
 //! slow link or with much to catch up, is sent once and waited for by the next ones, or it would never get on. And a new leader looks
 //! for what each follower has with a thousand entries at a time: it is asked first, without them, or a slow link would cost it the lead.
+//! A node hears that it has no vote only once that is committed.
 
 use std::fs::File;
 use std::future::Future;
@@ -15,7 +16,7 @@ use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::{OptionalSend, Snapshot};
 use tokio::task::{JoinError, JoinHandle};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::last_word::Ballots;
 use crate::limits::{APPENDED_WITHIN, SNAPSHOT_PIECE_BYTES, VOTE_WITHIN};
@@ -24,11 +25,14 @@ use crate::net::connection::CallError;
 use crate::net::links::Links;
 use crate::net::wire::{Answer, Appended, Ask, Purpose};
 use crate::outgoing::Outgoing;
-use crate::stored::{Entry, LogPosition, StoredMembership, Vote};
+use crate::stored::{Entry, LogPosition, Payload, StoredMembership, Vote};
 use crate::types::{NodeId, NodeInfo, TypeConfig};
 
 /// An answer is a new one for so many heartbeats.
 const HEARTBEATS_FRESH: u32 = 5;
+
+/// So often within a heartbeat it is looked whether an entry that is held back may be sent.
+const HELD_BACK_TRIES: u32 = 8;
 
 /// Makes connections for openraft.
 #[derive(Clone)]
@@ -164,6 +168,16 @@ impl Peer {
         answer
     }
 
+    /// Returns whether an entry of this leader's own would take the node's vote before that is committed. With it the node would neither
+    /// campaign nor vote for a shorter log, and if the leader died then, those without the entry could elect nobody. Its commit does not
+    /// need the node. That of an earlier leader's entry may: a later one may have given the vote back.
+    fn comes_too_early(&self, entry: &Entry, vote: Vote, committed: Option<LogPosition>) -> bool {
+        let (Payload::Membership(members), at) = (&entry.payload, entry.position) else { return false };
+        (at.term, at.node) == (vote.term, vote.node)
+            && Some(at) > committed
+            && !members.voters.iter().any(|voters| voters.contains(&self.node))
+    }
+
     fn has(&mut self, vote: Vote, last: Option<LogPosition>) {
         self.agreed = last.map(|last| (vote, last));
         self.outgoing.follows(self.node);
@@ -226,12 +240,19 @@ impl RaftNetwork<TypeConfig> for Peer {
         if !self.promise.allows(&vote) {
             return Err(unreachable(&CallError::Broken("this node leads no more".to_owned())));
         }
-        let entries: Vec<Entry> = request.entries.iter().map(Into::into).collect();
+        let mut entries: Vec<Entry> = request.entries.iter().map(Into::into).collect();
         let committed = request.leader_commit.map(Into::into);
         let wanted = entries.last().map(|entry| entry.position);
+        if let Some(held_back) = entries.iter().position(|entry| self.comes_too_early(entry, vote, committed)) {
+            entries.truncate(held_back);
+            if entries.is_empty() {
+                // openraft asks again at once.
+                sleep(option.hard_ttl() / HELD_BACK_TRIES).await;
+            }
+        }
         let (answer, last) = if entries.is_empty() {
             let ask = Ask::Append { vote, previous, entries, committed };
-            (self.call(&ask, option.hard_ttl()).await.map_err(|error| unreachable(&error))?, None)
+            (self.call(&ask, option.hard_ttl()).await.map_err(|error| unreachable(&error))?, previous)
         } else {
             let appended = self.append(vote, previous, entries, committed, option.hard_ttl()).await;
             appended.map_err(|error| unreachable(&error))?
@@ -338,14 +359,14 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use tokio::net::TcpListener;
-    use tokio::time::{sleep, timeout};
+    use tokio::time::timeout;
 
     use super::*;
     use crate::last_word::LastWord;
     use crate::net::listener::{self, Serve};
     use crate::net::transport::Transport;
     use crate::net::wire::{Hello, Welcome};
-    use crate::stored::Payload;
+    use crate::stored::Membership;
 
     /// A follower that needs longer for entries than a heartbeat lasts.
     #[derive(Default)]
@@ -493,6 +514,36 @@ mod tests {
                 peer.append(vote, Some(at(about)), entries(about + 1..=1_100), None, within).await.expect("it answers");
                 assert_eq!(has.entries.load(Ordering::Relaxed) as u64, sent as u64 + 1_100 - about);
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_node_hears_that_it_has_no_vote_only_once_that_is_committed() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound").to_string();
+        tokio::spawn(listener::run(listener, Arc::new(Has { upto: 9, entries: AtomicUsize::default() })));
+        let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
+        let at = |index| LogPosition { term: 3, node: 1, index };
+        let upto = |index| AppendEntriesResponse::PartialSuccess(Some(at(index).into()));
+        // The node is 2, and entry 8 names the voters.
+        for (voters, term, first, committed, answer) in [
+            ([1, 3, 4], 3, 7, 7, upto(7)),
+            ([1, 3, 4], 3, 8, 7, upto(7)),
+            ([1, 3, 4], 3, 8, 8, AppendEntriesResponse::Success),
+            ([1, 2, 4], 3, 8, 7, AppendEntriesResponse::Success),
+            ([1, 3, 4], 4, 8, 7, AppendEntriesResponse::Success),
+        ] {
+            let nodes = (1..=4).map(|id| (id, NodeInfo::default())).collect();
+            let members = Payload::Membership(Membership { voters: vec![voters.into()], nodes });
+            let entries = [(7, Payload::Blank), (8, members)].into_iter().filter(|(index, _)| *index >= first);
+            let request = AppendEntriesRequest {
+                vote: openraft::Vote::new_committed(term, 1),
+                prev_log_id: Some(at(first - 1).into()),
+                entries: entries.map(|(index, payload)| Entry { position: at(index), payload }.into()).collect(),
+                leader_commit: Some(at(committed).into()),
+            };
+            let said = peer.append_entries(request, RPCOption::new(Duration::from_secs(8))).await;
+            assert_eq!(said.expect("it answers"), answer, "{voters:?} {term} {first} {committed}");
         }
     }
 }

@@ -55,7 +55,8 @@ pub(super) fn choose(seats: &[Seat], leader: NodeId, bounds: Bounds, calm: bool)
     let voters: BTreeSet<NodeId> = seats.iter().filter(|seat| seat.votes).map(|seat| seat.id).collect();
     let heard = |id: &&NodeId| seats.iter().any(|seat| seat.id == **id && seat.heard == Heard::Well);
     let has_quorum = |voters: &BTreeSet<NodeId>| voters.iter().filter(heard).count() * 2 > voters.len();
-    if let Some(choice) = take_over(seats, &voters).filter(|choice| has_quorum(&choice.voters)) {
+    let mut takeovers = seats.iter().filter_map(|heir| take_over(seats, &voters, heir));
+    if let Some(choice) = takeovers.find(|choice| has_quorum(&choice.voters)) {
         return Some(choice);
     }
     let absent = |seat: &Seat, gone: bool| match seat.heard {
@@ -77,9 +78,8 @@ pub(super) fn choose(seats: &[Seat], leader: NodeId, bounds: Bounds, calm: bool)
 
 /// A node that stands in for another one, whose disk is gone, does so as soon as it is ready. One that votes already was cut short: the
 /// other one is still a member.
-fn take_over(seats: &[Seat], voters: &BTreeSet<NodeId>) -> Option<Choice> {
-    let (seat, old) =
-        seats.iter().find_map(|seat| Some((seat, seat.replaces.filter(|_| seat.ready || seat.votes)?)))?;
+fn take_over(seats: &[Seat], voters: &BTreeSet<NodeId>, seat: &Seat) -> Option<Choice> {
+    let old = seat.replaces.filter(|_| seat.ready || seat.votes)?;
     let mut after = voters.clone();
     if after.remove(&old) && seat.standing != Standing::Learner {
         after.insert(seat.id);
@@ -208,6 +208,10 @@ mod tests {
             seats[3].replaces = Some(2);
             assert_eq!(choose(&seats, 1, USUAL, false).is_some(), goes, "{seen}");
         }
+        // That holds up nobody who comes for the silent one.
+        let mut seats = seats("1 2 3? 4sl 5s");
+        (seats[3].replaces, seats[4].replaces) = (Some(2), Some(3));
+        assert_eq!(choose(&seats, 1, USUAL, false).map(|choice| choice.voters), Some([1, 2, 5].into()));
     }
 
     #[test]

@@ -290,6 +290,19 @@ async fn a_voter_that_was_away_makes_a_quorum_with_one_that_got_its_vote_meanwhi
     assert_eq!(cluster.leader().await, heir);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_is_replaced_hands_over_while_it_has_its_vote() {
+    let mut cluster = Cluster::with(3, unhurried).await;
+    cluster.addresses.push(free_address());
+    cluster.nodes.push(None);
+    cluster.start(3).await;
+    let leader = cluster.leader().await;
+    let [old, one, other, by] = [leader, (leader + 1) % 3, (leader + 2) % 3, 3].map(|i| cluster.node(i).node());
+    let term = cluster.node(leader).status().term;
+    change(&cluster, leader, MemberChange::Replace { old, by }, 3, &[one, other, by]).await;
+    assert!(cluster.node(3).status().term > term, "it led through the change");
+}
+
 /// Somebody removed what seemed broken, and left the rest. With a vote it would elect whoever asks first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_has_lost_all_but_its_identity_takes_no_part() {
