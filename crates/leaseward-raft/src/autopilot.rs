@@ -102,7 +102,7 @@ pub(crate) async fn run(weak: Weak<Shared>) {
         shared.listen(&membership, &mut known, &mut lately).await;
         let state = Arc::clone(&shared.published().borrow().state);
         if let Some(choice) = shared.who_should_vote(core, &membership, &known, &state) {
-            shared.seat(core, &membership, choice, term).await;
+            shared.seat(core, (&membership, &known), choice, term).await;
         }
     }
 }
@@ -252,14 +252,10 @@ impl Shared {
         positions.filter_map(|(id, at)| Some((*id, at.as_ref()?.index))).collect()
     }
 
-    /// Hands the lead to one who votes now and is among `next`, if this node is not. With the entry that takes its vote it would neither
-    /// campaign nor vote for a shorter log. Returns whether another one leads.
-    async fn leaves_it_to_another(self: &Arc<Self>, core: &Core, now: &Membership, next: &BTreeSet<NodeId>) -> bool {
-        if next.contains(&self.identity.node) {
-            return false;
-        }
+    /// Hands the lead to one of these who votes now. Returns whether another one leads.
+    async fn leaves_it_to_another(self: &Arc<Self>, core: &Core, now: &Membership, heirs: &BTreeSet<NodeId>) -> bool {
         let votes = |id: &&NodeId| now.voters.iter().any(|voters| voters.contains(id));
-        let heirs: Vec<NodeId> = self.caught_up(core).intersection(next).filter(votes).copied().collect();
+        let heirs: Vec<NodeId> = self.caught_up(core).intersection(heirs).filter(votes).copied().collect();
         for heir in heirs {
             if self.change_members(MemberChange::Transfer(Some(heir))).await == Answer::Done {
                 return true;
@@ -268,11 +264,28 @@ impl Shared {
         false
     }
 
-    /// Carries out a choice that was made among these members.
-    async fn seat(self: &Arc<Self>, core: &Core, among: &Membership, choice: Choice, term: Term) {
-        let Choice { voters, settled, why } = choice;
-        if self.status().membership == *among && self.leaves_it_to_another(core, among, &voters).await {
-            return;
+    /// Carries out a choice that was made among these members. This node never takes its own vote: with that entry it would neither campaign
+    /// nor vote for a shorter log. Where nobody takes the lead, the others get their votes first.
+    async fn seat(
+        self: &Arc<Self>,
+        core: &Core,
+        (among, known): (&Membership, &BTreeMap<NodeId, Known>),
+        choice: Choice,
+        term: Term,
+    ) {
+        let Choice { mut voters, mut settled, mut why } = choice;
+        if !voters.contains(&self.identity.node) {
+            // Everything that is written waits while one is tried who died a moment ago.
+            let is_heard = |id: &NodeId| known.get(id).is_some_and(|known| known.steady.is_some());
+            let heirs = voters.iter().copied().filter(is_heard).collect();
+            if self.status().membership != *among || self.leaves_it_to_another(core, among, &heirs).await {
+                return;
+            }
+            voters.insert(self.identity.node);
+            if among.voters == [voters.clone()] {
+                return warn!(why, "nobody takes the lead; trying again");
+            }
+            (settled, why) = (None, format!("{why}: the leader votes on until another one leads"));
         }
         let Ok(_one_at_a_time) = core.changing.try_lock() else { return };
         // An operator may have changed them while the nodes were asked.

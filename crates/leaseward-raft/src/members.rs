@@ -153,6 +153,12 @@ impl Shared {
                     if let Err(answer) = self.keeps_quorum(core, &membership, id).await {
                         return answer;
                     }
+                    if !voters_without(&membership, id).contains(&self.identity.node) {
+                        return failed(
+                            "LW0609",
+                            "the leader would lose its vote with that: try again once another one leads",
+                        );
+                    }
                     if let Err(answer) = self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await {
                         return answer;
                     }

@@ -8,13 +8,15 @@
 use std::fs::File;
 use std::future::Future;
 use std::os::unix::fs::FileExt;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use leaseward_state::Term;
 use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
-use openraft::{OptionalSend, Snapshot};
+use openraft::{OptionalSend, RaftMetrics, Snapshot};
+use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, sleep};
 
@@ -25,6 +27,7 @@ use crate::net::connection::CallError;
 use crate::net::links::Links;
 use crate::net::wire::{Answer, Appended, Ask, Purpose};
 use crate::outgoing::Outgoing;
+use crate::rules::{Rule, broken};
 use crate::stored::{Entry, LogPosition, Payload, StoredMembership, Vote};
 use crate::types::{NodeId, NodeInfo, TypeConfig};
 
@@ -34,6 +37,9 @@ const HEARTBEATS_FRESH: u32 = 5;
 /// So often within a heartbeat it is looked whether an entry that is held back may be sent.
 const HELD_BACK_TRIES: u32 = 8;
 
+/// What the core says of itself, once there is one: it is made after its network.
+pub(crate) type CoreMetrics = Arc<OnceLock<watch::Receiver<RaftMetrics<NodeId, NodeInfo>>>>;
+
 /// Makes connections for openraft.
 #[derive(Clone)]
 pub(crate) struct Network {
@@ -41,6 +47,7 @@ pub(crate) struct Network {
     pub(crate) ballots: Ballots,
     pub(crate) outgoing: Outgoing,
     pub(crate) promise: Promise,
+    pub(crate) metrics: CoreMetrics,
 }
 
 /// openraft's way to one node.
@@ -49,6 +56,7 @@ pub(crate) struct Peer {
     ballots: Ballots,
     outgoing: Outgoing,
     promise: Promise,
+    metrics: CoreMetrics,
     node: NodeId,
     address: String,
     /// The append that has no answer yet.
@@ -96,9 +104,9 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, node: &NodeInfo) -> Peer {
-        let Self { links, ballots, outgoing, promise } = self.clone();
+        let Self { links, ballots, outgoing, promise, metrics } = self.clone();
         let address = node.peer_address.clone();
-        Peer { links, ballots, outgoing, promise, node: target, address, underway: None, agreed: None }
+        Peer { links, ballots, outgoing, promise, metrics, node: target, address, underway: None, agreed: None }
     }
 }
 
@@ -168,14 +176,21 @@ impl Peer {
         answer
     }
 
-    /// Returns whether an entry of this leader's own would take the node's vote before that is committed. With it the node would neither
-    /// campaign nor vote for a shorter log, and if the leader died then, those without the entry could elect nobody. Its commit does not
-    /// need the node. That of an earlier leader's entry may: a later one may have given the vote back.
+    /// Returns whether an entry would take the node's vote before that is committed. With it the node would neither campaign nor vote for
+    /// a shorter log, and if the leader died then, those without the entry could elect nobody. Its commit does not need the node, unless it
+    /// is an earlier leader's and a later one has given the vote back.
     fn comes_too_early(&self, entry: &Entry, vote: Vote, committed: Option<LogPosition>) -> bool {
         let (Payload::Membership(members), at) = (&entry.payload, entry.position) else { return false };
-        (at.term, at.node) == (vote.term, vote.node)
-            && Some(at) > committed
-            && !members.voters.iter().any(|voters| voters.contains(&self.node))
+        let takes_its_vote = !members.voters.iter().any(|voters| voters.contains(&self.node));
+        // The core may not have said yet what it wrote just now.
+        let is_own = (at.term, at.node) == (vote.term, vote.node);
+        let votes_now = || {
+            let votes = |said: &watch::Receiver<RaftMetrics<_, _>>| {
+                said.borrow().membership_config.voter_ids().any(|id| id == self.node)
+            };
+            self.metrics.get().is_some_and(votes)
+        };
+        takes_its_vote && Some(at) > committed && (is_own || !votes_now()) && !broken(Rule::HeldBack)
     }
 
     fn has(&mut self, vote: Vote, last: Option<LogPosition>) {
@@ -355,7 +370,6 @@ impl Peer {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use tokio::net::TcpListener;
@@ -401,9 +415,15 @@ mod tests {
     async fn peer(links: Links, address: String) -> Peer {
         let ballots = Ballots::of(LastWord::default());
         let node = NodeInfo { peer_address: address, ..NodeInfo::default() };
-        Network { links, ballots, outgoing: Outgoing::default(), promise: Promise::default() }
-            .new_client(2, &node)
-            .await
+        Network {
+            links,
+            ballots,
+            outgoing: Outgoing::default(),
+            promise: Promise::default(),
+            metrics: CoreMetrics::default(),
+        }
+        .new_client(2, &node)
+        .await
     }
 
     #[tokio::test]
@@ -525,14 +545,19 @@ mod tests {
         let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
         let at = |index| LogPosition { term: 3, node: 1, index };
         let upto = |index| AppendEntriesResponse::PartialSuccess(Some(at(index).into()));
-        // The node is 2, and entry 8 names the voters.
-        for (voters, term, first, committed, answer) in [
-            ([1, 3, 4], 3, 7, 7, upto(7)),
-            ([1, 3, 4], 3, 8, 7, upto(7)),
-            ([1, 3, 4], 3, 8, 8, AppendEntriesResponse::Success),
-            ([1, 2, 4], 3, 8, 7, AppendEntriesResponse::Success),
-            ([1, 3, 4], 4, 8, 7, AppendEntriesResponse::Success),
+        let (core, said) = watch::channel(RaftMetrics::new_initial(1));
+        peer.metrics.get_or_init(|| said);
+        // The node is 2, and entry 8 names the voters; the leader's core says who they are now.
+        for (voters, now, term, first, committed, answer) in [
+            ([1, 3, 4], 2, 3, 7, 7, upto(7)),
+            ([1, 3, 4], 2, 3, 8, 7, upto(7)),
+            ([1, 3, 4], 3, 3, 8, 8, AppendEntriesResponse::Success),
+            ([1, 2, 4], 2, 3, 8, 7, AppendEntriesResponse::Success),
+            ([1, 3, 4], 3, 4, 8, 7, upto(7)),
+            ([1, 3, 4], 2, 4, 8, 7, AppendEntriesResponse::Success),
         ] {
+            let now = openraft::Membership::new(vec![[1, now, 4].into()], ());
+            core.send_modify(|said| said.membership_config = Arc::new(openraft::StoredMembership::new(None, now)));
             let nodes = (1..=4).map(|id| (id, NodeInfo::default())).collect();
             let members = Payload::Membership(Membership { voters: vec![voters.into()], nodes });
             let entries = [(7, Payload::Blank), (8, members)].into_iter().filter(|(index, _)| *index >= first);

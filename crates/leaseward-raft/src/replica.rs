@@ -40,7 +40,7 @@ use crate::net::connection::CallError;
 use crate::net::links::Links;
 use crate::net::listener;
 use crate::net::wire::{Answer, Ask, Hello, NodeStatus, PROTOCOL, Purpose};
-use crate::network::Network;
+use crate::network::{CoreMetrics, Network};
 use crate::open::{self, Opened};
 use crate::outgoing::Outgoing;
 use crate::proposer::Batcher;
@@ -481,16 +481,19 @@ impl Shared {
             Err(error) => return (self.settings.fatal)(&format!("openraft refuses its configuration: {error}")),
         };
         let ballots = Ballots::of(log.word().clone());
+        let metrics = CoreMetrics::default();
         let network = Network {
             links: self.links.clone(),
             ballots: ballots.clone(),
             outgoing: self.outgoing.clone(),
             promise: log.promise(),
+            metrics: Arc::clone(&metrics),
         };
         let raft = match Raft::new(self.identity.node, config, network, log.clone(), machine).await {
             Ok(raft) => raft,
             Err(error) => return (self.settings.fatal)(&format!("the consensus core does not start: {error}")),
         };
+        metrics.get_or_init(|| raft.metrics());
         if bootstrap {
             let members = BTreeMap::from([(self.identity.node, self.info())]);
             match raft.initialize(members).await {

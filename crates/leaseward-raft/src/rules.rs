@@ -1,6 +1,6 @@
 //! The rules that a test can switch off, to show that it would notice: R1 to R6 with their parts, and those of reads,
-//! of cluster time, of leaders that are none any more, of disks that went back in time and of upgrades (`sessions.rs`, `reign.rs`,
-//! `serve.rs`, `forward.rs`, `election.rs`, `cluster_time.rs`, `open.rs`, `replica.rs`, `upgrade.rs`, `leaseward::keeper`, `leaseward::clock`).
+//! of cluster time, of leaders that are none any more, of changes of voters, of disks that went back in time and of upgrades (`sessions.rs`, `reign.rs`,
+//! `serve.rs`, `forward.rs`, `election.rs`, `network.rs`, `cluster_time.rs`, `open.rs`, `replica.rs`, `upgrade.rs`, `leaseward::keeper`, `leaseward::clock`).
 //!
 //! Must stay true: only a build for tests can switch anything off, and only on the thread that asks for it.
 
@@ -49,6 +49,8 @@ pub enum Rule {
     Unconfirmed,
     /// A later leader's vote is noted before the core knows of it.
     Successor,
+    /// A node hears that it has no vote only once that is committed.
+    HeldBack,
     /// An upgrade is finished only once every node can read what comes with it.
     Upgrade,
 }

@@ -6,7 +6,7 @@ use leaseward_state::rules::forget_tokens;
 /// A rule that is switched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
-    /// One of the rules of leases, reads, retries, deposed leaders, old disks and upgrades, in the code that ships.
+    /// One of the rules of leases, reads, retries, deposed leaders, changes of voters, old disks and upgrades, in the code that ships.
     Lease(Rule),
     /// R7: what a lease guards refuses a smaller token. In the model of a receiver.
     Receiver,
@@ -81,6 +81,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("cluster-time", Mutant::Lease(Rule::ClusterTime)),
     ("unconfirmed", Mutant::Lease(Rule::Unconfirmed)),
     ("successor", Mutant::Lease(Rule::Successor)),
+    ("held-back", Mutant::Lease(Rule::HeldBack)),
     ("upgrade", Mutant::Lease(Rule::Upgrade)),
     ("sync", Mutant::Sync),
     ("sync-tree", Mutant::Tree),

@@ -264,7 +264,9 @@ async fn a_node_without_a_vote_takes_part_though_the_only_voter_that_it_knew_is_
     let [old, demoted, by] = [leader, away, heir].map(|i| cluster.node(i).node());
     change(&cluster, leader, MemberChange::Demote(demoted), away, &[old]).await;
     cluster.stop(away).await;
+    let term = cluster.node(leader).status().term;
     change(&cluster, leader, MemberChange::Replace { old, by }, heir, &[by]).await;
+    assert!(cluster.node(heir).status().term > term, "the only voter took its own vote");
     cluster.stop(leader).await;
     cluster.start(away).await;
     timeout(PATIENCE, cluster.node(away).ready()).await.expect("whoever votes now answers for them");

@@ -7,6 +7,7 @@ use leaseward_raft::rules::Rule;
 use leaseward_state::Command;
 
 use super::disks::{behind, lights_out, members_die, old_disk, slow_disks};
+use super::voters::{dies_after_restart, dies_in_change};
 use super::{Cast, Scenario, broken_clocks, calm, chaos, everybody, machines, rivals, upgrade};
 use crate::clocks::{At, MS, SECOND};
 use crate::mutant::Mutant;
@@ -78,7 +79,18 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "behind", cast: publishers, play: behind, notices: &[Mutant::Lease(Rule::View)] },
     Scenario { name: "members-die", cast: publishers, play: members_die, notices: &[Mutant::Tree] },
     Scenario { name: "old-disk", cast: everybody, play: old_disk, notices: &[Mutant::Lease(Rule::Recall)] },
+    Scenario { name: "dies-in-change", cast: five, play: dies_in_change, notices: &[Mutant::Lease(Rule::HeldBack)] },
+    Scenario {
+        name: "dies-after-restart",
+        cast: five,
+        play: dies_after_restart,
+        notices: &[Mutant::Lease(Rule::HeldBack)],
+    },
 ];
+
+fn five() -> Cast {
+    Cast { voters: 5, clients: 1, registers: 1, ..readers() }
+}
 
 fn crowd() -> Cast {
     Cast { voters: 5, agents: 3, clients: 3, servers: 3, mounts: 1, leases: 2, registers: 2, ..everybody() }
