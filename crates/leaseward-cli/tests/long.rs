@@ -86,7 +86,10 @@ fn what_happened_is_told_from_the_oldest_that_is_kept() {
         let told = fake.ended(&line);
         let text = String::from_utf8_lossy(&told.stdout).into_owned();
         assert!(told.status.success() && text.contains("x is free"), "{text}{}", stderr(&told));
+        assert!(stderr(&told).contains("kept only from revision"), "{}", stderr(&told));
     }
+    // The one event that is kept lies before the window.
+    assert_eq!(stderr(&fake.ended(&["events", "--since=1h"])), "");
 }
 
 #[test]

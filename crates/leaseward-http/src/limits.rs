@@ -50,6 +50,12 @@ pub const REQUEST_WITHIN: Duration = Duration::from_secs(30);
 /// A silent stream says so often that it lives.
 pub const STREAM_COMMENT: Duration = Duration::from_secs(10);
 
+/// Whoever waits for events has it looked so often whether the node still hears of any.
+pub const STREAM_LOOK_EACH: Duration = Duration::from_secs(1);
+
+/// A node that has not known the newest state for so long must read it, or send those readers away.
+pub const STREAM_BEHIND_MAX: Duration = Duration::from_secs(3);
+
 /// Events that are taken from the state at once for one stream.
 pub const STREAM_EVENTS_AT_ONCE: usize = 256;
 

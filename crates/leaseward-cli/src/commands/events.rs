@@ -21,18 +21,28 @@ pub(crate) async fn run(session: &Session, arguments: EventsArguments) -> Result
         None => route,
     });
     let (mut first, mut behind, mut trouble) = (true, 0, arguments.follow.then(Trouble::default));
+    let (mut is_whole, mut found) = (true, Vec::new());
     loop {
         let wait = if first { Duration::ZERO } else { Duration::from_secs(30) };
         let mut list = match session.api.events(chosen.clone(), after, wait).await {
             // Too far back: the oldest that are kept come next. They may be gone too by the time they are asked for.
             Err(error) if error.code == "LW0207" && behind < TRIES => {
                 behind += 1;
-                let oldest = session.api.get::<EventList>(Route::from("/v1/events").with("limit", 1)).await;
-                let Some(oldest) = passed(trouble.as_mut(), oldest).await? else { continue };
-                if after > 0 {
-                    note!("what happened after revision {after} is kept only from {} on", oldest.compacted.0);
+                // The newest one that is kept of those before the window. A restore keeps some from before its gap.
+                let before =
+                    arguments.since.iter().fold(Route::from("/v1/events"), |route, since| route.with("until", since));
+                let kept = session.api.get::<EventList>(before.with("limit", 1)).await;
+                let Some(kept) = passed(trouble.as_mut(), kept).await? else { continue };
+                if after > kept.revision.0 && first {
+                    return Err(error);
                 }
-                after = oldest.compacted.0;
+                let is_window_whole =
+                    arguments.since.is_some() && kept.items.iter().any(|it| it.revision.0 > kept.compacted.0);
+                if !is_window_whole {
+                    note!("what happened is kept only from revision {} on", kept.compacted.0);
+                    is_whole = false;
+                }
+                after = kept.compacted.0;
                 continue;
             }
             answer => match passed(trouble.as_mut(), answer).await? {
@@ -48,12 +58,19 @@ pub(crate) async fn run(session: &Session, arguments: EventsArguments) -> Result
             after = after.max(list.revision.0);
         }
         list.items.retain(|event| matches(event, arguments.object.as_deref()));
-        show(session, &list, first && !arguments.follow && full == 0)?;
+        if arguments.follow {
+            show(session, &list)?;
+        } else {
+            found.append(&mut list.items);
+        }
         if full >= 1_000 {
             continue;
         }
         if !arguments.follow {
-            return Ok(());
+            if found.is_empty() && matches!(session.output, Output::Table | Output::Wide) {
+                note!("nothing happened{}", if is_whole { "" } else { " since" });
+            }
+            return show(session, &EventList { items: found, ..list });
         }
         first = false;
     }
@@ -77,12 +94,9 @@ fn matches(event: &EventRecord, object: Option<&str>) -> bool {
     }
 }
 
-fn show(session: &Session, list: &EventList, empty: bool) -> Result<(), Diagnostic> {
+fn show(session: &Session, list: &EventList) -> Result<(), Diagnostic> {
     match session.output {
         Output::Table | Output::Wide => {
-            if empty {
-                note!("nothing happened");
-            }
             for event in &list.items {
                 line(&format!(
                     "{}  {:<8} {:<24} {}",

@@ -3,7 +3,8 @@
 //! Must stay true: a stream that is resumed at its last id misses nothing and may repeat a part of one entry: the id
 //! stands at the last event of an entry. Who is too far behind is told so. A slow reader costs no memory: events are
 //! taken from the state when there is room for them. A stream of revisions tells of every entry, event or not, and has
-//! nothing to resume: whoever reads the state again when it says so has missed nothing.
+//! nothing to resume: whoever reads the state again when it says so has missed nothing. Silence means that nothing
+//! happens: a node that cannot know that ends its streams, and answers no question with an empty list.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -13,13 +14,13 @@ use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::response::sse::{Event as Line, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use futures_util::{Stream, stream};
+use futures_util::{Stream, StreamExt as _, stream};
 use leaseward_raft::Published;
 use leaseward_state::event::Recorded;
 use leaseward_state::{Revision, State as Clustered, UnixMillis};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -28,7 +29,10 @@ use crate::answer::{At, Fault};
 use crate::api::Api;
 use crate::ask::{Consistency, Fresh, Params, wait};
 use crate::describe::describe;
-use crate::limits::{PAGE_MAX, PAGE_USUAL, REVISIONS_EACH_MIN, STREAM_COMMENT, STREAM_EVENTS_AT_ONCE};
+use crate::limits::{
+    PAGE_MAX, PAGE_USUAL, REVISIONS_EACH_MIN, STREAM_BEHIND_MAX, STREAM_COMMENT, STREAM_EVENTS_AT_ONCE,
+    STREAM_LOOK_EACH,
+};
 use crate::model::{Compacted, Duration, EventList, Snapshot, Time, Wide};
 use crate::problem::{self, Code};
 use crate::suggest;
@@ -113,6 +117,7 @@ impl Filter {
 /// What happened. With `Accept: text/event-stream` a stream: `event: snapshot` says from which revision on changes
 /// follow, `event: change` is an event, its `id` the revision to resume at, `event: compacted` says that some are gone, or
 /// that the revision to resume at is of an earlier life of the cluster. With `revisions` it has `event: revision` only.
+/// It ends once this node is cut off from the others or older than `max_staleness`, unless any `stale` state will do: go on at another one.
 /// Otherwise a list, which may wait for something to come.
 #[utoipa::path(
     get, path = "/v1/events",
@@ -142,6 +147,8 @@ async fn events(
         return Err(problem::of(Code::Invalid, why).into());
     }
     let keep_alive = KeepAlive::new().interval(STREAM_COMMENT).text("");
+    let published = api.replica.published();
+    let is_behind = falls_behind(api.clone(), fresh.clone());
     if let Some(each) = params.revisions {
         if !filter.takes_all() || params.after.is_some() {
             return Err(problem::of(
@@ -150,8 +157,10 @@ async fn events(
             )
             .into());
         }
-        let moves = Moves { published: api.replica.published(), each: wait(each)?.max(REVISIONS_EACH_MIN), said: None };
-        return Ok((UNBUFFERED, Sse::new(revisions(moves)).keep_alive(keep_alive)).into_response());
+        let moves = Moves { published, each: wait(each)?.max(REVISIONS_EACH_MIN), said: None };
+        return Ok(
+            (UNBUFFERED, Sse::new(revisions(moves).take_until(is_behind)).keep_alive(keep_alive)).into_response()
+        );
     }
     let resumed = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(|id| id.parse().ok())) {
         Some(None) => return Err(problem::of(Code::Invalid, "Last-Event-ID is a revision").into()),
@@ -159,7 +168,7 @@ async fn events(
         None => params.after.map(Into::into),
     };
     let mut follow = Follow {
-        published: api.replica.published(),
+        published,
         filter,
         after: resumed.unwrap_or_else(|| state.revision()),
         waiting: match resumed {
@@ -170,7 +179,7 @@ async fn events(
     if is_of_an_earlier_life(&fresh, follow.after, state.revision()) {
         follow.begin_anew(&state);
     }
-    Ok((UNBUFFERED, Sse::new(lines(follow)).keep_alive(keep_alive)).into_response())
+    Ok((UNBUFFERED, Sse::new(lines(follow).take_until(is_behind)).keep_alive(keep_alive)).into_response())
 }
 
 async fn list(api: &Api, fresh: &Fresh, filter: &Filter, params: &EventParams) -> Result<At<Json<EventList>>, Fault> {
@@ -188,24 +197,44 @@ async fn list(api: &Api, fresh: &Fresh, filter: &Filter, params: &EventParams) -
     {
         return Err(compacted(&published.borrow().state, after));
     }
-    let mut waited = false;
+    let mut is_late = Instant::now() >= deadline;
+    let mut is_behind = std::pin::pin!(falls_behind(api.clone(), fresh.clone()));
     loop {
-        if waited {
-            api.read_here(fresh)?;
-        }
         let state = std::sync::Arc::clone(&published.borrow_and_update().state);
         let (items, revision) = match params.after {
             Some(after) => after_revision(&state, filter, after.into(), limit)?,
             None => (newest(&state, filter, params.before.map(Into::into), limit), state.revision()),
         };
-        let is_late = Instant::now() >= deadline;
-        if !items.is_empty() || is_late || timeout_at(deadline, published.changed()).await.is_err() {
+        if !items.is_empty() || is_late {
             let compacted = state.compacted().into();
             let list =
                 EventList { revision: revision.into(), compacted, items: items.into_iter().map(describe).collect() };
             return Ok(At(state.revision(), Json(list)));
         }
-        waited = true;
+        is_late = tokio::select! {
+            changed = published.changed() => changed.is_err() || Instant::now() >= deadline,
+            () = sleep_until(deadline) => true,
+            fault = &mut is_behind => return Err(fault),
+        };
+        if is_late {
+            // That nothing has happened is said as of now.
+            api.read(fresh).await?;
+        } else {
+            api.read_here(fresh)?;
+        }
+    }
+}
+
+/// Returns why this node cannot tell a reader what happens any more. An election is no reason. Cancel safe.
+async fn falls_behind(api: Api, fresh: Fresh) -> Fault {
+    loop {
+        sleep(STREAM_LOOK_EACH).await;
+        let is_recent = api.replica.state_age().is_some_and(|age| age < STREAM_BEHIND_MAX);
+        if (fresh.consistency() == Consistency::Stale || !is_recent)
+            && let Err(fault) = api.read(&fresh).await
+        {
+            return fault;
+        }
     }
 }
 

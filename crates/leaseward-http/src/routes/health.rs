@@ -102,11 +102,15 @@ async fn metrics(State(api): State<Api>, Params(Nothing {}): Params<Nothing>) ->
     let status = api.replica.status();
     let mut page = Exposition::default();
     page.gauge("leaseward_raft_term", "The Raft term", [("", status.term)]);
+    let has_leader = api.leader_heard().is_some();
+    let leads = has_leader && api.replica.leading().is_some();
     page.gauge(
         "leaseward_raft_is_leader",
-        "Whether this node leads",
-        [("", u64::from(api.replica.leading().is_some()))],
+        "Whether this node leads, and a quorum follows it",
+        [("", u64::from(leads))],
     );
+    let about = "Whether this node hears a leader: otherwise what it says of the cluster may be old";
+    page.gauge("leaseward_raft_has_leader", about, [("", u64::from(has_leader))]);
     page.gauge("leaseward_raft_applied_index", "The last entry applied", [("", status.applied_index)]);
     page.gauge("leaseward_raft_last_index", "The last entry of the log", [("", status.last_index)]);
     page.counter("leaseward_storage_log_syncs_total", "Syncs of the log", status.log_syncs);

@@ -1,7 +1,8 @@
 //! What happened, as a stream and as a question that waits.
 
+use leaseward_http::limits::STREAM_LOOK_EACH;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::harness::{Cluster, PATIENCE, ask};
 
@@ -165,4 +166,34 @@ async fn a_question_waits_until_something_comes() {
     cluster.get("/v1/events?wait=2h").await.problem(422, "LW0101");
     let stream = cluster.request("GET", "/v1/events").header("accept", "text/event-stream");
     ask(stream.header("last-event-id", "x")).await.problem(422, "LW0101");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_cut_off_does_not_pass_for_a_cluster_in_which_nothing_happens() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let at = |path: &str| cluster.request_at(leader, "GET", path);
+    let mut streams = Vec::new();
+    for query in ["", "?revisions=1s", "?max_staleness=2s", "?consistency=stale"] {
+        streams.push(at(&format!("/v1/events{query}")).header("accept", "text/event-stream").send().await.unwrap());
+    }
+    let began = Instant::now();
+    let cut = async {
+        for node in (0..3).filter(|node| *node != leader) {
+            cluster.nodes[node].stop().await;
+        }
+        began.elapsed().as_secs() < 2
+    };
+    let [short, long] = ["2s", "5m"].map(|wait| ask(at(&format!("/v1/events?kinds=lease&wait={wait}"))));
+    let (short, long, was_in_time) = tokio::join!(short, long, cut);
+    assert!(long.status == 503 && (short.status == 503 || !was_in_time), "{short:?} {long:?}");
+
+    let whatever_it_knows = streams.pop().unwrap();
+    for stream in streams {
+        assert_eq!(stream.status(), 200);
+        timeout(PATIENCE, stream.text()).await.expect("it ends").unwrap();
+    }
+    timeout(2 * STREAM_LOOK_EACH, whatever_it_knows.text()).await.expect_err("it goes on");
+    let metrics = at("/metrics").send().await.unwrap().text().await.unwrap();
+    assert!(metrics.contains("_is_leader 0\n") && metrics.contains("_has_leader 0\n"), "{metrics}");
 }

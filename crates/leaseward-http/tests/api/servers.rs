@@ -93,6 +93,7 @@ async fn a_running_server_is_shown_checked_counted_and_moved() {
     assert!(metrics.header("content-type").starts_with("text/plain"));
     for line in [
         "leaseward_raft_is_leader 1",
+        "leaseward_raft_has_leader 1",
         "leaseward_servers{phase=\"moving\"} 1",
         "leaseward_sessions 2",
         "leaseward_leases{state=\"held\"} 1",
