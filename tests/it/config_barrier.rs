@@ -114,3 +114,16 @@ async fn a_cluster_is_not_healthy_while_a_voter_lacks_content() {
     lab.works(&publish);
     lab.works(&["wait", "cluster=healthy", "--timeout", "25s"]);
 }
+
+#[tokio::test]
+async fn a_set_that_is_made_anew_does_not_pass_for_the_forgotten_one() {
+    let lab = lab(&[String::new()]).await;
+    assert_eq!(published(&lab, "app", &[("a", "old")]), 1);
+    lab.works(&["config", "rm", "app"]);
+    assert_eq!(published(&lab, "app", &[("a", "new")]), 2);
+    let (_, _, why) = lab.run(&["wait", "config/app=synced@1"]);
+    assert!(why.contains("LW0816") && why.contains("made anew"), "{why}");
+    let (_, _, why) = lab.run(&["config", "put", "app", "a", "--text", "upon the old one", "--if-version", "1"]);
+    assert!(why.contains("LW0412"), "{why}");
+    lab.works(&["wait", "config/app=synced@2"]);
+}

@@ -327,7 +327,7 @@ async fn a_set_or_machine_that_was_forgotten_and_is_there_again_is_spoken_of_aga
     lab.until("everybody has it", async |lab| members(lab, "app").await, all_at(1, 2)).await;
     lab.works(&["config", "rm", "app"]);
     lab.works(&["config", "put", "app", "app.conf", "--text", "another first"]);
-    lab.until("everybody has the other one", async |lab| members(lab, "app").await, all_at(1, 2)).await;
+    lab.until("everybody has the other one", async |lab| members(lab, "app").await, all_at(2, 2)).await;
     assert_eq!(here(&lab, 0, "app.conf"), "another first");
     lab.works(&["wait", "config/app=synced", "--timeout", "30s"]);
 
@@ -335,9 +335,9 @@ async fn a_set_or_machine_that_was_forgotten_and_is_there_again_is_spoken_of_aga
     lab.signal_agent(1, rustix::process::Signal::STOP);
     let gone = async |lab: &Lab| Some(lab.run(&["machine", "rm", "m2"]).0 == Some(0));
     lab.until("it is forgotten", gone, true).await;
-    lab.until("nobody knows it", async |lab| members(lab, "app").await, all_at(1, 1)).await;
+    lab.until("nobody knows it", async |lab| members(lab, "app").await, all_at(2, 1)).await;
     lab.signal_agent(1, rustix::process::Signal::CONT);
-    lab.until("it is there again", async |lab| members(lab, "app").await, all_at(1, 2)).await;
+    lab.until("it is there again", async |lab| members(lab, "app").await, all_at(2, 2)).await;
 }
 
 #[tokio::test]

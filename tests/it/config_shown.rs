@@ -113,7 +113,7 @@ async fn a_set_that_was_forgotten_and_made_anew_is_reported_anew() {
     let lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
     lab.works(&["config", "put", "app", "a", "--text", "one"]);
     lab.until("it has it", async |lab| stands(lab, "app").await, ("applied".into(), 1)).await;
-    // In one entry, so that the agent's next view is of another set with the same version.
+    // In one entry, so that the agent's next view is of another set with the same files.
     let version = lab.get_at(0, "/v1/configs/app/versions/1").await.expect("it is there")["version"].clone();
     let number = |key: &str| version[key].as_u64().expect("a number");
     let set = SetName::new("app").expect("a name");
@@ -129,7 +129,7 @@ async fn a_set_that_was_forgotten_and_made_anew_is_reported_anew() {
     let (author, message) = ("ann".to_owned(), "anew".to_owned());
     let anew = vec![Command::RemoveSet { set }, Command::Publish { sets: vec![publish], author, message }];
     lab.client().write(Command::Atomic { conditions: Vec::new(), commands: anew }).await.expect("it is made anew");
-    lab.until("it says so again", async |lab| stands(lab, "app").await, ("applied".into(), 1)).await;
+    lab.until("it says so again", async |lab| stands(lab, "app").await, ("applied".into(), 2)).await;
 }
 
 #[tokio::test]

@@ -98,7 +98,7 @@ async fn a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_
     lab.works(&["config", "rm", "app"]);
     publish_dir(&[("last", "old\n")]);
     publish_dir(&[("last", "new\n")]);
-    browser.open("#/config/app/diff/1/2");
+    browser.open("#/config/app/diff/3/4");
     browser.until(&lab, &["- old", "+ new"]).await;
 }
 

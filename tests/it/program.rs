@@ -259,13 +259,12 @@ async fn a_program_that_is_a_node_itself_follows_as_well() {
     assert_eq!(within("the third arrives", limits.changed()).await.expect("it is there").value.max, 3);
     limits.applied(3).await.expect("it is heard");
     // Forgotten and made anew, with the same file: what was said of the old set went with it, and is said again.
-    // Twice: the second time the numbers are the same, too.
-    for _ in 0..2 {
+    for first in [4, 5] {
         works(&lab, &["config", "rm", SET]);
-        assert_eq!(published(&lab, "max = 3\n", ""), 1);
+        assert_eq!(published(&lab, "max = 3\n", ""), first);
         tokio::select! {
             new = limits.changed() => panic!("nothing is new to it: {new:?}"),
-            () = lab.until("it stands in the monitor of the new set", shown, green(1)) => {}
+            () = lab.until("it stands in the monitor of the new set", shown, green(first)) => {}
         }
     }
     limits.close().await;

@@ -63,7 +63,7 @@ const ENDLESS: &[(&str, &str)] = &[
     ("leaseward agent", "voter is open"),
     ("leaseward events -f --for server/pay-1", "pay-1"),
     ("leaseward lease ls batch/ -w", "LEASE"),
-    ("leaseward config monitor app -w", "app v2"),
+    ("leaseward config monitor app -w", "app v"),
 ];
 
 /// Examples after which the cluster is no longer whole: last, in this order.
@@ -158,13 +158,30 @@ fn every_example_does_what_its_help_says() {
             let done = stage.run(before);
             assert!(done.status.success(), "before {line}: {}", String::from_utf8_lossy(&done.stderr));
         }
-        wrong.extend(failure(&stage, line));
+        wrong.extend(failure(&stage, &renumbered(&stage, line)));
     }
     stage.lose_machine("m3");
     for line in LAST {
         wrong.extend(failure(&stage, line));
     }
     assert!(wrong.is_empty(), "{} of {} examples:\n{}", wrong.len(), all.len() + LAST.len(), wrong.join("\n"));
+}
+
+/// Returns an example with the numbers that versions 1 and 2 have by now: the set is made anew again and again, and goes on counting.
+fn renumbered(stage: &Stage, line: &str) -> String {
+    let is_version = |word: &str| ["1", "2"].contains(&word);
+    if !line.starts_with("leaseward config ") || !line.split(' ').any(is_version) {
+        return line.to_owned();
+    }
+    let history = stage.run("leaseward config history app -o field=.version").stdout;
+    let history = String::from_utf8_lossy(&history);
+    let [second, first] = history.lines().collect::<Vec<_>>()[..] else { panic!("it has {history}") };
+    let words = line.split(' ').map(|word| match word {
+        "1" => first,
+        "2" => second,
+        word => word,
+    });
+    words.collect::<Vec<_>>().join(" ")
 }
 
 fn failure(stage: &Stage, line: &str) -> Option<String> {

@@ -188,11 +188,11 @@ fn records_and_their_names() {
     check_enum!("record_key", samples::record_keys(), RecordKey:
         RecordKey::Meta, RecordKey::Machine(_), RecordKey::Session(_), RecordKey::Lease(_), RecordKey::Server(_),
         RecordKey::Set(_), RecordKey::Version(..), RecordKey::Sync(..), RecordKey::Answer(_), RecordKey::Ledger(..),
-        RecordKey::Policy, RecordKey::Program(_), RecordKey::Access);
+        RecordKey::Policy, RecordKey::Program(_), RecordKey::Access, RecordKey::Forgotten(_));
     check_enum!("record", samples::records(), Record:
         Record::Meta(_), Record::Machine(_), Record::Session(_), Record::Lease(_), Record::Server(_), Record::Set(_),
         Record::Version(_), Record::Sync(_), Record::Answer(_), Record::Ledger(_), Record::Policy(_),
-        Record::Program(_), Record::Access(_), Record::SyncUnder(..));
+        Record::Program(_), Record::Access(_), Record::SyncUnder(..), Record::Forgotten(_));
     check_enum!("placement", samples::placements(), Placement:
         Placement::Unplaced { .. }, Placement::Assigned(_), Placement::Expired(_), Placement::Failed { .. });
     check_enum!("lease_state", samples::lease_states(), LeaseState: LeaseState::Held(_), LeaseState::Delayed { .. });

@@ -40,6 +40,9 @@ pub const ROLES_MAX: usize = 32;
 /// Config sets.
 pub const SETS_MAX: usize = 1_000;
 
+/// Forgotten sets whose last numbers are remembered; the one that was forgotten first goes first.
+pub const FORGOTTEN_SETS_MAX: usize = 1_000;
+
 /// Versions that a config set may keep; the oldest ones go first, never one that somebody needs.
 pub const VERSIONS_KEPT_MAX: usize = 1_000;
 

@@ -25,7 +25,7 @@ use crate::name::{LeaseName, MachineName, ServerName, SetName};
 use crate::policy::Policy;
 use crate::server::Server;
 use crate::session::{Owner, Session};
-use crate::state::{ConfigSet, Said, State};
+use crate::state::{ConfigSet, ForgottenSet, Said, State};
 use crate::token::{ClusterMillis, Generation, RequestKey, Revision, SessionId, UnixMillis};
 
 /// The name of a record. Grows at the end only: it is stored by position.
@@ -57,6 +57,8 @@ pub enum RecordKey {
     Program(SessionId),
     /// Who may ask what.
     Access,
+    /// A config set that was removed.
+    Forgotten(SetName),
 }
 
 /// A record. Grows at the end only: it is stored by position.
@@ -90,6 +92,8 @@ pub enum Record {
     Access(Arc<Access>),
     /// How far a member is with a set, and under which terms.
     SyncUnder(Arc<MemberSync>, Arc<SaidUnder>),
+    /// A config set that was removed.
+    Forgotten(ForgottenSet),
 }
 
 /// The numbers of the whole state.
@@ -210,6 +214,7 @@ impl State {
             RecordKey::Policy => Record::Policy(self.policy.clone()),
             RecordKey::Program(session) => Record::Program(self.programs.get(session)?.clone()),
             RecordKey::Access => self.access.is_on().then(|| Record::Access(self.access.clone()))?,
+            RecordKey::Forgotten(name) => Record::Forgotten(*self.forgotten.get(name)?),
         })
     }
 
@@ -232,6 +237,7 @@ impl State {
             .chain((self.policy.version > 0).then_some(RecordKey::Policy))
             .chain(self.programs.keys().copied().map(RecordKey::Program))
             .chain(self.access.is_on().then_some(RecordKey::Access))
+            .chain(self.forgotten.keys().cloned().map(RecordKey::Forgotten))
     }
 
     /// Returns all records with their names, in the order of [`State::keys`].
@@ -319,6 +325,9 @@ impl State {
                     state.programs.insert(session, program);
                 }
                 (RecordKey::Access, Record::Access(access)) => state.access = access,
+                (RecordKey::Forgotten(name), Record::Forgotten(set)) => {
+                    state.forgotten.insert(name, set);
+                }
                 (key, _) => return Err(NotWhole(format!("{key:?} holds a record of another kind"))),
             }
         }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use crate::command::{Entry, Reply};
@@ -118,6 +119,15 @@ impl ConfigSet {
     }
 }
 
+/// What stays of a config set that was removed, until the next one of its name has a version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForgottenSet {
+    /// The number of its last version.
+    pub head: u64,
+    /// The entry that removed it.
+    pub removed: Revision,
+}
+
 /// Everything the cluster agreed on.
 #[derive(Debug, Clone, Default)]
 pub struct State {
@@ -134,6 +144,7 @@ pub struct State {
     pub(crate) waits: OrdMap<SessionId, OrdSet<LeaseName>>,
     pub(crate) servers: OrdMap<ServerName, Arc<Server>>,
     pub(crate) sets: OrdMap<SetName, ConfigSet>,
+    pub(crate) forgotten: OrdMap<SetName, ForgottenSet>,
     /// Bytes of all kept versions of all sets, each counted whole. Not stored: it follows from the versions.
     pub(crate) config_bytes: u64,
     pub(crate) syncs: OrdMap<(SetName, MachineName), Said>,

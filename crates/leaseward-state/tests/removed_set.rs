@@ -1,9 +1,10 @@
-//! A set that is removed: its members hear of it, or they would go on putting its files right.
+//! A set that is removed: its members hear of it, or they would go on putting its files right; and its numbers are not given again.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 use leaseward_state::command::{OpenMachine, PublishSet};
 use leaseward_state::config::Digest;
+use leaseward_state::limits::FORGOTTEN_SETS_MAX;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{ClusterMillis, Command, Entry, MachineName, Reply, Revision, SetName, State, Term, UnixMillis};
@@ -35,4 +36,41 @@ fn its_members_hear_of_it_from_the_level_on_at_which_all_nodes_say_it() {
         // Below it nodes of the last release would have another state.
         assert_eq!(heard == removed, level >= 3, "level {level}: {heard:?} of {removed:?}");
     }
+}
+
+/// Publishes a version of a set, and returns its number.
+fn publish(state: &mut State, name: &str) -> u64 {
+    let set = SetName::new(name).unwrap();
+    let part =
+        PublishSet { set: set.clone(), parent: None, manifest: Digest([1; 32]), files: 1, bytes: 1, delta: None };
+    apply(state, Command::Publish { sets: vec![part], author: "ann".into(), message: String::new() });
+    state.set(&set).unwrap().head
+}
+
+fn remove(state: &mut State, name: &str) {
+    apply(state, Command::RemoveSet { set: SetName::new(name).unwrap() });
+}
+
+#[test]
+fn the_next_set_of_its_name_goes_on_above_its_numbers() {
+    for (level, first) in [(14, 1), (15, 3)] {
+        let mut state = State::default();
+        apply(&mut state, Command::RaiseFeatureLevel { to: level, term: Term(1) });
+        assert_eq!([publish(&mut state, "app"), publish(&mut state, "app")], [1, 2]);
+        remove(&mut state, "app");
+        let mut state = State::restore(state.records()).unwrap();
+        assert_eq!([publish(&mut state, "other"), publish(&mut state, "app")], [1, first], "level {level}");
+    }
+}
+
+#[test]
+fn the_numbers_of_those_that_were_removed_last_are_remembered() {
+    let mut state = State::default();
+    apply(&mut state, Command::RaiseFeatureLevel { to: 15, term: Term(1) });
+    for i in (0..=FORGOTTEN_SETS_MAX).rev() {
+        publish(&mut state, &format!("s{i}"));
+        remove(&mut state, &format!("s{i}"));
+    }
+    let firsts = [FORGOTTEN_SETS_MAX, FORGOTTEN_SETS_MAX - 1, 0].map(|i| publish(&mut state, &format!("s{i}")));
+    assert_eq!(firsts, [1, 2, 2]);
 }

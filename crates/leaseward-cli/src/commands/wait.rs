@@ -161,10 +161,8 @@ fn taken_back(set: &ConfigSet, versions: &[ConfigVersion], asked: Option<u64>) -
     // What somebody brought back by a version of his own is what is wanted now, unless another one is waited for.
     asked?;
     if let Some(over) = versions.iter().find(|known| known.parent < version && version < known.version) {
-        return Some((
-            version,
-            format!("the cluster was restored from a backup, and v{} is not made of it", over.version),
-        ));
+        let what = if over.parent == 0 { "the set was made anew" } else { "the cluster was restored from a backup" };
+        return Some((version, format!("{what}, and v{} is not made of it", over.version)));
     }
     let content = &versions.iter().find(|known| known.version == version)?.manifest;
     let older = |later: &&ConfigVersion| {

@@ -31,7 +31,7 @@ test -e app.key || leaseward config key app.key --create
 leaseward config unpin app
 leaseward config unpin app --machine m3
 test "$(leaseward config policy app -o field=.drift)" = report || leaseward config policy app drift=report rollout.canaries=0
-test "$(leaseward config history app -o field=.version | head -1)" = 2 || {
+test "$(leaseward config history app -o field=.version | wc -l)" = 2 || {
     leaseward config rm app
     leaseward config publish app --from ./etc/app -m first
     leaseward config publish app --from ./etc/app -m second

@@ -1,6 +1,7 @@
 //! What is stored: records with their names, and what happened.
 
 use leaseward_state::config::terms::SaidUnder;
+use leaseward_state::state::ForgottenSet;
 
 use super::*;
 
@@ -19,6 +20,7 @@ pub(crate) fn record_keys() -> Vec<RecordKey> {
         RecordKey::Policy,
         RecordKey::Program(SessionId(3)),
         RecordKey::Access,
+        RecordKey::Forgotten(set()),
     ]
 }
 
@@ -139,6 +141,7 @@ pub(crate) fn records() -> Vec<Record> {
             Arc::new(MemberSync { applied: 1, state: SyncState::Behind, reported: Revision(2), at: UnixMillis(3) }),
             Arc::new(SaidUnder { terms: terms(), session: Some(SessionId(4)) }),
         ),
+        Record::Forgotten(ForgottenSet { head: 1, removed: Revision(2) }),
     ]
 }
 

@@ -3,20 +3,20 @@
 use std::sync::Arc;
 
 use super::Outcome;
-use super::feature::{NEW_SETS_GO_ON, REMOVALS_ARE_HEARD};
+use super::feature::{NEW_SETS_GO_ON, NUMBERS_OUTLIVE_SETS, REMOVALS_ARE_HEARD};
 use super::machine::not_found as no_machine;
 use crate::command::{PublishSet, Reply};
 use crate::config::terms::{SaidUnder, Terms};
 use crate::config::{MemberSync, SyncState, Version};
 use crate::event::Event;
 use crate::limits::{
-    ANEW_VERSIONS, ATOMIC_COMMANDS_MAX, BAD_KEPT_MAX, DELTA_BYTES_MAX, FILES_MAX, SET_BYTES_MAX, SETS_MAX,
-    TEXT_BYTES_MAX,
+    ANEW_VERSIONS, ATOMIC_COMMANDS_MAX, BAD_KEPT_MAX, DELTA_BYTES_MAX, FILES_MAX, FORGOTTEN_SETS_MAX, SET_BYTES_MAX,
+    SETS_MAX, TEXT_BYTES_MAX,
 };
 use crate::name::{MachineName, SetName};
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
-use crate::state::{ConfigSet, Said, State};
+use crate::state::{ConfigSet, ForgottenSet, Said, State};
 
 impl State {
     /// Publishes new versions of several sets, all or none.
@@ -105,7 +105,7 @@ impl State {
     fn add_version(&mut self, publish: &PublishSet, author: &str, message: &str, events: &mut Vec<Event>) -> u64 {
         let mut set = self.sets.get(&publish.set).cloned().unwrap_or_else(|| ConfigSet::new(self.revision));
         let parent = set.head;
-        set.head = if parent == 0 { self.first_version() } else { parent + 1 };
+        set.head = if parent == 0 { self.begin_numbers(&publish.set) } else { parent + 1 };
         let version = Version {
             number: set.head,
             parent,
@@ -132,10 +132,27 @@ impl State {
         number
     }
 
-    /// Returns the number of a set's first version. Members may have a set that was made after the backup of which this cluster was restored.
-    fn first_version(&self) -> u64 {
+    /// Returns the number of a set's first version: above those of a forgotten one of its name, and of one that members may have from after
+    /// the backup of which this cluster was restored.
+    fn begin_numbers(&mut self, name: &SetName) -> u64 {
         let restores = if self.feature_level >= NEW_SETS_GO_ON { u64::from(self.generation.0) } else { 0 };
-        restores * ANEW_VERSIONS + 1
+        let forgotten = self.forgotten.remove(name).map_or(0, |set| {
+            self.touched.insert(RecordKey::Forgotten(name.clone()));
+            set.head
+        });
+        (restores * ANEW_VERSIONS).max(forgotten) + 1
+    }
+
+    /// Remembers how far the numbers of a set had come.
+    fn remember_numbers(&mut self, name: &SetName, head: u64) {
+        self.forgotten.insert(name.clone(), ForgottenSet { head, removed: self.revision });
+        self.touched.insert(RecordKey::Forgotten(name.clone()));
+        if self.forgotten.len() > FORGOTTEN_SETS_MAX
+            && let Some(oldest) = self.forgotten.iter().min_by_key(|(_, set)| set.removed).map(|(name, _)| name.clone())
+        {
+            self.forgotten.remove(&oldest);
+            self.touched.insert(RecordKey::Forgotten(oldest));
+        }
     }
 
     /// Keeps a version under its number.
@@ -167,6 +184,9 @@ impl State {
             for machine in members {
                 self.orders_changed(&machine);
             }
+        }
+        if self.feature_level >= NUMBERS_OUTLIVE_SETS && set.head > 0 {
+            self.remember_numbers(name, set.head);
         }
         self.config_bytes -= set.bytes();
         self.touched.insert(RecordKey::Set(name.clone()));

@@ -12,7 +12,7 @@ use crate::refusal::Refusal;
 use crate::state::State;
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 14;
+pub const FEATURE_LEVEL: u32 = 15;
 
 /// From this level on an agent's session is superseded, and its sweep believed, by those that come after the last one only
 /// ([`crate::session::Incarnation::follows`]). Earlier releases drew their instances by lot.
@@ -96,6 +96,10 @@ pub const REPORTS_NAME_TERMS: u32 = 13;
 /// From this level on a version that every member refuses is not what the next one goes back to ([`State::had_instead_of`]). Earlier releases
 /// took everybody back to it: they refused it again, and who had the version that failed kept that.
 pub(super) const REFUSED_IS_NO_WAY_BACK: u32 = 14;
+
+/// From this level on a set that is made under the name of a forgotten one is numbered above that. Earlier releases began with 1: whoever
+/// waited for a version, or built upon one, took another one of that number for it.
+pub(super) const NUMBERS_OUTLIVE_SETS: u32 = 15;
 
 impl Command {
     /// Returns the feature level that this command came with.

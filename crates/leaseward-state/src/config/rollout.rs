@@ -122,7 +122,7 @@ impl ConfigSet {
     /// Returns [`WantedSet::attempt`] of a member.
     #[must_use]
     pub fn attempt_of(&self, machine: &MachineName) -> u64 {
-        // A set that was forgotten and made anew is another one, though its numbers begin alike. Between the two there is more
+        // A set that was forgotten and made anew is another one, whatever its numbers are. Between the two there is more
         // than an entry for each time that somebody asked.
         self.created.0.wrapping_add(self.resync.get(machine).copied().unwrap_or(0))
     }

@@ -202,7 +202,7 @@ async fn edit_draft(
     let ask = ChangeFiles { parent: Some(read.version), changes: vec![change], author: person(), message };
     small_enough(&ask)?;
     let set = &read.name;
-    // The numbers of a set that is made anew begin alike, so its parent tells nothing.
+    // The numbers of a set that is made anew may begin alike, so its parent tells nothing.
     if unless_interrupted(session.api.get::<ConfigSet>(Route::set(set)?)).await?.created != read.created {
         return Err(Diagnostic::new("LW0404", format!("{set} was forgotten and made anew; nothing was published")));
     }

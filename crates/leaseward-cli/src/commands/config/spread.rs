@@ -142,8 +142,8 @@ fn spread(members: &MemberSyncList, set: &ConfigSet, version: u64) -> Spread {
     if refused.is_empty() { Spread::Live { members: live, others } } else { Spread::Refused(refused) }
 }
 
-/// Whether a member has a version, or one that came after it. A set that was forgotten and made anew begins its numbers anew: what a member
-/// still has of the old one may have a greater number than the newest.
+/// Whether a member has a version, or one that came after it. A set that was forgotten and made anew may begin its numbers anew (below
+/// feature level 15): what a member still has of the old one may have a greater number than the newest.
 fn has(member: &MemberSync, version: u64, newest: u64) -> bool {
     // Of a first version whose reload failed the files stand there, and no program has loaded them.
     let is_refused = member.phase == SyncPhase::Rejected && member.version == Some(member.applied);
