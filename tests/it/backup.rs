@@ -262,3 +262,33 @@ async fn publish_at(lab: &Lab, what: &str) {
     let address = lab.api(0).to_string();
     works(lab, &["config", "publish", "app", "--from", text(&dir), "--addr", &address]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_programs_wrote_under_a_policy_that_is_newer_than_the_backup_stays() {
+    let mut lab = Lab::start(Plan { machines: 2, ttl: "1s", ..Plan::default() }).await;
+    publish(&lab, "app", "one");
+    let (file, _) = backup(&lab, "monday.lwb");
+    let ignore = ["config", "policy", "app", "ignore=[\"*.pem\"]"];
+    works(&lab, &ignore);
+    publish(&lab, "app", "two");
+    let own = [0, 1].map(|machine| lab.set_dir(machine, "app").join("site.pem"));
+    own.iter().for_each(|own| fs::write(own, "its own").expect("written"));
+
+    // One agent lives through it, the other one is started again afterwards.
+    lab.kill_agent(1);
+    lose_and_restore(&mut lab, &file);
+    lab.start_machine(1);
+    let refusals = async |lab: &Lab| {
+        let members: Value = lab.get("/v1/configs/app/members").await?;
+        let names_it =
+            |member: &&Value| member["why"].as_str().is_some_and(|why| why.contains("site.pem would be lost"));
+        Some(members["items"].as_array()?.iter().filter(names_it).count())
+    };
+    lab.until("both refuse the version of the backup", refusals, 2).await;
+
+    works(&lab, &ignore);
+    for (machine, own) in own.iter().enumerate() {
+        on_disk(&lab, machine, "one").await;
+        assert_eq!(fs::read_to_string(own).expect("it is there"), "its own");
+    }
+}

@@ -356,6 +356,12 @@ async fn a_set_that_has_no_version_here_is_not_ready_and_a_server_says_that_it_w
         .await;
     lab.works(&["config", "put", "app", "page", "--text", "good"]);
     assert_eq!(of_set().await, 200);
+
+    fs::remove_dir_all(lab.set_dir(0, "app")).expect("it is there");
+    eventually("its directory is missed", async || of_set().await == 503).await;
+    assert_eq!(checked(checks).await, "ready up\n");
+    lab.works(&["config", "sync", "app"]);
+    eventually("it is back", async || of_set().await == 200).await;
 }
 
 #[tokio::test]

@@ -380,6 +380,11 @@ pub struct DriftedPath {
     pub at: Option<UnixMillis>,
 }
 
+impl DriftedPath {
+    /// How [`Self::what`] begins where nothing stands. Machines of all releases go by this word.
+    pub const MISSING: &str = "missing";
+}
+
 impl fmt::Display for DriftedPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = if self.path.is_empty() { "the whole directory" } else { &self.path };
@@ -460,7 +465,8 @@ impl SyncState {
     /// Returns whether the set's whole directory is gone from the member.
     #[must_use]
     pub fn is_gone(&self) -> bool {
-        let is_root_missing = |drifted: &DriftedPath| drifted.path.is_empty() && drifted.what.starts_with("missing");
+        let is_root_missing =
+            |drifted: &DriftedPath| drifted.path.is_empty() && drifted.what.starts_with(DriftedPath::MISSING);
         matches!(self, Self::Drifted { paths, .. } if paths.iter().any(is_root_missing))
     }
 

@@ -62,6 +62,12 @@ impl Revision {
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
+
+    /// Returns how often its cluster had been restored by then: each restore leaves out more revisions than all lives together apply.
+    #[must_use]
+    pub fn restores(self) -> u64 {
+        self.0 / crate::limits::ANEW_REVISIONS
+    }
 }
 
 /// How often this cluster was restored from a backup. Stands above the revision in every token.

@@ -110,6 +110,17 @@ pub enum Error {
         /// The file, or a directory that cannot be looked into.
         path: PathBuf,
     },
+    /// A program wrote this while the set ignored it, and that policy was forgotten. Nothing was switched.
+    #[error(
+        "{} would be lost, as a restore or `config rm` forgot that `ignore` had {patterns}: set that again, or move the file away",
+        path.display()
+    )]
+    Unignored {
+        /// The first such file.
+        path: PathBuf,
+        /// The patterns that are gone.
+        patterns: String,
+    },
     /// Something is mounted inside the set's directory. Nothing was moved, replaced or removed there.
     #[error(
         "{} is on another file system than the set's directory, and cannot be switched or removed with it: unmount it, or name another target",
@@ -214,6 +225,7 @@ impl Error {
             | Self::TargetTaken { .. }
             | Self::TargetMoved { .. }
             | Self::NotCarried { .. }
+            | Self::Unignored { .. }
             | Self::OtherFileSystem { .. } => "LW0805",
             Self::BadManifest { .. } => "LW0806",
             Self::Changed { .. } => "LW0807",
@@ -246,6 +258,7 @@ impl Error {
             | Self::TargetTaken { .. }
             | Self::TargetMoved { .. }
             | Self::NotCarried { .. }
+            | Self::Unignored { .. }
             | Self::OtherFileSystem { .. }
             | Self::NoXattrs { .. }
             | Self::NoOwner { .. }

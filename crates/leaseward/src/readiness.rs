@@ -73,6 +73,8 @@ struct Now {
     added: BTreeSet<SetName>,
     /// Sets that have no version here: only who asks for one of them hears of that.
     lacking: BTreeSet<SetName>,
+    /// Sets whose directory somebody took away; of that, too.
+    gone: BTreeSet<SetName>,
     /// The cluster says that another machine has this one's name: nothing new comes here.
     is_refused: bool,
     /// Since when this agent knows that an operator empties the machine.
@@ -146,7 +148,16 @@ impl Readiness {
         if !out.is_empty() {
             return Some(format!("config is on its way: {}", out.join(", ")));
         }
-        None
+        set.filter(|set| now.gone.iter().any(|gone| gone.as_str() == *set))
+            .map(|set| format!("the directory of {set} is gone"))
+    }
+
+    /// As [`leaseward_sync::member::Gate::is_gone`].
+    pub(crate) fn set_gone(&self, set: &SetName, is: bool) {
+        match is {
+            true => self.now().gone.insert(set.clone()),
+            false => self.now().gone.remove(set),
+        };
     }
 
     /// As [`Self::why_not`], for a load balancer that is told. What is ready for one is no new machine any more.
@@ -179,6 +190,7 @@ impl Readiness {
         let added = now.added.clone();
         now.added.retain(|set| known.contains(set));
         now.lacking.retain(|set| known.contains(set));
+        now.gone.retain(|set| known.contains(set));
         now.out_before.retain(|set| known.contains(set));
         // Where nothing was noted, what an agent hears first may have been due long before it was started.
         let before = now.known.replace(known.clone()).or_else(|| now.known_before.take());

@@ -236,7 +236,13 @@ impl Serving<'_> {
             .map(|(set, order)| {
                 let version = |order: VersionOrder| WantedVersion { number: order.number, manifest: order.manifest };
                 let (live, staged) = (order.live.map(version), order.staged.map(version));
-                let wanted = WantedSet { live, staged, attempt: order.attempt, spec: Arc::clone(&order.spec) };
+                let wanted = WantedSet {
+                    live,
+                    staged,
+                    attempt: order.attempt,
+                    restores: view.revision.restores(),
+                    spec: Arc::clone(&order.spec),
+                };
                 (set.clone(), wanted)
             })
             .collect();

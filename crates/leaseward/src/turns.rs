@@ -134,6 +134,10 @@ impl Gate for Turns {
         self.readiness.has_version(set, has);
     }
 
+    fn is_gone(&self, set: &SetName, is: bool) {
+        self.readiness.set_gone(set, is);
+    }
+
     fn turn<'a>(&'a self, set: &'a SetName, most: u32) -> Turning<'a> {
         Box::pin(self.take(set, most.max(1)))
     }

@@ -108,7 +108,7 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
             if !ignore.is_empty() {
                 let paths = ignore.join(", ");
                 note!(
-                    "so is its `ignore` ({paths}): set that again before you publish it anew, or what programs wrote there is removed"
+                    "so is its `ignore` ({paths}): set that again before you publish it anew, or members on which programs wrote there refuse it"
                 );
             }
         }

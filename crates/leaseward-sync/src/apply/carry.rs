@@ -337,7 +337,7 @@ fn is_other(taken: Taken, trees: Trees<'_>, path: &str, dir: &Dir, name: &OsStr,
 }
 
 /// Returns whether what stands at a path has the content that its version put there.
-pub(super) fn is_as_put(version: &Manifest, path: &str, place: (&Dir, &OsStr), stat: &Stat) -> bool {
+pub(crate) fn is_as_put(version: &Manifest, path: &str, place: (&Dir, &OsStr), stat: &Stat) -> bool {
     let found = version.entry(path).map(|put| differs(&put.node, (None, None), place, stat, None));
     matches!(found, Some(Ok(drift)) if drift != Some(DriftKind::Content))
 }

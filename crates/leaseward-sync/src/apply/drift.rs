@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
 
-use leaseward_state::config::{Manifest, ManifestNode, Xattrs};
+use leaseward_state::config::{DriftedPath, Manifest, ManifestNode, Xattrs};
 use rustix::fs::Stat;
 
 use super::record::Stamp;
@@ -68,7 +68,7 @@ impl DriftKind {
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
-            Self::Missing => "missing",
+            Self::Missing => DriftedPath::MISSING,
             Self::Extra => "extra",
             Self::Content => "content",
             Self::Mode => "mode",

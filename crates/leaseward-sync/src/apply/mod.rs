@@ -35,6 +35,7 @@ use self::ahead::Ahead;
 pub use self::build::Applied;
 use self::build::Build;
 pub(crate) use self::build::{Given, Source};
+pub(crate) use self::carry::is_as_put;
 pub(crate) use self::checked::lend;
 pub(crate) use self::drift::differs;
 pub use self::drift::{Drift, DriftKind};

@@ -62,6 +62,8 @@ pub struct WantedSet {
     pub staged: Option<WantedVersion>,
     /// Raised when an operator asks for everything to be looked at and tried anew.
     pub attempt: u64,
+    /// How often the cluster was restored from a backup: what the policy had gained since is forgotten then.
+    pub restores: u64,
     /// How the set is kept.
     pub spec: Arc<SetSpec>,
 }
@@ -182,6 +184,11 @@ pub trait Gate: Send + Sync + 'static {
     /// Notes whether programs have had a version of a set here, for whoever asks about that set alone: whether it drains or not.
     fn has_version(&self, set: &SetName, has: bool) {
         let _ = (set, has);
+    }
+
+    /// Notes whether somebody took a set's directory away, for whoever asks about that set alone.
+    fn is_gone(&self, set: &SetName, is: bool) {
+        let _ = (set, is);
     }
 
     /// Waits until the machine may leave for a set: `most` machines are out at a time, one if that is 0. Cancel safe.

@@ -14,6 +14,7 @@ mod staging;
 mod staying;
 mod switching;
 mod telling;
+mod unignored;
 mod upkeep;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,6 +45,7 @@ use crate::secret::Keys;
 use crate::template::{Facts, Filler};
 pub(super) use due::Due;
 use staying::Stays;
+use unignored::Noted;
 
 /// The open set. Locked on blocking threads only.
 #[derive(Clone)]
@@ -133,6 +135,8 @@ pub(crate) struct Now {
     found: Option<(String, Owners)>,
     /// What programs write themselves, when that was looked at last.
     ignored: Option<Vec<String>>,
+    /// What the disk says of that, and of patterns that were forgotten.
+    noted: Noted,
     /// Whether files were made from layers, and from templates, when that was looked at last.
     made_from: Option<(bool, bool)>,
     /// Somebody else is named since: what belongs to the one before is nobody's change by hand.
@@ -220,6 +224,7 @@ impl SetTask {
                             self.now.stays = Stays::default();
                             if !self.now.astray {
                                 secrets::forget_if_plain(&self.dirs.state_dir, &want.spec);
+                                self.forget_unignored().await;
                             }
                         }
                         answered = Some(want.attempt);
@@ -498,7 +503,7 @@ impl SetTask {
             return Ok(Outcome::Superseded);
         }
         tracing::info!(set = %self.set, version = goal.number, "version applied");
-        // A set that was forgotten and made anew has the same numbers again: nothing was said of this version.
+        // A set that was forgotten and made anew may have the same numbers again: nothing was said of this version.
         self.now.last = None;
         self.now.said = None;
         self.now.refused = None;

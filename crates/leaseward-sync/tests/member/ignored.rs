@@ -1,5 +1,7 @@
 //! Paths that programs write themselves, where a version has something, too.
 
+use std::sync::Arc;
+
 use super::*;
 
 #[tokio::test]
@@ -163,5 +165,84 @@ async fn a_check_sees_that_a_programs_link_would_lead_nowhere() {
         world.keep("app", |spec| spec.check = script("cat {tree}/enabled"));
         world.want("app", world.voter.publish(2, &[("a", "2")]));
         assert!(world.rejected(2).await.starts_with("LW0811"), "{layout:?}");
+    }
+}
+
+/// Returns a member whose program has written `d/own.db` under version 1, where that version has a file that stands in.
+async fn with_a_programs_file(layout: Layout) -> World {
+    let mut world = World::new();
+    world.keep("app", |spec| (spec.layout, spec.ignore) = (layout, vec!["**/*.db".to_owned()]));
+    world.want("app", world.voter.publish(1, &[("a", "1"), ("d/idle.db", "seed"), ("d/own.db", "seed")]));
+    world.applied("app", 1).await;
+    fs::write(world.path("app/d/own.db"), "its own").unwrap();
+    world
+}
+
+/// Has the set's `ignore` forgotten, by a restore or with the set, and a version wanted in the same step.
+fn forget(world: &World, is_restored: bool, number: u64, files: &[(&str, &str)]) {
+    let live = Some(world.voter.publish(number, files));
+    world.order("app", |wanted| {
+        wanted.live = live;
+        Arc::make_mut(&mut wanted.spec).ignore.clear();
+        *(if is_restored { &mut wanted.restores } else { &mut wanted.attempt }) += 1;
+    });
+}
+
+#[tokio::test]
+async fn a_policy_that_a_restore_forgot_while_the_agent_was_away_costs_no_program_its_file() {
+    for layout in [Layout::Tree, Layout::Files] {
+        let mut world = with_a_programs_file(layout).await;
+        world.stop().await;
+        world.keep("app", |spec| spec.drift = DriftRule::Repair);
+        forget(&world, true, 2, &[("a", "2")]);
+        world.start();
+        let why = world.rejected(2).await;
+        assert!(why.starts_with("LW0805") && why.contains("d/own.db") && why.contains("**/*.db"), "{layout:?}: {why}");
+        // Nor does the repair of the version that stays.
+        let is_left = |why: &str| why.contains("cannot be put right");
+        world.until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if is_left(why))).await;
+        assert_eq!(world.read("app/d/own.db"), "its own", "{layout:?}");
+
+        world.keep("app", |spec| spec.ignore = vec!["d/own.db".to_owned()]);
+        world.applied("app", 2).await;
+        assert_eq!([world.read("app/d/own.db"), world.read("app/d/idle.db")], ["its own", ""], "{layout:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_programs_file_of_a_forgotten_set_is_given_up_only_by_who_takes_its_pattern_away() {
+    for layout in [Layout::Tree, Layout::Files] {
+        let mut world = with_a_programs_file(layout).await;
+        for number in [2, 3] {
+            // The second time it is as if an operator had asked to try again.
+            forget(&world, false, number, &[("a", "2"), ("d/own.db", "other")]);
+            assert!(world.rejected(number).await.contains("d/own.db"), "{layout:?}");
+        }
+        world.keep("app", |spec| spec.ignore = vec!["**/*.db".to_owned()]);
+        world.applied("app", 3).await;
+        assert_eq!(world.read("app/d/own.db"), "its own", "{layout:?}");
+
+        world.stop().await;
+        world.keep("app", |spec| spec.ignore.clear());
+        let next = world.voter.publish(4, &[("a", "4"), ("d/own.db", "other")]);
+        world.order("app", |wanted| wanted.live = Some(next));
+        world.start();
+        world.applied("app", 4).await;
+        assert_eq!(world.read("app/d/own.db"), "other", "{layout:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_forgotten_pattern_spares_nothing_once_a_version_has_what_the_program_wrote() {
+    for layout in [Layout::Tree, Layout::Files] {
+        let mut world = with_a_programs_file(layout).await;
+        forget(&world, true, 2, &[("d/own.db", "its own")]);
+        world.applied("app", 2).await;
+        // Once the next one is live it is done with that.
+        world.want("app", world.voter.publish(3, &[("d/own.db", "its own"), ("a", "3")]));
+        world.applied("app", 3).await;
+        fs::write(world.path("app/d/own.db"), "by hand").unwrap();
+        world.want("app", world.voter.publish(4, &[("d/own.db", "4")]));
+        world.applied("app", 4).await;
     }
 }

@@ -232,7 +232,7 @@ impl World {
     pub(crate) fn want(&self, name: &str, version: WantedVersion) {
         self.wanted.send_modify(|wanted| {
             let spec = wanted.get(&set(name)).map_or_else(Arc::default, |wanted| Arc::clone(&wanted.spec));
-            wanted.insert(set(name), WantedSet { live: Some(version), staged: None, attempt: 0, spec });
+            wanted.insert(set(name), WantedSet { live: Some(version), staged: None, attempt: 0, restores: 0, spec });
         });
     }
 
@@ -289,7 +289,7 @@ impl World {
     /// Says how the set is kept, and asks for nothing new.
     pub(crate) fn keep(&self, name: &str, change: impl FnOnce(&mut SetSpec)) {
         self.wanted.send_modify(|wanted| {
-            let none = || WantedSet { live: None, staged: None, attempt: 0, spec: Arc::default() };
+            let none = || WantedSet { live: None, staged: None, attempt: 0, restores: 0, spec: Arc::default() };
             let wanted = wanted.entry(set(name)).or_insert_with(none);
             change(Arc::make_mut(&mut wanted.spec));
         });

@@ -93,6 +93,7 @@ impl SetTask {
 
     async fn keep(&mut self, want: &WantedSet, opened: &Opened) -> Result<()> {
         let (ignore, named) = (Patterns::new(&want.spec.ignore)?, want.spec.owner.clone());
+        self.note_ignored(want).await?;
         let known = self.now.found.clone();
         let of_secrets = want.spec.key.is_some().then(|| self.dirs.clone());
         let found = opened.with(move |disk| {

@@ -123,6 +123,7 @@ impl SetTask {
         prepared: &Prepared,
         opened: &Opened,
     ) -> Result<bool, Failure> {
+        self.refuse_to_lose(want, Some(Arc::clone(&prepared.manifest)), opened).await?;
         let (member, prepared, opened) = (self.member(want), prepared.clone(), opened.clone());
         let (running, version) = (member.running.clone(), prepared.wanted.version);
         let (watching, set, want, is_all_here) =

@@ -102,6 +102,12 @@ impl SetTask {
             && (deep || self.now.repairs.undone(REPAIR_PAUSE_MAX).or(self.rests_for()).is_none())
         {
             let goal = WantedVersion { number: live.version, manifest: live.manifest };
+            // Before the machine leaves its load balancer for it.
+            if is_wrong && let Err(error) = self.refuse_to_lose(want, None, &opened).await {
+                self.now.stays.wrong =
+                    Some(format!("v{} stays live, and cannot be put right: {}", live.version, error.code()));
+                return self.say_refusal().await;
+            }
             if self.drains(want) && !self.leave_for(goal, want).await {
                 return self.end_turn();
             }

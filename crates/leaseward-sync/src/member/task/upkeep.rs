@@ -214,12 +214,14 @@ impl SetTask {
         Ok(())
     }
 
-    /// Hears of changes from now on; what was heard before was our own.
+    /// Hears of changes from now on; what was heard before was our own. It comes before each look and after each switch, and so tells the
+    /// gate whether there is a directory.
     pub(super) async fn listen(&mut self, opened: &Opened) {
         let (seen, before) = (Arc::clone(&self.now.seen), self.now.watch.take());
-        let disk = Arc::clone(&opened.disk);
+        let (disk, gate, set) = (Arc::clone(&opened.disk), Arc::clone(&self.gate), self.set.clone());
         let watched = blocking(move || {
             let watched = disk.lock().unwrap_or_else(PoisonError::into_inner).watched();
+            gate.is_gone(&set, matches!(watched.target.try_exists(), Ok(false)));
             let watch = Watch::new(watched, seen);
             // Not earlier, so that nothing goes unheard; and to end it takes time.
             drop(before);

@@ -1,0 +1,140 @@
+//! What programs wrote under an `ignore` that nobody took away: a restore and `config rm` forget a set's policy.
+//!
+//! Must stay true: a pattern is noted on the disk before any version is live under it, and the note outlives the set; no version and no
+//! repair removes or replaces a program's file for a pattern that was forgotten. Only a pattern that leaves the policy of one and the same
+//! set counts as taken away. One that was forgotten spares files until it is set again, or none of them is left.
+
+use std::ffi::OsStr;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+
+use leaseward_state::config::Manifest;
+use leaseward_state::config::spec::Layout;
+use rustix::fs::Stat;
+
+use super::{Opened, SetTask};
+use crate::Spelled;
+use crate::apply::is_as_put;
+use crate::dir::{Dir, Kind, Parents, is_shut, kind};
+use crate::error::{Error, Result, at};
+use crate::member::WantedSet;
+use crate::member::disk::Disk;
+use crate::member::fetch::blocking;
+use crate::patterns::Patterns;
+
+/// A file in the set's state, with a zero byte after each word: the life, `+` and each pattern, `-` and each one that was forgotten.
+const NAME: &str = "ignored";
+
+/// What a member remembers of `ignore`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Noted {
+    /// Tells a set from one that was restored or made anew. An operator's request to look again changes it, too: in doubt files are spared.
+    life: String,
+    patterns: Vec<String>,
+    forgotten: Vec<String>,
+}
+
+impl Noted {
+    fn read(state_dir: &Path) -> Result<Self> {
+        let path = state_dir.join(NAME);
+        let text = match std::fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            read => read.map_err(at("read", &path))?,
+        };
+        let text = String::from_utf8_lossy(&text);
+        let mut words = text.split_terminator('\0');
+        let life = words.next().unwrap_or_default().to_owned();
+        let marked = |mark| words.clone().filter_map(|word| word.strip_prefix(mark)).map(str::to_owned).collect();
+        Ok(Self { life, patterns: marked('+'), forgotten: marked('-') })
+    }
+
+    fn write(&self, state_dir: &Path) -> Result<()> {
+        let marked =
+            |mark, patterns: &[String]| patterns.iter().map(|it| format!("{mark}{it}\0")).collect::<Vec<_>>().concat();
+        let text = format!("{}\0{}{}", self.life, marked('+', &self.patterns), marked('-', &self.forgotten));
+        Dir::open(state_dir)?.write_durably(NAME, &[text.as_bytes()])
+    }
+
+    /// Returns what is to be remembered once this is wanted. Of a set that ignores nothing, nothing.
+    fn after(&self, want: &WantedSet) -> Self {
+        let (life, patterns) = (format!("{} {}", want.restores, want.attempt), want.spec.ignore.clone());
+        let lost = self.patterns.iter().filter(|_| life != self.life);
+        let forgotten = self.forgotten.iter().chain(lost).filter(|it| !patterns.contains(it)).cloned().collect();
+        Self { life: if patterns.is_empty() { String::new() } else { life }, patterns, forgotten }
+    }
+}
+
+impl SetTask {
+    /// Notes what the set ignores, durably.
+    pub(super) async fn note_ignored(&mut self, want: &WantedSet) -> Result<()> {
+        if self.now.opened.is_none() {
+            let state_dir = self.dirs.state_dir.clone();
+            self.now.noted = blocking(move || Noted::read(&state_dir)).await?;
+        }
+        self.note(self.now.noted.after(want)).await
+    }
+
+    /// Nothing of programs is left where the forgotten patterns were: what comes there from now on is a change by hand like any other.
+    pub(super) async fn forget_unignored(&mut self) {
+        if let Err(error) = self.note(Noted { forgotten: Vec::new(), ..self.now.noted.clone() }).await {
+            tracing::warn!(set = %self.set, %error, "what `ignore` named before is still spared");
+        }
+    }
+
+    async fn note(&mut self, noted: Noted) -> Result<()> {
+        if noted != self.now.noted {
+            let state_dir = self.dirs.state_dir.clone();
+            self.now.noted = blocking(move || noted.write(&state_dir).map(|()| noted)).await?;
+        }
+        Ok(())
+    }
+
+    /// Refuses the `next` version, or a repair of the live one, if it would remove or replace what a program wrote under a forgotten pattern.
+    pub(super) async fn refuse_to_lose(
+        &self,
+        want: &WantedSet,
+        next: Option<Arc<Spelled>>,
+        opened: &Opened,
+    ) -> Result<()> {
+        if self.now.noted.forgotten.is_empty() {
+            return Ok(());
+        }
+        let (forgotten, ignore) = (self.now.noted.forgotten.clone(), Patterns::new(&want.spec.ignore)?);
+        opened.with(move |disk| refuse_loss(disk, next.as_deref(), &forgotten, &ignore)).await
+    }
+}
+
+fn refuse_loss(disk: &Disk, next: Option<&Spelled>, forgotten: &[String], ignore: &Patterns) -> Result<()> {
+    let target = disk.target();
+    // What is no directory is put right, or refused, for that.
+    let Ok(root) = Dir::open(&target) else { return Ok(()) };
+    let (was, live) = (Patterns::new(forgotten)?, disk.last_whole());
+    let versions = || live.iter().map(|(_, live)| &**live).chain(next).map(|version| -> &Manifest { version });
+    let mut look = |path: &str, dir: &Dir, name: &OsStr, stat: &Stat| {
+        let is_a_programs = || match kind(stat) {
+            // Nobody knows what is in one that may not be looked into.
+            Kind::Directory => dir.child(name).and_then(|below| below.names()).is_err_and(
+                |error| matches!(error, Error::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied),
+            ),
+            _ => was.ignores(path) && !versions().any(|version| is_as_put(version, path, (dir, name), stat)),
+        };
+        match !ignore.ignores(path) && is_a_programs() {
+            true => Err(Error::Unignored { path: target.join(path), patterns: forgotten.join(", ") }),
+            false => Ok(()),
+        }
+    };
+    if disk.layout() == Layout::Tree {
+        return root.roam_mount(&mut look);
+    }
+    // Single files stand among those of others, which nothing touches.
+    let mut parents = Parents::new(&root);
+    for path in versions().flat_map(|version| &version.entries).map(|entry| entry.path.as_str()) {
+        let found = parents.of(path).and_then(|(dir, name)| match dir.stat(name)? {
+            Some(stat) => look(path, dir, name.as_ref(), &stat),
+            None => Ok(()),
+        });
+        found.or_else(|error| if is_shut(&error) { Ok(()) } else { Err(error) })?;
+    }
+    Ok(())
+}
