@@ -3,7 +3,11 @@
 use std::fs;
 use std::time::Duration;
 
+use leaseward::client::Client;
 use leaseward::{Cluster, ConfigWatch, Error};
+use leaseward_raft::net::transport::Transport;
+use leaseward_raft::net::wire::{Answer, Ask};
+use leaseward_state::{Revision, SetName};
 use leaseward_tests::{Lab, PATIENCE, Plan, free_port};
 use reqwest::Method;
 use serde::Deserialize;
@@ -296,4 +300,28 @@ async fn a_node_in_a_program_ends_when_nobody_holds_anything_of_it_any_more() {
     let cluster = within("it lets go of its directory and its port", again).await;
     let again = within("an answer", cluster.lease("alone").expect("a name").try_acquire()).await.expect("it answers");
     assert!(again.is_some(), "it was given back");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_program_that_never_waits_for_long_gets_its_versions_and_no_node_tells_it_what_it_cannot_know() {
+    let mut lab = Lab::start(Plan { machines: 0, ..Plan::default() }).await;
+    published(&lab, "max = 1\n", "");
+    let mut limits = followed(&lab).await.expect("it is there");
+    published(&lab, "max = 2\n", "");
+    let looks = async {
+        loop {
+            tokio::select! {
+                biased;
+                new = limits.changed() => return new.expect("it is there"),
+                () = std::future::ready(()) => tokio::time::sleep(Duration::from_millis(5)).await,
+            }
+        }
+    };
+    assert_eq!(within("the second arrives", looks).await.value.max, 2);
+
+    (1..3).for_each(|voter| lab.kill_voter(voter));
+    let client = Client::new(vec![lab.peer(0).to_string()], Transport::PlainLoopback);
+    let ask = Ask::Set { set: SetName::new(SET).expect("a name"), known: Some(Revision(u64::MAX)) };
+    let answer = client.ask_once(&ask, PATIENCE).await;
+    assert!(matches!(answer, Ok(Answer::Failed { .. })), "it says that nothing is new: {answer:?}");
 }

@@ -377,8 +377,9 @@ pub(crate) fn program(state: &State, set: &ConfigSet, session: SessionId, sync: 
     let report = &sync.report;
     let phase = match (&report.rejected, set.for_programs()) {
         (Some(_), _) => SyncPhase::Rejected,
-        (None, Some(version)) if version.number != report.applied => SyncPhase::Behind,
-        (None, _) => SyncPhase::Applied,
+        (None, Some(version)) if version.number == report.applied => SyncPhase::Applied,
+        // Where there is no version for it yet, it speaks of a set that was forgotten.
+        (None, _) => SyncPhase::Behind,
     };
     model::ProgramSync {
         name: state.session(session).map_or_else(String::new, |session| session.owner.name().to_owned()),

@@ -480,24 +480,24 @@ impl Shared {
     }
 
     async fn set_view(&self, set: &SetName, known: Option<Revision>) -> Answer {
-        let Some(known) = known else {
-            return match self.read(self.settings.propose_within).await {
-                Ok(published) => Answer::Set(set_view(&published.state, set)),
-                Err(error) => failed("LW0501", error.to_string()),
+        if let Some(known) = known {
+            let mut published = self.published();
+            // A set that is gone is news, too. Whoever knows more than this node is not taken back.
+            let is_news = |state: &State| match state.set(set) {
+                Some(found) => found.modified > known,
+                None => known > Revision(0) && state.revision() > known,
             };
-        };
-        let mut published = self.published();
-        // A set that is gone is news, too. Whoever knows more than this node is not taken back.
-        let is_news = |state: &State| match state.set(set) {
-            Some(found) => found.modified > known,
-            None => known > Revision(0) && state.revision() > known,
-        };
-        let changed = published.wait_for(|published| is_news(&published.state));
-        if let Ok(Err(_)) = timeout(VIEW_WITHIN, changed).await {
-            return failed("LW0501", "shutting down");
+            match timeout(VIEW_WITHIN, published.wait_for(|published| is_news(&published.state))).await {
+                Ok(Ok(published)) => return Answer::Set(set_view(&published.state, set)),
+                Ok(Err(_)) => return failed("LW0501", "shutting down"),
+                // That nothing is new is said only if it is so: a node whose disk stands still passes renewals on, and would be asked for ever.
+                Err(_) => {}
+            }
         }
-        let state = Arc::clone(&self.published().borrow().state);
-        Answer::Set(set_view(&state, set))
+        match self.read(self.settings.propose_within).await {
+            Ok(published) => Answer::Set(set_view(&published.state, set)),
+            Err(error) => failed("LW0501", error.to_string()),
+        }
     }
 }
 

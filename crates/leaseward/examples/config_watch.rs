@@ -30,11 +30,8 @@ async fn main() -> leaseward::Result<()> {
     let addresses = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7421".to_owned());
     let cluster = Cluster::connect(&addresses).await?;
     let mut limits = cluster.config::<Limits>("app", "limits.toml").await?;
-    if let Err(why) = apply(&limits.current().value) {
-        limits.rejected(limits.current().version, why).await?;
-    }
+    let mut new = limits.current().clone();
     loop {
-        let new = limits.changed().await?;
         let said = match apply(&new.value) {
             Ok(()) => limits.applied(new.version).await,
             Err(why) => limits.rejected(new.version, why).await,
@@ -43,5 +40,6 @@ async fn main() -> leaseward::Result<()> {
         if let Err(error) = said {
             eprintln!("v{}: {error}", new.version);
         }
+        new = limits.changed().await?;
     }
 }

@@ -102,13 +102,14 @@ impl Cluster {
     /// # async fn program() -> leaseward::Result<()> {
     /// let cluster = leaseward::Cluster::connect("127.0.0.1:7421,127.0.0.1:7422,127.0.0.1:7423").await?;
     /// let mut limits = cluster.config::<Limits>("app", "limits.toml").await?;
-    /// println!("{:?}", limits.current());
+    /// let mut new = limits.current().clone();
     /// loop {
-    ///     let new = limits.changed().await?; // only versions that parse arrive here
-    ///     match apply(&new.value) {
-    ///         Ok(()) => limits.applied(new.version).await?,         // green in the sync monitor
-    ///         Err(why) => limits.rejected(new.version, why).await?, // red, with this text
-    ///     }
+    ///     let said = match apply(&new.value) {
+    ///         Ok(()) => limits.applied(new.version).await,         // green in the sync monitor
+    ///         Err(why) => limits.rejected(new.version, why).await, // red, with this text
+    ///     };
+    ///     said.ok(); // an outage: it is heard later
+    ///     new = limits.changed().await?; // only versions that parse arrive here
     /// }
     /// # }
     /// ```

@@ -3,7 +3,7 @@
 //!
 //! Must stay true: what does not parse, or is not what its name says, never reaches the program; what the program has
 //! stays as it is until it takes the next one; the monitor shows what the program said, and no more than that.
-//! `follow.rs` hears of versions, `format.rs` reads them, `words.rs` (pure) knows what was said of which, `reporter.rs`
+//! `follow.rs` hears of versions, `newest.rs` has them fetched in the background, `format.rs` reads them, `words.rs` (pure) knows what was said of which, `reporter.rs`
 //! says it.
 //!
 //! A program is no machine. It gets what was published for all: no layers, and no set with templates or a key. It gets
@@ -12,6 +12,7 @@
 
 mod follow;
 mod format;
+mod newest;
 mod reporter;
 mod words;
 
@@ -29,6 +30,7 @@ use tracing::{debug, info, warn};
 
 use self::follow::{Follow, Found};
 use self::format::Format;
+use self::newest::{Arrived, Newest};
 use self::reporter::{Reporter, leave_word};
 use self::words::Words;
 use crate::client::Client;
@@ -55,7 +57,7 @@ impl<T> Clone for ConfigVersion<T> {
 /// While it lives, the program stands in `leaseward config monitor`, under a session that is renewed in the background.
 /// When it is dropped, or the program dies, it stands there no more: at once, or when the session has run out.
 pub struct ConfigWatch<T> {
-    follow: Follow,
+    newest: Newest,
     format: Format,
     current: ConfigVersion<T>,
     /// The content that the program got last.
@@ -130,7 +132,8 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
         let current = ConfigVersion { version: order.number, value: Arc::new(value) };
         let words = Words::beginning(order.number);
         let reporter = Reporter::start(client, name.to_owned(), about.says(words.works_with(), words.refused()));
-        Ok(Self { follow, format, current, content, unreadable: None, words, about, reporter, life: view.created })
+        let newest = Newest::start(follow);
+        Ok(Self { newest, format, current, content, unreadable: None, words, about, reporter, life: view.created })
     }
 
     /// Waits for the next version whose file is another one and parses, and returns it. Versions that came meanwhile are
@@ -139,67 +142,41 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
     ///
     /// However long the cluster is away, it waits. A set that is forgotten is waited for, too.
     ///
-    /// Cancel safe: what was not returned is returned by the next call.
+    /// Cancel safe: what was not returned is returned by the next call. Versions are fetched in the background, however short each wait is.
     ///
     /// # Errors
     /// [`Error::Failed`] if the cluster speaks another protocol than this program.
     pub async fn changed(&mut self) -> Result<ConfigVersion<T>> {
-        let mut pause = CONFIG_RETRY.0;
         loop {
-            let view = self.follow.news().await?;
-            match self.look(&view).await {
-                Ok(None) => self.follow.done(&view),
-                Ok(Some((order, news))) => {
-                    // Nothing is awaited from here on.
-                    self.follow.done(&view);
-                    let is_another = view.created != self.life;
-                    if is_another {
-                        // What was said of the other one is forgotten with it.
-                        self.life = view.created;
-                        self.words.begin_anew();
-                    }
-                    let new = self.take(order, news);
-                    self.reporter.say(self.about.says(self.words.works_with(), self.words.refused()), is_another);
-                    if let Some(new) = new {
-                        return Ok(new);
-                    }
-                    pause = CONFIG_RETRY.0;
-                }
-                Err(error) => {
-                    debug!(set = %self.about.set, %error, "a version is not to be had yet");
-                    sleep(pause).await;
-                    if pause >= CONFIG_RETRY.1 {
-                        warn!(set = %self.about.set, %error, "a version is not to be had");
-                    }
-                    pause = (pause * 2).min(CONFIG_RETRY.1);
-                }
+            let Arrived { life, version, file } = self.newest.next().await?;
+            let is_another = std::mem::replace(&mut self.life, life) != life;
+            if is_another {
+                // What was said of the other one is forgotten with it.
+                self.words.begin_anew();
+            }
+            let news = file.map_or_else(|why| News::Refused(None, why), |(digest, bytes)| self.read(digest, &bytes));
+            let new = self.take(version, news);
+            self.reporter.say(self.about.says(self.words.works_with(), self.words.refused()), is_another);
+            if let Some(new) = new {
+                return Ok(new);
             }
         }
     }
 
-    /// Returns what the version of a view has for the program, if there is one.
-    async fn look(&mut self, view: &SetView) -> Result<Option<(VersionOrder, News<T>)>> {
-        let Some(order) = view.version else { return Ok(None) };
-        let file = match self.follow.find(view, order.manifest).await? {
-            Found::File(file) => file,
-            Found::Unusable(_, why) => return Ok(Some((order, News::Refused(None, why)))),
-        };
-        let news = if file.digest == self.content {
-            News::Unchanged
-        } else if let Some((digest, why)) = self.unreadable.as_ref().filter(|(digest, _)| *digest == file.digest) {
-            News::Refused(Some(*digest), why.clone())
-        } else {
-            match self.format.read(&self.follow.fetch(&file).await?) {
-                Ok(value) => News::New(file.digest, value),
-                Err(why) => News::Refused(Some(file.digest), why),
-            }
-        };
-        Ok(Some((order, news)))
+    /// Returns what a file has for the program.
+    fn read(&self, digest: Digest, bytes: &[u8]) -> News<T> {
+        if digest == self.content {
+            return News::Unchanged;
+        }
+        let known = self.unreadable.as_ref().filter(|(unreadable, _)| *unreadable == digest);
+        match known.map_or_else(|| self.format.read(bytes), |(_, why)| Err(why.clone())) {
+            Ok(value) => News::New(digest, value),
+            Err(why) => News::Refused(Some(digest), why),
+        }
     }
 
     /// Takes a version. Returns it if it is for the program.
-    fn take(&mut self, order: VersionOrder, news: News<T>) -> Option<ConfigVersion<T>> {
-        let version = order.number;
+    fn take(&mut self, version: u64, news: News<T>) -> Option<ConfigVersion<T>> {
         match news {
             News::Unchanged => {
                 self.words.unchanged(version);

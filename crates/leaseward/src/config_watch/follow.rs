@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_raft::net::connection::CallError;
@@ -54,12 +55,18 @@ pub(crate) struct Follow {
     newest: Revision,
     /// The manifest that was looked at last, and what it has: a set changes more often than its content.
     looked_at: Option<(Digest, Found)>,
+    /// The file that was fetched last.
+    fetched: Option<(Digest, Arc<Vec<u8>>)>,
 }
 
 impl Follow {
     pub(crate) fn new(client: Client, set: SetName, path: String) -> Self {
         let source = FromVoters::of(&client);
-        Self { client, source, set, path, known: Revision(0), newest: Revision(0), looked_at: None }
+        Self { client, source, set, path, known: Revision(0), newest: Revision(0), looked_at: None, fetched: None }
+    }
+
+    pub(crate) fn set(&self) -> &SetName {
+        &self.set
     }
 
     /// Returns the set as it is now.
@@ -155,12 +162,17 @@ impl Follow {
     ///
     /// # Errors
     /// [`Error::Failed`] if nobody gives it now.
-    pub(crate) async fn fetch(&self, file: &FileAt) -> Result<Vec<u8>> {
+    pub(crate) async fn fetch(&mut self, file: &FileAt) -> Result<Arc<Vec<u8>>> {
+        if let Some((_, bytes)) = self.fetched.as_ref().filter(|(digest, _)| *digest == file.digest) {
+            return Ok(Arc::clone(bytes));
+        }
         let pieces = self.blobs(file.chunks.iter().map(|chunk| chunk.digest).collect(), CONFIG_FILE_BYTES_MAX).await?;
-        joined(file, &pieces).ok_or_else(|| {
+        let bytes = joined(file, &pieces).map(Arc::new).ok_or_else(|| {
             let why = format!("the pieces of `{}` in config/{} do not make it", self.path, self.set);
             Error::Failed { code: "LW0802".into(), why }
-        })
+        })?;
+        self.fetched = Some((file.digest, Arc::clone(&bytes)));
+        Ok(bytes)
     }
 
     async fn blob(&self, digest: Digest) -> Result<Vec<u8>> {

@@ -16,7 +16,9 @@ enum Word {
 /// What was given and said.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Words {
-    /// The version under which the program knows its newest file.
+    /// The number under which the program got its newest file.
+    handed: u64,
+    /// The first version with that file, by the numbers that count now.
     given: u64,
     /// The newest version with that file.
     same: u64,
@@ -33,13 +35,21 @@ pub(crate) struct Words {
 impl Words {
     /// Returns the words of a program that begins with a version: it works with it until it says otherwise.
     pub(crate) fn beginning(version: u64) -> Self {
-        Self { given: version, same: version, word: Word::Applied, spoke_of: 0, before: 0, refused: None }
+        Self {
+            handed: version,
+            given: version,
+            same: version,
+            word: Word::Applied,
+            spoke_of: 0,
+            before: 0,
+            refused: None,
+        }
     }
 
     /// The program gets a version.
     pub(crate) fn give(&mut self, version: u64) {
         self.look_back(version);
-        self.before = self.works_with();
+        (self.before, self.handed) = (self.works_with(), version);
         (self.given, self.same, self.word, self.refused) = (version, version, Word::None, None);
     }
 
@@ -64,9 +74,7 @@ impl Words {
 
     /// The program works with a version.
     pub(crate) fn applied(&mut self, version: u64) {
-        if !self.hears(version) {
-            return;
-        }
+        let Some(version) = self.heard_as(version) else { return };
         self.spoke_of = version;
         let works_with = if version == self.given {
             self.word = Word::Applied;
@@ -80,9 +88,7 @@ impl Words {
 
     /// The program does not take a version.
     pub(crate) fn rejected(&mut self, version: u64, why: String) {
-        if !self.hears(version) {
-            return;
-        }
+        let Some(version) = self.heard_as(version) else { return };
         self.spoke_of = version;
         if version == self.given {
             self.word = Word::Rejected(why);
@@ -91,8 +97,12 @@ impl Words {
         }
     }
 
-    fn hears(&self, version: u64) -> bool {
-        (self.spoke_of..=self.given).contains(&version)
+    /// Returns which version a word is about, if it counts. Nobody tells the program that its file has another number by now.
+    fn heard_as(&self, version: u64) -> Option<u64> {
+        match version == self.handed {
+            true => Some(self.given),
+            false => Some(version).filter(|version| (self.spoke_of..=self.given).contains(version)),
+        }
     }
 
     /// Numbers go back where a set was forgotten and made anew, and where an operator pins everybody: what was given before
@@ -232,6 +242,19 @@ mod tests {
         assert_eq!(heard(&words), (0, refused(1, "x")));
         words.unchanged(2);
         assert_eq!(heard(&words), (0, refused(2, "no")));
+    }
+
+    #[test]
+    fn a_word_counts_for_its_file_whatever_number_that_has_by_now() {
+        let mut words = Words::beginning(2);
+        words.unchanged(1);
+        words.rejected(2, "no".into());
+        assert_eq!(heard(&words), (0, refused(1, "no")), "everybody is pinned to an older one");
+        words.give(3);
+        words.begin_anew();
+        words.unchanged(4);
+        words.applied(3);
+        assert_eq!(heard(&words), (4, None), "the set was made anew");
     }
 
     #[test]
