@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use leaseward_tests::{Lab, Plan};
+use leaseward_tests::{Lab, Plan, eventually};
 use serde_json::{Value, json};
 
 /// Starts a lab with a machine for each of these settings. Their sessions outlast a slow moment: nothing waits for a member that has none.
@@ -517,4 +517,27 @@ async fn layers_and_templates_make_each_member_its_own() {
     let only = async |lab: &Lab| Some(members(lab, "zone-a").await?.into_keys().collect::<Vec<_>>());
     lab.until("it is for m1 alone", only, vec!["m1".to_owned()]).await;
     assert!(!Path::new(&lab.set_dir(1, "zone-a")).exists());
+}
+
+#[tokio::test]
+async fn a_member_finds_its_cluster_after_a_restart_though_the_node_that_it_joined_is_gone() {
+    let mut lab = lab(&[String::new()]).await;
+    lab.stop_agent(0).await;
+    let settings = lab.dir().join("m1.toml");
+    let text = fs::read_to_string(&settings).expect("it is there");
+    let one = |line: &str| {
+        if line.starts_with("join") { format!("join = [\"{}\"]\n", lab.peer(0)) } else { format!("{line}\n") }
+    };
+    fs::write(&settings, text.lines().map(one).collect::<String>()).expect("written");
+    lab.start_machine(0);
+    let (book, first) = (lab.dir().join("m1/agent/nodes"), format!("{}\n", lab.peer(0)));
+    let knows = |text: String| text.starts_with(&first) && text.lines().count() == 4;
+    eventually("it knows all nodes", async || fs::read_to_string(&book).is_ok_and(knows)).await;
+
+    lab.stop_agent(0).await;
+    lab.kill_voter(0);
+    lab.start_machine(0);
+    lab.works(&["config", "put", "app", "a", "--text", "new", "--no-wait"]);
+    let file = lab.set_dir(0, "app").join("a");
+    eventually("it has it", async || fs::read_to_string(&file).is_ok_and(|text| text == "new")).await;
 }

@@ -99,11 +99,11 @@ impl Client {
         self.shared.addresses.lock().expect("no holder of this lock panics").clone()
     }
 
-    /// Learns addresses from the members that a node knows, so that the loss of the first ones blinds nobody.
+    /// Learns addresses from the members that a node knows, so that the loss of the first ones blinds nobody. Returns those of these members.
     ///
     /// # Errors
     /// As [`Client::status`].
-    pub async fn learn(&self) -> Result<()> {
+    pub async fn learn(&self) -> Result<Vec<String>> {
         let status = self.status().await?;
         let mut addresses = self.shared.addresses.lock().expect("no holder of this lock panics");
         for node in status.membership.nodes.values() {
@@ -111,7 +111,7 @@ impl Client {
                 addresses.push(node.peer_address.clone());
             }
         }
-        Ok(())
+        Ok(status.membership.nodes.into_values().map(|node| node.peer_address).collect())
     }
 
     async fn connection(&self) -> Result<Connection, CallError> {

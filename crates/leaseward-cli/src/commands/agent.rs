@@ -1,5 +1,7 @@
 //! `leaseward agent`: the daemon. A voter, a machine, or both, as the settings say.
 
+mod address_book;
+
 use std::io::{IsTerminal, stderr};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -21,6 +23,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use self::address_book::AddressBook;
 use crate::diagnostic::Diagnostic;
 use crate::settings::{Role, Settings};
 use crate::telemetry;
@@ -57,7 +60,8 @@ pub(crate) async fn run(settings: Settings, file: &Path) -> Result<(), Diagnosti
         if voter.is_some() {
             addresses.insert(0, settings.peer_listen().to_string());
         }
-        let client = Client::new(addresses, settings.transport());
+        let book = AddressBook::open(&config.data, &settings.cluster.join);
+        let client = Client::new(book.after(&addresses), settings.transport());
         // On a thread of its own: it may be held up by a directory that does not answer.
         let opening = tokio::spawn(Agent::open(config, client.clone()));
         // Who is told to stop meanwhile does not wait for what may never answer.
@@ -68,7 +72,7 @@ pub(crate) async fn run(settings: Settings, file: &Path) -> Result<(), Diagnosti
         tokio::select! {
             opened = opening => {
                 let (agent, adopted) = opened.expect("it does not panic")?;
-                tasks.spawn(learn_addresses(client));
+                tasks.spawn(book.keep(client));
                 let stop = stop.clone();
                 machine = Some(tokio::spawn(async move { agent.run(adopted, stop).await }));
             }
@@ -190,14 +194,6 @@ async fn answer_load_balancers(
     info!(%address, "load balancers may ask here");
     tasks.spawn(Arc::clone(&config.readiness).serve(listener));
     Ok(())
-}
-
-/// Keeps the agent's address book up to date, so that it finds voters that joined later.
-pub(crate) async fn learn_addresses(client: Client) {
-    loop {
-        client.learn().await.ok();
-        sleep(Duration::from_secs(5)).await;
-    }
 }
 
 /// Reads the settings again at each SIGHUP: how much is logged counts at once, and of the rest it is said that it does not.

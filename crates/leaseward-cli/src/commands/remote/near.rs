@@ -10,13 +10,16 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info};
 
 use crate::args::RemoteRun;
-use crate::commands::agent::{learn_addresses, stopped};
+use crate::commands::agent::stopped;
 use crate::commands::remote::settings::{Managed, RemoteSettings};
 use crate::diagnostic::Diagnostic;
 use crate::telemetry;
 
 /// A machine whose memory another process has is tried again after this.
 const AGAIN: Duration = Duration::from_secs(1);
+
+/// The nodes of the cluster are asked for so often.
+const LEARN_EACH: Duration = Duration::from_secs(5);
 
 /// How long an orderly end may take.
 const END_WITHIN: Duration = Duration::from_secs(2);
@@ -72,5 +75,13 @@ async fn manage(config: ControlConfig, client: Client, stop: CancellationToken) 
             () = stop.cancelled() => return,
             () = tokio::time::sleep(AGAIN) => {}
         }
+    }
+}
+
+/// Keeps the client's addresses up to date, so that it finds voters that joined later.
+async fn learn_addresses(client: Client) {
+    loop {
+        client.learn().await.ok();
+        tokio::time::sleep(LEARN_EACH).await;
     }
 }

@@ -1,0 +1,65 @@
+//! Where the cluster's nodes were when the last agent here heard of them: those of `cluster.join` may have been replaced since.
+//!
+//! Must stay true: the addresses of the settings come first, and who names others there is sent to no node that was known before.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use leaseward::client::Client;
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+/// The nodes are asked for so often.
+const LEARN_EACH: Duration = Duration::from_secs(5);
+
+/// A file in the agent's directory: `cluster.join` in its first line, then an address in each.
+pub(super) struct AddressBook {
+    path: PathBuf,
+    join: String,
+    nodes: Vec<String>,
+}
+
+impl AddressBook {
+    /// Returns what is known under this `cluster.join`.
+    pub(super) fn open(data: &Path, join: &[String]) -> Self {
+        let (path, join) = (data.join("nodes"), join.join(","));
+        let text = std::fs::read_to_string(&path).unwrap_or_default();
+        let nodes = text.split_once('\n').filter(|(known, _)| *known == join).map_or("", |(_, nodes)| nodes);
+        Self { path, join, nodes: nodes.lines().map(str::to_owned).collect() }
+    }
+
+    /// Returns these addresses, and the others that are known after them.
+    pub(super) fn after(&self, first: &[String]) -> Vec<String> {
+        first.iter().chain(self.nodes.iter().filter(|node| !first.contains(node))).cloned().collect()
+    }
+
+    /// Keeps the client and the file up to date, until it is dropped.
+    pub(super) async fn keep(mut self, client: Client) {
+        let mut was_heard = true;
+        loop {
+            let learned = client.learn().await;
+            match &learned {
+                // One that has yet to join knows none.
+                Ok(nodes) if !nodes.is_empty() && *nodes != self.nodes => self.write(nodes).await,
+                Err(error) if was_heard => warn!(tried = ?client.addresses(), %error, "no node of the cluster answers"),
+                _ => {}
+            }
+            was_heard = learned.is_ok();
+            sleep(LEARN_EACH).await;
+        }
+    }
+
+    async fn write(&mut self, nodes: &[String]) {
+        let (path, text) = (self.path.clone(), format!("{}\n{}\n", self.join, nodes.join("\n")));
+        let write = move || {
+            let next = path.with_extension("tmp");
+            std::fs::write(&next, text)?;
+            std::fs::File::open(&next)?.sync_all()?;
+            std::fs::rename(next, path)
+        };
+        match tokio::task::spawn_blocking(write).await {
+            Ok(Ok(())) => self.nodes = nodes.to_vec(),
+            failed => debug!(path = %self.path.display(), ?failed, "the next agent will not know where the nodes are"),
+        }
+    }
+}
