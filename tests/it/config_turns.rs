@@ -357,7 +357,17 @@ async fn a_set_that_has_no_version_here_is_not_ready_and_a_server_says_that_it_w
     lab.works(&["config", "put", "app", "page", "--text", "good"]);
     assert_eq!(of_set().await, 200);
 
-    fs::remove_dir_all(lab.set_dir(0, "app")).expect("it is there");
+    let (dir, away) = (lab.set_dir(0, "app"), lab.dir().join("away"));
+    lab.works(&["config", "policy", "app", "scan_each=1h"]);
+    fs::rename(&dir, &away).expect("it is there");
+    eventually("its directory is missed", async || of_set().await == 503).await;
+    lab.works(&["config", "pin", "app", "--as-is"]);
+    fs::rename(&away, &dir).expect("it is there");
+    eventually("it is seen to be back", async || of_set().await == 200).await;
+    lab.works(&["config", "unpin", "app"]);
+    lab.works(&["wait", "config/app=synced"]);
+
+    fs::remove_dir_all(dir).expect("it is there");
     eventually("its directory is missed", async || of_set().await == 503).await;
     assert_eq!(checked(checks).await, "ready up\n");
     lab.works(&["config", "sync", "app"]);

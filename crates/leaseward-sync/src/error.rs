@@ -112,7 +112,7 @@ pub enum Error {
     },
     /// A program wrote this while the set ignored it, and that policy was forgotten. Nothing was switched.
     #[error(
-        "{} would be lost, as a restore or `config rm` forgot that `ignore` had {patterns}: set that again, or move the file away",
+        "{} would be lost, as a restore or `config rm` may have forgotten that `ignore` had {patterns}: set that again, or move the file away",
         path.display()
     )]
     Unignored {

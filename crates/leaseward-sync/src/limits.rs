@@ -319,3 +319,6 @@ pub const PACKED_BYTES_MORE: u64 = 128;
 
 /// How long other sets wait until it is known where the path of a new one leads.
 pub const RESOLVED_WITHIN: Duration = Duration::from_secs(1);
+
+/// A set's directory that is gone is looked for so often: its machine may be out of a load balancer meanwhile.
+pub const GONE_LOOK_EACH: Duration = Duration::from_secs(1);

@@ -37,7 +37,7 @@ use super::witness::Seen;
 use super::{Claims, Gate, Report, Source, Turn, Wanted, WantedSet, WantedVersion, live_at, secrets};
 use crate::apply::{Live, SetDirs};
 use crate::error::{Error, Result};
-use crate::limits::{HELD_FOR, RETRY_FIRST, RETRY_LONGEST, WATCH_SETTLES};
+use crate::limits::{GONE_LOOK_EACH, HELD_FOR, RETRY_FIRST, RETRY_LONGEST, WATCH_SETTLES};
 use crate::owner::Owners;
 use crate::pace::Pace;
 use crate::render;
@@ -46,6 +46,7 @@ use crate::template::{Facts, Filler};
 pub(super) use due::Due;
 use staying::Stays;
 use unignored::Noted;
+use upkeep::is_directory;
 
 /// The open set. Locked on blocking threads only.
 #[derive(Clone)]
@@ -123,6 +124,8 @@ pub(crate) struct Now {
     heard: AtomicBool,
     /// The last look found something else than what is live, or nothing could be found out.
     astray: bool,
+    /// There was no directory when that was looked at last.
+    is_gone: bool,
     /// Why what was changed by hand could not be put right.
     not_repaired: Option<String>,
     /// What stays live while another version is refused.
@@ -194,7 +197,7 @@ impl SetTask {
                 // Who forgot the set forgot what was said of it, too, and nobody looks at it until it is wanted again.
                 (self.now.last, self.now.settled, self.now.astray) = (None, None, true);
                 (self.now.attempt, answered, self.now.stays) = (None, None, Stays::nobodys());
-                self.now.is_asked_still = false;
+                (self.now.is_asked_still, self.now.is_gone) = (false, false);
                 self.come_back();
                 self.close().await;
             }
@@ -228,9 +231,8 @@ impl SetTask {
                             }
                         }
                         answered = Some(want.attempt);
-                        // Where it is disabled, somebody may put files there, or has since the machine was kept out for want of any.
-                        let looks = want.live.is_some()
-                            || want.staged.is_none() && (self.now.is_out || self.has_nothing().await);
+                        // Where it is disabled, somebody may put files there, or take the directory away.
+                        let looks = want.live.is_some() || want.staged.is_none();
                         look = looks.then(|| Duration::from_millis(want.spec.scan_each_ms));
                         self.drop_unwanted(want).await;
                         self.put_down().await;
@@ -278,6 +280,7 @@ impl SetTask {
                     Waited::Ended => return,
                     Waited::Look => {
                         let Some(want) = &want else { break };
+                        self.look_for_directory().await;
                         if had_moved || self.has_moved().await {
                             self.now.heard.store(false, Ordering::Relaxed);
                             break;
@@ -323,8 +326,15 @@ impl SetTask {
             }
         };
         let (watch, unlooked) = (&self.now.watch, &self.now.heard);
+        let (is_gone, target) = (self.now.is_gone, &self.dirs.target);
         let look = async {
             let Some(look) = look else { return std::future::pending().await };
+            // No watch hears that.
+            let is_back = async {
+                while !is_directory(target).await {
+                    sleep(GONE_LOOK_EACH).await;
+                }
+            };
             let heard = async {
                 // What was heard when something else came up is not said twice.
                 if !unlooked.load(Ordering::Relaxed) {
@@ -338,6 +348,7 @@ impl SetTask {
             };
             tokio::select! {
                 () = heard => {}
+                () = is_back, if is_gone => {}
                 () = sleep_until(look) => {}
             }
         };
@@ -359,6 +370,10 @@ impl SetTask {
                     tracing::info!(set = %self.set, %error, "nobody can say which version is there");
                 }
             }
+            if self.now.opened.is_some() {
+                self.note_ignored(want).await?;
+            }
+            self.look_for_directory().await;
             // Nobody waits for a version here, but nobody serves with nothing.
             if want.spec.drain != DrainRule::Never && self.has_nothing().await {
                 self.end_turn();
@@ -495,7 +510,11 @@ impl SetTask {
         }
         let switched = match is_news {
             _ if self.has_moved().await => Ok(Outcome::Superseded),
-            true => self.switch_or_again(want, goal, opened).await,
+            // Programs have gone on writing while it was checked.
+            true => match self.refuse_to_lose(want, Some(prepared.manifest), opened).await {
+                Ok(()) => self.switch_or_again(want, goal, opened).await,
+                Err(error) => Err(error.into()),
+            },
             false => self.renumber(opened).await,
         };
         self.come_back_if_of_use();

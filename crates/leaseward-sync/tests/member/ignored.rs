@@ -246,3 +246,24 @@ async fn a_forgotten_pattern_spares_nothing_once_a_version_has_what_the_program_
         world.applied("app", 4).await;
     }
 }
+
+#[tokio::test]
+async fn what_a_program_writes_while_a_version_is_checked_is_spared_too() {
+    let mut world = World::new();
+    world.want("app", world.voter.publish(1, &[("a", "1")]));
+    world.applied("app", 1).await;
+    // It hears of the pattern while nothing is to be touched there.
+    world
+        .order("app", |wanted| (wanted.live, Arc::make_mut(&mut wanted.spec).ignore) = (None, vec!["*.db".to_owned()]));
+    world.until(|report| report.state == SyncState::Disabled).await;
+    let (gate, begun) = (world.path("gate"), world.path("begun"));
+    let check =
+        format!("printf yes > {}; until test -e {}; do sleep 0.01; done # {{tree}}", begun.display(), gate.display());
+    world.keep("app", |spec| spec.check = script(&check));
+    forget(&world, true, 2, &[("a", "2")]);
+    world.until_file("begun", "yes").await;
+    fs::write(world.path("app/x.db"), "its own").unwrap();
+    fs::write(gate, "").unwrap();
+    assert!(world.rejected(2).await.contains("x.db"));
+    assert_eq!(world.read("app/x.db"), "its own");
+}

@@ -214,14 +214,18 @@ impl SetTask {
         Ok(())
     }
 
-    /// Hears of changes from now on; what was heard before was our own. It comes before each look and after each switch, and so tells the
-    /// gate whether there is a directory.
+    /// Tells the gate whether the set has a directory.
+    pub(super) async fn look_for_directory(&mut self) {
+        self.now.is_gone = !is_directory(&self.dirs.target).await;
+        self.gate.is_gone(&self.set, self.now.is_gone);
+    }
+
+    /// Hears of changes from now on; what was heard before was our own. It comes before each look and after each switch.
     pub(super) async fn listen(&mut self, opened: &Opened) {
         let (seen, before) = (Arc::clone(&self.now.seen), self.now.watch.take());
-        let (disk, gate, set) = (Arc::clone(&opened.disk), Arc::clone(&self.gate), self.set.clone());
+        let disk = Arc::clone(&opened.disk);
         let watched = blocking(move || {
             let watched = disk.lock().unwrap_or_else(PoisonError::into_inner).watched();
-            gate.is_gone(&set, matches!(watched.target.try_exists(), Ok(false)));
             let watch = Watch::new(watched, seen);
             // Not earlier, so that nothing goes unheard; and to end it takes time.
             drop(before);
@@ -237,6 +241,7 @@ impl SetTask {
             }
             None => None,
         };
+        self.look_for_directory().await;
     }
 
     /// Puts what came for a version where it does not take memory: nobody knows when it is needed.
@@ -277,6 +282,12 @@ impl SetTask {
             Err(error) => tracing::debug!(set = %self.set, %error, "the cache is not cleaned"),
         }
     }
+}
+
+/// Returns whether a path leads to a directory.
+pub(super) async fn is_directory(path: &Path) -> bool {
+    let path = path.to_owned();
+    blocking(move || Ok(path.is_dir())).await.unwrap_or(true)
 }
 
 /// Returns what is to be said of the set's directory as a whole.
