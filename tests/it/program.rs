@@ -317,7 +317,7 @@ async fn a_program_that_never_waits_for_long_gets_its_versions_and_no_node_tells
             }
         }
     };
-    assert_eq!(within("the second arrives", looks).await.value.max, 2);
+    assert_eq!(timeout(Duration::from_secs(20), looks).await.expect("the second arrives").value.max, 2);
 
     (1..3).for_each(|voter| lab.kill_voter(voter));
     let client = Client::new(vec![lab.peer(0).to_string()], Transport::PlainLoopback);

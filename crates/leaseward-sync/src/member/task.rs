@@ -364,16 +364,14 @@ impl SetTask {
         if want.live.is_none() && want.staged.is_none() {
             // Whoever may change it does so unheard.
             (self.now.settled, self.now.astray, self.now.is_asked_still) = (None, true, false);
+            *self.now.heard.get_mut() = false;
             if self.now.opened.is_none() && live_at(&self.dirs.state_dir).is_some() {
                 // What is there is said, and stays as it is, whatever is wrong with it.
-                if let Err(error) = self.open(want).await {
+                let is_said = self.now.last.as_ref().is_some_and(|last| last.state == SyncState::Disabled);
+                if let (Err(error), false) = (self.open(want).await, is_said) {
                     tracing::info!(set = %self.set, %error, "nobody can say which version is there");
                 }
             }
-            if self.now.opened.is_some() {
-                self.note_ignored(want).await?;
-            }
-            self.look_for_directory().await;
             // Nobody waits for a version here, but nobody serves with nothing.
             if want.spec.drain != DrainRule::Never && self.has_nothing().await {
                 self.end_turn();
@@ -382,6 +380,12 @@ impl SetTask {
                 self.come_back();
             }
             self.report(SyncState::Disabled).await;
+            if self.now.opened.is_some()
+                && let Err(error) = self.note_ignored(want).await
+            {
+                tracing::warn!(set = %self.set, %error, "what the set ignores is not noted");
+            }
+            self.look_for_directory().await;
             return Ok(Outcome::Settled);
         }
         let opened = self.open(want).await?;
@@ -510,11 +514,7 @@ impl SetTask {
         }
         let switched = match is_news {
             _ if self.has_moved().await => Ok(Outcome::Superseded),
-            // Programs have gone on writing while it was checked.
-            true => match self.refuse_to_lose(want, Some(prepared.manifest), opened).await {
-                Ok(()) => self.switch_or_again(want, goal, opened).await,
-                Err(error) => Err(error.into()),
-            },
+            true => self.switch_or_again(want, (goal, &prepared), opened).await,
             false => self.renumber(opened).await,
         };
         self.come_back_if_of_use();

@@ -18,7 +18,6 @@ use crate::error::{Error, Result};
 use crate::limits::CONFIG_RETRY;
 
 /// What a version has at the followed path.
-#[derive(Clone)]
 pub(super) struct Arrived {
     /// The entry that made the set.
     pub(super) life: Revision,
@@ -27,50 +26,63 @@ pub(super) struct Arrived {
     pub(super) file: Result<(Digest, Arc<Vec<u8>>), String>,
 }
 
+/// What there is for the program, until it takes it.
+#[derive(Default)]
+struct Latest {
+    arrived: Option<Arrived>,
+    /// Why the cluster does not speak with it.
+    refused: Option<Error>,
+}
+
 /// Fetches until it is dropped.
 pub(super) struct Newest {
-    arrived: watch::Receiver<Option<Arrived>>,
-    /// It ends only where the cluster refuses to speak with this program.
-    task: Option<AbortOnDropHandle<Error>>,
+    latest: watch::Sender<Latest>,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl Newest {
     pub(super) fn start(follow: Follow) -> Self {
-        let (tell, arrived) = watch::channel(None);
-        Self { arrived, task: Some(AbortOnDropHandle::new(tokio::spawn(fetch_on(follow, tell)))) }
+        let latest = watch::Sender::new(Latest::default());
+        Self { _task: AbortOnDropHandle::new(tokio::spawn(fetch_on(follow, latest.clone()))), latest }
     }
 
     /// Waits for a version that has not been returned yet, or for the same one in a set that has changed otherwise. Cancel safe.
     ///
     /// # Errors
-    /// As [`Follow::news`].
-    pub(super) async fn next(&mut self) -> Result<Arrived> {
-        while self.arrived.changed().await.is_ok() {
-            if let Some(arrived) = self.arrived.borrow_and_update().clone() {
-                return Ok(arrived);
-            }
+    /// As [`Follow::news`], which is tried on.
+    pub(super) async fn next(&self) -> Result<Arrived> {
+        let mut told = self.latest.subscribe();
+        loop {
+            let mut taken = Latest::default();
+            self.latest.send_if_modified(|latest| {
+                taken = std::mem::take(latest);
+                false
+            });
+            match taken {
+                Latest { arrived: Some(arrived), .. } => return Ok(arrived),
+                Latest { refused: Some(error), .. } => return Err(error),
+                _ => told.changed().await.ok(),
+            };
         }
-        let said = match &mut self.task {
-            Some(task) => task.await.ok(),
-            None => None,
-        };
-        self.task = None;
-        Err(said.unwrap_or_else(|| Error::Failed { code: "LW0703".into(), why: "the file is followed no more".into() }))
     }
 }
 
-async fn fetch_on(mut follow: Follow, tell: watch::Sender<Option<Arrived>>) -> Error {
+async fn fetch_on(mut follow: Follow, tell: watch::Sender<Latest>) {
     let mut pause = CONFIG_RETRY.0;
     loop {
         let view = match follow.news().await {
             Ok(view) => view,
-            Err(error) => return error,
+            Err(error) => {
+                tell.send_modify(|latest| latest.refused = Some(error));
+                sleep(CONFIG_RETRY.1).await;
+                continue;
+            }
         };
-        tell.send_replace(None);
+        tell.send_replace(Latest::default());
         match fetch(&mut follow, &view).await {
             Ok(arrived) => {
                 follow.done(&view);
-                tell.send_replace(arrived);
+                tell.send_replace(Latest { arrived, refused: None });
                 pause = CONFIG_RETRY.0;
             }
             Err(error) => {

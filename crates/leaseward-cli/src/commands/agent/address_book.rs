@@ -24,7 +24,10 @@ impl AddressBook {
     pub(super) fn open(data: &Path, join: &[String]) -> Self {
         let (path, join) = (data.join("nodes"), join.join(","));
         let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let nodes = text.split_once('\n').filter(|(known, _)| *known == join).map_or("", |(_, nodes)| nodes);
+        // Whoever has a machine forget its cluster means another one.
+        let has_cluster = data.join("cluster").exists();
+        let nodes =
+            text.split_once('\n').filter(|(known, _)| has_cluster && *known == join).map_or("", |(_, nodes)| nodes);
         Self { path, join, nodes: nodes.lines().map(str::to_owned).collect() }
     }
 
@@ -61,5 +64,21 @@ impl AddressBook {
             Ok(Ok(())) => self.nodes = nodes.to_vec(),
             failed => debug!(path = %self.path.display(), ?failed, "the next agent will not know where the nodes are"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_that_is_sent_elsewhere_knows_nobody_of_before() {
+        let data = tempfile::tempdir().unwrap();
+        let known = |join: &str| AddressBook::open(data.path(), &[join.to_owned()]).after(&[join.to_owned()]);
+        std::fs::write(data.path().join("nodes"), "a:1\nb:1\na:1\n").unwrap();
+        assert_eq!(known("a:1"), ["a:1"], "it has forgotten its cluster");
+        std::fs::write(data.path().join("cluster"), "").unwrap();
+        assert_eq!(known("a:1"), ["a:1", "b:1"]);
+        assert_eq!(known("c:1"), ["c:1"]);
     }
 }

@@ -139,6 +139,7 @@ impl SetTask {
     async fn restore(&mut self, want: &WantedSet, goal: WantedVersion, opened: &Opened) -> Result<(), Failure> {
         let live = Live { version: goal.number, manifest: goal.manifest };
         for is_last in [false, true] {
+            self.refuse_to_lose(want, None, opened).await?;
             let (working, elsewhere) = (opened.clone(), self.elsewhere(want));
             let staged = blocking(move || {
                 let mut disk = working.disk.lock().unwrap_or_else(PoisonError::into_inner);

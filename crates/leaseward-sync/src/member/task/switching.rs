@@ -19,6 +19,7 @@ use crate::limits::FETCHED_FOR_WAY_BACK_WITHIN;
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
 use crate::member::fetch::{Failure, blocking, fetch_now};
+use crate::member::prepare::Prepared;
 use crate::member::prepare::{Member, environment};
 use crate::member::{WantedSet, WantedVersion};
 use crate::pace::Pace;
@@ -30,9 +31,11 @@ impl SetTask {
     pub(super) async fn switch_or_again(
         &mut self,
         want: &WantedSet,
-        goal: WantedVersion,
+        (goal, prepared): (WantedVersion, &Prepared),
         opened: &Opened,
     ) -> Result<Outcome, Failure> {
+        // Programs have gone on writing while it was checked, and while the machine left its load balancer.
+        self.refuse_to_lose(want, Some(Arc::clone(&prepared.manifest)), opened).await?;
         match self.switch(want, goal, opened).await {
             Err(Failure::Local(Error::Changed { .. })) => {}
             done => return done.map(|()| Outcome::Settled),
@@ -42,6 +45,7 @@ impl SetTask {
         if !self.stage(want, &prepared, opened).await? {
             return Ok(Outcome::Superseded);
         }
+        self.refuse_to_lose(want, Some(prepared.manifest), opened).await?;
         self.switch(want, goal, opened).await?;
         Ok(Outcome::Settled)
     }

@@ -195,7 +195,7 @@ impl SetTask {
             return Ok(());
         }
         let switched = match !self.has_moved().await && (!self.drains(want) || self.leave_for(goal, want).await) {
-            true => self.switch_or_again(want, goal, opened).await,
+            true => self.switch_or_again(want, (goal, &prepared), opened).await,
             false => Ok(Outcome::Superseded),
         };
         self.end_turn();
