@@ -5,8 +5,10 @@ mod fake;
 use std::fs;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
+use std::sync::OnceLock;
 
 use serde_json::json;
+use tokio::time::{Duration, Instant};
 
 use crate::fake::{Fake, ok, refusal, set, stderr, version};
 
@@ -112,4 +114,29 @@ fn whoever_sits_at_a_terminal_sees_what_changes_and_is_asked() {
     assert_eq!(published(&fake), 1);
     typed(&fake, "config publish app --from tree --yes", "");
     assert_eq!(published(&fake), 2, "it was asked all the same");
+}
+
+#[test]
+fn a_member_that_has_written_much_is_given_time_for_its_disk_and_one_that_is_stuck_before_is_not() {
+    const TOTAL: u64 = 500 << 20;
+    for (done, code) in [(TOTAL, 0), (TOTAL / 2, 7)] {
+        let first_look = OnceLock::new();
+        let fake = Fake::start(move |_, path| match path.split('?').next().unwrap_or_default() {
+            "/v1/configs/app/changes" => ok(&version("app", 4)),
+            "/v1/configs/app" => ok(&set("app", 4)),
+            "/v1/configs/app/members" => {
+                let mut member = json!({ "machine": "m1", "connected": true, "applied": 3, "phase": "fetching",
+                                         "version": 4, "done": done, "total": TOTAL, "at": null });
+                if first_look.get_or_init(Instant::now).elapsed() > Duration::from_secs(5) {
+                    member["applied"] = json!(4);
+                }
+                ok(&json!({ "revision": "9", "version": 4, "items": [member], "next_page": null }))
+            }
+            "/v1/cluster" | "/v1/events" => ok(&json!({ "revision": "9", "compacted": "0", "items": [] })),
+            _ => refusal(404, "LW0404", "it does not exist"),
+        });
+        let mut put = fake.command(&["config", "put", "app", "a", "--text", "x", "--timeout", "3s"]);
+        let ended = put.env_remove("LEASEWARD_NO_WAIT").output().expect("it starts");
+        assert_eq!(ended.status.code(), Some(code), "{}", stderr(&ended));
+    }
 }

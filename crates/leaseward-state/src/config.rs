@@ -401,7 +401,7 @@ impl fmt::Display for DriftedPath {
 pub enum SyncState {
     /// It knows of a newer version than it has.
     Behind,
-    /// It fetches what it lacks.
+    /// It fetches what it lacks; then it writes the files that change, and counts anew.
     Fetching {
         /// The version it fetches.
         version: u64,

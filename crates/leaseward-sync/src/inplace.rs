@@ -19,6 +19,7 @@ pub(crate) mod whole;
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
 
@@ -36,6 +37,7 @@ use crate::manifest::{check, encode};
 use crate::owner::{Owner, Owners};
 use crate::patterns::Patterns;
 use crate::place::{Leads, identity};
+use crate::progress::Progress;
 use crate::space;
 use crate::tables::DigestMap;
 use crate::{Applied, BlobStore, SetDirs, Space, digest_of, frame};
@@ -59,6 +61,8 @@ pub struct InPlace {
     state_dir: Dir,
     live: Option<(u64, Manifest)>,
     ready: Option<Ready>,
+    /// How far the files are that are being staged.
+    pub(crate) written: Arc<Progress>,
     ignore: Patterns,
     owners: Owners,
     reserve: u64,
@@ -120,6 +124,7 @@ impl InPlace {
             state_dir,
             live: None,
             ready: None,
+            written: Arc::default(),
             ignore: ignore.clone(),
             owners: Owners::default(),
             reserve: RESERVE_BYTES,
@@ -199,7 +204,7 @@ impl InPlace {
     pub fn live_tree(&self) -> Result<Option<crate::Scanned>> {
         match &self.live {
             Some((_, manifest)) => {
-                Ok(Some(crate::Scanned::of(std::sync::Arc::new(crate::Spelled::new(manifest.clone())), self.root()?)))
+                Ok(Some(crate::Scanned::of(Arc::new(crate::Spelled::new(manifest.clone())), self.root()?)))
             }
             None => Ok(None),
         }

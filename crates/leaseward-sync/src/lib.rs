@@ -27,6 +27,7 @@ pub mod patch;
 pub mod patterns;
 mod place;
 mod program;
+mod progress;
 mod render;
 pub mod rollout;
 pub mod secret;

@@ -299,6 +299,9 @@ pub const STEP_SHOWN_AFTER: Duration = Duration::from_secs(2);
 /// Bytes of a command that are shown while it runs: enough to know it.
 pub const COMMAND_BYTES_SHOWN: usize = 200;
 
+/// Bytes of a version from which on a member says that all of them are written, if it still waits for its disk then. Fewer explain no wait.
+pub(crate) const SYNC_SHOWN_BYTES_MIN: u64 = 1 << 20;
+
 /// How often progress of a fetch is said at most: each report is an entry of the log.
 pub const PROGRESS_EACH: Duration = Duration::from_secs(1);
 

@@ -17,11 +17,13 @@ use super::ahead::{Ahead, Kept};
 use super::plan::{Action, Lender, Origin, Plan};
 use super::record::{Expected, Look, Record, Stamp};
 use super::step::{Step, Steps};
+use crate::delta::plain_bytes;
 use crate::digest_of;
 use crate::dir::{Dir, Parents, read_piece};
 use crate::error::{Error, Result, at};
 use crate::limits::{SYNC_EACH_MAX, SYNCS_AT_ONCE, UNSYNCED_MAX};
 use crate::owner::{Owner, Owners};
+use crate::progress::Progress;
 use crate::writeback::Writeback;
 use crate::{Spelled, xattr};
 
@@ -74,6 +76,7 @@ pub(crate) struct Build<'a> {
     pub(crate) steps: &'a mut Steps,
     pub(crate) source: &'a mut Source<'a>,
     pub(crate) done: Applied,
+    pub(crate) written: &'a Progress,
     /// Files and directories that were written and are synced together, once everything is: then the journal of the file
     /// system is written about once, and not for each of them. `None` if the whole file system is synced.
     pub(crate) unsynced: Option<Vec<(OwnedFd, PathBuf)>>,
@@ -92,6 +95,8 @@ impl Build<'_> {
         let each = kept.fresh(&self.plan.actions) < SYNC_EACH_MAX
             && (self.steps.others_write() || !self.root.is_quickly_synced()?);
         self.unsynced = each.then(Vec::new);
+        let fresh = manifest.entries.iter().zip(&self.plan.actions).filter(|(_, action)| **action == Action::Write);
+        self.written.expect(fresh.map(|(entry, _)| plain_bytes(entry.node.chunks())).sum());
         let mut expected = vec![Stamp::default(); manifest.entries.len()];
         let mut stood = vec![false; manifest.entries.len()];
         let mut parents = Parents::new(self.root);
@@ -268,6 +273,7 @@ impl Build<'_> {
                 hasher.update(&bytes);
             }
             self.done.bytes += bytes.len() as u64;
+            self.written.advance(bytes.len() as u64);
             if self.unsynced.is_none() {
                 self.writeback.wrote(self.root, bytes.len() as u64);
             }

@@ -15,6 +15,7 @@ use super::journal::{Begun, Op};
 use super::stood::{ByHand, Stood, may_be_kept};
 use super::{Back, InPlace, Ready, difference};
 use crate::apply::DriftKind;
+use crate::delta::plain_bytes;
 use crate::dir::{Dir, Kind, Parents, give, is_shut, kind, read_piece};
 use crate::error::{Error, Result, at};
 use crate::limits::{BLOCK_BYTES, PACKED_BYTES_MORE, RENDERED_BYTES_MAX, SYNC_EACH_MAX};
@@ -132,6 +133,7 @@ impl InPlace {
         // Programs may write their files meanwhile, but for those that are about to be replaced.
         stood.add(own, changed.iter().map(|entry| entry.path.as_str()));
         let each = changed.len() <= SYNC_EACH_MAX;
+        self.written.expect(changed.iter().map(|entry| plain_bytes(entry.node.chunks())).sum());
         for entry in changed {
             let number = puts.len() as u64;
             let name = number.to_string();
@@ -152,6 +154,7 @@ impl InPlace {
                         hasher.update(&bytes);
                         file.write_all(&bytes).map_err(at("write", &path))?;
                         done.bytes += bytes.len() as u64;
+                        self.written.advance(bytes.len() as u64);
                     }
                     if hasher.finalize().as_bytes() != &digest.0 {
                         let why = "its content has another name or length";

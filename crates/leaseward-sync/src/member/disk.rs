@@ -14,6 +14,7 @@ use crate::inplace::whole;
 use crate::owner::Owners;
 use crate::patterns::Patterns;
 use crate::place::Leads;
+use crate::progress::Progress;
 use crate::{InPlace, Scanned, Spelled};
 
 /// A set that is open.
@@ -43,6 +44,14 @@ impl Disk {
         match self {
             Self::Tree(disk) => disk.keep(ignore, owners),
             Self::Files(disk) => disk.keep(ignore, owners),
+        }
+    }
+
+    /// Says where the bytes of files are counted that are staged from now on.
+    pub(crate) fn count_in(&mut self, written: Arc<Progress>) {
+        match self {
+            Self::Tree(disk) => disk.written = written,
+            Self::Files(disk) => disk.written = written,
         }
     }
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use leaseward_state::config::spec::Layout;
@@ -25,6 +25,7 @@ use crate::apply::Given;
 use crate::delta::{Delta, bad};
 use crate::error::Error;
 use crate::limits::{CORRUPT_TRIES, DELTA_SENT_BYTES_MAX, FRAMES_ASKED_MAX, FRAMES_BYTES_MAX, WAITS_LOOKED_AT_EACH};
+use crate::progress::Progress;
 use crate::{Space, Spelled, empty_tree, frame};
 
 /// Why an attempt failed.
@@ -84,20 +85,6 @@ pub(crate) struct Fetch {
     pub(crate) keeps: Option<Arc<[Digest]>>,
     pub(crate) door: Door,
     pub(crate) progress: Arc<Progress>,
-}
-
-/// How far a fetch is.
-#[derive(Debug, Default)]
-pub(crate) struct Progress {
-    done: AtomicU64,
-    total: AtomicU64,
-}
-
-impl Progress {
-    /// Returns the bytes that came, and those that were lacking.
-    pub(crate) fn read(&self) -> (u64, u64) {
-        (self.done.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed))
-    }
 }
 
 /// What the blobs of one fetch pass on their way to the cache: what comes after it was closed is not kept, though threads may
@@ -361,7 +348,7 @@ impl Fetch {
 
     /// Fetches all of `pieces`. Cancel safe: what came stays.
     async fn all(&self, pieces: Vec<Piece>) -> Result<(), Failure> {
-        self.progress.total.fetch_add(bytes(&pieces), Ordering::Relaxed);
+        self.progress.expect(bytes(&pieces));
         let mut running: JoinSet<Result<(), Failure>> = JoinSet::new();
         let mut waiting = batches(pieces, FRAMES_BYTES_MAX / 2).into_iter().enumerate();
         loop {
@@ -371,7 +358,7 @@ impl Fetch {
                 let (fetch, size) = (self.clone(), bytes(&batch));
                 running.spawn(async move {
                     fetch.pieces(batch, turn).await?;
-                    fetch.progress.done.fetch_add(size, Ordering::Relaxed);
+                    fetch.progress.advance(size);
                     Ok(())
                 });
             }
@@ -510,6 +497,8 @@ fn keep_wanted(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicU64;
+
     use super::*;
     use crate::digest_of;
 

@@ -37,6 +37,8 @@ pub(crate) struct Prepared {
     here: Here,
     /// Whether everything is on this machine that it needs.
     pub(crate) is_all_here: bool,
+    /// Whether some of that may have been left with this machine's voter, unread.
+    pub(crate) relies_on_here: bool,
 }
 
 /// What this machine holds beside what was fetched.
@@ -82,7 +84,8 @@ impl Member {
         if !render::is_needed(&self.spec) {
             let (manifest, is_all_here) = fetch.version(want).await?;
             let wanted = Live { version: want.number, manifest: want.manifest };
-            return Ok(Prepared { wanted, manifest, made: Arc::default(), here, is_all_here });
+            let (made, relies_on_here) = (Arc::default(), fetch.relies_on_here);
+            return Ok(Prepared { wanted, manifest, made, here, is_all_here, relies_on_here });
         }
         let published = fetch.manifest(want).await?;
         let laid = match self.spec.overlays {
@@ -119,7 +122,7 @@ impl Member {
         .await?;
         fetch.chunks(needs.fetch.into_iter().filter(|chunk| !made.contains_key(&chunk.digest)).collect()).await?;
         let wanted = Live { version: want.number, manifest: manifest.name() };
-        Ok(Prepared { wanted, manifest, made, here, is_all_here: true })
+        Ok(Prepared { wanted, manifest, made, here, is_all_here: true, relies_on_here: false })
     }
 }
 
@@ -161,6 +164,7 @@ impl Prepared {
             }
             found
         };
+        disk.count_in(Arc::clone(&member.running.written));
         disk.stage(self.wanted, &self.manifest, &mut source, &opened.cache)?;
         let Some(hook) = &member.spec.check else { return Ok(true) };
         let tree = disk.staged_tree()?;

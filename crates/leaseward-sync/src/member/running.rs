@@ -1,10 +1,13 @@
 //! What runs for a set on this machine, for whoever asks why it is not there yet.
 
+use std::sync::Arc;
+
 use leaseward_state::config::SetStep;
 use leaseward_state::config::spec::SetHook;
 use tokio::sync::watch;
 
 use crate::limits::COMMAND_BYTES_SHOWN;
+use crate::progress::Progress;
 
 /// A program that runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,9 +17,12 @@ pub(crate) struct Step {
     pub(crate) timeout_ms: u64,
 }
 
-/// Says what runs. Clones share it.
+/// Says what runs, and how far a version is written. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Running(watch::Sender<Option<Step>>);
+pub(crate) struct Running {
+    step: watch::Sender<Option<Step>>,
+    pub(crate) written: Arc<Progress>,
+}
 
 impl Running {
     /// Says that this program runs, until what is returned is dropped.
@@ -26,12 +32,12 @@ impl Running {
             command.truncate(command.floor_char_boundary(COMMAND_BYTES_SHOWN));
             command.push('…');
         }
-        self.0.send_replace(Some(Step { step, command, timeout_ms: hook.timeout_ms }));
+        self.step.send_replace(Some(Step { step, command, timeout_ms: hook.timeout_ms }));
         Guard(self)
     }
 
     pub(crate) fn listen(&self) -> watch::Receiver<Option<Step>> {
-        self.0.subscribe()
+        self.step.subscribe()
     }
 }
 
@@ -40,6 +46,6 @@ pub(crate) struct Guard<'a>(&'a Running);
 
 impl Drop for Guard<'_> {
     fn drop(&mut self) {
-        self.0.0.send_replace(None);
+        self.0.step.send_replace(None);
     }
 }

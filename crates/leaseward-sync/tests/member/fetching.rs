@@ -225,7 +225,23 @@ async fn what_the_voter_on_this_machine_holds_is_not_fetched() {
 }
 
 #[tokio::test]
-async fn what_is_said_to_be_on_this_machine_and_is_not_or_not_so_is_fetched_by_the_next_attempt() {
+async fn a_member_that_takes_long_to_write_a_version_says_how_far_it_is() {
+    let mut world = World::new();
+    world.want("app", world.voter.publish(1, &[("a", "abc")]));
+    world.applied("app", 1).await;
+    // What is copied from a file that stays counts, too.
+    let two = world.voter.publish(2, &[("a", "abc"), ("b", "abc"), ("c", "defg")]);
+    world.voter.here.lock().unwrap().insert(digest_of(b"defg"), Some(Blob::Plain(b"defg".into())));
+    let (slow, over) = std::sync::mpsc::channel();
+    *world.voter.slow_here.lock().unwrap() = Some((digest_of(b"defg"), over));
+    world.want("app", two);
+    world.until(|report| matches!(report.state, SyncState::Fetching { version: 2, done: 3, total: 7, .. })).await;
+    drop(slow);
+    world.applied("app", 2).await;
+}
+
+#[tokio::test]
+async fn what_is_said_to_be_on_this_machine_and_is_not_or_not_so_is_fetched_and_nothing_is_refused() {
     let mut world = World::new();
     let wrong = Blob::Plain(b"wrong".to_vec());
     let damaged = Blob::Frame(frame::pack(b"other").unwrap().into());
@@ -239,7 +255,7 @@ async fn what_is_said_to_be_on_this_machine_and_is_not_or_not_so_is_fetched_by_t
         assert_eq!(world.voter.given.lock().unwrap().get(&digest_of(text.as_bytes())), Some(&1));
     }
     let said = world.story();
-    assert_eq!(said.iter().filter(|word| word.contains("rejected") || word.contains("failed")).count(), 3, "{said:?}");
+    assert!(!said.iter().any(|word| word.contains("rejected")), "{said:?}");
 }
 
 #[tokio::test]

@@ -332,3 +332,22 @@ async fn a_machine_whose_reload_fails_each_time_leaves_ever_more_seldom_and_not_
     world.until_file("runs", &"x".repeat(4 + UNDONE_AT_ONCE as usize)).await;
     assert!(began.elapsed() > Duration::from_secs(2), "{:?}", began.elapsed());
 }
+
+#[tokio::test]
+async fn a_repair_that_took_long_to_prepare_shows_the_drift_again_until_the_machine_drains() {
+    let mut world = World::new();
+    world.keep("app", |spec| (spec.check, spec.drain) = (hanging(&world), DrainRule::Always));
+    let hangs = world.temp.path().join("hangs");
+    fs::remove_file(&hangs).unwrap();
+    world.want("app", world.voter.publish(1, &[("a", "bad")]));
+    world.applied("app", 1).await;
+    world.at_rest("app").await;
+    fs::write(&hangs, "").unwrap();
+    fs::write(world.path("app/a"), "by hand").unwrap();
+    world.order("app", |wanted| wanted.attempt += 1);
+    world.until(|report| matches!(report.state, SyncState::Running { .. })).await;
+    fs::remove_file(&hangs).unwrap();
+    let next = world.until(|_| true).await;
+    assert!(matches!(next.state, SyncState::Drifted { .. }), "{:?}", world.story());
+    world.until_file("app/a", "bad").await;
+}

@@ -37,6 +37,8 @@ pub(crate) struct Voter {
     pub(crate) lies: AtomicUsize,
     /// What the member's machine is said to hold, and what is read there.
     pub(crate) here: Mutex<BTreeMap<Digest, Option<Blob>>>,
+    /// Reading this blob there lasts until the sender is dropped.
+    pub(crate) slow_here: Mutex<Option<(Digest, std::sync::mpsc::Receiver<()>)>>,
     /// What is given for any delta.
     pub(crate) delta: Mutex<Option<Vec<u8>>>,
     /// Who was refused, and why.
@@ -99,6 +101,9 @@ impl Source for Voter {
     }
 
     fn read_here(&self, digest: Digest) -> Option<Blob> {
+        if let Some((_, over)) = self.slow_here.lock().unwrap().take_if(|(slow, _)| *slow == digest) {
+            over.recv().ok();
+        }
         self.here.lock().unwrap().get(&digest)?.clone()
     }
 

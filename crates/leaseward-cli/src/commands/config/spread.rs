@@ -23,6 +23,9 @@ const NAMED_MAX: usize = 20;
 /// That a member fetches less than this is not told.
 const FETCHES_TOLD_BYTES: u64 = 1 << 20;
 
+/// Bytes that a slow disk writes in a second. A member has nothing to report while it waits for its sync.
+const SLOW_DISK_BYTES: u64 = 10 << 20;
+
 /// Members that refused a version are named up to here.
 const REFUSALS_NAMED: usize = 5;
 
@@ -55,7 +58,8 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
     if session.global.no_wait {
         return Ok(());
     }
-    let (told, moved, spread) = (RefCell::new(Told::default()), Cell::new(None), RefCell::new(Spread::GoesOn));
+    let (told, spread) = (RefCell::new(Told::default()), RefCell::new(Spread::GoesOn));
+    let (moved, patience) = (Cell::new(Instant::now()), Cell::new(session.global.timeout));
     let next = Cell::new(Instant::now());
     let look = async || {
         sleep_until(next.get()).await;
@@ -63,19 +67,19 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
             let pause = LOOKED_AT_EACH * u32::try_from(members.len()).unwrap_or(u32::MAX);
             next.set(Instant::now() + pause.clamp(LOOKS_EACH.0, LOOKS_EACH.1));
             if told.borrow_mut().tell(members, version, newest) {
-                moved.set(Some(Instant::now()));
+                moved.set(Instant::now());
             }
+            patience.set(session.global.timeout.saturating_add(time_to_sync(members)));
         });
         *spread.borrow_mut() = now.await?;
         Ok(*spread.borrow() != Spread::GoesOn)
     };
     let what = format!("{set} v{version} is published, and live on every member");
-    let patience = session.global.timeout;
-    let mut left = patience;
+    let mut left = patience.get();
     loop {
         match session.until_within(left, &what, look).await {
-            Err(late) if late.code == "LW0504" && moved.get().is_some_and(|at| at.elapsed() < patience) => {
-                left = moved.take().map_or(patience, |at| patience.saturating_sub(at.elapsed()));
+            Err(late) if late.code == "LW0504" && moved.get().elapsed() < patience.get() => {
+                left = patience.get().saturating_sub(moved.get().elapsed());
             }
             Err(mut late) if late.code == "LW0504" => {
                 let found = session.api.get::<ConfigSet>(Route::set(set)?).await.ok();
@@ -95,6 +99,12 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
         }
     }
     end(set, version, spread.into_inner())
+}
+
+/// Returns how long a slow disk takes for the most that any member has just put on his.
+fn time_to_sync(members: &[MemberSync]) -> Duration {
+    let whole = members.iter().filter(|member| is_awaited(member) && member.done == member.total);
+    Duration::from_secs(whole.filter_map(|member| member.total).max().unwrap_or(0) / SLOW_DISK_BYTES)
 }
 
 async fn spread_of(

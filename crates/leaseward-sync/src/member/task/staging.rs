@@ -10,10 +10,11 @@ use tokio::time::{Instant, interval_at};
 use super::{Opened, Outcome, SetTask, wanted_manifests};
 use crate::error::Error;
 use crate::limits::{PROGRESS_AFTER, PROGRESS_EACH};
-use crate::member::fetch::{Door, Failure, Fetch, Progress, blocking};
+use crate::member::fetch::{Door, Failure, Fetch, blocking};
 use crate::member::prepare::{Member, Prepared};
 use crate::member::running::Running;
 use crate::member::{WantedSet, WantedVersion};
+use crate::progress::Progress;
 
 impl SetTask {
     /// Has a version ready beside the live one.
@@ -126,8 +127,8 @@ impl SetTask {
         self.refuse_to_lose(want, Some(Arc::clone(&prepared.manifest)), opened).await?;
         let (member, prepared, opened) = (self.member(want), prepared.clone(), opened.clone());
         let (running, version) = (member.running.clone(), prepared.wanted.version);
-        let (watching, set, want, is_all_here) =
-            (self.wanted.clone(), self.set.clone(), want.clone(), prepared.is_all_here);
+        let (watching, set, want) = (self.wanted.clone(), self.set.clone(), want.clone());
+        let Prepared { is_all_here, relies_on_here, .. } = prepared;
         let staged = blocking(move || {
             let now = || watching.has_changed().ok().and_then(|_| watching.borrow().get(&set).cloned());
             let is_awaited = || now().is_some_and(|now| awaits_check(&now, &want, version));
@@ -136,6 +137,10 @@ impl SetTask {
         match self.telling(&running, version, staged).await {
             // Nobody gives what had no room here before: that says nothing of the version, and is said if it lasts.
             Err(error @ Error::BlobMissing { .. }) if !is_all_here => {
+                Err(Failure::Source { why: error.to_string(), is_answered: true })
+            }
+            // Nor does one voter's bad copy, and a refusal might take it back for everybody. The next attempt asks the others.
+            Err(error @ (Error::BlobMissing { .. } | Error::BlobCorrupt { .. })) if relies_on_here => {
                 Err(Failure::Source { why: error.to_string(), is_answered: true })
             }
             staged => Ok(staged?),

@@ -3,22 +3,26 @@
 //! Must stay true: only what is new is said; a program that ends soon is not spoken of; who cannot reach anybody refuses nothing.
 
 use leaseward_state::config::SyncState;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, interval_at, sleep};
 
 use super::SetTask;
-use crate::limits::{GIVEN_WITHIN, STEP_SHOWN_AFTER};
+use crate::limits::{GIVEN_WITHIN, PROGRESS_EACH, STEP_SHOWN_AFTER, SYNC_SHOWN_BYTES_MIN};
 use crate::member::fetch::Failure;
 use crate::member::running::{Running, Step};
 use crate::member::{Report, WantedSet};
 
 impl SetTask {
-    /// Waits for work, and says what it runs if that takes its time.
+    /// Waits for work, and says what it writes and runs if that takes its time.
     pub(super) async fn telling<T>(&mut self, running: &Running, version: u64, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         let mut heard = running.listen();
         let mut said = false;
+        let (began, mut counted) = (Instant::now(), 0);
+        let mut tick = interval_at(began + PROGRESS_EACH, PROGRESS_EACH);
+        let mut has_run = false;
         loop {
             let step = heard.borrow_and_update().clone().filter(|_| !said);
+            has_run |= step.is_some();
             let long = async {
                 match &step {
                     Some(_) => sleep(STEP_SHOWN_AFTER).await,
@@ -28,6 +32,15 @@ impl SetTask {
             tokio::select! {
                 done = &mut work => return done,
                 Ok(()) = heard.changed() => said = false,
+                // Its tree is whole before a program runs.
+                _ = tick.tick(), if !has_run => {
+                    let (done, total) = running.written.read();
+                    let has_moved = std::mem::replace(&mut counted, done) != done;
+                    if has_moved && (done < total || total >= SYNC_SHOWN_BYTES_MIN) {
+                        let elapsed_ms = began.elapsed().as_millis() as u64;
+                        self.progress(SyncState::Fetching { version, done, total, elapsed_ms }, version).await;
+                    }
+                }
                 () = long => {
                     if let Some(Step { step, command, timeout_ms }) = step {
                         let elapsed_ms = STEP_SHOWN_AFTER.as_millis() as u64;

@@ -190,9 +190,15 @@ impl SetTask {
         goal: WantedVersion,
         opened: &Opened,
     ) -> Result<(), Failure> {
+        let said = self.now.last.clone();
         let Some(prepared) = self.fetch(want, goal, opened).await? else { return Ok(()) };
         if !self.stage(want, &prepared, opened).await? {
             return Ok(());
+        }
+        if self.drains(want) && self.now.last != said {
+            // Its progress is no news any more, and would hide what is wrong until the machine's turn comes.
+            let drifted = said.map(|said| said.state).filter(|state| matches!(state, SyncState::Drifted { .. }));
+            self.report(drifted.unwrap_or(SyncState::Behind)).await;
         }
         let switched = match !self.has_moved().await && (!self.drains(want) || self.leave_for(goal, want).await) {
             true => self.switch_or_again(want, (goal, &prepared), opened).await,
