@@ -349,8 +349,13 @@ impl Shared {
                     if *core.reign.borrow() != Some(term) {
                         return None;
                     }
+                    // Not `with_raft_state`, which logs an error whenever a reader has gone away meanwhile.
+                    let (tell, told) = tokio::sync::oneshot::channel();
                     // What is committed, applied here or not: a follower may have applied it, and somebody read it there.
-                    core.raft.with_raft_state(|state| state.committed.map_or(0, |at| at.index)).await.ok()
+                    core.raft.external_request(|state| {
+                        tell.send(state.committed.map_or(0, |at| at.index)).ok();
+                    });
+                    told.await.ok()
                 };
                 // The core answers nobody while it waits for its disk; its successor does.
                 tokio::select! {
