@@ -1,4 +1,4 @@
-//! Large files: what a person's machine, a voter and a member need for them does not grow with them.
+//! Large files and sets: what a person's machine, a voter and a member need for them does not grow with them.
 //!
 //! Must stay true: what is counted is anonymous resident memory, its peak over the whole life of a command.
 
@@ -79,6 +79,8 @@ async fn a_large_file_needs_no_memory_of_its_size_where_it_is_published_and_pull
     lab.works(&["config", "publish", "again", "--tar", text(&tar)]);
     let listed = |set: &str| lab.works(&["config", "get", set, "-o", "wide"]);
     assert_eq!(listed("again"), listed("app"), "the tar file holds something else");
+    let diff = lab.command(&["config", "diff", "app", "0"]).output().expect("the binary starts");
+    assert!(String::from_utf8_lossy(&diff.stdout).contains("large is too large to compare"), "{diff:?}");
 
     let key = lab.dir().join("key");
     lab.works(&["config", "key", text(&key), "--create"]);
@@ -96,6 +98,28 @@ async fn a_large_file_needs_no_memory_of_its_size_where_it_is_published_and_pull
     lab.works(&["config", "publish", "third", "--tar", text(&opened)]);
     let modes = |listed: String| listed.replace("600", "644");
     assert_eq!(modes(listed("third")), modes(listed("app")), "what was opened is something else");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_costs_its_voter_the_files_and_not_a_manifest_for_each() {
+    const FILES: usize = 500;
+    let lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
+    let [from, pulled] = ["from", "pulled"].map(|name| lab.dir().join(name));
+    fs::create_dir(&from).expect("a directory");
+    for name in (0..FILES).map(|i| i.to_string()) {
+        fs::write(from.join(&name), &name).expect("written");
+    }
+    lab.works(&["config", "publish", "app", "--from", text(&from)]);
+    let read = || {
+        let io = fs::read_to_string(format!("/proc/{}/io", lab.voter_pid(0))).expect("the kernel counts");
+        io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse::<usize>().ok()).expect("bytes that were read")
+    };
+    let before = read();
+    lab.works(&["config", "pull", "app", "--to", text(&pulled)]);
+    let each = (read() - before) / FILES;
+    // However a manifest is compressed, it has 32 bytes for each file.
+    assert!(each < 32 * FILES / 4, "{each} bytes were read for each file");
+    lab.works(&["config", "verify", "app", "--dir", text(&pulled)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,10 +1,13 @@
 //! Joins the API to the content of the voter.
 
+use std::sync::Arc;
+
 use axum::body::Bytes;
 use leaseward::{MachineName, QuorumContent, SetName};
 use leaseward_http::{Backup, Base, Content, ContentError, Ready};
 use leaseward_raft::Later;
 use leaseward_state::config::Digest;
+use leaseward_sync::Spelled;
 
 /// The content of a voter.
 pub(crate) struct FromVoter(pub(crate) QuorumContent);
@@ -16,19 +19,26 @@ fn failed(error: &leaseward::Error) -> ContentError {
     ContentError { code: code.to_owned(), why: bare.unwrap_or(&why).to_owned() }
 }
 
+/// Returns `None` for what nobody has.
+fn found<T>(read: Result<T, leaseward::Error>) -> Result<Option<T>, ContentError> {
+    match read {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if error.code() == "LW0801" => Ok(None),
+        Err(error) => Err(failed(&error)),
+    }
+}
+
 impl Content for FromVoter {
     fn lacking(&self, digests: Vec<Digest>) -> Later<'_, Result<Vec<Digest>, ContentError>> {
         Box::pin(async move { Ok(self.0.lacking(&digests).await) })
     }
 
     fn get(&self, digest: Digest) -> Later<'_, Result<Option<Vec<u8>>, ContentError>> {
-        Box::pin(async move {
-            match self.0.get(digest).await {
-                Ok(bytes) => Ok(Some(bytes)),
-                Err(error) if error.code() == "LW0801" => Ok(None),
-                Err(error) => Err(failed(&error)),
-            }
-        })
+        Box::pin(async move { found(self.0.get(digest).await) })
+    }
+
+    fn manifest(&self, digest: Digest) -> Later<'_, Result<Option<Arc<Spelled>>, ContentError>> {
+        Box::pin(async move { found(self.0.manifest(digest).await) })
     }
 
     fn keep(&self, frames: Vec<(Digest, Bytes)>) -> Later<'_, Result<(), ContentError>> {

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use axum::Router;
 use axum::body::Bytes;
+use axum::serve::ListenerExt as _;
 use leaseward_failover::foresee::foresee;
 use leaseward_raft::{Later, Replica};
 use leaseward_state::command::Condition;
@@ -16,6 +17,7 @@ use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::propose::Propose;
 use leaseward_state::record::Answer;
 use leaseward_state::{Command, MachineName, Refusal, Reply, Request, Revision, SessionId, SetName, State};
+use leaseward_sync::Spelled;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::{Duration, Instant};
@@ -40,6 +42,13 @@ pub trait Content: Send + Sync + 'static {
     /// # Errors
     /// [`ContentError`] if it may exist and cannot be read now; a blob that nobody has is `None`.
     fn get(&self, digest: Digest) -> Later<'_, Result<Option<Vec<u8>>, ContentError>>;
+
+    /// Returns a manifest, from this node or another one. An export asks for the same one with each of its files, so to ask again must cost
+    /// next to nothing.
+    ///
+    /// # Errors
+    /// As [`Content::get`], and [`ContentError`] for a blob that is no manifest.
+    fn manifest(&self, digest: Digest) -> Later<'_, Result<Option<Arc<Spelled>>, ContentError>>;
 
     /// Keeps blobs on this node, in their stored form, verified. They are durable when a version that names them is.
     ///
@@ -336,6 +345,8 @@ pub fn router(api: Api) -> Router {
 /// # Errors
 /// Those of the listener; none in practice, as failed connections are skipped.
 pub async fn serve(listener: TcpListener, api: Api) -> std::io::Result<()> {
+    // Otherwise the last piece of an answer waits until the one before is acknowledged, which a client puts off for 40 ms.
+    let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
     // Made ready once: a router that is served as it is builds its tables anew for each connection, and keeps them.
     axum::serve(listener, router(api).into_make_service()).await
 }

@@ -7,7 +7,7 @@
 //! `ready.rs` prepares a commit, `quorum.rs` gives voters what is too large for it, `forward.rs` begins with that early, `held.rs` knows what may
 //! build on deltas alone, `deltas.rs` gives members what changed, `catch_up.rs` makes what was committed and forgets what nothing names,
 //! `arrivals.rs` has them wait for each other, within bounds, rather than bring the same blob, `room.rs` keeps a full disk from fetching in vain,
-//! `elsewhere.rs` reads what that has no room for, `patience.rs` waits longer where the link is slow.
+//! `elsewhere.rs` reads what that has no room for, `patience.rs` waits longer where the link is slow, `recent.rs` keeps manifests as they were read.
 
 mod arrivals;
 mod catch_up;
@@ -19,11 +19,12 @@ mod patience;
 mod promises;
 mod quorum;
 mod ready;
+mod recent;
 mod room;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use leaseward_raft::machine::Published;
@@ -47,9 +48,10 @@ use self::patience::Patience;
 use self::promises::Promises;
 use self::quorum::Givings;
 pub use self::ready::Ready;
+use self::recent::Recent;
 use self::room::Room;
 use crate::error::{Error, Result};
-use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN, PROMISED_FOR, RECENT_ENTRIES_MAX, RECENT_KEPT, SENDINGS_AT_ONCE};
+use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN, PROMISED_FOR, SENDINGS_AT_ONCE};
 
 /// One question to a peer about blobs; a slow disk has to sync many of them.
 const PEER_WITHIN: Duration = Duration::from_secs(30);
@@ -194,9 +196,6 @@ enum Asked {
     NotGiven,
 }
 
-/// Manifests, the one that was read last at the end.
-type Recent = VecDeque<Arc<Spelled>>;
-
 /// The content of the cluster, seen from one voter.
 #[derive(Clone)]
 pub struct QuorumContent {
@@ -208,8 +207,7 @@ pub struct QuorumContent {
     deltas: Arc<Deltas>,
     /// Told when somebody asks for what is not here yet.
     asked: Arc<Notify>,
-    /// The manifests that were read last: the next version builds on them.
-    recent: Arc<Mutex<Recent>>,
+    recent: Arc<Recent>,
     held: Arc<Held>,
     room: Arc<Room>,
     patience: Arc<Patience>,
@@ -377,7 +375,7 @@ impl QuorumContent {
     }
 
     /// As [`QuorumContent::manifest`], and quicker if most of it is as in `other`.
-    async fn manifest_beside(&self, digest: Digest, other: Option<&Spelled>) -> Result<Arc<Spelled>> {
+    async fn manifest_beside(&self, digest: Digest, other: Option<&Arc<Spelled>>) -> Result<Arc<Spelled>> {
         match self.manifest_now(digest, other).await {
             Err(error) if error.code() == "LW0801" => {
                 self.made(&[digest]).await;
@@ -388,21 +386,13 @@ impl QuorumContent {
     }
 
     /// As [`QuorumContent::manifest_beside`], and waits for nothing to be made.
-    async fn manifest_now(&self, digest: Digest, other: Option<&Spelled>) -> Result<Arc<Spelled>> {
-        let recent = || self.recent.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(tree) = recent().iter().find(|tree| tree.name() == digest) {
-            return Ok(Arc::clone(tree));
+    async fn manifest_now(&self, digest: Digest, other: Option<&Arc<Spelled>>) -> Result<Arc<Spelled>> {
+        if let Some(tree) = self.recent.get(digest) {
+            return Ok(tree);
         }
-        let bytes = self.get_now(digest).await?;
-        let tree = Arc::new(Spelled::read_named(bytes, digest, other).map_err(failed)?);
-        if tree.entries.len() <= RECENT_ENTRIES_MAX {
-            let mut recent = recent();
-            recent.push_back(Arc::clone(&tree));
-            if recent.len() > RECENT_KEPT {
-                recent.pop_front();
-            }
-        }
-        Ok(tree)
+        let (text, recent, other) = (self.get_now(digest).await?, Arc::clone(&self.recent), other.cloned());
+        // A large one takes long, and renewals would wait for this thread.
+        self.with(move |_| recent.read(text, digest, other.as_deref())).await
     }
 
     /// Fetches blobs from the other voters, many at a time and from each of them. They are kept, and not durable yet.

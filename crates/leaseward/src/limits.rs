@@ -134,10 +134,10 @@ pub const ARRIVAL_LOOK_EACH: Duration = Duration::from_millis(10);
 pub const VOTER_ASKS_WITHIN: Duration = Duration::from_millis(500);
 
 /// Manifests that a voter keeps as it read them.
-pub const RECENT_KEPT: usize = 3;
+pub const RECENT_KEPT: usize = 8;
 
-/// Paths of a manifest that is kept so: some ten megabytes.
-pub const RECENT_ENTRIES_MAX: usize = 50_000;
+/// Paths of those together, without the two that were used last: some ten megabytes.
+pub const RECENT_ENTRIES_MAX: usize = 35_000;
 
 /// Voters make what small deltas say after this: it is in their logs, and members go first. Whoever asks for a blob that is
 /// not here yet ends the wait.

@@ -54,7 +54,7 @@ async fn adopt(
     let head = state.set(&set).map_or(0, |found| found.head);
     let named = api.content.adopt(set.clone(), machine.clone()).await.map_err(content)?;
     let ignore = state.set(&set).and_then(|found| Patterns::new(&found.spec.ignore).ok()).unwrap_or_default();
-    if !body.may_be_empty && ignore.other_files(&manifest(&api, named).await?).next().is_none() {
+    if !body.may_be_empty && ignore.other_files(&*manifest(&api, named).await?).next().is_none() {
         let detail = format!("no file of config/{set} is left on {machine}{}", AdoptFiles::UNLESS_MEANT);
         return Err(problem::of(Code::Invalid, detail).into());
     }

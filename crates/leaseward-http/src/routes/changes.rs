@@ -4,6 +4,7 @@
 //! when it is committed.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{DefaultBodyLimit, Path, State};
@@ -69,11 +70,11 @@ async fn change(
     }
     let tree = match newest {
         Some(newest) => manifest(&api, newest.manifest).await?,
-        None => Manifest::default(),
+        None => Arc::default(),
     };
-    let mut xattrs = tree.xattrs;
+    let mut xattrs = tree.xattrs.clone();
     let mut files: BTreeMap<String, ManifestNode> =
-        tree.entries.into_iter().map(|entry| (entry.path, entry.node)).collect();
+        tree.entries.iter().cloned().map(|entry| (entry.path, entry.node)).collect();
     let mut blobs = Vec::new();
     let is_encrypted = state.set(&set).is_some_and(|set| set.spec.key.is_some());
     for change in body.changes {
@@ -111,10 +112,11 @@ async fn change(
     codec::check(&tree).map_err(|error| problem::with_code(error.code(), error.to_string()))?;
     let encoded = codec::encode(&tree);
     let named = digest_of(&encoded);
-    blobs.push(encoded);
     let frames = blobs
         .iter()
         .map(|blob| Ok((digest_of(blob), frame::pack(blob)?.into())))
+        // It is read again at once, and may have megabytes.
+        .chain([frame::pack_later(&encoded).map(|frame| (named, frame.into()))])
         .collect::<Result<Vec<_>, leaseward_sync::Error>>()
         .map_err(|error| problem::with_code(error.code(), error.to_string()))?;
     api.content.keep(frames).await.map_err(content)?;
@@ -226,7 +228,7 @@ async fn diff(
     let head = state.set(&set).ok_or_else(|| not_found("config", &set))?.head;
     let to = params.to.unwrap_or(head);
     let tree = async |number: u64| match number {
-        0 => Ok(Manifest::default()),
+        0 => Ok(Arc::default()),
         number => manifest(&api, find(&state, &set, number)?.manifest).await,
     };
     let (old, new) = (tree(params.from).await?, tree(to).await?);

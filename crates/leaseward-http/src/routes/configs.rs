@@ -170,7 +170,7 @@ async fn file(
     check_path(&path).map_err(|bad| problem::of(Code::Path, bad.to_string()))?;
     let state = api.read(&fresh).await?;
     let manifest = manifest(&api, find(&state, &set, n)?.manifest).await?;
-    let found = manifest.entries.iter().find(|entry| entry.path == path).map(|entry| &entry.node);
+    let found = manifest.entry(&path).map(|entry| &entry.node);
     let Some(ManifestNode::File { size, digest, chunks, .. }) = found else {
         return Err(not_found("config", format!("{set} v{n}: {path}")));
     };

@@ -4,15 +4,16 @@
 //! committed upon the version that it was made for, and made anew when somebody else was faster; a rollback is a new
 //! version; nothing plain is committed in a set whose files are encrypted.
 
+use std::sync::Arc;
+
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_state::command::PublishSet;
-use leaseward_state::config::{Digest, Manifest, ManifestNode, Version};
+use leaseward_state::config::{Digest, ManifestNode, Version};
 use leaseward_state::{Command, Reply, Revision, SetName, State as Clustered};
-use leaseward_sync::manifest::decode;
 use leaseward_sync::secret::is_sealed;
-use leaseward_sync::secrets_fit;
+use leaseward_sync::{Spelled, secrets_fit};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -140,7 +141,7 @@ pub(crate) async fn commit(
         let newest = head(&now, set).1;
         let publish =
             if newest == guess { publish? } else { checked(api, set.clone(), parent, manifest, newest).await? };
-        // It may have got its key since.
+        // It may have got its key since, and only now is every blob sure to be there.
         sealed(api, &now, set, manifest).await?;
         let upon_newest = publish.delta.is_some();
         let command = Command::Publish { sets: vec![publish], author: author.clone(), message: message.clone() };
@@ -194,12 +195,12 @@ pub(crate) async fn checked(
 }
 
 /// Refuses a version with plain files of a set whose files are encrypted, for they would stand readable on every voter, and
-/// one with more of them than members open: no member would take either.
+/// one with more of them than members open: no member would take either. A file whose blob is missing passes: ask again after [`checked`].
 pub(crate) async fn sealed(api: &Api, state: &Clustered, set: &SetName, digest: Digest) -> Result<(), Fault> {
     let Some(known) = state.set(set).filter(|known| known.spec.key.is_some()) else { return Ok(()) };
     let published = manifest(api, digest).await?;
     secrets_fit(&published, &known.spec).map_err(|error| problem::with_code(error.code(), error.to_string()))?;
-    for entry in published.entries {
+    for entry in &published.entries {
         let ManifestNode::File { chunks, .. } = &entry.node else { continue };
         let first = match chunks.first() {
             Some(chunk) => api.content.get(chunk.digest).await.map_err(content)?,
@@ -262,11 +263,10 @@ pub(crate) fn plain(state: &Clustered, set: &SetName, path: &str) -> Fault {
     problem::of(Code::Invalid, detail).into()
 }
 
-/// Fetches and decodes a manifest.
-pub(crate) async fn manifest(api: &Api, digest: Digest) -> Result<Manifest, Fault> {
-    let found = api.content.get(digest).await.map_err(content)?;
-    let bytes = found.ok_or_else(|| problem::of(Code::BlobMissing, format!("the manifest {digest} is not here")))?;
-    decode(&bytes).map_err(|error| problem::with_code(error.code(), error.to_string()).into())
+/// Returns a manifest.
+pub(crate) async fn manifest(api: &Api, digest: Digest) -> Result<Arc<Spelled>, Fault> {
+    let found = api.content.manifest(digest).await.map_err(content)?;
+    found.ok_or_else(|| problem::of(Code::BlobMissing, format!("the manifest {digest} is not here")).into())
 }
 
 /// Returns the fault for what the content store says.

@@ -33,6 +33,8 @@ pub(crate) struct Memory {
     pub(crate) newest: Mutex<Vec<u64>>,
     /// How often it was asked to have a version ready on a quorum.
     pub(crate) readied: AtomicU64,
+    /// A blob that somebody sends just when a version is made ready.
+    pub(crate) late: Mutex<Option<Vec<u8>>>,
     /// How few versions it was asked about.
     pub(crate) keeps: Mutex<Vec<u32>>,
     /// What it was asked to give to other voters at once.
@@ -80,6 +82,13 @@ impl Content for Memory {
         Box::pin(async move { Ok(found) })
     }
 
+    fn manifest(&self, digest: Digest) -> Later<'_, Result<Option<Arc<leaseward_sync::Spelled>>, ContentError>> {
+        Box::pin(async move {
+            let read = self.get(digest).await?.map(|text| leaseward_sync::Spelled::read(text).map(Arc::new));
+            read.transpose().map_err(|error| failed(error.code(), error.to_string()))
+        })
+    }
+
     fn keep(&self, frames: Vec<(Digest, Bytes)>) -> Later<'_, Result<(), ContentError>> {
         Box::pin(async move {
             for (digest, frame) in frames {
@@ -93,6 +102,8 @@ impl Content for Memory {
 
     fn ready(&self, base: Base, manifest: Digest) -> Later<'_, Result<Ready, ContentError>> {
         self.readied.fetch_add(1, Ordering::Relaxed);
+        let late = self.late.lock().unwrap().take();
+        self.blobs.lock().unwrap().extend(late.map(|bytes| (leaseward_sync::digest_of(&bytes), bytes)));
         Box::pin(async move {
             let known = self.blobs.lock().unwrap();
             let bytes = known.get(&manifest).ok_or_else(|| failed("LW0801", format!("{manifest} is not here")))?;

@@ -46,7 +46,7 @@ impl QuorumContent {
             Some(old) if self.lacking(&[old]).await.is_empty() => self.manifest_now(old, None).await.ok(),
             _ => None,
         };
-        let next = self.manifest_beside(manifest, beside.as_deref()).await?;
+        let next = self.manifest_beside(manifest, beside.as_ref()).await?;
         leaseward_sync::manifest::check_links(&next).map_err(super::failed)?;
         let (files, bytes) = next.totals();
         let change = match base {

@@ -33,6 +33,9 @@ use crate::unfinished::Unfinished;
 /// So often somebody else may be faster before `put` gives up: each time one of those who publish has done so.
 const PUT_TRIES: usize = 50;
 
+/// Bytes of the largest file whose lines `diff` shows: it takes more than three times as much memory.
+const COMPARED_BYTES_MAX: u64 = 16 << 20;
+
 pub(super) fn failed(what: &Path) -> impl FnOnce(std::io::Error) -> Diagnostic + '_ {
     move |error| Diagnostic::new("LW0104", format!("{}: {error}", what.display()))
 }
@@ -406,6 +409,13 @@ pub(super) async fn diff(session: &Session, set: &str, from: u64, to: Option<u64
                         || [&changed.old, &changed.new].into_iter().flatten().any(is_private)
                     {
                         line(&format!("  only its owner may read {}: changed", one_line(&changed.path)));
+                        continue;
+                    }
+                    let [before, now] = [&changed.old, &changed.new]
+                        .map(|entry| entry.as_ref().and_then(|entry| entry.size).unwrap_or(0));
+                    if before.max(now) > COMPARED_BYTES_MAX {
+                        let path = one_line(&changed.path);
+                        line(&format!("  {path} is too large to compare: {now} bytes, {before} bytes before"));
                         continue;
                     }
                     let (old, new) = (text(&changed.old, from).await?, text(&changed.new, to).await?);

@@ -1,0 +1,91 @@
+//! Manifests that a voter keeps as it read them: the next version builds on one, and an export asks for one with each of its files.
+//!
+//! Must stay true: the two that were used last stay whatever their size, as a diff reads two versions in turn; the others have
+//! [`RECENT_ENTRIES_MAX`] paths together at most.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use leaseward_state::config::Digest;
+use leaseward_sync::Spelled;
+
+use crate::limits::{RECENT_ENTRIES_MAX, RECENT_KEPT};
+
+#[derive(Default)]
+pub(super) struct Recent {
+    /// The one that was used last stands first.
+    kept: Mutex<VecDeque<Arc<Spelled>>>,
+    /// Held by whoever takes one apart: many ask for the same one at once.
+    reading: Mutex<()>,
+}
+
+impl Recent {
+    /// Returns a manifest, if it is kept. Waits for nobody who reads one.
+    pub(super) fn get(&self, name: Digest) -> Option<Arc<Spelled>> {
+        let mut kept = self.kept();
+        let at = kept.iter().position(|tree| tree.name() == name)?;
+        let tree = kept.remove(at)?;
+        kept.push_front(Arc::clone(&tree));
+        Some(tree)
+    }
+
+    /// As [`Spelled::read_named`], and keeps it. Blocks.
+    pub(super) fn read(
+        &self,
+        text: Vec<u8>,
+        name: Digest,
+        other: Option<&Spelled>,
+    ) -> leaseward_sync::Result<Arc<Spelled>> {
+        let _alone = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(tree) = self.get(name) {
+            return Ok(tree);
+        }
+        let tree = Arc::new(Spelled::read_named(text, name, other)?);
+        let (mut kept, mut gone) = (self.kept(), Vec::new());
+        kept.push_front(Arc::clone(&tree));
+        while kept.len() > RECENT_KEPT
+            || kept.iter().skip(2).map(|tree| tree.entries.len()).sum::<usize>() > RECENT_ENTRIES_MAX
+        {
+            gone.push(kept.pop_back());
+        }
+        // Before those are freed, which takes milliseconds.
+        drop(kept);
+        Ok(tree)
+    }
+
+    fn kept(&self) -> MutexGuard<'_, VecDeque<Arc<Spelled>>> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
+
+    use super::*;
+
+    /// Has a manifest of so many paths read, and returns its name.
+    fn read(recent: &Recent, paths: usize) -> Digest {
+        let entry = |i| ManifestEntry { path: format!("{i:06}"), node: ManifestNode::Directory { mode: 0o755 } };
+        let tree = Spelled::new(Manifest { entries: (0..paths).map(entry).collect(), xattrs: None });
+        recent.read(tree.text().to_vec(), tree.name(), None).unwrap().name()
+    }
+
+    #[test]
+    fn one_that_is_in_use_stays_while_others_come_and_go() {
+        let recent = Recent::default();
+        let (used, unused) = (read(&recent, 0), read(&recent, 1));
+        for other in 0..RECENT_KEPT {
+            read(&recent, 2 + other);
+            assert!(recent.get(used).is_some());
+        }
+        assert!(recent.get(unused).is_none());
+    }
+
+    #[test]
+    fn of_very_large_ones_two_stay() {
+        let recent = Recent::default();
+        let names = [1, 2, 3].map(|more| read(&recent, RECENT_ENTRIES_MAX + more));
+        assert_eq!(names.map(|name| recent.get(name).is_some()), [false, true, true]);
+    }
+}
