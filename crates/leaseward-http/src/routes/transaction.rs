@@ -84,6 +84,8 @@ async fn command(api: &Api, operation: Change) -> Result<Command, Fault> {
             let (set, manifest) = (name(&set)?, digest(&manifest)?);
             sealed(api, &*api.read_now().await?, &set, manifest).await?;
             let publish = checked(api, set, parent, manifest, Base::Whole).await?;
+            // A blob that was missing at the first look, or a key, may have come since.
+            sealed(api, &api.here(), &publish.set, manifest).await?;
             Command::Publish { sets: vec![publish], author, message }
         }
     })

@@ -524,3 +524,22 @@ async fn a_patch_makes_blobs_of_those_that_are_here_and_of_no_more_than_memory_h
     let greedy = Outline { old: outline.old.repeat(1_000), ..outline };
     post("/v1/blobs/signature", greedy.encode()).await.problem(422, "LW0101");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_plain_blob_that_comes_during_the_request_is_not_committed_in_an_encrypted_set() {
+    let cluster = Cluster::of(1).await;
+    ask(cluster.request("PUT", "/v1/configs/app/policy").json(&json!({ "key": "0123456789abcdef" }))).await.ok(200);
+    let (tree, pieces) = tree(b"password");
+    for piece in &pieces {
+        put_blob(&cluster, piece.clone()).await;
+    }
+    let manifest = put_blob(&cluster, manifest::encode(&tree)).await.to_string();
+    for (path, body) in [
+        ("/v1/configs/app/publish", json!({ "manifest": manifest })),
+        ("/v1/transaction", json!({ "operations": [{ "do": "publish", "set": "app", "manifest": manifest }] })),
+    ] {
+        cluster.content.forget(digest_of(&pieces[0]));
+        *cluster.content.late.lock().unwrap() = Some(pieces[0].clone());
+        cluster.post(path, body).await.problem(422, "LW0101");
+    }
+}
