@@ -15,6 +15,7 @@
 
 mod confd;
 mod etcd;
+mod goals;
 mod workload;
 
 use std::fs;
@@ -31,6 +32,7 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use self::etcd::{Etcd, Writer};
+use self::goals::judged;
 use self::workload::{EDITS, Site};
 use crate::figures::at_share;
 use crate::floor;
@@ -70,6 +72,8 @@ struct Trial {
     theirs: Cost,
     /// What the file systems alone take for it, in milliseconds.
     floor_ms: f64,
+    /// What the cards would count if nothing travelled but the entropy of its new text.
+    floor_bytes: f64,
 }
 
 /// The hosts, with rsync's daemons beside the agents.
@@ -148,7 +152,7 @@ pub(crate) async fn sync() -> Value {
         yield_now().await;
         site = Some((format!("first{trial}"), source, made));
     }
-    line.insert("first".into(), beside_floor(&costs));
+    line.insert("first".into(), judged("first", beside_floor(&costs)));
     if let Some((set, source, mut site)) = site {
         let only = std::env::var("LEASEWARD_EDITS").ok();
         let is_asked = |edit: &str| only.as_ref().is_none_or(|only| only.split(',').any(|one| one == edit));
@@ -159,12 +163,12 @@ pub(crate) async fn sync() -> Value {
                 costs.push(race.both(&set, &source, &site, trial));
                 yield_now().await;
             }
-            let figures = beside_floor(&costs);
+            let figures = judged(edit, beside_floor(&costs));
             eprintln!("{edit}: {figures}");
             line.insert(edit.into(), figures);
         }
     }
-    line.insert("key".into(), race.key(trials.max(10)));
+    line.insert("key".into(), judged("key", race.key(trials.max(10))));
     for writer in [Writer::Watcher, Writer::Confd] {
         line.insert(writer.name().into(), race.beside_etcd(writer, trials, files, mb).await);
     }
@@ -212,7 +216,8 @@ impl Race {
         // What is written back late shall not be in the other one's time.
         rustix::fs::sync();
         let floor = floor::change(source, site.written(), &self.disks()).expect("the disks work");
-        Trial { ours, theirs, floor_ms: floor.as_secs_f64() * 1e3 }
+        let cards = 2 * HOSTS.iter().filter(|host| **host != publisher()).count();
+        Trial { ours, theirs, floor_ms: floor.as_secs_f64() * 1e3, floor_bytes: cards as f64 * site.entropy_bytes() }
     }
 
     fn disks(&self) -> [PathBuf; 3] {
@@ -367,7 +372,7 @@ impl Race {
         }
         let (p50, floor) = (at_share(&took, 0.5), at_share(&floor, 0.5));
         json!({ "p50_ms": round(p50), "p99_ms": round(at_share(&took, 0.99)), "floor_p50_ms": round(floor),
-            "floor_ratio": round(p50 / floor.max(1e-9)), "rested_floor_ratio": round(p50 / at_share(&rested, 0.5).max(1e-9)),
+            "floor_ratio": ratio(p50, floor), "rested_floor_ratio": round(p50 / at_share(&rested, 0.5).max(1e-9)),
             "command_p50_ms": round(at_share(&commands, 0.5)),
             "bytes_per_member": at_share(&bytes, 0.5) as u64 })
     }
@@ -394,13 +399,19 @@ fn round(figure: f64) -> f64 {
     (figure * 100.0).round() / 100.0
 }
 
-/// As [`compared`], with the floor and its share of their time.
+/// Returns a share that has a goal: with so many digits that none is met by rounding.
+fn ratio(ours: f64, theirs: f64) -> f64 {
+    (ours / theirs.max(1e-9) * 10_000.0).ceil() / 10_000.0
+}
+
+/// As [`compared`], with the floors as shares of their time and their bytes.
 fn beside_floor(trials: &[Trial]) -> Value {
     let median = |of: fn(&Trial) -> f64| at_share(&trials.iter().map(of).collect::<Vec<_>>(), 0.5);
     let (floor, theirs) = (median(|trial| trial.floor_ms), median(|trial| trial.theirs.ms));
     let mut line = compared(&trials.iter().map(|trial| (trial.ours, trial.theirs)).collect::<Vec<_>>());
     line["floor_ms"] = json!(round(floor));
     line["floor_wall_ratio"] = json!(round(floor / theirs.max(1e-9)));
+    line["floor_bytes_ratio"] = json!(round(median(|trial| trial.floor_bytes / trial.theirs.bytes.max(1.0))));
     line
 }
 
@@ -411,8 +422,8 @@ fn compared(costs: &[(Cost, Cost)]) -> Value {
     let members = HOSTS.len() as f64;
     let (sent, their_sent) = (median(&|(ours, _)| ours.bytes) / members, median(&|(_, theirs)| theirs.bytes) / members);
     json!({
-        "ms": round(ours), "rsync_ms": round(theirs), "wall_ratio": round(ours / theirs.max(1e-9)),
+        "ms": round(ours), "rsync_ms": round(theirs), "wall_ratio": ratio(ours, theirs),
         "bytes_per_member": sent as u64, "rsync_bytes_per_member": their_sent as u64,
-        "bytes_ratio": (sent / their_sent.max(1e-9) * 10_000.0).round() / 10_000.0,
+        "bytes_ratio": ratio(sent, their_sent),
     })
 }

@@ -17,18 +17,22 @@ pub(crate) const EDITS: [&str; 10] =
 const RECORD: usize = 64;
 
 /// A generator of numbers.
-pub(crate) struct Dice(u64);
+pub(crate) struct Dice {
+    state: u64,
+    /// The entropy of the whole lines of text that it has made.
+    bits: f64,
+}
 
 impl Dice {
     pub(crate) fn new(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+        Self { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1, bits: 0.0 }
     }
 
     fn roll(&mut self, sides: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 11) as usize % sides.max(1)
+        self.state ^= self.state << 13;
+        self.state ^= self.state >> 7;
+        self.state ^= self.state << 17;
+        (self.state >> 11) as usize % sides.max(1)
     }
 
     fn text(&mut self, size: usize) -> Vec<u8> {
@@ -53,13 +57,18 @@ impl Dice {
         let mut text = Vec::with_capacity(size + 64);
         while text.len() < size {
             let (one, other) = (WORDS[self.roll(16)], WORDS[self.roll(16)]);
-            let line = match self.roll(4) {
+            let form = self.roll(4);
+            let numbers = [1, 1 << 20, 100_000, 1 << 28][form];
+            let line = match form {
                 0 => format!("[{one}.{other}]\n"),
-                1 => format!("{one} = \"{other}-{:x}\"\n", self.roll(1 << 20)),
-                2 => format!("{one}_{other} = {}\n", self.roll(100_000)),
-                _ => format!("# {one} of the {other} {}\n", self.roll(1 << 28)),
+                1 => format!("{one} = \"{other}-{:x}\"\n", self.roll(numbers)),
+                2 => format!("{one}_{other} = {}\n", self.roll(numbers)),
+                _ => format!("# {one} of the {other} {}\n", self.roll(numbers)),
             };
             text.extend_from_slice(line.as_bytes());
+            if text.len() <= size {
+                self.bits += ((16 * 16 * 4 * numbers) as f64).log2();
+            }
         }
         text.truncate(size);
         text
@@ -112,6 +121,11 @@ impl Site {
         &self.written
     }
 
+    /// Returns about how many bytes of the last edit's new text are chance: no compression takes fewer.
+    pub(crate) fn entropy_bytes(&self) -> f64 {
+        self.dice.bits / 8.0
+    }
+
     /// Writes which version this is, where everybody sees it.
     pub(crate) fn mark(&self, mark: &str) {
         fs::write(self.root.join("VERSION"), mark).expect("written");
@@ -121,6 +135,7 @@ impl Site {
     pub(crate) fn edit(&mut self, edit: &str) {
         let hundredth = (self.files.len() / 100).max(1);
         self.written = BTreeSet::from([self.root.join("VERSION")]);
+        self.dice.bits = 0.0;
         match edit {
             "one" => self.change(1, overwrite),
             "edit1" => self.change(hundredth, overwrite),
