@@ -15,7 +15,6 @@
 
 mod confd;
 mod etcd;
-mod goals;
 mod workload;
 
 use std::fs;
@@ -32,7 +31,6 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use self::etcd::{Etcd, Writer};
-use self::goals::judged;
 use self::workload::{EDITS, Site};
 use crate::figures::at_share;
 use crate::floor;
@@ -152,7 +150,7 @@ pub(crate) async fn sync() -> Value {
         yield_now().await;
         site = Some((format!("first{trial}"), source, made));
     }
-    line.insert("first".into(), judged("first", beside_floor(&costs)));
+    line.insert("first".into(), beside_floor(&costs));
     if let Some((set, source, mut site)) = site {
         let only = std::env::var("LEASEWARD_EDITS").ok();
         let is_asked = |edit: &str| only.as_ref().is_none_or(|only| only.split(',').any(|one| one == edit));
@@ -163,12 +161,12 @@ pub(crate) async fn sync() -> Value {
                 costs.push(race.both(&set, &source, &site, trial));
                 yield_now().await;
             }
-            let figures = judged(edit, beside_floor(&costs));
+            let figures = beside_floor(&costs);
             eprintln!("{edit}: {figures}");
             line.insert(edit.into(), figures);
         }
     }
-    line.insert("key".into(), judged("key", race.key(trials.max(10))));
+    line.insert("key".into(), race.key(trials.max(10)));
     for writer in [Writer::Watcher, Writer::Confd] {
         line.insert(writer.name().into(), race.beside_etcd(writer, trials, files, mb).await);
     }
@@ -399,7 +397,7 @@ fn round(figure: f64) -> f64 {
     (figure * 100.0).round() / 100.0
 }
 
-/// Returns a share that has a goal: with so many digits that none is met by rounding.
+/// Returns a ratio with enough digits to show a small one.
 fn ratio(ours: f64, theirs: f64) -> f64 {
     (ours / theirs.max(1e-9) * 10_000.0).ceil() / 10_000.0
 }
