@@ -182,6 +182,18 @@ impl Addresses {
         result
     }
 
+    /// Confirms [`Self::release`], which skips the records that it cannot read.
+    pub(crate) fn check_released(
+        &self,
+        server: &ServerName,
+        addresses: &[FloatingAddress],
+    ) -> Result<(), AddressError> {
+        addresses
+            .iter()
+            .filter_map(|address| address.ip.parse().ok())
+            .try_for_each(|ip| self.inner.records.check_absent(ip, server))
+    }
+
     /// Removes every recorded address whose server is not in `keep`, and takes over the others, whose
     /// lifetimes run on: extend and announce them. Returns the addresses that were removed. For the start of an agent.
     ///

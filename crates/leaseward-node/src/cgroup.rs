@@ -101,9 +101,13 @@ pub(crate) fn remove_left_ones() {
 }
 
 /// Returns who is in a cgroup.
-pub(crate) fn members(path: &Path) -> Vec<u32> {
-    let procs = fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default();
-    procs.lines().filter_map(|pid| pid.parse().ok()).collect()
+pub(crate) fn members(path: &Path) -> io::Result<Vec<u32>> {
+    match fs::read_to_string(path.join("cgroup.procs")) {
+        Ok(procs) => Ok(procs.lines().filter_map(|pid| pid.parse().ok()).collect()),
+        // Only an empty cgroup can be removed.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENODEV)) => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
 }
 
 fn make(path: &Path) -> io::Result<()> {

@@ -243,7 +243,9 @@ fn watchdog_at(device: Option<&Path>) -> Finding {
     };
     let advice = "load a driver, let this user write to it, and let no other program have it; see LW0343";
     match watchdog::look(device) {
-        Ok(seen) if seen.is_taken => bad(NAME, State::Warning, watchdog_words(device, &seen), advice),
+        Ok(seen) if seen.is_taken || !seen.is_device => {
+            bad(NAME, State::Warning, watchdog_words(device, &seen), advice)
+        }
         Ok(seen) => ok(NAME, watchdog_words(device, &seen)),
         Err(error) => bad(NAME, State::Failed, format!("{}: {error}", device.display()), advice),
     }

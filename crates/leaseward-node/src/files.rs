@@ -111,6 +111,11 @@ impl Files {
         self.path("lock")
     }
 
+    /// Fails unless the shim and its init are gone. For when the record that names them cannot be read.
+    pub(crate) fn prove_unlocked(&self) -> io::Result<()> {
+        lock(&self.lock()).map(drop)
+    }
+
     /// Removes what says that it lives. Only for whoever has proof that it does not.
     pub(crate) fn forget_live(&self) {
         let _ = fs::remove_file(self.socket());

@@ -1,6 +1,6 @@
 //! One program of the operator, run once around a server's life: as it is told, for as long as it may, as a tree.
 //!
-//! Must stay true: what an exit code means depends on the code and the step only; a program that runs out of time is
+//! Must stay true: what an exit code means depends on the code, the step and the success codes only; a program that runs out of time is
 //! killed with everything it started before anybody hears of it, if it has a guard also without an agent; one that an earlier
 //! agent left running is killed before the next one of its server begins. What a program leaves running when it ends by itself
 //! stays: a mount may have a daemon. Programs see the machine as the agent does, and run as its user: they mount, signal and ask.
@@ -36,7 +36,7 @@ use crate::spawn::spawn;
 use guard::Guard;
 pub(crate) use guard::{GUARDS_A_HOOK, serve as guard};
 use time::Time;
-pub(crate) use tree::{Tree, end_left_over, processes};
+pub(crate) use tree::{Tree, end_left_over};
 
 /// What a hook's end means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,11 +58,16 @@ pub enum HookOutcome {
 }
 
 impl HookOutcome {
-    /// Returns what an exit code means at a step. Codes above 128 stand for signals.
+    /// Returns what an exit code means for a hook that lists no success codes. Codes above 128 stand for signals.
     #[must_use]
     pub fn from_exit(step: HookStep, code: i32) -> Self {
+        Self::from_exit_with(step, code, None)
+    }
+
+    fn from_exit_with(step: HookStep, code: i32, success_codes: Option<&[u8]>) -> Self {
+        let success_codes = success_codes.unwrap_or(&Hook::DEFAULT_SUCCESS_CODES);
         match code {
-            0 | 4 => Self::Done,
+            0..128 if success_codes.iter().any(|success| i32::from(*success) == code) => Self::Done,
             2 => Self::WrongHere,
             3 => Self::WrongEverywhere,
             5 => Self::NeedsFence,
@@ -133,6 +138,8 @@ pub(crate) struct Program {
     /// What it is called in a reason.
     pub(crate) label: String,
     pub(crate) argv: Vec<String>,
+    /// `None`: the default ones.
+    pub(crate) success_codes: Option<Vec<u8>>,
     pub(crate) environment: BTreeMap<String, String>,
     pub(crate) directory: String,
     pub(crate) timeout: Duration,
@@ -173,7 +180,7 @@ impl Alone<'_> {
     /// Runs it to its end, or until its time is over. Dropped half way it runs on, on record.
     pub(crate) async fn run(self) -> Result<(), String> {
         let Self { step, hook, mut environment, log, record } = self;
-        let mut argv = hook.command.clone();
+        let mut argv = hook.argv().to_vec();
         argv.push(step.name().to_owned());
         environment.entry("PATH".to_owned()).or_insert_with(|| DEFAULT_PATH.to_owned());
         let program = Program {
@@ -186,6 +193,7 @@ impl Alone<'_> {
             log,
             record,
             guard: None,
+            success_codes: hook.success_codes(),
         };
         program.run(None).await.map_err(|failed| failed.why)
     }
@@ -321,7 +329,7 @@ impl Program {
             Ok(status) => {
                 let code = status.signal().map(|signal| 128 + signal);
                 let code = code.or(status.code()).unwrap_or(1);
-                match HookOutcome::from_exit(self.step, code) {
+                match HookOutcome::from_exit_with(self.step, code, self.success_codes.as_deref()) {
                     HookOutcome::Done => return Ok(()),
                     other => (other, format!("exit {code} ({other})")),
                 }

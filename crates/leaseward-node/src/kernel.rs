@@ -161,10 +161,29 @@ fn leave(descriptor: RawFd) {
 
 mod watchdog_call {
     nix::ioctl_readwrite!(set_timeout, b'W', 6, nix::libc::c_int);
+    nix::ioctl_read!(get_timeout, b'W', 7, nix::libc::c_int);
+    // `struct watchdog_info`: the options, the firmware version, and a name of 32 bytes.
+    nix::ioctl_read!(get_support, b'W', 0, [u32; 10]);
 }
 
 /// Sets the time-out of a watchdog device, in seconds, and returns in the same place what it took.
 pub(crate) fn set_watchdog_timeout(device: &std::fs::File, seconds: &mut nix::libc::c_int) -> nix::Result<()> {
     // SAFETY: the descriptor is open, and the kernel writes one integer to the place that it is given.
     unsafe { watchdog_call::set_timeout(std::os::fd::AsRawFd::as_raw_fd(device), seconds) }.map(drop)
+}
+
+/// Returns the timeout of a watchdog device, in seconds.
+pub(crate) fn watchdog_timeout(device: &std::fs::File) -> nix::Result<nix::libc::c_int> {
+    let mut seconds = 0;
+    // SAFETY: the descriptor is open, and the kernel writes one integer.
+    unsafe { watchdog_call::get_timeout(std::os::fd::AsRawFd::as_raw_fd(device), &raw mut seconds) }?;
+    Ok(seconds)
+}
+
+/// Returns the `WDIOF_*` options of a watchdog device.
+pub(crate) fn watchdog_options(device: &std::fs::File) -> nix::Result<u32> {
+    let mut info = [0; 10];
+    // SAFETY: the descriptor is open, and `info` has the size and alignment of what the kernel writes.
+    unsafe { watchdog_call::get_support(std::os::fd::AsRawFd::as_raw_fd(device), &raw mut info) }?;
+    Ok(info[0])
 }

@@ -199,17 +199,27 @@ async fn prove_unlaunched(mut child: Child, order: &Order) {
         return;
     };
     let files = Files::of(run_dir, &order.server);
-    // Without a record of this very shim, init was never let go.
-    let Ok(live) = files::read::<Live>(&files.live()) else {
-        return;
+    while let Err(error) = end_init(&files, pid, order).await {
+        tracing::error!(server = order.server, %error, "cannot check that a failed start left no process; retrying");
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+async fn end_init(files: &Files, shim: Option<u32>, order: &Order) -> std::io::Result<()> {
+    let live = match files::read::<Live>(&files.live()) {
+        Ok(live) => live,
+        // Without a record of this very shim, init was never let go.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        Err(_) => return files.prove_unlocked(),
     };
-    if Some(live.shim.pid) == pid && live.order.token == order.token {
-        if let Ok(Some(init)) = live.init.open() {
+    if Some(live.shim.pid) == shim && live.order.token == order.token {
+        if let Some(init) = live.init.open()? {
             init.kill();
-            let _ = init.ended().await;
+            proven_end(&init).await;
         }
         files.forget_live();
     }
+    Ok(())
 }
 
 /// Connects to a server's shim, if one lives and answers.

@@ -230,3 +230,9 @@ pub const STUCK_LOOK: Duration = Duration::from_millis(50);
 
 /// How long that may last before nobody waits for it: a file system may be busy for a moment.
 pub const STUCK_PATIENCE: Duration = Duration::from_secs(2);
+
+/// Symbolic links that are followed to a mount point: as many as the kernel follows.
+pub(crate) const LINKS_FOLLOWED_MAX: usize = 40;
+
+/// How long a disk may stay busy after its unmount before that is reported: the kernel frees mount namespaces late.
+pub(crate) const DISK_RELEASED_WITHIN: Duration = Duration::from_millis(250);

@@ -1,13 +1,15 @@
 //! What is mounted here, by the kernel's own table; and who keeps a mount busy.
 //!
-//! Must stay true: a mount counts as gone only when neither our mount table nor, where it says so, that of another
-//! process has it. Nothing is ever unmounted lazily. Before it is mounted, a file system is told from another by its
+//! Must stay true: a mount counts as gone only when no mount table has it and its disk is
+//! no longer in use (`release.rs`). Nothing is ever unmounted lazily. Before it is mounted, a file system is told from another by its
 //! device, however the operator wrote it: by path, by link, by label, or as the file behind a loop device. From then on
 //! by what the kernel calls it: names lead elsewhere when a path to a disk is lost, and a mount moves with the directory
 //! that it stands in when that is renamed. Reading a table touches no file system that is mounted, so a dead server of a
 //! remote one does not hang us here.
 
+mod disk;
 mod holders;
+mod release;
 
 use std::ffi::OsString;
 use std::fs;
@@ -21,7 +23,9 @@ use nix::mount::MsFlags;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-pub(crate) use holders::{holders, mounted_elsewhere};
+use crate::limits::LINKS_FOLLOWED_MAX;
+pub(crate) use holders::holders;
+pub(crate) use release::{Progress, prove_released};
 
 /// One line of a mount table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,6 +47,9 @@ pub(crate) struct Identity {
     /// None in what an agent noted that did not look at it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     mount: Option<MountId>,
+    /// Tells this use of a loop device from a later one with the same number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    loop_sequence: Option<u64>,
 }
 
 /// Tells one mount from all others of this moment, wherever its place is moved or renamed to.
@@ -56,7 +63,12 @@ struct MountId {
 
 impl Mounted {
     pub(crate) fn identity(&self) -> Identity {
-        Identity { number: self.number.clone(), source: self.source.clone(), mount: Some(self.mount.clone()) }
+        Identity {
+            number: self.number.clone(),
+            source: self.source.clone(),
+            mount: Some(self.mount.clone()),
+            loop_sequence: disk::loop_sequence(&self.source),
+        }
     }
 
     /// Returns whether it is the very mount that was seen, wherever it stands now.
@@ -77,31 +89,35 @@ impl Mounted {
 
 /// Reads this process's mount table, in the order of mounting: of several at one place the last one is on top.
 pub(crate) fn table() -> io::Result<Vec<Mounted>> {
-    Ok(parse(&fs::read_to_string("/proc/self/mountinfo")?))
+    parse(&fs::read("/proc/self/mountinfo")?)
 }
 
-fn parse(text: &str) -> Vec<Mounted> {
-    let line = |line: &str| {
-        let (left, right) = line.split_once(" - ")?;
-        let mut left = left.split(' ');
-        let id = left.next()?.parse().ok()?;
-        let number = left.nth(1)?.to_owned();
-        let mount = MountId { id, root: PathBuf::from(unescape(left.next()?)) };
-        let point = PathBuf::from(unescape(left.next()?));
-        let shared = left.skip(1).any(|tag| tag.starts_with("shared:"));
-        let source = unescape(right.split(' ').nth(1)?).to_string_lossy().into_owned();
-        Some(Mounted { point, source, number, mount, shared })
+/// Parses a mount table. Paths are bytes. A malformed line is an error, because it may be the mount that matters.
+fn parse(table: &[u8]) -> io::Result<Vec<Mounted>> {
+    let parse_line = |line: &[u8]| {
+        let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+        let [id, _parent, number, root, point, _options, rest @ ..] = fields.as_slice() else { return None };
+        let (tags, rest) = rest.split_at(rest.iter().position(|field| *field == b"-")?);
+        Some(Mounted {
+            point: unescape(point).into(),
+            source: unescape(rest.get(2)?).to_string_lossy().into_owned(),
+            number: str::from_utf8(number).ok()?.to_owned(),
+            mount: MountId { id: str::from_utf8(id).ok()?.parse().ok()?, root: unescape(root).into() },
+            shared: tags.iter().any(|tag| tag.starts_with(b"shared:")),
+        })
     };
-    text.lines().filter_map(line).collect()
+    let malformed = |line: &[u8]| io::Error::other(format!("malformed line: {}", line.escape_ascii()));
+    let lines = table.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+    lines.map(|line| parse_line(line).ok_or_else(|| malformed(line))).collect()
 }
 
 /// The kernel writes a space, a tab, a newline and a backslash as three octal digits.
-fn unescape(field: &str) -> OsString {
-    let (bytes, mut plain) = (field.as_bytes(), Vec::new());
+fn unescape(bytes: &[u8]) -> OsString {
+    let mut plain = Vec::new();
     let mut at = 0;
     while at < bytes.len() {
-        let code = field.get(at + 1..at + 4).filter(|_| bytes[at] == b'\\');
-        match code.and_then(|code| u8::from_str_radix(code, 8).ok()) {
+        let code = bytes.get(at + 1..at + 4).filter(|_| bytes[at] == b'\\');
+        match code.and_then(|code| u8::from_str_radix(str::from_utf8(code).ok()?, 8).ok()) {
             Some(byte) => {
                 plain.push(byte);
                 at += 4;
@@ -115,17 +131,33 @@ fn unescape(field: &str) -> OsString {
     OsString::from_vec(plain)
 }
 
-/// Returns a place as the mount table names it. Looks at its parents only.
+/// Returns a path as the mount table names it, with symbolic links resolved. Does not touch what is mounted there.
 pub(crate) fn place(at: &str) -> PathBuf {
-    let at = Path::new(at);
-    let resolved =
-        at.parent().zip(at.file_name()).and_then(|(parent, name)| Some(parent.canonicalize().ok()?.join(name)));
-    resolved.unwrap_or_else(|| at.to_owned())
+    let table = table().unwrap_or_default();
+    let mut at = PathBuf::from(at);
+    for _ in 0..LINKS_FOLLOWED_MAX {
+        let resolved = match at.parent().zip(at.file_name()) {
+            Some((parent, name)) => parent.canonicalize().map(|parent| parent.join(name)),
+            None => at.canonicalize(),
+        };
+        at = resolved.unwrap_or(at);
+        if table.iter().any(|found| found.point == at) {
+            break;
+        }
+        let Ok(target) = fs::read_link(&at) else { break };
+        at.pop();
+        at.push(target);
+    }
+    at
+}
+
+fn is_bind(mount: &Mount) -> bool {
+    mount.options.iter().flat_map(|options| options.split(',')).any(|option| option == "bind" || option == "rbind")
 }
 
 /// Returns whether a line of a table is what `mount` asks for.
 pub(crate) fn is_from(found: &Mounted, mount: &Mount) -> bool {
-    if mount.options.iter().any(|option| option == "bind" || option == "rbind") {
+    if is_bind(mount) {
         let inode = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
         return inode(Path::new(&mount.device)).is_some_and(|wanted| inode(&found.point) == Some(wanted));
     }
@@ -153,8 +185,8 @@ fn device(name: &str) -> PathBuf {
 /// Returns the file behind a loop device.
 fn backing_file(source: &Path) -> Option<PathBuf> {
     let name = source.strip_prefix("/dev").ok()?.to_str().filter(|name| name.starts_with("loop"))?;
-    let file = fs::read_to_string(format!("/sys/block/{name}/loop/backing_file")).ok()?;
-    Some(PathBuf::from(file.trim_end_matches('\n')))
+    let file = fs::read(format!("/sys/block/{name}/loop/backing_file")).ok()?;
+    Some(OsString::from_vec(file.strip_suffix(b"\n")?.to_vec()).into())
 }
 
 /// Sees to it that what is unmounted here is also unmounted in the mount namespaces of servers that start later: they
@@ -176,6 +208,17 @@ pub(crate) fn let_unmounts_spread(table: &[Mounted], point: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(text: &str) -> Vec<Mounted> {
+        super::parse(text.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn paths_are_bytes_and_a_malformed_line_is_an_error() {
+        let table = super::parse(b"30 27 8:1 / /caf\xe9 rw - ext4 /dev/sda1 rw\n").unwrap();
+        assert_eq!(table[0].point.as_os_str().as_encoded_bytes(), b"/caf\xe9");
+        super::parse(b"30 27 8:1 / /x").unwrap_err();
+    }
 
     #[test]
     fn a_table_is_read_with_its_escapes_and_tags() {

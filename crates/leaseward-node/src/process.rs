@@ -24,7 +24,7 @@ pub(crate) struct ProcessId {
 impl ProcessId {
     /// Returns the identity of the process that has this number now.
     pub(crate) fn of(pid: u32) -> io::Result<Self> {
-        let text = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+        let text = stat(pid)?;
         let started = started(&text).ok_or_else(|| io::Error::other("/proc/<pid>/stat is not understood"))?;
         Ok(Self { pid, started })
     }
@@ -41,11 +41,34 @@ impl ProcessId {
         match Self::of(self.pid) {
             Ok(found) if found == self => Ok(Some(Pidfd(fd))),
             Ok(_) => Ok(None),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(None),
+            Err(error) if is_gone(&error) => Ok(None),
             Err(error) => Err(error),
         }
     }
+}
+
+/// Returns the IDs of all processes.
+pub(crate) fn processes() -> io::Result<Vec<u32>> {
+    let mut all = Vec::new();
+    for entry in std::fs::read_dir("/proc")? {
+        all.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u32>().ok()));
+    }
+    if all.is_empty() { Err(io::Error::other("/proc is not mounted")) } else { Ok(all) }
+}
+
+/// Reads `/proc/<pid>/stat`. The name of a process need not be UTF-8.
+pub(crate) fn stat(pid: u32) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat"))?).into_owned())
+}
+
+/// Returns whether a read in `/proc/<pid>` failed because the process no longer exists. Other errors prove nothing.
+pub(crate) fn is_gone(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH))
+}
+
+/// Returns whether a read in `/proc/<pid>` failed because `hidepid` hides another user's process.
+pub(crate) fn is_hidden(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::PermissionDenied && !rustix::process::geteuid().is_root()
 }
 
 /// Returns the 22nd field of `/proc/<pid>/stat`. The second one may hold anything, also spaces and brackets.

@@ -98,6 +98,7 @@ struct Call {
     step: HookStep,
     label: String,
     argv: Vec<String>,
+    success_codes: Option<Vec<u8>>,
     environment: BTreeMap<String, String>,
     directory: String,
     timeout: Duration,
@@ -215,7 +216,7 @@ impl Surroundings {
     /// Runs the hook of a step; returns whether there is one.
     async fn hook_if_any(&self, step: HookStep, until: Option<&Until>) -> Result<bool, Failure> {
         let Some(hook) = self.hook(step) else { return Ok(false) };
-        let mut argv = hook.command.clone();
+        let mut argv = hook.argv().to_vec();
         argv.push(step.name().to_owned());
         let label = argv.first().cloned().unwrap_or_default();
         let moves = matches!(step, HookStep::Mount | HookStep::Unmount);
@@ -224,7 +225,11 @@ impl Surroundings {
         let directory = self.spec.directory.clone().filter(|dir| !(moves && inside(dir)));
         let directory = directory.unwrap_or_else(|| "/".to_owned());
         let (timeout, environment) = (Duration::from_millis(hook.timeout_ms), self.environment(step, until));
-        self.run(Call { step, label, argv, environment, directory, timeout }, until).await?;
+        self.run(
+            Call { step, label, argv, environment, directory, timeout, success_codes: hook.success_codes() },
+            until,
+        )
+        .await?;
         Ok(true)
     }
 
@@ -235,15 +240,15 @@ impl Surroundings {
         environment.insert("PATH".to_owned(), DEFAULT_PATH.to_owned());
         let (label, directory) = (argv.join(" "), "/".to_owned());
         let timeout = Duration::from_millis(step.timeout_ms());
-        self.run(Call { step, label, argv, environment, directory, timeout }, until).await
+        self.run(Call { step, label, argv, environment, directory, timeout, success_codes: Some(vec![0]) }, until).await
     }
 
     async fn run(&self, call: Call, until: Option<&Until>) -> Result<(), Failure> {
         let _turn = self.turn.lock().await;
-        let Call { step, label, argv, environment, directory, timeout } = call;
+        let Call { step, label, argv, environment, directory, timeout, success_codes } = call;
         let (log, record) = (self.log.clone(), self.files.hook());
         let guard = Some(self.shim.clone());
-        let program = Program { step, label, argv, environment, directory, timeout, log, record, guard };
+        let program = Program { step, label, argv, environment, directory, timeout, log, record, guard, success_codes };
         program.run(until.cloned()).await.map_err(|failed| Failure::of(step, failed.outcome, failed.why))
     }
 
@@ -306,7 +311,7 @@ pub(crate) fn is_surrounded(spec: &ServerSpec) -> bool {
 /// Returns why what is asked for can never be had as it is written.
 pub(crate) fn check(spec: &ServerSpec) -> Result<(), String> {
     for (step, hook) in &spec.hooks {
-        if hook.command.first().is_none_or(String::is_empty) {
+        if hook.argv().first().is_none_or(String::is_empty) {
             return Err(format!("the command of its hook {} is empty", step.name()));
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! Must stay true: it is petted only while every server here whose time is over is dead and given up; so when the
 //! kernel itself cannot end one (a process in uninterruptible sleep, a mount that stays), the machine goes instead. It
-//! is put to sleep only when nothing is armed here. A device that was opened and is closed without a word goes on
-//! counting: a machine without an agent is reset, too.
+//! is put to sleep only when nothing is armed here. It earns F4 only if it keeps counting when the agent is
+//! killed ([`Watchdog::weakness`]).
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -22,12 +22,16 @@ const SLEEP: &[u8] = b"V";
 /// Anything else pets it.
 const PET: &[u8] = b"\0";
 
+/// `WDIOF_MAGICCLOSE`: the driver keeps counting after a close without [`SLEEP`].
+const MAGIC_CLOSE: u32 = 0x100;
+
 /// An open watchdog.
 #[derive(Debug)]
 pub struct Watchdog {
     device: File,
     path: PathBuf,
     timeout: Duration,
+    weakness: Option<&'static str>,
 }
 
 /// What can be known of a watchdog that is not opened.
@@ -71,21 +75,65 @@ pub fn look(path: &Path) -> io::Result<Seen> {
     Ok(Seen { is_device: true, timeout, identity: tells("identity").unwrap_or_default(), is_taken })
 }
 
+/// Returns whether a watchdog may be counting, so that opening it would delay a reset. An unknown state counts.
+#[must_use]
+pub fn may_be_counting(path: &Path) -> bool {
+    !path.is_file() && attribute(path, "state").as_deref() != Some("inactive")
+}
+
+/// Reads a sysfs attribute of exactly this device. `/dev/watchdog` has none: it may be IPMI's, which is not `watchdog0`.
+fn attribute(device: &Path, name: &str) -> Option<String> {
+    let number = std::fs::metadata(device).ok()?.rdev();
+    let (major, minor) = (nix::sys::stat::major(number), nix::sys::stat::minor(number));
+    Some(std::fs::read_to_string(format!("/sys/dev/char/{major}:{minor}/{name}")).ok()?.trim().to_owned())
+}
+
+fn driver_weakness(options: u32, nowayout: Option<&str>) -> Option<&'static str> {
+    (options & MAGIC_CLOSE == 0 && nowayout != Some("1"))
+        .then_some("its driver stops when the agent is killed: load it with nowayout=1, and use /dev/watchdogN")
+}
+
+/// Returns the timeout in force: the one that was set, or else the driver's own.
+fn effective_timeout(device: &mut File, mut seconds: c_int, was_counting: bool) -> io::Result<c_int> {
+    let set = kernel::set_watchdog_timeout(device, &mut seconds).map(|()| seconds);
+    if let Ok(seconds @ 1..) = set.or_else(|_| kernel::watchdog_timeout(device)) {
+        return Ok(seconds);
+    }
+    // Opening it armed it, and no agent is going to pet it.
+    if !was_counting {
+        device.write_all(SLEEP)?;
+    }
+    Err(io::Error::new(io::ErrorKind::InvalidInput, "its timeout can be neither set nor read"))
+}
+
 impl Watchdog {
-    /// Opens a watchdog and sets its time-out, in whole seconds, at least one. From here on it counts.
+    /// Opens a watchdog and sets its time-out, in whole seconds, at least one. From here on it counts. A driver that
+    /// refuses the timeout keeps its own.
     ///
     /// # Errors
-    /// Those of the device; [`io::ErrorKind::InvalidInput`] if it takes no time-out.
+    /// Those of the device; [`io::ErrorKind::InvalidInput`] if it is no watchdog, or its timeout is unknown.
     pub fn open(path: &Path, timeout: Duration) -> io::Result<Self> {
+        let was_counting = may_be_counting(path);
         let mut device = OpenOptions::new().append(true).open(path)?;
         let mut seconds = c_int::try_from(timeout.as_secs().max(1)).unwrap_or(c_int::MAX);
-        if device.metadata()?.file_type().is_char_device() {
-            kernel::set_watchdog_timeout(&device, &mut seconds)
-                .map_err(|errno| io::Error::new(io::ErrorKind::InvalidInput, errno))?;
+        let mut weakness = Some("it is not a device, so it resets nothing");
+        let kind = device.metadata()?.file_type();
+        if kind.is_char_device() || kind.is_block_device() {
+            let options = kernel::watchdog_options(&device).map_err(|errno| {
+                io::Error::new(io::ErrorKind::InvalidInput, format!("it is not a watchdog: {errno}"))
+            })?;
+            weakness = driver_weakness(options, attribute(path, "nowayout").as_deref());
+            seconds = effective_timeout(&mut device, seconds, was_counting)?;
         }
         device.write_all(PET)?;
         let timeout = Duration::from_secs(u64::try_from(seconds).unwrap_or(1));
-        Ok(Self { device, path: path.to_owned(), timeout })
+        Ok(Self { device, path: path.to_owned(), timeout, weakness })
+    }
+
+    /// Returns why it may fail to reset the machine, if so. It does not earn fence level F4 then.
+    #[must_use]
+    pub fn weakness(&self) -> Option<&'static str> {
+        self.weakness
     }
 
     /// Returns after how long without being petted it resets the machine, as the device said.
@@ -108,5 +156,31 @@ impl Watchdog {
     /// Puts it to sleep: the machine is not reset when nobody pets it any more.
     pub(crate) fn sleep(mut self) -> io::Result<()> {
         self.device.write_all(SLEEP)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn driver_must_keep_counting_after_a_close() {
+        assert!(driver_weakness(0x8080, Some("0")).is_some() && driver_weakness(0x8080, None).is_some());
+        assert_eq!((driver_weakness(0x8180, None), driver_weakness(0x8080, Some("1"))), (None, None));
+    }
+
+    #[test]
+    fn device_of_unknown_state_may_be_counting() {
+        assert!(may_be_counting(Path::new("/dev/null")));
+    }
+
+    #[test]
+    fn refused_timeout_disarms_only_a_watchdog_that_we_armed() {
+        for (was_counting, written) in [(false, SLEEP), (true, b"")] {
+            // A file refuses both requests.
+            let mut file = tempfile::NamedTempFile::new().unwrap();
+            effective_timeout(file.as_file_mut(), 5, was_counting).unwrap_err();
+            assert_eq!(std::fs::read(file.path()).unwrap(), written);
+        }
     }
 }

@@ -400,3 +400,66 @@ async fn an_agent_killed_at_any_time_leaves_its_successor_the_way_down() {
     let left: Vec<_> = std::fs::read_dir(stage.path().join("run")).unwrap().flatten().map(|f| f.file_name()).collect();
     assert!(!left.iter().any(|name| ["pay-0.around", "pay-0.hook"].contains(&name.to_str().unwrap())), "{left:?}");
 }
+
+/// Starts a server with a disk, has `keep` use the disk by other means, and stops the server. The stop must wait until
+/// the returned function has ended that use.
+async fn stop_waits_for<F: FnOnce()>(reason: &str, keep: impl FnOnce(&str, String) -> F) {
+    let _alone = alone_async().await;
+    if needs_root() {
+        return;
+    }
+    let stage = Stage::new(None);
+    let Some(disk) = Loop::new(&stage) else { return };
+    let ground = Ground::new(stage.path());
+    let (at, other) = (ground.at("data"), ground.at("other"));
+    std::fs::create_dir(&other).unwrap();
+    let mount = Mount { device: disk.0.clone(), at: at.clone(), fs_type: "ext4".into(), options: Vec::new() };
+    let (supervisor, _, mut events) = supervise(&stage).await;
+    supervisor.start(order(ServerSpec { mounts: vec![mount], ..sleeper(&at) })).await.unwrap();
+    words(&mut events, "ready").await;
+    let release = keep(&at, other);
+    let stop = tokio::spawn(async move { supervisor.stop(&pay(), TOKEN, StopMode::Force).await });
+    let (_, Happened::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else { panic!("not stuck") };
+    assert!(why.contains(reason) && !stop.is_finished(), "{why}");
+    release();
+    timeout(PATIENCE, stop).await.unwrap().unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn bind_mount_of_the_disk_keeps_the_server_stuck() {
+    stop_waits_for("ground/other", |at, other| {
+        run("mount", &["--bind", &format!("{at}/lost+found"), &other]);
+        move || drop(run("umount", &[&other]))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn lazily_unmounted_disk_keeps_the_server_stuck() {
+    stop_waits_for("is still in use", |at, _| {
+        let file = std::fs::File::create(format!("{at}/open")).unwrap();
+        run("umount", &["-l", at]);
+        move || drop(file)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn mount_point_behind_symbolic_links_is_mounted_and_unmounted() {
+    let _alone = alone_async().await;
+    if needs_root() {
+        return;
+    }
+    let stage = Stage::new(None);
+    let ground = Ground::new(stage.path());
+    std::os::unix::fs::symlink("second", ground.at("first")).unwrap();
+    std::os::unix::fs::symlink(ground.at("real"), ground.at("second")).unwrap();
+    let (supervisor, _, _events) = supervise(&stage).await;
+    // The first start creates the target.
+    for at in ["first", "first/"] {
+        supervisor.start(order(sleeper(&ground.at(at)))).await.unwrap();
+        assert_eq!(mounted(&ground.at("real")).len(), 1);
+        timeout(PATIENCE, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
+        assert_eq!(mounted(&ground.at("real")).len(), 0);
+    }
+}

@@ -77,9 +77,9 @@ fn nfs_is_mounted_from_the_first_that_answers_and_never_forced_off() {
     let (code, calls) = run("mount");
     assert_eq!((code, calls.len()), (0, 2));
     assert!(calls[1].starts_with("mount -t nfs -o vers=4.2,hard,timeo=50 nfs2:/export/pay "), "{calls:?}");
-    assert_eq!(run("unmount").0, 4);
+    assert_eq!(run("unmount").0, 0);
     is_there("nfs2:/export/pay");
-    assert_eq!((run("mount"), run("unmount").0), ((4, vec![]), 5));
+    assert_eq!((run("mount"), run("unmount").0), ((0, vec![]), 5));
     bench.fake("bin/umount", "");
     let (code, calls) = run("unmount");
     assert_eq!((code, calls), (0, vec![format!("umount {}", at.display())]));
@@ -155,11 +155,42 @@ fn an_ocf_agent_is_started_looked_at_and_stopped() {
     let (good, said) = ("size=1 GiB", |code, calls: &str| (code, calls.to_owned()));
     assert_eq!(run("test:Fake", "post_start", good), said(1, "monitor"));
     assert_eq!(run("test:Fake", "pre_start", good), said(0, "monitor start"));
-    assert_eq!(run("test:Fake", "pre_start", good), said(4, "monitor"), "started twice");
+    assert_eq!(run("test:Fake", "pre_start", good), said(0, "monitor"), "started twice");
     assert_eq!(run("test:Fake", "post_start", good), said(0, "monitor"));
     assert_eq!(run("test:Fake", "post_stop", good), said(0, "stop"));
-    assert_eq!(run("test:Fake", "post_stop", good), said(4, "stop"));
+    assert_eq!(run("test:Fake", "post_stop", good), said(0, "stop"));
     assert_eq!(run("test:Fake", "prepare", good), said(2, "validate-all"));
     assert_eq!(run("test:Fake", "pre_start", "size=2"), said(3, "monitor start"));
     assert_eq!(run("test:None", "pre_start", good).0, 2);
+}
+
+#[test]
+fn nfs_unmount_fails_unless_the_mount_table_shows_the_export_gone() {
+    let bench = Bench::new();
+    bench.fake("bin/umount", "exit 32");
+    let table = bench.path("mounts");
+    let variables = [("NFS_MOUNT_TABLE", table.to_str().unwrap()), ("LEASEWARD_MOUNTS", "/srv/pay/")];
+    let unmount = || bench.run("nfs-mount", &["/export/pay", "nfs1", "unmount"], &variables).0;
+    assert_eq!(unmount(), 1, "the table is unreadable");
+    std::fs::write(&table, "nfs1:/export/pay /srv/pay nfs4 rw 0 0\n").unwrap();
+    assert_eq!(unmount(), 5, "the mount point has a trailing slash");
+}
+
+#[test]
+fn control_script_reports_stopped_only_after_a_successful_check() {
+    let bench = Bench::new();
+    bench.fake("bin/ps", "exit 1");
+    let control = |arguments: &[&str]| {
+        let mut command = Command::new("sh");
+        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../../config/hooks/control")).args(arguments);
+        command.env("PATH", format!("{}:/usr/bin:/bin", bench.path("bin").display()));
+        let output = command.env("CONTROL_DIR", bench.dir.path()).output().unwrap();
+        output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
+    };
+    assert_eq!(control(&["status", "db"]).unwrap(), "STOPPED\n");
+    control(&["start", "db", "sleep", "30"]).unwrap();
+    assert_eq!(control(&["status", "db"]).unwrap(), "RUNNING\n");
+    control(&["kill", "db"]).unwrap();
+    std::fs::write(bench.path("db.pid"), "").unwrap();
+    assert_eq!(control(&["status", "db"]), None);
 }

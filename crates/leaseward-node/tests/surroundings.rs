@@ -347,3 +347,46 @@ async fn limits_are_enforced_or_the_server_is_not_started() {
     supervisor.start(order(spec)).await.unwrap();
     words(&mut events, "signal 9").await;
 }
+
+#[tokio::test]
+async fn only_listed_exit_codes_prove_a_fence() {
+    let dir = tempfile::tempdir().unwrap();
+    let cases: [(_, Option<&[u8]>, _); 5] =
+        [(4, None, true), (4, Some(&[0]), false), (0, Some(&[0]), true), (7, Some(&[7]), true), (0, Some(&[7]), false)];
+    for (exit, codes, proves) in cases {
+        let plain = hook(&format!("exit {exit}"), 5_000);
+        let fence = codes.map_or(plain.clone(), |codes| plain.with_success_codes(codes));
+        let outcome = leaseward_node::hook::run_fence(&pay(), &fence, Default::default(), dir.path()).await;
+        assert_eq!(outcome.is_ok(), proves, "exit {exit} with {codes:?}");
+    }
+}
+
+#[tokio::test]
+async fn unlisted_exit_code_of_a_stop_hook_keeps_the_server_stuck() {
+    let _alone = alone_async().await;
+    let stage = Stage::new(None);
+    let mut spec = shell("exec sleep 60");
+    spec.hooks.insert(HookStep::PostStop, hook("exit 4", 5_000).with_success_codes(&[0]));
+    let (supervisor, _, mut events) = supervise(&stage).await;
+    supervisor.start(order(spec)).await.unwrap();
+    words(&mut events, "ready").await;
+    tokio::spawn(async move { supervisor.stop(&pay(), TOKEN, StopMode::Force).await });
+    let (_, Happened::Stuck { why, .. }) = next(&mut events).await else { panic!("not stuck") };
+    assert!(why.contains("exit 4"), "{why}");
+}
+
+#[tokio::test]
+async fn unreadable_record_does_not_prove_that_a_server_is_gone() {
+    for record in ["db.around", "db.live"] {
+        let stage = Stage::new(None);
+        let config = support::node::config(&stage);
+        std::fs::create_dir_all(&config.run_dir).unwrap();
+        std::fs::write(config.run_dir.join("boot"), leaseward_node::boot_id().unwrap()).unwrap();
+        std::fs::write(config.run_dir.join(record), "{").unwrap();
+        // As a shim that does not respond holds it.
+        let lock = std::fs::File::create(config.run_dir.join("db.lock")).unwrap();
+        lock.lock().unwrap();
+        let Err(error) = leaseward_node::Supervisor::open(config).await else { panic!("{record} was ignored") };
+        assert!(error.to_string().contains(record), "{error}");
+    }
+}

@@ -6,6 +6,7 @@
 //! (`leaseward-failover`).
 
 mod spec;
+mod success_codes;
 
 use std::fmt;
 use std::net::SocketAddr;

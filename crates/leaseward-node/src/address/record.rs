@@ -77,6 +77,18 @@ impl Records {
         }
     }
 
+    /// Fails if the address is still recorded for this server, or its record cannot be read.
+    pub(super) fn check_absent(&self, ip: IpAddr, server: &ServerName) -> Result<(), AddressError> {
+        let path = self.path(ip);
+        let error = match files::read::<Record>(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Ok(record) if record.server != *server => return Ok(()),
+            Ok(_) => io::Error::other("it is still claimed"),
+            Err(error) => error,
+        };
+        Err(failed(format!("confirm the release of {ip} by {}", path.display()))(error))
+    }
+
     fn path(&self, ip: IpAddr) -> PathBuf {
         self.dir.join(format!("{ip}.{SUFFIX}"))
     }

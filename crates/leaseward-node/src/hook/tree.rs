@@ -17,7 +17,7 @@ use crate::cgroup;
 use crate::clock::BootInstant;
 use crate::files;
 use crate::limits::TREE_KILL_WAIT;
-use crate::process::ProcessId;
+use crate::process::{self, ProcessId, is_gone, is_hidden, processes};
 
 /// What is known of a program and all that it started.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ impl Tree {
             if let Some(cgroup) = &self.cgroup {
                 let _ = fs::write(cgroup.join("cgroup.kill"), "1");
             }
-            let living = self.living();
+            let living = self.living().map_err(|error| format!("may still run: cannot list its processes: {error}"))?;
             if living.is_empty() {
                 return Ok(());
             }
@@ -83,16 +83,20 @@ impl Tree {
     /// Returns whether its program may run: one that has ended may have left a daemon on purpose, and of one whose leader is not on
     /// record nobody knows.
     pub(super) fn may_run(&self) -> bool {
-        self.leader.is_none_or(|leader| leader.open().is_ok_and(|found| found.is_some_and(|fd| !fd.is_over())))
+        self.leader.is_none_or(|leader| leader.open().map_or(true, |found| found.is_some_and(|fd| !fd.is_over())))
     }
 
     /// Looks at every process.
-    fn living(&self) -> Vec<ProcessId> {
-        let in_cgroup: BTreeSet<u32> = self.cgroup.iter().flat_map(|path| cgroup::members(path)).collect();
+    fn living(&self) -> io::Result<Vec<ProcessId>> {
+        let in_cgroup = self.cgroup.as_deref().map(cgroup::members).transpose()?.unwrap_or_default();
         // Its number names a session as long as anybody is in it, and is not reused before.
-        let session = self.leader.filter(|leader| leader.open().is_ok_and(|found| found.is_some()));
+        let session = match self.leader {
+            Some(leader) => leader.open()?.map(|_| leader),
+            None => None,
+        };
         let mut found = BTreeSet::new();
-        let all: Vec<Seen> = processes().filter_map(|pid| Seen::look(pid).ok()).filter(|seen| !seen.zombie).collect();
+        let mut all = read_each(processes()?, Seen::look)?;
+        all.retain(|seen| !seen.zombie);
         // Parents before children, whatever their numbers: until nothing is added.
         loop {
             let before = found.len();
@@ -109,7 +113,7 @@ impl Tree {
                 break;
             }
         }
-        found.into_iter().filter_map(|pid| ProcessId::of(pid).ok()).collect()
+        read_each(found, ProcessId::of)
     }
 }
 
@@ -118,14 +122,22 @@ impl Tree {
 /// # Errors
 /// Who cannot be killed. The record stays.
 pub(crate) async fn end_left_over(record: PathBuf) -> Result<(), String> {
-    let Ok(tree) = files::read::<Tree>(&record) else { return Ok(()) };
+    let tree = match files::read::<Tree>(&record) {
+        Ok(tree) => tree,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(format!("may still run: cannot read {}: {error}", record.display())),
+    };
     if tree.may_run() {
         tree.clone().kill().await?;
     }
     tree.fell();
     for _ in 0..50 {
         // What was killed is being reaped.
-        if !tree.cgroup.as_ref().is_some_and(|path| path.exists() && cgroup::members(path).is_empty()) {
+        if !tree
+            .cgroup
+            .as_ref()
+            .is_some_and(|path| path.exists() && cgroup::members(path).is_ok_and(|all| all.is_empty()))
+        {
             break;
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -135,10 +147,12 @@ pub(crate) async fn end_left_over(record: PathBuf) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the numbers of all processes.
-pub(crate) fn processes() -> impl Iterator<Item = u32> {
-    let listed = fs::read_dir("/proc").into_iter().flatten();
-    listed.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+/// Reads something of each process that still exists.
+fn read_each<T>(pids: impl IntoIterator<Item = u32>, read: fn(u32) -> io::Result<T>) -> io::Result<Vec<T>> {
+    pids.into_iter()
+        .map(read)
+        .filter(|read| !read.as_ref().is_err_and(|error| is_gone(error) || is_hidden(error)))
+        .collect()
 }
 
 struct Seen {
@@ -150,11 +164,13 @@ struct Seen {
 
 impl Seen {
     fn look(pid: u32) -> io::Result<Self> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+        let stat = process::stat(pid)?;
         let rest = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
         let mut fields = rest.split_ascii_whitespace();
         let zombie = matches!(fields.next(), Some("Z" | "X"));
-        let mut number = || fields.next().and_then(|field| field.parse().ok()).ok_or(io::ErrorKind::InvalidData);
+        // The kernel shows -1 for the group and session of a process that is being reaped.
+        let parse = |field: &str| if field == "-1" { Some(0) } else { field.parse().ok() };
+        let mut number = || fields.next().and_then(parse).ok_or(io::ErrorKind::InvalidData);
         let (parent, _group, session) = (number()?, number()?, number()?);
         Ok(Self { pid, parent, session, zombie })
     }
@@ -163,4 +179,33 @@ impl Seen {
 fn is_marked(pid: u32, mark: &str) -> bool {
     let environ = fs::read(Path::new("/proc").join(pid.to_string()).join("environ")).unwrap_or_default();
     environ.split(|byte| *byte == 0).any(|line| line == mark.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn process_with_a_non_utf8_name_is_killed() {
+        let value = std::process::id().to_string();
+        let mut command = Command::new("sh");
+        command.args(["-c", r"printf 'caf\351' >/proc/self/comm; echo; read line"]).env("TREE_TEST", &value);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        Tree { leader: None, cgroup: None, mark: format!("TREE_TEST={value}") }.kill_now().unwrap();
+        assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGKILL));
+    }
+
+    #[tokio::test]
+    async fn unreadable_record_does_not_prove_that_a_hook_ended() {
+        let dir = tempfile::tempdir().unwrap();
+        let record = dir.path().join("db.hook");
+        assert_eq!(end_left_over(record.clone()).await, Ok(()));
+        fs::write(&record, "{").unwrap();
+        assert!(end_left_over(record).await.unwrap_err().contains("may still run"));
+    }
 }

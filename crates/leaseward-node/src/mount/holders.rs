@@ -1,24 +1,20 @@
 //! Who keeps a mount busy: a look at every process, for a person to read.
 //!
-//! Must stay true: nothing is decided by it but what is said; except that a mount which another mount namespace still
-//! has is not gone.
+//! Nothing is decided by it.
 
-use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use leaseward_state::server::Mount;
-
-use super::{Identity, Mounted, is_from, parse, table};
-use crate::hook::processes;
+use super::table;
 use crate::limits::HOLDERS_NAMED_MAX;
+use crate::process::processes;
 
 /// Returns who holds the mount at `point` busy, in words; empty if nobody was seen. Blocks for a look at every
 /// process.
 pub(crate) fn holders(point: &Path) -> String {
     let inside = |path: &Path| path.starts_with(point);
     let mut found = Vec::new();
-    for pid in processes() {
+    for pid in processes().unwrap_or_default() {
         let dir = Path::new("/proc").join(pid.to_string());
         let link = |name: &str| fs::read_link(dir.join(name)).is_ok_and(|target| inside(&target));
         let files = || {
@@ -45,30 +41,6 @@ pub(crate) fn holders(point: &Path) -> String {
     said.trim_start_matches("; ").to_owned()
 }
 
-/// Returns a process in whose mount namespace `mount` is still mounted at one of `points`, in words: what it asks for, or what
-/// was `seen` of it. Blocks for a look at every process.
-pub(crate) fn mounted_elsewhere(mount: &Mount, seen: Option<&Identity>, points: &[PathBuf]) -> Option<String> {
-    // What a bind mount shows is mounted in its own right.
-    if mount.options.iter().any(|option| option == "bind" || option == "rbind") {
-        return None;
-    }
-    let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
-    let mut looked = BTreeSet::from([namespace("self")?]);
-    for pid in processes() {
-        let Some(namespace) = namespace(&pid.to_string()) else { continue };
-        if !looked.insert(namespace) {
-            continue;
-        }
-        let Ok(text) = fs::read_to_string(format!("/proc/{pid}/mountinfo")) else { continue };
-        // Sources alone are alike in many containers.
-        let same = |found: &Mounted| seen.is_some_and(|seen| found.has_number_of(seen)) || is_from(found, mount);
-        if parse(&text).iter().any(|found| points.contains(&found.point) && same(found)) {
-            return Some(format!("still mounted in the mount namespace of process {pid} ({})", name(pid)));
-        }
-    }
-    None
-}
-
-fn name(pid: u32) -> String {
+pub(super) fn name(pid: u32) -> String {
     fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim().to_owned()
 }

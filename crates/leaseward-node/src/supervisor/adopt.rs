@@ -103,6 +103,15 @@ impl Owner {
                 return Ok(None);
             }
         }
+        if let (Err(_), Err(error)) = (&running, &read)
+            && error.kind() != io::ErrorKind::NotFound
+            && files.prove_unlocked().is_err()
+        {
+            return Err(unknown(
+                files.live(),
+                &format!("{error}; {server} may run until its deadline: start the agent after that"),
+            ));
+        }
         // After a boot nothing lives, and process ids mean others.
         let live = read.ok().filter(|live| live.order.boot_id == self.boot_id);
         let Some(live) = live else {
@@ -169,10 +178,10 @@ impl Owner {
     fn take_over_end(&mut self, files: &Files) -> Result<()> {
         files.forget_live();
         let ended = files::read::<ExitRecord>(&files.exit()).ok();
-        let stands = surroundings::record(files).unwrap_or_else(|why| {
-            error!(why, "nobody knows what stands around a server: look for its mounts and addresses by hand");
-            None
-        });
+        // Without the record, this agent would report the server as gone while its disk may still be mounted.
+        let stands = surroundings::record(files).map_err(|why| {
+            unknown(files.around(), &format!("{why}; release the server's mounts and addresses, then delete the file"))
+        })?;
         if let Some(stands) = stands {
             if stands.order.boot_id != self.boot_id {
                 // A boot leaves no mount, no address and no process.
@@ -236,6 +245,11 @@ fn forget_torn_records(run_dir: &Path, boot_id: &str) -> io::Result<()> {
     file.write_all(boot_id.as_bytes())?;
     file.sync_all()?;
     fs::rename(&new, &path)
+}
+
+/// Returns the error for a record without which the state of a server is unknown.
+fn unknown(record: std::path::PathBuf, why: &str) -> Error {
+    io_error("adopt the server of", record)(io::Error::other(why))
 }
 
 fn make_dir(path: &Path, mode: u32) -> Result<std::path::PathBuf> {

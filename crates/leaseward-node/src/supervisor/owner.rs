@@ -304,7 +304,7 @@ impl Owner {
             return Ok(Some(*seen));
         }
         let path = Files::of(&self.config.run_dir, server.as_str()).token();
-        if !path.exists() {
+        if !path.try_exists().map_err(io_error("read", &path))? {
             return Ok(None);
         }
         let seen = files::read(&path).map_err(io_error("read", &path))?;

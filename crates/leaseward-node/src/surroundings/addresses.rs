@@ -73,7 +73,8 @@ impl Surroundings {
         let unsure = |error: AddressError| {
             Failure::of(HookStep::AddressDel, HookOutcome::Transient, format!("{}: {error}", error.code()))
         };
-        self.addresses.release(&server).await.map_err(unsure)
+        self.addresses.release(&server).await.map_err(unsure)?;
+        self.addresses.check_released(&server, &self.spec.addresses).map_err(unsure)
     }
 
     fn server(&self) -> Option<ServerName> {

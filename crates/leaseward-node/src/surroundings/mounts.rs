@@ -15,7 +15,7 @@ use tracing::warn;
 use super::{Failure, Record, Surroundings, Until, transient};
 use crate::hook::HookOutcome;
 use crate::limits::MOUNTS_STACKED_MAX;
-use crate::mount::{Identity, Mounted, holders, is_from, let_unmounts_spread, mounted_elsewhere, place, table};
+use crate::mount::{Identity, Mounted, Progress, holders, is_from, let_unmounts_spread, place, prove_released, table};
 
 /// A mount that may stand. While its program runs, and after an agent that died meanwhile, it is not known as what.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -24,36 +24,45 @@ pub(super) struct Begun {
     at: String,
     /// Where the mount table had it, and as what. Both outlive the names that led there.
     seen: Option<(PathBuf, Identity)>,
+    /// The mount command succeeded, but the mount was not found at its path.
+    #[serde(default)]
+    misplaced: bool,
 }
 
 /// What is to be unmounted at one place, and how it is told from what others mounted there.
 struct Leaving<'a> {
     mount: &'a Mount,
     point: PathBuf,
-    seen: Option<&'a Identity>,
+    progress: Progress,
     /// Whatever stands there is ours.
     any: bool,
-    /// What stands there and is not known may be ours.
-    unsure: bool,
 }
 
 impl<'a> Leaving<'a> {
     /// `record` is what was noted of the server's mounts.
     fn of(mount: &'a Mount, record: &'a Record, any: bool) -> Self {
         let begun = record.mounts.as_ref().map(|all| all.iter().rfind(|begun| begun.at == mount.at));
-        let unsure = begun.is_none_or(|begun| begun.is_some_and(|begun| begun.seen.is_none()));
-        match begun.flatten().and_then(|begun| begun.seen.as_ref()) {
-            Some((point, seen)) => Self { mount, point: point.clone(), seen: Some(seen), any, unsure },
-            None => Self { mount, point: place(&mount.at), seen: None, any, unsure },
-        }
+        let (point, progress) = match begun {
+            Some(Some(Begun { seen: Some((point, seen)), .. })) => (point.clone(), Progress::Seen(seen.clone())),
+            Some(Some(Begun { misplaced: true, .. })) => (place(&mount.at), Progress::Misplaced),
+            Some(Some(_)) | None => (place(&mount.at), Progress::Started),
+            Some(None) => (place(&mount.at), Progress::NotStarted),
+        };
+        Self { mount, point, progress, any }
+    }
+
+    /// Returns whether an unknown file system at its path may be ours.
+    fn is_unsure(&self) -> bool {
+        matches!(self.progress, Progress::Started | Progress::Misplaced)
     }
 
     fn is_ours(&self, found: &Mounted) -> bool {
+        let seen = if let Progress::Seen(seen) = &self.progress { Some(seen) } else { None };
         let is_here = || {
             found.point == self.point
-                && (self.any || self.seen.is_some_and(|seen| found.may_be(seen)) || is_from(found, self.mount))
+                && (self.any || seen.is_some_and(|seen| found.may_be(seen)) || is_from(found, self.mount))
         };
-        self.seen.is_some_and(|seen| found.is_still(seen)) || is_here()
+        seen.is_some_and(|seen| found.is_still(seen)) || is_here()
     }
 }
 
@@ -86,7 +95,7 @@ impl Surroundings {
         let read = || table().map_err(|e| transient(format!("read the mount table: {e}")));
         let at = place(&mount.at);
         if !read()?.iter().any(|found| found.point == at) {
-            tokio::fs::create_dir_all(&mount.at).await.map_err(|e| transient(format!("make the directory: {e}")))?;
+            tokio::fs::create_dir_all(&at).await.map_err(|e| transient(format!("make the directory: {e}")))?;
         }
         // Its parents may have been made just now, and be links no more.
         let at = place(&mount.at);
@@ -103,6 +112,10 @@ impl Surroundings {
         if let Some(found) = read()?.iter().rfind(|found| found.point == at) {
             return self.note_mount(record, mount, Some(found));
         }
+        if let Some(begun) = record.mounts.as_mut().and_then(|all| all.last_mut()) {
+            begun.misplaced = true;
+        }
+        self.write(record).map_err(transient)?;
         Err(failed(HookOutcome::Unknown, format!("mounted, but {} is not in the mount table", at.display())))
     }
 
@@ -110,7 +123,7 @@ impl Surroundings {
         if let Some(mounts) = &mut record.mounts {
             mounts.retain(|begun| begun.at != mount.at);
             let seen = found.map(|found| (found.point.clone(), found.identity()));
-            mounts.push(Begun { at: mount.at.clone(), seen });
+            mounts.push(Begun { at: mount.at.clone(), seen, misplaced: false });
         }
         self.write(record).map_err(|why| transient(HookStep::Mount, format!("{}: {why}", mount.at)))
     }
@@ -120,16 +133,22 @@ impl Surroundings {
         let by_hook = self.hook_if_any(HookStep::Unmount, None).await?;
         // A hook that mounts may do so from any device.
         let any = by_hook || self.hook(HookStep::Mount).is_some();
+        let mut unmounted = Vec::new();
         for mount in self.spec.mounts.iter().rev() {
-            self.unmount(&Leaving::of(mount, record, any), by_hook).await?;
+            let leaving = Leaving::of(mount, record, any);
+            unmounted.push((self.unmount(&leaving, by_hook).await?, leaving));
+        }
+        // Only now, because several of the mounts may be of one disk.
+        for (points, Leaving { mount, point, progress, .. }) in unmounted {
+            let mount = mount.clone();
+            let proof = tokio::task::spawn_blocking(move || prove_released(&mount, &progress, &points)).await;
+            proof.unwrap_or_else(|error| Err(error.to_string())).map_err(|why| stuck_at(&point, why))?;
         }
         Ok(())
     }
 
-    async fn unmount(&self, leaving: &Leaving<'_>, by_hook: bool) -> Result<(), Failure> {
-        let stuck_at = |at: &Path, why: String| {
-            Failure::of(HookStep::Unmount, HookOutcome::NeedsFence, format!("{}: {why}", at.display()))
-        };
+    /// Returns the paths at which it was mounted.
+    async fn unmount(&self, leaving: &Leaving<'_>, by_hook: bool) -> Result<Vec<PathBuf>, Failure> {
         let stuck = |why: String| stuck_at(&leaving.point, why);
         let mut points = vec![leaving.point.clone()];
         let mut left = MOUNTS_STACKED_MAX;
@@ -137,7 +156,7 @@ impl Surroundings {
             let found = table().map_err(|e| stuck(format!("read the mount table: {e}")))?;
             let top_at = |at: &Path| found.iter().rfind(|found| found.point == at);
             let Some(mounted) = found.iter().rfind(|found| leaving.is_ours(found)) else {
-                let Some(top) = top_at(&leaving.point).filter(|_| leaving.unsure) else { break };
+                let Some(top) = top_at(&leaving.point).filter(|_| leaving.is_unsure()) else { break };
                 let why =
                     format!("{} is mounted there and may be {}; unmount it by hand", top.source, leaving.mount.device);
                 return Err(stuck(why));
@@ -161,14 +180,12 @@ impl Surroundings {
                 return Err(stuck(format!("{}; {}", failure.why, holders_of(at).await)));
             }
         }
-        let (mount, seen) = (leaving.mount.clone(), leaving.seen.cloned());
-        let elsewhere = tokio::task::spawn_blocking(move || mounted_elsewhere(&mount, seen.as_ref(), &points)).await;
-        match elsewhere {
-            Ok(None) => Ok(()),
-            Ok(Some(why)) => Err(stuck(why)),
-            Err(error) => Err(stuck(error.to_string())),
-        }
+        Ok(points)
     }
+}
+
+fn stuck_at(at: &Path, why: String) -> Failure {
+    Failure::of(HookStep::Unmount, HookOutcome::NeedsFence, format!("{}: {why}", at.display()))
 }
 
 async fn holders_of(point: &Path) -> String {

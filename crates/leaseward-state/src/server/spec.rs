@@ -239,7 +239,7 @@ impl HookStep {
 /// A program of the operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hook {
-    /// The program and its arguments.
+    /// The command line as it is stored: [`Hook::success_codes`], if any, and [`Hook::argv`].
     pub command: Vec<String>,
     /// It may take this long, in milliseconds; then its process tree is killed.
     pub timeout_ms: u64,
