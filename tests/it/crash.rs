@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use leaseward::client::Client;
 use leaseward::{Error, LeaseName, SetName};
+use leaseward_raft::net::wire::Ask;
 use leaseward_state::command::{Acquire, PublishSet};
-use leaseward_state::config::Digest;
+use leaseward_state::config::Manifest;
 use leaseward_state::propose::Committed;
 use leaseward_state::{Command, FencingToken, Reply, SessionId};
 use leaseward_tests::{Lab, PATIENCE, Plan, binary, eventually};
@@ -161,20 +162,18 @@ async fn publisher(mut writer: Writer, who: u64) -> BTreeMap<String, Published> 
             break;
         }
         let set = SetName::new(format!("crash-{who}-{}", i / VERSIONS)).expect("a name");
-        let mut digest = [who as u8; 32];
-        digest[..8].copy_from_slice(&i.to_be_bytes());
-        let manifest = Digest(digest);
+        let manifest = leaseward_sync::empty_tree();
         let publish = PublishSet { set: set.clone(), parent: None, manifest, files: 1, bytes: 1, delta: None };
         let command = Command::Publish { sets: vec![publish], author: "crash".into(), message: i.to_string() };
         let published = sets.entry(set.to_string()).or_default();
         match writer.write(command).await {
             Some(Reply::Versions(versions)) => {
-                let before = published.acknowledged.insert(versions[0].1, manifest.to_string());
+                let before = published.acknowledged.insert(versions[0].1, i.to_string());
                 assert_eq!(before, None, "two writes got the same version");
             }
             Some(other) => panic!("a strange answer: {other:?}"),
             None => {
-                published.unsure.insert(manifest.to_string());
+                published.unsure.insert(i.to_string());
             }
         }
     }
@@ -297,7 +296,11 @@ async fn check_set(lab: &Lab, set: &str, published: &Published) {
     let found: BTreeMap<u64, String> = versions
         .iter()
         .map(|version| {
-            let manifest = version["manifest"].as_str().expect("a name").to_owned();
+            // The versions of `publisher` are all empty, and differ in their messages.
+            let manifest = version[if version["author"] == "crash" { "message" } else { "manifest" }]
+                .as_str()
+                .expect("a name")
+                .to_owned();
             (version["version"].as_u64().expect("a number"), manifest)
         })
         .collect();
@@ -328,6 +331,11 @@ async fn no_acknowledged_write_is_lost() {
     let seed = number("LEASEWARD_SEED", 4_711);
     println!("crash test: seed {seed}, {kills} kills; LEASEWARD_CRASH_KILLS=150 for the slow run");
     let mut lab = Lab::start(Plan { log: "warn", ..Plan::default() }).await;
+    let empty =
+        Ask::PutBlobs(vec![(leaseward_sync::empty_tree(), leaseward_sync::manifest::encode(&Manifest::default()))]);
+    for voter in 0..3 {
+        lab.client_of(voter).ask(&empty, leaseward_tests::PATIENCE).await.expect("it is stored");
+    }
     let mut random = SmallRng::seed_from_u64(seed);
     let shared = Shared::default();
     let leases: Vec<_> = (0..3)

@@ -465,7 +465,8 @@ async fn hostile_names_are_refused_and_nothing_is_written_outside() {
         let set = format!("behind-{i}");
         let behind = PublishSet { set: name(&set), parent: None, manifest, files: 1, bytes: 7, delta: None };
         let command = Command::Publish { sets: vec![behind], author: "x".into(), message: what.into() };
-        client.write(command).await.expect("committed: the log knows only digests");
+        assert_eq!(client.write(command.clone()).await.expect_err(what).code(), "LW0804");
+        lab.commit_unvalidated(command).await;
         let members = async |lab: &Lab| {
             let list = lab.list_at(0, &format!("/v1/configs/{set}/members?consistency=linearizable")).await?;
             Some(list.first()?["phase"] == "rejected")

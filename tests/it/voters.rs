@@ -84,7 +84,7 @@ fn set_policy(lab: &Lab, pairs: &[&str]) {
 #[tokio::test]
 async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again() {
     let Some(mut story) = Story::unhurried(Plan { voters: 5, ..Plan::default() }).await else { return };
-    set_policy(&story.lab, &[SILENCE]);
+    set_policy(&story.lab, &[SILENCE, "voters_min=1"]);
     story.apply(&[], "");
     let server = story.next_life(0).await;
     let mut tokens = vec![commit(&story.lab, "lease-0").await];

@@ -6,7 +6,10 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use leaseward::client::Client;
+use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::transport::Transport;
+use leaseward_raft::net::wire::{Answer, Ask, Hello, Outcome, PROTOCOL, Purpose};
+use leaseward_state::{Request, RequestKey};
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -15,6 +18,30 @@ use tokio::time::{Instant, sleep};
 use crate::{Lab, PATIENCE};
 
 impl Lab {
+    /// Returns a client of one voter.
+    #[must_use]
+    pub fn client_of(&self, voter: usize) -> Client {
+        Client::new(vec![self.peer(voter).to_string()], Transport::PlainLoopback)
+    }
+
+    /// Commits a command as a follower of the baseline release forwards it: without validation.
+    ///
+    /// # Panics
+    /// If it is not committed.
+    pub async fn commit_unvalidated(&self, command: leaseward_state::Command) {
+        let hello =
+            Hello { protocol: PROTOCOL, cluster: None, node: Some(999), instance: 1, purpose: Purpose::Control };
+        let key = RequestKey { client: leaseward_raft::random::unique(), sequence: 1 };
+        let ask = Ask::Propose(Request { key: Some(key), named: false, command });
+        self.until_some("the leader commits it", async |lab| {
+            let leader = lab.peer(lab.leader().await).to_string();
+            let answer =
+                Connection::open(Transport::PlainLoopback, &leader, &hello).await.ok()?.call(&ask, PATIENCE).await;
+            matches!(answer, Ok(Answer::Proposed(Outcome::Committed { .. }))).then_some(())
+        })
+        .await;
+    }
+
     /// Returns a client of the framed protocol.
     #[must_use]
     pub fn client(&self) -> Client {

@@ -57,6 +57,8 @@ pub struct Plan {
     pub machine_settings: Vec<String>,
     /// More lines of every voter's settings, after its `[log]` section.
     pub voter_settings: &'static str,
+    /// The binary that the processes start with, if not the current one.
+    pub binary: Option<PathBuf>,
 }
 
 impl Default for Plan {
@@ -72,6 +74,7 @@ impl Default for Plan {
             relayed: false,
             machine_settings: Vec::new(),
             voter_settings: "",
+            binary: None,
         }
     }
 }
@@ -170,7 +173,7 @@ impl Lab {
             .build()
             .expect("a plain client");
         let mut lab = Self {
-            binary: binary(),
+            binary: plan.binary.clone().unwrap_or_else(binary),
             voters: Vec::new(),
             machines: Vec::new(),
             voter_data: Vec::new(),
@@ -294,6 +297,11 @@ impl Lab {
             .spawn()
             .expect("the binary starts");
         process.child = Some(child);
+    }
+
+    /// Sets the binary of the processes and commands that are started from now on.
+    pub fn set_binary(&mut self, binary: PathBuf) {
+        self.binary = binary;
     }
 
     /// Starts a voter.

@@ -30,7 +30,7 @@ pub(crate) fn chaos(words: &[String]) -> bool {
     if !cargo(&build, &[]) {
         return false;
     }
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), Into::into);
+    let target = crate::target();
     let mut chaos = Command::new(target.join(profile).join("leaseward-chaos"));
     chaos.args(passed);
     if let Some(commit) = from {

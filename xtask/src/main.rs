@@ -11,6 +11,7 @@ mod fuzz;
 mod previous;
 mod sim;
 mod tidy;
+mod upgrade;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -22,11 +23,12 @@ fn main() -> ExitCode {
         "check" => check(),
         "fix" => fix(),
         "chaos" => chaos::chaos(&std::env::args().skip(2).collect::<Vec<_>>()),
+        "upgrade" => upgrade::run(),
         "fuzz" => fuzz::run(&root(), std::env::args().skip(2)),
         "sim" => sim::run(&std::env::args().skip(2).collect::<Vec<_>>()),
         "tidy" => step("tidy", || report("tidy", &[tidy::problems(&root()), claims::problems(&root())].concat())),
         _ => {
-            eprintln!("cargo xtask check | fix | tidy | fuzz | sim | chaos");
+            eprintln!("cargo xtask check | fix | tidy | fuzz | sim | chaos | upgrade");
             return ExitCode::from(2);
         }
     };
@@ -37,6 +39,10 @@ fn root() -> PathBuf {
     // As it is now: what was built may have been built elsewhere, by a checkout that shared its target directory.
     let mine = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
     Path::new(&mine).parent().expect("xtask lies in the workspace").to_owned()
+}
+
+fn target() -> PathBuf {
+    std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), Into::into)
 }
 
 /// Everything that must hold. Quick and cheap steps first.

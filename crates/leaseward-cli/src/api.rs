@@ -326,7 +326,10 @@ fn items(page: &mut Value) -> Option<&mut Vec<Value>> {
 
 fn client(with: impl FnOnce(reqwest::ClientBuilder) -> reqwest::ClientBuilder) -> reqwest::Client {
     let builder = reqwest::Client::builder().connect_timeout(Duration::from_millis(800)).no_proxy();
-    with(builder).build().expect("a plain client can be made")
+    // Shorter than the timeout of the node, which could otherwise close a connection just as it is reused.
+    with(builder.pool_idle_timeout(leaseward_raft::limits::IDLE_TIMEOUT / 2))
+        .build()
+        .expect("a plain client can be made")
 }
 
 fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {

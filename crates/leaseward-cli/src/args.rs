@@ -369,13 +369,17 @@ pub(crate) enum LeaseCommand {
         #[arg(long)]
         wait: Option<String>,
     },
-    /// Renews a session.
+    /// Renews a lease or a session. Fails if the lease is lost, or the session has lost its last lease.
     #[command(
-        after_help = "Examples:\n  leaseward lease renew $(leaseward lease get batch/nightly -o field=.session)\n  leaseward lease renew $(leaseward lease acquire x -o field=.session)"
+        after_help = "Examples:\n  leaseward lease renew batch/nightly --token $(leaseward lease get batch/nightly -o field=.token)\n  leaseward lease renew $(leaseward lease acquire x -o field=.session)"
     )]
     Renew {
-        /// The session.
-        session: u64,
+        /// A lease's name with --token, or else a session's ID.
+        #[arg(value_name = "NAME|SESSION")]
+        target: String,
+        /// The fencing token under which the lease is held.
+        #[arg(long)]
+        token: Option<u64>,
     },
     /// Gives a lease back.
     #[command(
@@ -436,6 +440,26 @@ pub(crate) enum NodeCommand {
     Rm {
         /// The node's id or name.
         node: String,
+    },
+    /// Recovers from the loss of most voters: makes a new cluster generation from a stopped survivor's data directory.
+    ///
+    /// Stop every node of the old cluster first. Writes that the survivor did not receive are lost.
+    #[command(
+        after_help = "Examples:\n  leaseward node recover survivor --to recovered\n  leaseward node recover survivor --to recovered-too --wait 6s"
+    )]
+    Recover {
+        /// The survivor's `node.data`. It keeps its data.
+        #[arg(value_name = "DIR")]
+        from: PathBuf,
+        /// The data directory of the new generation's first voter. It must be empty.
+        #[arg(long, value_name = "DIR")]
+        to: PathBuf,
+        /// Waits at least this long for the old cluster's servers to stop, if the survivor may have missed a longer TTL or grace.
+        #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::duration::parse)]
+        wait: std::time::Duration,
+        /// The new generation. Needed if the cluster was restored or recovered from another directory before.
+        #[arg(long, value_name = "N")]
+        generation: Option<u16>,
     },
     /// Makes another voter the leader.
     #[command(after_help = "Examples:\n  leaseward node transfer-leader\n  leaseward node transfer-leader --to n2")]

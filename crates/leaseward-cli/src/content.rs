@@ -28,6 +28,10 @@ fn found<T>(read: Result<T, leaseward::Error>) -> Result<Option<T>, ContentError
     }
 }
 
+fn begun(backup: leaseward::Result<leaseward::backup::Backup>) -> Result<Backup, ContentError> {
+    backup.map(|backup| Backup { revision: backup.revision, pieces: backup.pieces }).map_err(|error| failed(&error))
+}
+
 impl Content for FromVoter {
     fn lacking(&self, digests: Vec<Digest>) -> Later<'_, Result<Vec<Digest>, ContentError>> {
         Box::pin(async move { Ok(self.0.lacking(&digests).await) })
@@ -58,10 +62,11 @@ impl Content for FromVoter {
     }
 
     fn backup(&self) -> Later<'_, Result<Backup, ContentError>> {
-        Box::pin(async move {
-            let backup = self.0.backup().await.map_err(|error| failed(&error))?;
-            Ok(Backup { revision: backup.revision, pieces: backup.pieces })
-        })
+        Box::pin(async move { begun(self.0.backup().await) })
+    }
+
+    fn stale_backup(&self) -> Later<'_, Result<Backup, ContentError>> {
+        Box::pin(async move { begun(self.0.stale_backup().await) })
     }
 
     fn ready(&self, base: Base, manifest: Digest) -> Later<'_, Result<Ready, ContentError>> {

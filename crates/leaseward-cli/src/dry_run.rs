@@ -4,7 +4,8 @@
 //! says itself what it would do or is refused here.
 
 use crate::args::{
-    BackupCommand, Command, ConfigCommand, ContextCommand, RemoteAgent, RemoteCommand, RemoteRun, TokenCommand,
+    BackupCommand, Command, ConfigCommand, ContextCommand, NodeCommand, RemoteAgent, RemoteCommand, RemoteRun,
+    TokenCommand,
 };
 use crate::commands::run::OWN_ERROR;
 use crate::diagnostic::Diagnostic;
@@ -29,6 +30,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         Command::Remote(RemoteCommand::Run(RemoteRun { check: false, .. })) => "remote run",
         Command::Remote(RemoteCommand::Agent(RemoteAgent { check: false, .. })) => "remote agent",
         Command::Backup(BackupCommand::Restore { .. }) => "backup restore",
+        Command::Node(NodeCommand::Recover { .. }) => "node recover",
         Command::Context(ContextCommand::Add { .. }) => "context add",
         Command::Context(ContextCommand::Use { .. }) => "context use",
         Command::Context(ContextCommand::Rm { .. }) => "context rm",

@@ -34,7 +34,7 @@ use clap::{CommandFactory, FromArgMatches};
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::args::{Arguments, BackupCommand, Command};
+use crate::args::{Arguments, BackupCommand, Command, NodeCommand};
 use crate::diagnostic::Diagnostic;
 use crate::printer::note;
 use crate::route::Route;
@@ -134,6 +134,11 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
         }
         Command::Backup(command) if !matches!(command, BackupCommand::Create { .. }) => {
             commands::backup::offline(&printer::Output::parse(&global.output)?, command).await.map(ok)
+        }
+        Command::Node(NodeCommand::Recover { from, to, wait, generation }) => {
+            commands::backup::recover(&printer::Output::parse(&global.output)?, &from, &to, wait, generation)
+                .await
+                .map(ok)
         }
         Command::Remote(remote) => commands::remote::run(remote).await.map(ok),
         Command::Run(run) => {

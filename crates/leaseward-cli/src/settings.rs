@@ -23,6 +23,7 @@ pub(crate) struct Settings {
     pub(crate) timing: TimingSettings,
     pub(crate) machine: Machine,
     pub(crate) tls: Tls,
+    pub(crate) access: Access,
     pub(crate) log: Log,
     pub(crate) storage: Storage,
 }
@@ -187,6 +188,14 @@ pub(crate) struct Tls {
     pub(crate) plain: bool,
 }
 
+/// Who may send requests without an access token.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Access {
+    /// Whether every local user may do what root may. Default: only with `tls.plain`, or in a cluster older than level 16.
+    pub(crate) trust_local_users: Option<bool>,
+}
+
 /// What is said.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -259,6 +268,7 @@ impl Settings {
             ("timing", self.timing != other.timing),
             ("machine", self.machine != other.machine),
             ("tls", self.tls != other.tls),
+            ("access", self.access != other.access),
             ("log", self.log != other.log),
             ("storage", self.storage != other.storage),
         ];
@@ -322,6 +332,10 @@ impl Settings {
         if let Some(address) = self.cluster.join.iter().find(is_elsewhere).filter(|_| !self.tls.plain) {
             let why = format!("{address} is another machine, and connections are not encrypted");
             return bad("tls.plain", why, "set it to true on a network that you trust");
+        }
+        if self.tls.plain && self.access.trust_local_users == Some(false) {
+            let why = "tls.plain trusts every client on the network, local users included".to_owned();
+            return bad("access.trust_local_users", why, "remove one of the two settings");
         }
         if self.cluster.replace && self.cluster.join.is_empty() {
             let why = "it would begin a cluster of its own".to_owned();

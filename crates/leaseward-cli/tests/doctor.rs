@@ -204,7 +204,7 @@ fn a_watchdog_is_looked_at_and_never_measured() {
         {
             let table = text(&stage.run(&line).stdout);
             let dog = table.lines().find(|line| line.starts_with("watchdog")).expect("a line").to_owned();
-            assert!(dog.contains("ok") && dog.contains("not measured") && dog.contains("no device"), "{table}");
+            assert!(dog.contains("warn") && dog.contains("not measured") && dog.contains("no device"), "{table}");
         }
         assert_eq!(fs::read(&file).expect("there"), b"", "it was petted");
         let output = stage.run("doctor --watchdog /dev/null -o json");

@@ -34,6 +34,10 @@ const BEFORE: &[(&str, &str)] = &[
     ("leaseward node promote", "leaseward node demote n3"),
     ("leaseward backup verify", "leaseward backup create app.lwb --force"),
     ("leaseward backup restore", "leaseward backup create app.lwb --force"),
+    (
+        "leaseward node recover",
+        "test -d survivor || { leaseward backup create app.lwb --force && leaseward backup restore app.lwb --to survivor; }",
+    ),
     ("leaseward context use", "leaseward context add prod 127.0.0.1:1"),
     ("leaseward context rm", "leaseward context add prod 127.0.0.1:1"),
 ];

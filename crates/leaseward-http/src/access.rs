@@ -4,6 +4,8 @@
 //! the description of the API; what a request commits is asked once more by its commands (`Api::commit`), whatever route
 //! it came by; who signs is who asked; a stream ends with the right to it. Left out on purpose: passwords, and encryption: a token travels as the connection does.
 
+mod host;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +19,8 @@ use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
-use leaseward_state::access::{Access, AccessToken, Need};
+use leaseward_raft::net::origin::Origin;
+use leaseward_state::access::{Access, AccessToken, Need, Role};
 use leaseward_state::config::Digest;
 use leaseward_state::config::rollout::Pin;
 use leaseward_state::lease::Lease;
@@ -37,6 +40,8 @@ pub(crate) struct Local;
 pub(crate) struct Caller {
     name: String,
     token: Arc<AccessToken>,
+    /// Of an unprivileged user without a token.
+    origin: Option<Arc<Origin>>,
 }
 
 /// Returns a token as its bearer has it.
@@ -62,11 +67,18 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
     {
         return fault.into_response();
     }
-    let state = match known(&api, request.method(), &need).await {
+    // A stale backup is for when no leader is left to ask.
+    let is_stale_backup = request.uri().path() == "/v1/backup"
+        && request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == "consistency=stale"));
+    let needs_leader = !request.method().is_safe() || need == Need::Administer && !is_stale_backup;
+    let state = match known(&api, needs_leader, is_stale_backup).await {
         Ok(state) => state,
         Err(fault) => return fault.into_response(),
     };
     if !state.access().is_on() {
+        if let Err(fault) = check_tokenless(&api, &mut request, &need) {
+            return fault.into_response();
+        }
         return while_allowed(&api, None, next.run(request).await);
     }
     let now = UnixMillis(leaseward_raft::clock::wall_millis());
@@ -83,6 +95,28 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
             response
         }
     }
+}
+
+/// Without tokens, a user other than root and the agent's own may only read and hold leases.
+fn check_tokenless(api: &Api, request: &mut Request, need: &Need) -> Result<(), Fault> {
+    let Some(origin) = request.extensions().get::<Arc<Origin>>().cloned() else { return Ok(()) };
+    if origin.is_loopback() {
+        host::check(api, request.headers())?;
+    }
+    if *need == Need::Look || api.replica.trusts_local_users() || origin.is_privileged() {
+        return Ok(());
+    }
+    let token = AccessToken {
+        hash: Digest([0; 32]),
+        roles: vec![Role::Holder(String::new())],
+        until: None,
+        by: String::new(),
+        made: UnixMillis(0),
+    };
+    let caller = Caller { name: String::new(), token: Arc::new(token), origin: Some(origin) };
+    caller.may(need)?;
+    request.extensions_mut().insert(caller);
+    Ok(())
 }
 
 /// Ends an answer that goes on and on once who asked for it may no more: his token is gone or over, or whoever asks needs one now.
@@ -146,14 +180,19 @@ fn of_no_other_page(headers: &HeaderMap) -> Result<(), Fault> {
 /// Returns the state that says who may do what. A node that began a moment ago may not have heard of any token: before it lets
 /// anybody change anything, or see what only administrators do, it hears, once, what everybody knows. For those who look it tries
 /// to: without a quorum they see what this node knows.
-async fn known(api: &Api, method: &Method, need: &Need) -> Result<Arc<Clustered>, Fault> {
+async fn known(api: &Api, needs_leader: bool, reads_log: bool) -> Result<Arc<Clustered>, Fault> {
     let here = api.here();
     if here.access().is_on() || api.shared.has_caught_up() {
         return Ok(here);
     }
-    let now = if method.is_safe() && *need != Need::Administer {
+    let now = if !needs_leader {
         match timeout(HEAR_WITHIN, api.read_now()).await {
             Ok(Ok(now)) => now,
+            // Its response would include entries that are not applied yet, so the tokens in those count.
+            _ if reads_log => {
+                let state = api.replica.state_at_end_of_log().await;
+                return state.map(Arc::new).map_err(|error| problem::with_code(error.code(), error.to_string()).into());
+            }
             Ok(Err(_)) | Err(_) => return Ok(here),
         }
     } else {
@@ -180,7 +219,7 @@ fn need(method: &Method, path: &str) -> Option<Need> {
         (false, "cluster") if name != "transfer-leader" => Need::Administer,
         (false, "blobs") => Need::PublishSome,
         // Which leases and sets is known when their commands are.
-        (false, "sessions" | "leases" | "leases:renew" | "transaction") => Need::HoldSome,
+        (false, "sessions" | "leases" | "leases:renew" | "leases:keepalive" | "transaction") => Need::HoldSome,
         (false, "configs") => match (SetName::new(name), verb) {
             (Ok(set), Some("publish" | "rollback" | "changes" | "adopt" | "rollout" | "sync")) => Need::Publish(set),
             _ => Need::Operate,
@@ -244,7 +283,7 @@ fn bearer(state: &Clustered, headers: &HeaderMap, now: UnixMillis) -> Result<Cal
     if found.is_over(now) {
         return Err(unknown(&format!("the token {name} is over")));
     }
-    Ok(Caller { name: name.to_string(), token: Arc::new(found.clone()) })
+    Ok(Caller { name: name.to_string(), token: Arc::new(found.clone()), origin: None })
 }
 
 impl Caller {
@@ -260,6 +299,9 @@ impl Caller {
     fn may(&self, need: &Need) -> Result<(), Fault> {
         if self.token.may(need) {
             return Ok(());
+        }
+        if let Some(origin) = &self.origin {
+            return Err(problem::of(Code::MayNot, origin.refusal()).into());
         }
         let roles: Vec<String> = self.token.roles.iter().map(ToString::to_string).collect();
         let what = match need {

@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 
 use axum::Router;
 use axum::body::Bytes;
-use axum::serve::ListenerExt as _;
 use leaseward_failover::foresee::foresee;
 use leaseward_raft::{Later, Replica};
 use leaseward_state::command::Condition;
@@ -18,7 +17,6 @@ use leaseward_state::propose::Propose;
 use leaseward_state::record::Answer;
 use leaseward_state::{Command, MachineName, Refusal, Reply, Request, Revision, SessionId, SetName, State};
 use leaseward_sync::Spelled;
-use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::{Duration, Instant};
 
@@ -85,6 +83,14 @@ pub trait Content: Send + Sync + 'static {
     fn backup(&self) -> Later<'_, Result<Backup, ContentError>> {
         let why = "this node keeps no content".to_owned();
         Box::pin(async move { Err(ContentError { code: "LW0107".to_owned(), why }) })
+    }
+
+    /// As [`Content::backup`]; without a leader, of what this node knows.
+    ///
+    /// # Errors
+    /// [`ContentError`] if this node cannot read its log.
+    fn stale_backup(&self) -> Later<'_, Result<Backup, ContentError>> {
+        self.backup()
     }
 }
 
@@ -202,6 +208,9 @@ impl Api {
 
     /// Returns the state of this node, unless it is older than asked for.
     pub(crate) fn read_here(&self, fresh: &Fresh) -> Result<Arc<State>, Fault> {
+        if let Some(why) = self.replica.divergence() {
+            return Err(problem::with_code("LW0603", why).into());
+        }
         // The clock first: the state may only be newer than we say.
         let as_of = self.state_as_of();
         fresh.allows(as_of)?;
@@ -326,6 +335,8 @@ fn unwrapped(refusal: &Refusal, wrapped: bool) -> &Refusal {
 }
 
 /// Returns every route and the console, with the headers that every answer carries, for those who may ask.
+///
+/// A router does not know its connections. Only [`crate::serve`] checks the local user and the `Host` header.
 pub fn router(api: Api) -> Router {
     let (router, document) = crate::openapi::routes().split_for_parts();
     let document = Arc::new(crate::openapi::finish(document));
@@ -338,17 +349,6 @@ pub fn router(api: Api) -> Router {
         .layer(axum::middleware::from_fn_with_state(api.clone(), crate::access::check))
         .layer(axum::middleware::from_fn_with_state(api.clone(), crate::answer::finish))
         .with_state(api)
-}
-
-/// Serves the API until the future is dropped.
-///
-/// # Errors
-/// Those of the listener; none in practice, as failed connections are skipped.
-pub async fn serve(listener: TcpListener, api: Api) -> std::io::Result<()> {
-    // Otherwise the last piece of an answer waits until the one before is acknowledged, which a client puts off for 40 ms.
-    let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
-    // Made ready once: a router that is served as it is builds its tables anew for each connection, and keeps them.
-    axum::serve(listener, router(api).into_make_service()).await
 }
 
 impl std::fmt::Debug for Api {

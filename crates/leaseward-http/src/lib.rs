@@ -10,6 +10,7 @@
 //! `console.rs` serves the pages in `console/`.
 
 pub mod access;
+mod advice;
 mod answer;
 mod api;
 mod ask;
@@ -26,12 +27,15 @@ mod operation;
 mod page;
 pub mod problem;
 mod routes;
+mod server;
 pub mod suggest;
 mod view;
 
-pub use api::{Api, Backup, Base, Content, ContentError, Ready, router, serve};
+pub use advice::{fence_hook_warning, open_access_warning};
+pub use api::{Api, Backup, Base, Content, ContentError, Ready, router};
 pub use ask::can_be_tried;
 pub use describe::describe;
 pub use local::serve_local;
 pub use openapi::document;
+pub use server::serve;
 pub use view::{Remaining, lease, machine, phase, server, session};

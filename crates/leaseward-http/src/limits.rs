@@ -92,3 +92,6 @@ pub const KEY_BYTES_MAX: usize = 256;
 
 /// Lines of a server's output, unless the client asks for fewer or more.
 pub const LINES_USUAL: u32 = 200;
+
+/// Connections to the API; fewer if the limit on open files is low. Each stream of events takes one.
+pub const CONNECTIONS_MAX: usize = 16_384;

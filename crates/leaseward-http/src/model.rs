@@ -35,8 +35,8 @@ pub use event::{Compacted, EventList, EventRecord, Snapshot};
 pub use explain::{Explanation, Fact, Hint};
 pub use history::{History, Incident, Phase, Predicted, Prediction};
 pub use lease::{
-    AcquireLease, HeldLease, Lease, LeaseList, LeaseState, OpenSession, Renew, RenewOne, Renewed, RenewedOne, Revoke,
-    Session, SessionList, SessionOwner, Waiter,
+    AcquireLease, HeldLease, KeepAlive, Lease, LeaseList, LeaseState, OpenSession, Renew, RenewOne, Renewed,
+    RenewedOne, Revoke, Session, SessionList, SessionOwner, Waiter,
 };
 pub use machine::{ConfirmDead, Cordon, CordonShown, Machine, MachineList};
 pub use operation::{Operation, OperationList, OperationPhase, OperationStep, OperationWait};

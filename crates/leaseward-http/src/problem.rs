@@ -134,7 +134,12 @@ fn page(code: &str) -> Page {
         "LW0409" => (412, "exists already", false, "choose another name, or replace it with If-Match"),
         "LW0412" => (412, "version is stale", false, "look at what changed, then try again with the current version"),
         "LW0413" => (409, "not possible now", false, "do first what the detail says"),
-        "LW0501" => (503, "no leader", true, "try again; if it stays so: leaseward status"),
+        "LW0501" => (
+            503,
+            "no leader",
+            true,
+            "try again, or see leaseward status; if most voters are lost for good: leaseward node recover",
+        ),
         "LW0502" => (504, "outcome unknown", true, "send it again with the same Idempotency-Key, or look first"),
         "LW0503" => (503, "overloaded", true, "try again after Retry-After"),
         "LW0505" => (503, "older than asked for", true, "ask another node, or allow more with `max_staleness`"),
@@ -254,7 +259,7 @@ mod tests {
               "code": "LW0501",
               "retryable": true,
               "retry_after_ms": 1000,
-              "do": "try again; if it stays so: leaseward status"
+              "do": "try again, or see leaseward status; if most voters are lost for good: leaseward node recover"
             }"#]]
         .assert_eq(&serde_json::to_string_pretty(&problem).unwrap());
     }

@@ -76,6 +76,12 @@ impl Shared {
     /// Asks the peers what they remember. Returns false if this node must take no part. Meanwhile it may be given up by whoever wanted it.
     /// `join`: where it asks who its peers are, if its disk does not say.
     pub(crate) async fn recall(node: &Weak<Self>, opened: &Opened, join: &[String]) -> bool {
+        if let Some(this) = node.upgrade()
+            && let Some(why) = this.divergence()
+        {
+            this.quarantine(why);
+            return false;
+        }
         if broken(Rule::Recall) {
             return true;
         }
@@ -198,7 +204,7 @@ impl Shared {
 
     /// Returns why this node is kept out of its cluster, if it is.
     pub(crate) fn quarantined(&self) -> Option<String> {
-        self.quarantined.lock().expect("no holder of this lock panics").clone()
+        self.divergence().or_else(|| self.quarantined.lock().expect("no holder of this lock panics").clone())
     }
 }
 

@@ -7,6 +7,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use leaseward_state::SetName;
+use leaseward_state::command::PublishSet;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 
@@ -59,4 +60,13 @@ pub trait Blobs: Send + Sync + 'static {
 
     /// Returns what makes the manifest `next` and its chunks out of `base`, if that is known or soon made.
     fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> Later<'a, Option<SharedBytes>>;
+}
+
+/// Validates config versions before they are proposed.
+pub trait PublishCheck: Send + Sync + 'static {
+    /// Returns once the content of the version is valid and will be durable on a quorum. May correct `publish`.
+    ///
+    /// # Errors
+    /// A stable code and a reason.
+    fn check<'a>(&'a self, publish: &'a mut PublishSet) -> Later<'a, Result<(), (String, String)>>;
 }

@@ -118,6 +118,9 @@ impl Shared {
     /// Proposes as the leader, once. An answer that does not come is unknown.
     pub(crate) async fn propose_here(&self, request: Request) -> Result<Committed, NotCommitted> {
         let Some(core) = self.core.get() else { return Err(NotCommitted::NoLeader) };
+        if self.divergence().is_some() {
+            return Err(NotCommitted::NoLeader);
+        }
         if self.disk_full.load(Ordering::Relaxed) {
             return Err(NotCommitted::Overloaded("LW0605: the leader's disk is nearly full".into()));
         }
@@ -167,6 +170,10 @@ impl Shared {
         if request.command.is_internal() {
             return Err(NotCommitted::Overloaded("LW0206: only a leader proposes this, for itself".into()));
         }
+        // A forwarded request was checked by the node that received it.
+        if may_forward {
+            self.check_publications(&mut request).await?;
+        }
         if request.key.is_none() {
             request.key = Some(self.new_key());
         }
@@ -215,6 +222,23 @@ impl Shared {
         }
     }
 
+    async fn check_publications(&self, request: &mut Request) -> Result<(), NotCommitted> {
+        let Some(check) = self.publish_check.get() else { return Ok(()) };
+        let key = request.key;
+        for publish in request.command.publications_mut() {
+            let Err((code, why)) = check.upgrade().ok_or(NotCommitted::NoLeader)?.check(publish).await else {
+                continue;
+            };
+            return match code.as_str() {
+                // A retry gets the stored reply, and is not applied again.
+                _ if key.is_some_and(|key| self.published().borrow().state.answer(key).is_some()) => Ok(()),
+                "LW0501" => Err(NotCommitted::NoLeader),
+                _ => Err(NotCommitted::Overloaded(format!("{code}: {why}"))),
+            };
+        }
+        Ok(())
+    }
+
     async fn propose_there(&self, id: NodeId, info: &NodeInfo, request: Request) -> Result<Committed, NotCommitted> {
         let ask = Ask::Propose(request);
         match self.links.call(id, &info.peer_address, Purpose::Control, &ask, ATTEMPT).await {
@@ -256,7 +280,7 @@ impl Shared {
     }
 
     pub(crate) async fn renew(&self, renewals: Vec<Renewal>, may_forward: bool) -> Option<Vec<Renewed>> {
-        let core = self.core.get()?;
+        let core = self.core.get().filter(|_| self.divergence().is_none())?;
         let asked = async {
             let mut waited = false;
             loop {

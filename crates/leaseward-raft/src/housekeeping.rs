@@ -44,7 +44,7 @@ pub(crate) async fn run(weak: Weak<Shared>) {
     loop {
         ticks.tick().await;
         let Some(shared) = weak.upgrade() else { return };
-        let Some(core) = shared.core.get() else { return };
+        let Some(core) = shared.core.get().filter(|_| !shared.is_halted()) else { return };
         shared.look_at_disk();
         let is_stuck = shared.disk_full.load(Ordering::Relaxed) && core.reign.borrow().is_some();
         let is_time = |(at, task): &(Instant, JoinHandle<()>)| task.is_finished() && at.elapsed() > STEPS_ASIDE_EACH;

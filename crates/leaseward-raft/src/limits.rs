@@ -238,3 +238,18 @@ pub const PRINTED_BYTES_MAX: usize = 256 << 10;
 
 /// With fewer free inodes a disk counts as full: segments, snapshots and packs of content are new files.
 pub const FREE_INODES_MIN: u64 = 16;
+
+/// How often a node compares the digest of its state with those of the voters.
+pub(crate) const COMPARE_DIGESTS_EACH: Duration = Duration::from_secs(1);
+
+/// Entries whose digests are kept, 16 bytes each: several comparisons' worth at the highest rate of commits.
+pub(crate) const DIGESTS_KEPT: usize = 32_768;
+
+/// Comparisons that must find a difference and no majority before a node suspends service. One slow voter is not enough.
+pub(crate) const DISPUTES_MAX: u32 = 5;
+
+/// A connection is closed after this long without a request in progress or a byte of a response.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// At the connection limit, a connection that sent a request this recently is closed only after those that never did.
+pub(crate) const RECENTLY_USED: Duration = Duration::from_secs(1);

@@ -25,9 +25,10 @@ use tokio::time::Instant;
 use crate::codec;
 use crate::last_word::LastWord;
 use crate::limits::{APPEND_BYTES_MAX, ENTRY_CACHE_BYTES};
+use crate::rules::{Rule, broken};
 use crate::stored::{Entry, LogPosition, Vote};
 use crate::types::{NodeId, TypeConfig};
-use crate::wal::{Place, Record, RecordKind, Recovered, Writer};
+use crate::wal::{Place, Record, RecordKind, Recovered, Writer, read_entry};
 
 type Failure = StorageError<NodeId>;
 type RaftEntry = openraft::Entry<TypeConfig>;
@@ -227,6 +228,26 @@ impl LogStore {
         log.purge(position.into()).await
     }
 
+    /// Returns the first of a leader's log positions that contradicts an entry which is committed or `applied` here.
+    pub(crate) fn contradiction(
+        &self,
+        applied: Option<LogPosition>,
+        theirs: impl Iterator<Item = LogPosition>,
+    ) -> Option<LogPosition> {
+        let index = self.lock();
+        let committed = index.committed.max(applied)?;
+        theirs.take_while(|at| at.index <= committed.index).find(|at| match index.slots.get(&at.index) {
+            Some(slot) => slot.position != *at,
+            // Ours was purged, but terms never decrease along a log.
+            None => *at > committed,
+        })
+    }
+
+    /// Returns every entry from this index on, committed or not.
+    pub(crate) fn entries_from(&self, first: u64) -> Result<Vec<RaftEntry>, Failure> {
+        self.read((Bound::Included(first), Bound::Unbounded), usize::MAX)
+    }
+
     fn lock(&self) -> MutexGuard<'_, Index> {
         self.index.lock().expect("no holder of this lock panics")
     }
@@ -267,9 +288,11 @@ impl LogStore {
                     .writer
                     .file(place.segment)
                     .ok_or_else(|| read_failed(io::Error::other(format!("segment {} is gone", place.segment))))?;
-                let mut bytes = vec![0; place.length as usize];
-                file.read_at(&mut bytes, place.offset).map_err(read_failed)?;
-                Arc::new(bytes)
+                let bytes = read_entry(&*file, place.offset, place.length as usize);
+                let named = |error: io::Error| {
+                    io::Error::new(error.kind(), format!("{error}, in log segment {}", place.segment))
+                };
+                Arc::new(bytes.map_err(named).map_err(read_failed)?)
             }
             (None, None) => return Err(read_failed(io::Error::other("an entry has neither bytes nor a place"))),
         };
@@ -415,6 +438,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate(&mut self, log_id: LogId<NodeId>) -> Result<(), Failure> {
         {
             let mut index = self.lock();
+            // `divergence.rs` stops the node before this. openraft itself checks only in debug builds.
+            if index.committed.is_some_and(|committed| log_id.index <= committed.index) && !broken(Rule::Committed) {
+                let error = io::Error::other(format!("LW0617: refused to truncate committed entry {}", log_id.index));
+                return Err(failure(ErrorSubject::Logs, ErrorVerb::Delete, &error));
+            }
             let removed = index.slots.split_off(&log_id.index);
             index.removed(&removed);
         }

@@ -20,11 +20,12 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, error, info, warn};
 
 use crate::background;
+use crate::digest::{DigestHistory, StateDigest};
 use crate::limits::{STORE_BACKLOG_RECORDS_MAX, STORE_BATCH_RECORDS, STORE_GATHERS_FOR};
 use crate::snapshot::{SnapshotFile, Snapshots};
 use crate::store::{AppliedTo, Change, StateStore};
 use crate::stored::{LogPosition, StoredMembership};
-use crate::types::{Answers, NodeId, NodeInfo, TypeConfig};
+use crate::types::{Answers, Batch, NodeId, NodeInfo, TypeConfig};
 
 type Failure = StorageError<NodeId>;
 type RaftEntry = openraft::Entry<TypeConfig>;
@@ -46,6 +47,8 @@ pub struct Machine {
     applied: AppliedTo,
     began: Option<(Term, Revision)>,
     publish: watch::Sender<Published>,
+    digest: StateDigest,
+    digests: DigestHistory,
     keep: Sender<Keep>,
     snapshots: Snapshots,
     current: Option<(SnapshotMeta<NodeId, NodeInfo>, SnapshotFile)>,
@@ -70,7 +73,20 @@ impl Machine {
             watch::channel(Published { state: Arc::new(state.clone()), applied: applied.clone(), began: None });
         let (keep, keeper) = start_keeper(store);
         let current = current.map(|(applied, file)| (meta(&applied), file));
-        (Self { state, applied, began: None, publish, keep, snapshots, current }, published, keeper)
+        let (digest, digests) = (StateDigest::of(&state), DigestHistory::default());
+        let machine = Self { state, applied, began: None, publish, digest, digests, keep, snapshots, current };
+        machine.record_digest();
+        (machine, published, keeper)
+    }
+
+    pub(crate) fn digests(&self) -> DigestHistory {
+        self.digests.clone()
+    }
+
+    fn record_digest(&self) {
+        if let Some(position) = self.applied.position {
+            self.digests.push(position, &self.digest);
+        }
     }
 
     /// Has the whole state kept instead of what the store holds. Until that is done a start begins with the snapshot.
@@ -89,7 +105,7 @@ impl Machine {
             self.began = Some((Term(position.term), self.state.revision()));
         }
         self.applied.position = Some(position);
-        match entry.payload {
+        let answers = match entry.payload {
             EntryPayload::Blank => Answers::default(),
             EntryPayload::Membership(membership) => {
                 self.applied.membership = StoredMembership { at: Some(position), membership: (&membership).into() };
@@ -97,26 +113,34 @@ impl Machine {
                 Answers::default()
             }
             EntryPayload::Normal(batch) => {
-                let mut replies = Vec::with_capacity(batch.requests.len());
-                for request in batch.requests {
-                    let revision = self.state.revision().next();
-                    let (term, at, elapsed) = (Term(position.term), batch.at, batch.elapsed);
-                    let entry = Entry { revision, term, at, elapsed, request };
-                    let applied = self.state.apply(&entry);
-                    for event in &applied.events {
-                        debug!(%revision, ?event, "applied");
-                    }
-                    replies.push((applied.revision, applied.reply));
-                }
+                let before = self.state.clone();
+                let answers = apply_batch(&mut self.state, Term(position.term), batch);
                 let touched = self.state.take_touched();
+                self.digest.update(&before, &self.state, &touched);
                 changes.extend(touched.into_iter().map(|key| {
                     let record = self.state.record(&key);
                     (key, record)
                 }));
-                Answers { replies }
+                answers
             }
-        }
+        };
+        self.record_digest();
+        answers
     }
+}
+
+/// Applies the requests of one log entry.
+pub(crate) fn apply_batch(state: &mut State, term: Term, batch: Batch) -> Answers {
+    let mut replies = Vec::with_capacity(batch.requests.len());
+    for request in batch.requests {
+        let revision = state.revision().next();
+        let applied = state.apply(&Entry { revision, term, at: batch.at, elapsed: batch.elapsed, request });
+        for event in &applied.events {
+            debug!(%revision, ?event, "applied");
+        }
+        replies.push((applied.revision, applied.reply));
+    }
+    Answers { replies }
 }
 
 fn meta(applied: &AppliedTo) -> SnapshotMeta<NodeId, NodeInfo> {
@@ -303,6 +327,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.state = state;
         self.applied = head.applied;
         self.began = None;
+        self.digest = StateDigest::of(&self.state);
+        self.record_digest();
         self.current = Some((meta.clone(), file));
         self.publish();
         self.keep_whole();

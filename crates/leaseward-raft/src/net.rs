@@ -10,7 +10,9 @@ mod heard;
 mod inbox;
 pub mod links;
 pub mod listener;
+pub mod origin;
 mod outbox;
+pub mod slots;
 pub mod transport;
 pub mod wire;
 

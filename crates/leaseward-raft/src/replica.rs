@@ -21,10 +21,12 @@ use tracing::{info, warn};
 
 use crate::autopilot;
 use crate::background;
-use crate::blobs::Blobs;
+use crate::blobs::{Blobs, PublishCheck};
 use crate::clock::{GrantClock, KernelClock};
 use crate::cluster_time::ClusterTime;
 use crate::confirm::{Confirmer, Rounds};
+use crate::digest::DigestHistory;
+use crate::divergence::{self, Divergence};
 use crate::election::{self, Elections, Heard};
 use crate::freshness::Freshness;
 use crate::housekeeping;
@@ -142,6 +144,13 @@ pub(crate) struct Shared {
     pub(crate) content_complete: std::sync::atomic::AtomicU64,
     pub(crate) core: OnceLock<Core>,
     pub(crate) quarantined: Mutex<Option<String>>,
+    pub(crate) divergence: watch::Sender<Option<Divergence>>,
+    pub(crate) digests: DigestHistory,
+    /// The same log as the core's, for when the core does not run.
+    pub(crate) log: LogStore,
+    /// The operator's choice, if there is one.
+    pub(crate) trusts_local_users: OnceLock<bool>,
+    pub(crate) publish_check: OnceLock<Weak<dyn PublishCheck>>,
     pub(crate) disk_full: AtomicBool,
     pub(crate) bulk_heard: Mutex<BTreeMap<NodeId, BytesHeard>>,
     pub(crate) sequence: std::sync::atomic::AtomicU64,
@@ -231,6 +240,11 @@ impl Replica {
             content_complete: std::sync::atomic::AtomicU64::new(0),
             core: OnceLock::new(),
             quarantined: Mutex::new(None),
+            divergence: watch::Sender::new(Divergence::recorded(data.path())),
+            digests: opened.machine.digests(),
+            log: opened.log.clone(),
+            trusts_local_users: OnceLock::new(),
+            publish_check: OnceLock::new(),
             disk_full: AtomicBool::new(false),
             bulk_heard: Mutex::default(),
             sequence: std::sync::atomic::AtomicU64::new(1),
@@ -264,6 +278,11 @@ impl Replica {
     /// Gives the node the blobs that it serves. Only the first call counts.
     pub fn serve_blobs(&self, blobs: Arc<dyn Blobs>) {
         self.shared.blobs.set(blobs).ok();
+    }
+
+    /// Has every publication that enters the cluster at this node checked before it is proposed. Only the first call counts.
+    pub fn check_publications(&self, check: Weak<dyn PublishCheck>) {
+        self.shared.publish_check.set(check).ok();
     }
 
     /// Says that the content of every config version up to this revision is in the store of this node: it may vote.
@@ -425,10 +444,10 @@ impl Replica {
             self.shared.memory.as_leader(&core.raft);
             core.raft.shutdown().await.ok();
         }
-        let (log, shared) = (core.map(|core| core.log.clone()), Arc::clone(&self.shared));
+        let shared = Arc::clone(&self.shared);
         let close = move || {
             shared.memory.close();
-            log.inspect(|log| log.writer().close());
+            shared.log.writer().close();
             let keeper = shared.keeper.lock().expect("no holder of this lock panics").take();
             if let Some(keeper) = keeper {
                 keeper.join().ok();
@@ -530,9 +549,10 @@ impl Shared {
             self.spawn(Self::begins(Arc::downgrade(&self), reign.clone()));
         }
         self.spawn(reign::follow(raft.clone(), reign_sender));
-        self.spawn(elections.clone().run());
-        self.spawn(autopilot::run(Arc::downgrade(&self)));
-        self.spawn(removal::run(Arc::downgrade(&self)));
+        self.spawn_until_halted(elections.clone().run());
+        self.spawn_until_halted(autopilot::run(Arc::downgrade(&self)));
+        self.spawn_until_halted(removal::run(Arc::downgrade(&self)));
+        self.spawn(divergence::run(Arc::downgrade(&self)));
         self.spawn(housekeeping::watchdog(raft.clone(), self.settings.fatal.clone()));
         let core =
             Core { raft, log, confirmer, batcher, sessions, reign, elections, changing: tokio::sync::Mutex::new(()) };

@@ -53,6 +53,12 @@ pub enum Rule {
     HeldBack,
     /// An upgrade is finished only once every node can read what comes with it.
     Upgrade,
+    /// A log entry is verified whenever it is read from disk.
+    Checksum,
+    /// A node stops rather than replace a committed entry.
+    Committed,
+    /// Nodes compare digests of their states.
+    Digest,
 }
 
 /// Returns whether a test has switched this rule off.

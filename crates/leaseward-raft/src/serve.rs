@@ -24,6 +24,7 @@ use crate::limits::SNAPSHOT_PIECE_BYTES;
 use crate::machine::Published;
 use crate::net::BytesHeard;
 use crate::net::listener::Serve;
+use crate::net::origin::Origin;
 use crate::net::wire::{
     Answer, Appended, Ask, Hello, MachineView, Outcome, PROTOCOL, Purpose, SetOrder, SetView, VersionOrder, Welcome,
 };
@@ -112,6 +113,10 @@ impl Serve for Server {
         shared.answer(&from, ask).await
     }
 
+    fn forbids(&self, origin: &Origin, hello: &Hello, ask: Option<&Ask>) -> Option<String> {
+        self.0.upgrade()?.forbids(origin, hello, ask)
+    }
+
     fn hears(&self, hello: &Hello) -> bool {
         match (self.0.upgrade(), hello.node) {
             (Some(shared), Some(node)) => shared.memory.hear(node, hello.instance, Instant::now()),
@@ -194,7 +199,9 @@ impl Shared {
             other => match (self.core.get(), self.quarantined()) {
                 (Some(core), None) => self.answer_with_core(core, from, other).await,
                 // A node that was removed may be taken in again, by peers.
-                (Some(core), _) if from.node.is_some() => self.answer_with_core(core, from, other).await,
+                (Some(core), _) if from.node.is_some() && !self.is_halted() => {
+                    self.answer_with_core(core, from, other).await
+                }
                 (_, Some(why)) => failed("LW0603", why),
                 (None, None) => failed("LW0501", "this node does not take part yet"),
             },
@@ -231,6 +238,7 @@ impl Shared {
             Ask::SnapshotEnd { vote, transfer, last, membership } => {
                 self.snapshot_end(core, vote, &transfer, last, membership).await
             }
+            Ask::Digest(index) => Answer::Digest(self.digests.at(index)),
             Ask::TakeOver { term } => take_over(self, core, term).await,
             Ask::Propose(request) => {
                 if request.command.is_internal() {
@@ -321,6 +329,10 @@ impl Shared {
         if entries.iter().any(|entry| (entry.position.term, entry.position.node) > (vote.term, vote.node)) {
             return failed("LW0607", "these entries are those of a later leader");
         }
+        let positions: Vec<_> = previous.into_iter().chain(entries.iter().map(|entry| entry.position)).collect();
+        if let Err(halted) = self.check_leaders_log(core, &vote, positions.into_iter()).await {
+            return halted;
+        }
         let heard = Instant::now();
         let request = AppendEntriesRequest {
             vote: vote.into(),
@@ -393,6 +405,9 @@ impl Shared {
     ) -> Answer {
         if !is_plain(transfer) {
             return failed("LW0701", "a strange name for a transfer");
+        }
+        if let Err(halted) = self.check_leaders_log(core, &vote, last.into_iter()).await {
+            return halted;
         }
         let path = self.snapshots.incoming(transfer);
         let (snapshots, whole) = (self.snapshots.clone(), path.clone());

@@ -245,6 +245,7 @@ fn key_bytes(key: &RecordKey) -> Vec<u8> {
             out.extend_from_slice(&session.0.to_be_bytes());
         }
         RecordKey::Access => text(13, &[]),
+        RecordKey::InitialLevel => text(15, &[]),
         RecordKey::Forgotten(name) => text(14, &[name.as_str()]),
         RecordKey::Ledger(revision, part) => {
             text(10, &[]);

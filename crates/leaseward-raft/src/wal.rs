@@ -9,6 +9,7 @@ mod format;
 mod segments;
 mod writer;
 
+pub(crate) use format::read_entry;
 pub use format::{Record, RecordKind};
 pub use segments::{Place, Recovered, Wal, WalError, WalIdentity};
 pub use writer::{Writer, WriterStats};

@@ -8,6 +8,7 @@ mod config;
 pub mod feature;
 mod heir;
 mod lease;
+mod lost_content;
 mod machine;
 mod policy;
 mod program;

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 use crate::name::MachineName;
 use crate::token::UnixMillis;
 
+/// [`Policy::voters_min`] of a new cluster. [`Policy::default`] has 1: the value of older clusters that never stored a policy.
+pub const VOTERS_MIN_DEFAULT: u32 = 3;
+
 /// A time in which nobody is to be moved or restarted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {

@@ -59,6 +59,8 @@ pub enum RecordKey {
     Access,
     /// A config set that was removed.
     Forgotten(SetName),
+    /// The feature level at which the cluster was created.
+    InitialLevel,
 }
 
 /// A record. Grows at the end only: it is stored by position.
@@ -94,6 +96,8 @@ pub enum Record {
     SyncUnder(Arc<MemberSync>, Arc<SaidUnder>),
     /// A config set that was removed.
     Forgotten(ForgottenSet),
+    /// The feature level at which the cluster was created.
+    InitialLevel(u32),
 }
 
 /// The numbers of the whole state.
@@ -215,6 +219,7 @@ impl State {
             RecordKey::Program(session) => Record::Program(self.programs.get(session)?.clone()),
             RecordKey::Access => self.access.is_on().then(|| Record::Access(self.access.clone()))?,
             RecordKey::Forgotten(name) => Record::Forgotten(*self.forgotten.get(name)?),
+            RecordKey::InitialLevel => Record::InitialLevel(self.initial_level?),
         })
     }
 
@@ -234,10 +239,15 @@ impl State {
             .chain(self.syncs.keys().map(|(set, machine)| RecordKey::Sync(set.clone(), machine.clone())))
             .chain(self.answers.keys().copied().map(RecordKey::Answer))
             .chain(self.ledger.keys().map(|(revision, part)| RecordKey::Ledger(*revision, *part)))
-            .chain((self.policy.version > 0).then_some(RecordKey::Policy))
+            .chain(self.stores_policy().then_some(RecordKey::Policy))
             .chain(self.programs.keys().copied().map(RecordKey::Program))
             .chain(self.access.is_on().then_some(RecordKey::Access))
             .chain(self.forgotten.keys().cloned().map(RecordKey::Forgotten))
+            .chain(self.initial_level.map(|_| RecordKey::InitialLevel))
+    }
+
+    fn stores_policy(&self) -> bool {
+        self.policy.version > 0 || self.has_safe_defaults()
     }
 
     /// Returns all records with their names, in the order of [`State::keys`].
@@ -328,6 +338,7 @@ impl State {
                 (RecordKey::Forgotten(name), Record::Forgotten(set)) => {
                     state.forgotten.insert(name, set);
                 }
+                (RecordKey::InitialLevel, Record::InitialLevel(level)) => state.initial_level = Some(level),
                 (key, _) => return Err(NotWhole(format!("{key:?} holds a record of another kind"))),
             }
         }

@@ -82,6 +82,13 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
+    /// The prefix of the `boot_id` of a machine whose boot ID could not be read.
+    pub const UNKNOWN_BOOT: &str = "unknown:";
+
+    pub(crate) fn knows_boot(&self) -> bool {
+        !self.boot_id.is_empty() && !self.boot_id.starts_with(Self::UNKNOWN_BOOT)
+    }
+
     /// Returns whether this run comes after another one in the same boot and remembers it: it knows where to look for what that
     /// one left. Two agents that have the same machine's name by mistake remember nothing of each other.
     #[must_use]

@@ -136,6 +136,8 @@ pub struct State {
     pub(crate) elapsed: ClusterMillis,
     pub(crate) generation: Generation,
     pub(crate) feature_level: u32,
+    /// The feature level at which the cluster was created. Not recorded below level 16.
+    pub(crate) initial_level: Option<u32>,
     pub(crate) compacted: Revision,
     pub(crate) machines: OrdMap<MachineName, Arc<Machine>>,
     pub(crate) sessions: OrdMap<SessionId, Arc<Session>>,
@@ -239,6 +241,12 @@ impl State {
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.feature_level
+    }
+
+    /// Returns whether the cluster was created at [`crate::apply::feature::SAFE_DEFAULTS`] or above.
+    #[must_use]
+    pub fn has_safe_defaults(&self) -> bool {
+        self.initial_level.is_some()
     }
 
     /// Returns the newest revision whose events are no longer all kept; 0 if all are.

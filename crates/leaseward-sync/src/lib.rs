@@ -28,6 +28,7 @@ pub mod patterns;
 mod place;
 mod program;
 mod progress;
+pub mod publication;
 mod render;
 pub mod rollout;
 pub mod secret;

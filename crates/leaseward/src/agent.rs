@@ -144,11 +144,11 @@ fn failed(code: &str, why: String) -> Error {
 
 /// Opens the machine's watchdog. One that counts already is left alone while something of an expired server is here: to open it
 /// pets it, and the machine is to be reset. Returns after how many milliseconds without an agent that pets it the
-/// machine is reset: the kernel pets it once more when its last agent dies.
-async fn guard(supervisor: &Supervisor, path: &Path, timeout: Duration) -> Result<u64> {
+/// machine is reset: the kernel pets it once more when its last agent dies. `None` if it cannot be relied on.
+async fn guard(supervisor: &Supervisor, path: &Path, timeout: Duration) -> Result<Option<u64>> {
     let closed = |error: leaseward_node::Error| failed(error.code(), error.to_string());
     let mut said = false;
-    let counts = || leaseward_node::watchdog::look(path).is_ok_and(|seen| seen.is_taken);
+    let counts = || leaseward_node::watchdog::may_be_counting(path);
     while let Some(server) = supervisor.overdue().await.map_err(closed)?
         && counts()
     {
@@ -159,9 +159,13 @@ async fn guard(supervisor: &Supervisor, path: &Path, timeout: Duration) -> Resul
     }
     let watchdog = Watchdog::open(path, timeout)
         .map_err(|error| failed("LW0343", format!("the watchdog {}: {error}", path.display())))?;
+    let weakness = watchdog.weakness();
+    if let Some(why) = weakness {
+        warn!(watchdog = %path.display(), why, "LW0343: this watchdog does not earn fence level F4");
+    }
     let resets_within = watchdog.timeout() * 2;
     supervisor.guard(watchdog).await.map_err(closed)?;
-    Ok(u64::try_from(resets_within.as_millis()).unwrap_or(u64::MAX))
+    Ok(weakness.is_none().then(|| u64::try_from(resets_within.as_millis()).unwrap_or(u64::MAX)))
 }
 
 /// Returns the level with what an operator set up beside the shims.
@@ -216,7 +220,7 @@ impl Agent {
             Supervisor::open(node).await.map_err(|error| failed(error.code(), error.to_string()))?;
         let watchdog_ms = match &config.watchdog {
             None => None,
-            Some((path, timeout)) => Some(guard(&supervisor, path, *timeout).await?),
+            Some((path, timeout)) => guard(&supervisor, path, *timeout).await?,
         };
         let run_mark = resume::mark(&config.run_dir).map_err(|error| failed("LW0600", error.to_string()))?;
         let (real_time, network_fence) = (config.real_time, config.network_fence);

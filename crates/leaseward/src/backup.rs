@@ -5,18 +5,22 @@
 //! (`leaseward-raft/life.rs`, `leaseward-state/apply/anew.rs`).
 //! Left out on purpose: the servers' own data, keys of encrypted sets, settings of machines, and when backups are made.
 //!
-//! `format.rs` is the file, `create.rs` writes it, `check.rs` reads it, `restore.rs` makes a data directory of it, and
+//! `format.rs` is the file, `write.rs` writes it for a running node (`create.rs`) or a stopped one (`recover.rs`),
+//! `check.rs` reads it, `restore.rs` makes a data directory of it, and
 //! `marks.rs` tells the next restore of that.
 
 mod check;
 mod create;
 mod format;
 mod marks;
+mod recover;
 mod restore;
+mod write;
 
-pub use check::{Contents, verify};
+pub use check::{Contents, inspect, verify};
 pub use create::Backup;
 pub use format::{BackupError, Head};
+pub use recover::{Recovered, recover};
 pub use restore::{Restored, restore};
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! it is made of: the entry with the version's delta, and the blobs of the version that it builds on. So what is
 //! published goes into its entry, or is put on a quorum first, and the proof is asked for again before the commit.
 //!
+//! `publication.rs` enforces that for every entry point.
 //! `ready.rs` prepares a commit, `quorum.rs` gives voters what is too large for it, `forward.rs` begins with that early, `held.rs` knows what may
 //! build on deltas alone, `deltas.rs` gives members what changed, `catch_up.rs` makes what was committed and forgets what nothing names,
 //! `arrivals.rs` has them wait for each other, within bounds, rather than bring the same blob, `room.rs` keeps a full disk from fetching in vain,
@@ -17,6 +18,7 @@ mod forward;
 mod held;
 mod patience;
 mod promises;
+mod publication;
 mod quorum;
 mod ready;
 mod recent;
@@ -46,8 +48,10 @@ use self::forward::Backlogs;
 use self::held::Held;
 use self::patience::Patience;
 use self::promises::Promises;
+use self::publication::Prepared;
 use self::quorum::Givings;
 pub use self::ready::Ready;
+pub(crate) use self::ready::make as apply_delta;
 use self::recent::Recent;
 use self::room::Room;
 use crate::error::{Error, Result};
@@ -209,6 +213,7 @@ pub struct QuorumContent {
     asked: Arc<Notify>,
     recent: Arc<Recent>,
     held: Arc<Held>,
+    prepared: Arc<Prepared>,
     room: Arc<Room>,
     patience: Arc<Patience>,
     backlogs: Arc<Backlogs>,
@@ -236,6 +241,7 @@ impl QuorumContent {
             asked: Arc::default(),
             recent: Arc::default(),
             held: Arc::default(),
+            prepared: Arc::default(),
             room: Arc::default(),
             patience: Arc::default(),
             backlogs: Arc::default(),

@@ -97,6 +97,11 @@ impl Keeper {
         self.standing.clone()
     }
 
+    /// Returns a handle that stops the renewals.
+    pub(crate) fn abort_handle(&self) -> tokio::task::AbortHandle {
+        self.task.abort_handle()
+    }
+
     /// Renews at once instead of at the next turn. Cancel safe.
     pub fn renew_now(&self) {
         self.now.notify_one();

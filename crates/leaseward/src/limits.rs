@@ -214,3 +214,12 @@ pub const ROOM_MORE_BYTES: u64 = 256 << 10;
 
 /// A report that nobody took is sent again after this: some refuse at once.
 pub(crate) const REPORTED_AGAIN_AFTER: Duration = Duration::from_millis(250);
+
+/// How long a prepared config version may be proposed without being validated again. Content is kept for longer.
+pub(crate) const PREPARED_FOR: Duration = Duration::from_secs(10);
+
+/// Prepared versions that are remembered, each with its delta. Older ones are validated again.
+pub(crate) const PREPARED_MAX: usize = 64;
+
+/// How long a stale backup waits for a leader before it uses this node's log.
+pub(crate) const BACKUP_LEADER_WITHIN: Duration = Duration::from_secs(1);

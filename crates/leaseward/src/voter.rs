@@ -24,7 +24,7 @@ use crate::{adopt, fence_hook, rollouts};
 /// A voter of a cluster.
 pub struct Voter {
     replica: Replica,
-    content: QuorumContent,
+    content: Arc<QuorumContent>,
     /// Ends with the voter.
     _tasks: JoinSet<()>,
 }
@@ -55,11 +55,13 @@ impl Voter {
             why: format!("{}: {error}", fences.display()),
         })?;
         let content = QuorumContent::new(replica.clone(), store).keeping(content_kept);
+        let shared = Arc::new(content.clone());
+        replica.check_publications(Arc::<QuorumContent>::downgrade(&shared));
         replica.serve_blobs(Arc::new(content.local()));
         let mut tasks = JoinSet::new();
         tasks.spawn(content.clone().catch_up());
-        tasks.spawn(run_master(replica.clone(), content.clone(), fences));
-        Ok(Self { replica, content, _tasks: tasks })
+        tasks.spawn(run_master(replica.clone(), content, fences));
+        Ok(Self { replica, content: shared, _tasks: tasks })
     }
 
     /// Returns the replica.

@@ -2,6 +2,7 @@
 
 mod aimed;
 mod disks;
+mod divergence;
 mod voters;
 
 use std::time::Duration;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use leaseward::client::Client;
 use leaseward::{LeaseName, MachineName, ServerName, SetName};
 use leaseward_raft::Replica;
+use leaseward_raft::disk::Disk;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{Answer, Ask, Outcome};
 use leaseward_raft::simulation::SimDisk;
@@ -389,7 +390,8 @@ impl Stage {
                 }
                 self.crash(id, lost == Some(Lost::Power));
                 // It may end because its disk has no room, or fails; for no other reason, and least of all without one.
-                let is_disks = ["LW0600", "LW0605"].iter().any(|code| why.contains(code));
+                let is_disks = ["LW0600", "LW0605"].iter().any(|code| why.contains(code))
+                    || why.contains("LW0604") && self.rolled_back.contains(&id);
                 if why != AT_NETWORK && lost.is_none() && !is_disks {
                     self.judge.violated(now, &format!("{} ends by itself, or cannot start: {why}", host.name()));
                 }
@@ -552,6 +554,19 @@ impl Stage {
         host.put_disk(disk, store);
         self.rolled_back.push(id);
         self.world.say(&format!("the disk of {} is one of before", host.name()));
+    }
+
+    /// Flips a bit in the last byte of `text`, wherever a voter's log holds it. The voter is replaced when the run heals.
+    pub fn corrupt_log(&mut self, id: usize, text: &str) {
+        let disk = self.world.machines[id].host.disk();
+        for name in disk.list().unwrap_or_default() {
+            let bytes = disk.bytes(&name);
+            for (at, _) in bytes.windows(text.len()).enumerate().filter(|(_, found)| *found == text.as_bytes()) {
+                disk.flip(&name, at + text.len() - 1, 2);
+            }
+        }
+        self.rolled_back.push(id);
+        self.world.say(&format!("a bit flips in the log of {id}"));
     }
 
     /// Has a voter begin anew with an empty disk, in the place of what it was.

@@ -8,8 +8,8 @@ use clap::Subcommand;
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum BackupCommand {
-    /// Writes the state and the content of the cluster into one file, which only its owner can read. Verify it: a backup
-    /// that nobody read is a hope.
+    /// Writes the state and the content of the cluster into one file, which only its owner can read. Without a leader,
+    /// `--consistency stale` backs up what one node knows.
     #[command(
         after_help = "Examples:\n  leaseward backup create monday.lwb\n  leaseward backup create tuesday.lwb -o json"
     )]

@@ -101,6 +101,10 @@ async fn start_voter(settings: &Settings, tasks: &mut JoinSet<()>) -> Result<Arc
     })?;
     let (replica, start) = settings.replica();
     let voter = Arc::new(Voter::start_keeping(replica, start, settings.storage.content_kept.0).await?);
+    if let Some(trust) = settings.access.trust_local_users {
+        voter.replica().trust_local_users(trust);
+    }
+    tasks.spawn(warn_of_open_access(voter.replica().clone()));
     let api = Api::new(voter.replica().clone(), Arc::new(crate::content::FromVoter(voter.content().clone())));
     info!(api = %settings.node.listen, peers = %settings.peer_listen(), node = voter.replica().node(), "voter is open");
     if let Some(path) = settings.socket() {
@@ -112,6 +116,16 @@ async fn start_voter(settings: &Settings, tasks: &mut JoinSet<()>) -> Result<Arc
         }
     });
     Ok(voter)
+}
+
+async fn warn_of_open_access(replica: leaseward_raft::Replica) {
+    // Only a current state shows the age of the cluster, and whether it has tokens.
+    while replica.read().await.is_err() {
+        sleep(Duration::from_secs(1)).await;
+    }
+    if let Some(warning) = leaseward_http::open_access_warning(&replica) {
+        warn!("{warning}");
+    }
 }
 
 /// Serves the API on a UNIX socket too, if that can be done: nothing else depends on it.

@@ -7,10 +7,11 @@ use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use leaseward::backup::{BackupError, Contents, restore, verify};
+use leaseward::backup::{self, BackupError, Contents, Restored, inspect, restore};
 use leaseward_http::model::Time;
-use leaseward_state::Generation;
+use leaseward_state::{Generation, SetName};
 use serde_json::{Value, json};
 
 use crate::api::Api;
@@ -40,13 +41,13 @@ pub(crate) async fn create(api: &Api, output: &Output, file: &Path, force: bool)
     .await?;
     out.sync_all().map_err(io)?;
     // What the disk has is read, not what was sent.
-    let contents = check(unfinished.path().to_owned()).await?;
+    let mut shown = check(unfinished.path().to_owned()).await?;
     fs::rename(unfinished.path(), file).map_err(io)?;
     if let Some(dir) = file.parent() {
         let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(io)?;
     }
-    let mut shown = shown(&contents);
+
     shown["file"] = json!(file);
     shown["file_bytes"] = json!(bytes);
     show(output, &shown)
@@ -56,16 +57,11 @@ pub(crate) async fn create(api: &Api, output: &Output, file: &Path, force: bool)
 pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(), Diagnostic> {
     match command {
         BackupCommand::Create { .. } => Ok(()),
-        BackupCommand::Verify { file } => show(output, &shown(&check(file).await?)),
+        BackupCommand::Verify { file } => show(output, &check(file).await?),
         BackupCommand::Restore { file, to, wait, generation } => {
             note!("reading {}; then waiting until no server of the old cluster can run any more", file.display());
             let restored = restore(file, to.clone(), wait, generation.map(Generation)).await.map_err(of_backup)?;
-            let mut shown = shown(&restored.contents);
-            shown["cluster"] = json!(format!("{:032x}", restored.cluster));
-            shown["generation"] = json!(restored.generation.0);
-            shown["revision"] = json!(restored.revision.0.to_string());
-            shown["data"] = json!(to);
-            show(output, &shown)?;
+            show(output, &shown_restored(&restored, &to))?;
             let this = restored.generation.0;
             if generation.is_none() {
                 note!(
@@ -87,10 +83,69 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
     }
 }
 
-async fn check(file: PathBuf) -> Result<Contents, Diagnostic> {
-    let reading = tokio::task::spawn_blocking(move || verify(&file)).await;
+/// Makes a new generation from the data directory of a stopped node.
+pub(crate) async fn recover(
+    output: &Output,
+    from: &Path,
+    to: &Path,
+    wait: Duration,
+    generation: Option<u16>,
+) -> Result<(), Diagnostic> {
+    note!("reading {}; then waiting until no server of the old cluster can run any more", from.display());
+    let recovered = backup::recover(from.to_owned(), to.to_owned(), wait, generation.map(Generation)).await;
+    let recovered = recovered.map_err(|error| match error.code() {
+        "LW0606" => Diagnostic::new("LW0606", error.to_string()).hint("stop the agent first"),
+        "LW0616" => of_backup(error),
+        code => Diagnostic::new(code, error.to_string()),
+    })?;
+    let (restored, last_write) = (&recovered.restored, Time::from(recovered.last_write));
+    let mut shown = shown_restored(restored, to);
+    shown["last_write"] = json!(last_write);
+    report_omitted(&mut shown, &recovered.omitted);
+    show(output, &shown)?;
+    if let Some(why) = &recovered.divergence {
+        note!("warning: this node had stopped serving: {why}");
+    }
+    note!(
+        "may be lost: every write after revision {} ({last_write}), which only the other voters received",
+        restored.contents.head.revision
+    );
+    note!(
+        "all sessions and leases have ended; a recovery from another directory needs a --generation above {}",
+        restored.generation.0
+    );
+    if !recovered.others.is_empty() {
+        note!("never start these nodes with their old data, or two clusters may run: {}", recovered.others.join(", "));
+    }
+    note!("next: set `node.data` to {} and start the agent; other voters join it with empty directories", to.display());
+    Ok(())
+}
+
+fn shown_restored(restored: &Restored, to: &Path) -> Value {
+    let mut shown = shown(&restored.contents);
+    shown["cluster"] = json!(format!("{:032x}", restored.cluster));
+    shown["generation"] = json!(restored.generation.0);
+    shown["revision"] = json!(restored.revision.0.to_string());
+    shown["data"] = json!(to);
+    shown
+}
+
+fn report_omitted(shown: &mut Value, omitted: &[(SetName, u64)]) {
+    let versions: Vec<String> = omitted.iter().map(|(set, number)| format!("{set} v{number}")).collect();
+    if !versions.is_empty() {
+        note!("warning LW0801: config versions omitted because their content is missing: {}", versions.join(", "));
+        shown["omitted"] = json!(versions);
+    }
+}
+
+/// Verifies a backup, and returns what to show of it.
+async fn check(file: PathBuf) -> Result<Value, Diagnostic> {
+    let reading = tokio::task::spawn_blocking(move || inspect(&file)).await;
     let read = reading.map_err(|error| Diagnostic::new("LW0600", error.to_string()))?;
-    read.map_err(of_backup)
+    let (contents, omitted) = read.map_err(of_backup)?;
+    let mut shown = shown(&contents);
+    report_omitted(&mut shown, &omitted);
+    Ok(shown)
 }
 
 fn of_backup(error: BackupError) -> Diagnostic {

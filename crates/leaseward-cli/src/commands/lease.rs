@@ -1,6 +1,8 @@
 //! `leaseward lease …`
 
-use leaseward_http::model::{AcquireLease, Duration, Lease, LeaseList, Renew, RenewOne, Renewed, Revoke, Wide};
+use leaseward_http::model::{
+    AcquireLease, Duration, KeepAlive, Lease, LeaseList, Renew, RenewOne, Renewed, RenewedOne, Revoke, Wide,
+};
 use reqwest::Method;
 use serde_json::Value;
 
@@ -59,10 +61,28 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
             let lease: Lease = asked.call(Method::PUT, Route::lease(&name)?, Some(&ask)).await?;
             printer::object(&session.output, &lease, &columns())
         }
-        LeaseCommand::Renew { session: id } => {
+        LeaseCommand::Renew { target: name, token: Some(token) } => {
+            let lease: Lease =
+                api.call(Method::POST, "/v1/leases:keepalive", Some(&KeepAlive { name, token: Wide(token) })).await?;
+            printer::object(&session.output, &lease, &columns())
+        }
+        LeaseCommand::Renew { target, token: None } => {
+            let id: u64 = target
+                .parse()
+                .map_err(|_| bad(&target, "not a session ID").hint("--token TOKEN      renew a lease by its name"))?;
+            // A session's ID is the revision that opened it. One that never held a lease has lost nothing.
+            let has_lost_all = |one: &RenewedOne| {
+                one.leases.as_ref().is_some_and(Vec::is_empty)
+                    && one.leases_revision.is_some_and(|changed| changed.0 > id)
+            };
             let ask = Renew { sessions: vec![RenewOne { session: Wide(id), known: Wide(0) }] };
             let renewed: Renewed = api.call(Method::POST, "/v1/leases:renew", Some(&ask)).await?;
             match renewed.sessions.first() {
+                Some(one) if has_lost_all(one) => Err(Diagnostic::new(
+                    "LW0203",
+                    format!("session {id} no longer holds a lease: it was revoked or released"),
+                )
+                .hint("stop the work that the lease protected")),
                 Some(one) if one.alive => printer::object(
                     &session.output,
                     one,

@@ -46,6 +46,7 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
         Ok(())
     };
     match command {
+        NodeCommand::Recover { .. } => unreachable!("it runs without a session"),
         NodeCommand::Ls => {
             session
                 .show(|| async {

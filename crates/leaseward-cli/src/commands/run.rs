@@ -145,40 +145,41 @@ async fn guard(lease: &Lease, guarded: &Guarded, budget: Duration, signals: &mut
     let mut not_extended = false;
     loop {
         tokio::select! {
-            biased;
-            end = &mut ended => {
-                return match end {
-                    // Ended by its deadline: the lease was over, whatever the timers here say.
-                    Ok(certificate) if lease.check().is_err() => Outcome::Lost(format!("{} was lost ({})", lease.name(), certificate.exit)),
-                    Ok(certificate) => Outcome::Ended(certificate),
-                    Err(error) => Outcome::Lost(error.to_string()),
-                };
-            }
-            lost = lease.lost() => {
-                note!("leaseward: {lost}: SIGTERM to the command now, SIGKILL in {budget:?} at the latest");
-                guarded.stop(budget.mul_f64(0.8)).await.ok();
-                (&mut ended).await.ok();
-                return Outcome::Lost(lost.to_string());
-            }
-            changed = standing.changed() => {
-                if changed.is_err() {
-                    return Outcome::Lost("its keeper ended".into());
-                }
-                let standing = standing.borrow_and_update().clone();
-                if standing.remaining().is_zero() {
-                    continue;
-                }
-                match guarded.extend(BootInstant::after(|| standing.remaining())).await {
-                    Ok(()) => not_extended = false,
-                    // Once is no news: the command may have ended just now.
-                    Err(error) if std::mem::replace(&mut not_extended, true) => {
-                        note!("leaseward: the deadline was not extended: {error}");
+                    biased;
+                    end = &mut ended => {
+                        return match end {
+                            // Ended by its deadline: the lease was over, whatever the timers here say.
+                            Ok(certificate) if lease.check().is_err() => Outcome::Lost(format!("{} was lost ({})", lease.name(), certificate.exit)),
+                            Ok(certificate) => Outcome::Ended(certificate),
+                            Err(error) => Outcome::Lost(error.to_string()),
+                        };
                     }
-                    Err(_) => {}
+                    lost = lease.lost() => {
+                        note!("leaseward: {lost}: SIGTERM to the command now, SIGKILL in {budget:?} at the latest");
+                        guarded.stop(budget.mul_f64(0.8)).await.ok();
+                        (&mut ended).await.ok();
+                        return Outcome::Lost(lost.to_string());
+                    }
+                    changed = standing.changed() => {
+                        if changed.is_err() {
+                            // The renewals have stopped, so `lost` fires next.
+        continue;
+                        }
+                        let standing = standing.borrow_and_update().clone();
+                        if standing.remaining().is_zero() {
+                            continue;
+                        }
+                        match guarded.extend(BootInstant::after(|| standing.remaining())).await {
+                            Ok(()) => not_extended = false,
+                            // Once is no news: the command may have ended just now.
+                            Err(error) if std::mem::replace(&mut not_extended, true) => {
+                                note!("leaseward: the deadline was not extended: {error}");
+                            }
+                            Err(_) => {}
+                        }
+                    }
+                    _ = signals.next() => { guarded.stop(Duration::from_secs(30)).await.ok(); }
                 }
-            }
-            _ = signals.next() => { guarded.stop(Duration::from_secs(30)).await.ok(); }
-        }
     }
 }
 

@@ -225,6 +225,9 @@ async fn runs(session: &Session, name: &str, is_new: impl Fn(&Server) -> bool) -
 
 async fn apply(session: &Session, file: &Path, force: bool) -> Result<(), Diagnostic> {
     let (name, spec) = open(file)?;
+    if let Some(warning) = spec.to_spec().ok().and_then(|spec| leaseward_http::fence_hook_warning(&name, &spec)) {
+        note!("warning: {warning}");
+    }
     let before = match get(session, &name).await {
         Ok(server) => Some(server).filter(|server| is_restarted(server, &spec)),
         Err(error) if error.code == "LW0404" => None,

@@ -177,6 +177,16 @@ pub struct OpenSession {
     pub ttl: Option<Duration>,
 }
 
+/// Renews one lease, if it is still held under this token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KeepAlive {
+    /// The lease.
+    pub name: String,
+    /// The holder's fencing token.
+    pub token: Wide,
+}
+
 /// Renews sessions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

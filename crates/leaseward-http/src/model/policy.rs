@@ -56,6 +56,8 @@ pub struct Policy {
     pub voters_max: u32,
     /// So many voters stay, lost ones included, when nobody can take a lost one's place; odd. With 1 the cluster goes on
     /// until one node is left, and what is acknowledged may be on that one's disk alone; with 3 it stops before that.
+    /// Omitted or 0: 3, or 1 in a cluster that was created before feature level 16.
+    #[serde(default)]
     pub voters_min: u32,
     /// A voter that nobody hears for so long is lost.
     pub voter_silence: Duration,

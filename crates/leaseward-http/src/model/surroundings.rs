@@ -8,7 +8,8 @@ use std::net::IpAddr;
 
 use leaseward_state::server::{Announce, FloatingAddress, Hook, HookStep, Mount, ResourceLimits};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::openapi::{RefOr, Schema};
+use utoipa::{PartialSchema, ToSchema};
 
 use super::server_spec::invalid;
 use super::{Duration, Problem};
@@ -68,15 +69,54 @@ pub struct MountFile {
 }
 
 /// A program around the life of a server.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, expecting = "a program as { command = [\"/usr/bin/mount-data\"], timeout = \"10s\" }")]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "HookKeys", into = "HookKeys")]
 pub struct HookFile {
-    /// The program and its arguments.
+    /// The program and its arguments. Includes `success_codes`, as [`Hook::command`] does.
     pub command: Vec<String>,
-    /// It may take this long; then its process tree is killed. 30 s if not given, 5 s around addresses, 60 s to fence.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// It may take this long; then its process tree is killed.
     pub timeout: Option<Duration>,
 }
+
+/// A program around the life of a server.
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, expecting = "a program as { command = [\"/usr/bin/mount-data\"], timeout = \"10s\" }")]
+struct HookKeys {
+    /// The program and its arguments.
+    command: Vec<String>,
+    /// It may take this long; then its process tree is killed. 30 s if not given, 5 s around addresses, 60 s to fence.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    timeout: Option<Duration>,
+    /// The exit codes that mean success, from 0 to 125. `[0, 4]` if not given; `[0]` is recommended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<u32>>)]
+    success_codes: Option<Vec<u8>>,
+}
+
+impl From<HookKeys> for HookFile {
+    fn from(keys: HookKeys) -> Self {
+        let mut hook = Hook { command: keys.command, timeout_ms: 0 };
+        if let Some(codes) = keys.success_codes {
+            hook = hook.with_success_codes(&codes);
+        }
+        Self { command: hook.command, timeout: keys.timeout }
+    }
+}
+
+impl From<HookFile> for HookKeys {
+    fn from(file: HookFile) -> Self {
+        let hook = Hook { command: file.command, timeout_ms: 0 };
+        Self { command: hook.argv().to_vec(), timeout: file.timeout, success_codes: hook.success_codes() }
+    }
+}
+
+impl PartialSchema for HookFile {
+    fn schema() -> RefOr<Schema> {
+        HookKeys::schema()
+    }
+}
+
+impl ToSchema for HookFile {}
 
 /// What a server may use at most.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -185,7 +225,12 @@ pub(super) fn to_hooks(
         let Some(step) = HookStep::ALL.into_iter().find(|step| step.name() == name) else {
             return Err(Box::new(suggest::unknown_word("hook", name, &names)));
         };
-        if file.command.first().is_none_or(|program| !program.starts_with('/')) {
+        let keys = HookKeys::from(file.clone());
+        // A shell exits with 126 or more when the program could not run, or was killed.
+        if keys.success_codes.is_some_and(|codes| codes.is_empty() || codes.iter().any(|code| *code > 125)) {
+            return Err(invalid(format!("`hooks.{name}.success_codes` needs exit codes from 0 to 125, such as [0]")));
+        }
+        if keys.command.first().is_none_or(|program| !program.starts_with('/')) {
             return Err(invalid(format!("`hooks.{name}.command` begins with the absolute path of a program")));
         }
         let (budget, key) = match step {

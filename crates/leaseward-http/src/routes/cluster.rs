@@ -50,6 +50,7 @@ async fn status(
     let leader = api.leader_name().filter(|_| answers);
     let cluster = format!("{:032x}", api.replica.cluster());
     let mut said = summary(cluster, &state, nodes, leader, status.term);
+    said.warnings.extend(crate::advice::all(&api.replica, &state, status.membership.nodes.len()));
     if !answers {
         let since =
             api.state_as_of().map_or_else(String::new, |as_of| format!(", {} ago", Duration::from(as_of.elapsed())));
@@ -171,7 +172,10 @@ fn warnings(state: &Clustered, voters: &[Node], others: &[Node]) -> Vec<String> 
         warnings.push(format!("{} votes alone: its loss stops the cluster", alone.name));
     }
     for node in others.iter().filter(|node| !node.up) {
-        warnings.push(format!("node {} does not answer; it does not vote", node.name));
+        warnings.push(match &node.quarantined {
+            Some(why) => format!("node {} takes no part: {why}", node.name),
+            None => format!("node {} does not answer; it does not vote", node.name),
+        });
     }
     warnings.extend(missing_votes(voters, others, state.policy().voters_max));
     for (name, machine) in state.machines().filter(|(_, machine)| machine.session.is_none()) {

@@ -42,6 +42,14 @@ async fn put(
         return Err(problem::of(Code::Invalid, "`brake_percent` is at most 100").into());
     }
     let candidates: Result<Vec<MachineName>, Fault> = body.candidates.iter().map(|machine| name(machine)).collect();
+    let voters_min = match body.voters_min {
+        0 => {
+            let state = api.read_now().await?;
+            let is_new = state.has_safe_defaults() || state.revision().0 == 0;
+            if is_new { policy::VOTERS_MIN_DEFAULT.min(body.voters_max) } else { 1 }
+        }
+        given => given,
+    };
     let policy = policy::Policy {
         version: 0,
         candidates: candidates?,
@@ -54,7 +62,7 @@ async fn put(
         poison_after: body.poison_after,
         poison_within_ms: body.poison_within.millis(),
         voters_max: body.voters_max,
-        voters_min: body.voters_min,
+        voters_min,
         voter_silence_ms: body.voter_silence.millis(),
         config_bytes_max: body.config_bytes_max,
         maintenance: body.maintenance.map(|pause| Pause { why: pause.reason, until: pause.until.map(Into::into) }),

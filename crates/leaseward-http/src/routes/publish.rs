@@ -12,8 +12,9 @@ use axum::response::Response;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::{Digest, ManifestNode, Version};
 use leaseward_state::{Command, Reply, Revision, SetName, State as Clustered};
+use leaseward_sync::Spelled;
+use leaseward_sync::publication::{check_encrypted, not_encrypted};
 use leaseward_sync::secret::is_sealed;
-use leaseward_sync::{Spelled, secrets_fit};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -129,9 +130,6 @@ pub(crate) async fn commit(
     author: String,
     message: String,
 ) -> Result<At<Response>, Fault> {
-    // Before anything of it is put anywhere else: what is refused stays with whom it was sent to, and goes with the next
-    // collection.
-    sealed(api, &api.here(), set, manifest).await?;
     for step in 0.. {
         // What this node knows is usually the newest, and the answer of a quorum comes while the delta is made. Without
         // a quorum nothing is proposed, as it might be committed long after the caller was told that it is not.
@@ -141,8 +139,7 @@ pub(crate) async fn commit(
         let newest = head(&now, set).1;
         let publish =
             if newest == guess { publish? } else { checked(api, set.clone(), parent, manifest, newest).await? };
-        // It may have got its key since, and only now is every blob sure to be there.
-        sealed(api, &now, set, manifest).await?;
+
         let upon_newest = publish.delta.is_some();
         let command = Command::Publish { sets: vec![publish], author: author.clone(), message: message.clone() };
         match api.commit(write, step, Vec::new(), command).await {
@@ -190,27 +187,19 @@ pub(crate) async fn checked(
     manifest: Digest,
     base: Base,
 ) -> Result<PublishSet, Fault> {
+    // The voter validates every proposal. These checks keep a plain file from spreading to the other voters first, and
+    // cover a `Content` that is not a voter's.
+    sealed(api, &set, manifest).await?;
     let Ready { files, bytes, delta } = api.content.ready(base, manifest).await.map_err(content)?;
+    sealed(api, &set, manifest).await?;
     Ok(PublishSet { set, parent, manifest, files, bytes, delta })
 }
 
-/// Refuses a version with plain files of a set whose files are encrypted, for they would stand readable on every voter, and
-/// one with more of them than members open: no member would take either. A file whose blob is missing passes: ask again after [`checked`].
-pub(crate) async fn sealed(api: &Api, state: &Clustered, set: &SetName, digest: Digest) -> Result<(), Fault> {
+async fn sealed(api: &Api, set: &SetName, digest: Digest) -> Result<(), Fault> {
+    let state = api.here();
     let Some(known) = state.set(set).filter(|known| known.spec.key.is_some()) else { return Ok(()) };
-    let published = manifest(api, digest).await?;
-    secrets_fit(&published, &known.spec).map_err(|error| problem::with_code(error.code(), error.to_string()))?;
-    for entry in &published.entries {
-        let ManifestNode::File { chunks, .. } = &entry.node else { continue };
-        let first = match chunks.first() {
-            Some(chunk) => api.content.get(chunk.digest).await.map_err(content)?,
-            None => Some(Vec::new()),
-        };
-        if first.is_some_and(|bytes| !is_sealed(&bytes)) {
-            return Err(plain(state, set, &entry.path));
-        }
-    }
-    Ok(())
+    let (version, blob) = (manifest(api, digest).await?, |digest| api.content.get(digest));
+    check_encrypted(set, &known.spec, &version, blob, |code, why| ContentError { code, why }).await.map_err(content)
 }
 
 /// Refuses a version of which members would make nothing: encrypted, and the set names no key now; or the other way round.
@@ -257,10 +246,7 @@ pub(crate) async fn is_encrypted(api: &Api, digest: Digest) -> Result<Option<boo
 /// Returns the fault for a plain file of a set whose files are encrypted.
 pub(crate) fn plain(state: &Clustered, set: &SetName, path: &str) -> Fault {
     let key = state.set(set).and_then(|known| known.spec.key.clone()).unwrap_or_default();
-    let detail = format!(
-        "config/{set} is encrypted with the key {key}, and {path} is not: publish it with that key (`--key FILE`)"
-    );
-    problem::of(Code::Invalid, detail).into()
+    problem::of(Code::Invalid, not_encrypted(set, &key, path)).into()
 }
 
 /// Returns a manifest.

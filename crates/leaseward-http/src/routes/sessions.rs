@@ -5,22 +5,27 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_raft::net::wire::{self, Renewal};
-use leaseward_state::{Command, Refusal, Reply, SessionId};
+use leaseward_state::session::Owner;
+use leaseward_state::{Command, FencingToken, LeaseName, Refusal, Reply, Revision, SessionId};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Fresh, Nothing, Params, Write};
+use crate::ask::{Body, Fresh, Nothing, Params, Write, name};
 use crate::limits::{RENEWALS_MAX, TTL_MS_USUAL};
-use crate::model::{self, OpenSession, Renew, Renewed, RenewedOne, Session, SessionList};
+use crate::model::{self, KeepAlive, Lease, OpenSession, Renew, Renewed, RenewedOne, Session, SessionList};
 use crate::page::{Page, number_key};
 use crate::problem::{self, Code};
 use crate::routes::ListParams;
 use crate::view;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new().routes(routes!(list, open)).routes(routes!(get, end)).routes(routes!(renew))
+    OpenApiRouter::new()
+        .routes(routes!(list, open))
+        .routes(routes!(get, end))
+        .routes(routes!(renew))
+        .routes(routes!(keep_alive))
 }
 
 /// Lists open sessions.
@@ -107,12 +112,7 @@ async fn renew(
     }
     let renewals: Vec<_> =
         body.sessions.iter().map(|one| Renewal { session: one.session.into(), known: one.known.into() }).collect();
-    let Some(answers) = api.replica.renew(renewals).await else {
-        if let Some(why) = api.replica.status().quarantined {
-            return Err(problem::with_code("LW0603", why).into());
-        }
-        return Err(problem::of(Code::NoLeader, "nobody can confirm now that it leads; nothing was renewed").into());
-    };
+    let answers = confirmed(&api, renewals).await?;
     let sessions = body.sessions.iter().zip(answers).map(|(one, answer)| {
         let (alive, held) = match answer {
             wire::Renewed::Alive { leases, .. } => (true, leases),
@@ -126,6 +126,54 @@ async fn renew(
         }
     });
     Ok(Json(Renewed { sessions: sessions.collect() }))
+}
+
+/// Renews the session of a lease. Fails with 409 or 410 unless the lease is still held under this token. The holder
+/// counts `ttl` from the moment at which it sent the request.
+#[utoipa::path(post, path = "/v1/leases:keepalive", request_body = KeepAlive, responses((status = 200, body = Lease)))]
+async fn keep_alive(
+    State(api): State<Api>,
+    Params(Nothing {}): Params<Nothing>,
+    write: Write,
+    Body(body): Body<KeepAlive>,
+) -> Result<Json<Lease>, Fault> {
+    write.without_condition()?;
+    let (lease, token): (LeaseName, FencingToken) = (name(&body.name)?, body.token.into());
+    let lost = |current| api.refused(&Refusal::StaleToken { lease: lease.to_string(), given: token, current });
+    let mut state = api.here();
+    if state.token(&lease) != Some(token) {
+        // This node may not have applied the grant yet.
+        state = api.read_now().await?;
+    }
+    let held = state
+        .lease(&lease)
+        .and_then(|found| Some((found, found.grant().filter(|grant| grant.token == token)?.session)));
+    let (found, session) = held.ok_or_else(|| lost(state.token(&lease)))?;
+    if state.session(session).is_some_and(|session| matches!(session.owner, Owner::Machine(_))) {
+        return Err(problem::of(
+            Code::Invalid,
+            format!("lease/{lease} belongs to a machine: only its agent renews it"),
+        )
+        .into());
+    }
+    if let Some(caller) = &write.caller {
+        caller.may_renew(&state, session)?;
+    }
+    // Only the leader's response proves that the lease is still held.
+    match confirmed(&api, vec![Renewal { session, known: Revision(0) }]).await?.pop() {
+        Some(wire::Renewed::Alive { leases: Some(held), .. }) if held.leases.contains(&(lease.clone(), token)) => {
+            Ok(Json(view::lease(&state, &view::Remaining::default(), &lease, found)))
+        }
+        Some(wire::Renewed::Alive { .. }) => Err(lost(None)),
+        Some(wire::Renewed::Over) | None => Err(api.refused(&Refusal::NoSession { session })),
+    }
+}
+
+async fn confirmed(api: &Api, renewals: Vec<Renewal>) -> Result<Vec<wire::Renewed>, Fault> {
+    api.replica.renew(renewals).await.ok_or_else(|| match api.replica.status().quarantined {
+        Some(why) => problem::with_code("LW0603", why).into(),
+        None => problem::of(Code::NoLeader, "no leader could confirm the renewal; nothing was renewed").into(),
+    })
 }
 
 fn session_id(text: &str) -> Result<SessionId, Fault> {

@@ -13,7 +13,7 @@ use crate::api::{Api, Base};
 use crate::ask::{Body, Nothing, Params, Write, name};
 use crate::model::{Change, Condition, Duration, Outcome, Transaction, TransactionResult, Wanted};
 use crate::problem::{self, Code};
-use crate::routes::publish::{checked, digest, sealed};
+use crate::routes::publish::{checked, digest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(transaction))
@@ -82,10 +82,9 @@ async fn command(api: &Api, operation: Change) -> Result<Command, Fault> {
         Change::Publish { set, parent, manifest, author, message } => {
             // Many deltas would not fit one entry.
             let (set, manifest) = (name(&set)?, digest(&manifest)?);
-            sealed(api, &*api.read_now().await?, &set, manifest).await?;
+            // The set may have got a key a moment ago.
+            api.read_now().await?;
             let publish = checked(api, set, parent, manifest, Base::Whole).await?;
-            // A blob that was missing at the first look, or a key, may have come since.
-            sealed(api, &api.here(), &publish.set, manifest).await?;
             Command::Publish { sets: vec![publish], author, message }
         }
     })

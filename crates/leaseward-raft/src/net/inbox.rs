@@ -43,6 +43,11 @@ impl Common {
     pub(crate) fn seat(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.seats).try_acquire_owned().ok()
     }
+
+    /// Waits for the place of one more client.
+    pub(crate) async fn next_seat(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.seats).acquire_owned().await.ok()
+    }
 }
 
 /// The room of one connection.

@@ -2,19 +2,20 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::io::{AsyncWriteExt, BufReader, split};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Duration, sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::limits::{CONNECTIONS_MAX, CONTENT_ANSWERS_MAX, HELLO_TIMEOUT, REQUESTS_PER_CONNECTION_MAX};
+use crate::limits::{CLIENTS_MAX, CONNECTIONS_MAX, CONTENT_ANSWERS_MAX, HELLO_TIMEOUT, REQUESTS_PER_CONNECTION_MAX};
 use crate::net::frame::{self, FrameError};
 use crate::net::heard::{BytesHeard, Listening};
 use crate::net::inbox::{Common, Inbox};
+use crate::net::origin::Origin;
 use crate::net::outbox::outbox;
+use crate::net::slots::{Slot, Slots};
 use crate::net::transport::{Duplex, Listener};
 use crate::net::wire::{Answer, Ask, Hello, Welcome};
 
@@ -25,6 +26,12 @@ pub trait Serve: Send + Sync + 'static {
 
     /// Returns the answer. Dropped when the connection closes.
     fn answer(self: Arc<Self>, from: Arc<Hello>, ask: Ask) -> impl Future<Output = Answer> + Send;
+
+    /// Returns why a connection from `origin` may not send this hello, or this request.
+    fn forbids(&self, origin: &Origin, hello: &Hello, ask: Option<&Ask>) -> Option<String> {
+        let _ = (origin, hello, ask);
+        None
+    }
 
     /// Learns that something was said. Returns whether we still talk to whoever said it.
     fn hears(&self, hello: &Hello) -> bool;
@@ -42,8 +49,9 @@ pub trait Serve: Send + Sync + 'static {
 /// Serves connections until dropped.
 pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
     let mut listener = listener.into();
-    let open = Arc::new(AtomicUsize::new(0));
-    let common = Common::default();
+    let slots = Slots::new(CONNECTIONS_MAX);
+    // The rest is reserved for nodes.
+    let common = Common::of(slots.capacity() * CLIENTS_MAX / CONNECTIONS_MAX);
     let mut connections = JoinSet::new();
     loop {
         let (stream, peer) = match listener.accept().await {
@@ -56,15 +64,13 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
             }
         };
         while connections.try_join_next().is_some() {}
-        if open.load(Ordering::Relaxed) >= CONNECTIONS_MAX {
-            warn!(%peer, "refused a connection: there are too many");
-            continue;
-        }
+        let Some(slot) = slots.admit().await else { continue };
+        let origin = stream.origin();
         let Ok(stream) = stream.ready() else { continue };
-        open.fetch_add(1, Ordering::Relaxed);
-        let (serve, open, common) = (Arc::clone(&serve), Arc::clone(&open), common.clone());
+        let (serve, common) = (Arc::clone(&serve), common.clone());
         connections.spawn(async move {
-            if let Err(error) = connection(stream, serve, common).await {
+            let stream = Box::new(slot.track(stream));
+            if let Some(Err(error)) = slot.run(connection(stream, serve, common, &slot, &origin)).await {
                 match error {
                     FrameError::Io(error) => debug!(%peer, %error, "connection ended"),
                     FrameError::Codec(_) | FrameError::Http => {
@@ -72,20 +78,26 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
                     }
                 }
             }
-            open.fetch_sub(1, Ordering::Relaxed);
         });
     }
 }
 
-async fn connection<S: Serve>(mut stream: Box<dyn Duplex>, serve: Arc<S>, common: Common) -> Result<(), FrameError> {
+async fn connection<S: Serve>(
+    mut stream: Box<dyn Duplex>,
+    serve: Arc<S>,
+    common: Common,
+    slot: &Slot,
+    origin: &Origin,
+) -> Result<(), FrameError> {
     let hello: Hello =
         timeout(HELLO_TIMEOUT, frame::read(&mut stream, frame::HELLO)).await.map_err(std::io::Error::from)??;
-    let seat = if hello.node.is_none() { common.seat() } else { None };
+    let seat = if hello.node.is_none() { client_seat(&common, slot).await } else { None };
     if hello.node.is_none() && seat.is_none() {
-        warn!("refused a client: there are too many");
         return Ok(());
     }
-    let welcome = serve.welcome(&hello);
+    let welcome = serve
+        .forbids(origin, &hello, None)
+        .map_or_else(|| serve.welcome(&hello), |why| Welcome::Refused { code: "LW0403".into(), why });
     let hello = Arc::new(hello);
     // Before anything can fail: it was counted when it was welcome.
     let _guest = matches!(welcome, Welcome::Welcome { .. }).then(|| Guest(Arc::clone(&serve), Arc::clone(&hello)));
@@ -95,7 +107,18 @@ async fn connection<S: Serve>(mut stream: Box<dyn Duplex>, serve: Arc<S>, common
         return Ok(());
     }
     let inbox = if hello.node.is_some() { Inbox::of_node() } else { Inbox::of_client(common) };
-    exchange(stream, Arc::clone(&serve), hello, inbox).await
+    if hello.node.is_some() {
+        slot.protect();
+    }
+    exchange(stream, Arc::clone(&serve), hello, inbox, slot, origin).await
+}
+
+/// Returns a free seat, or that of an idle client.
+async fn client_seat(common: &Common, slot: &Slot) -> Option<OwnedSemaphorePermit> {
+    match common.seat() {
+        None if slot.evict_another() => timeout(HELLO_TIMEOUT / 2, common.next_seat()).await.ok()?,
+        seat => seat,
+    }
 }
 
 /// Somebody who was welcome, until he is gone.
@@ -112,6 +135,8 @@ async fn exchange<S: Serve>(
     serve: Arc<S>,
     hello: Arc<Hello>,
     inbox: Inbox,
+    slot: &Slot,
+    origin: &Origin,
 ) -> Result<(), FrameError> {
     let kind = frame::message(hello.purpose);
     let (read, write) = split(stream);
@@ -127,6 +152,7 @@ async fn exchange<S: Serve>(
         // Whoever asks faster than we answer waits in its own socket.
         let permit = Arc::clone(&room).acquire_owned().await.expect("the semaphore is never closed");
         let head = frame::head(&mut read, kind).await?;
+        let in_progress = slot.request();
         let room = inbox.room(head.size).await;
         let (id, ask): (u64, Ask) = frame::body(&mut read, kind, head, inbox.patience()).await?;
         if !serve.hears(&hello) {
@@ -134,6 +160,7 @@ async fn exchange<S: Serve>(
         }
         while tasks.try_join_next().is_some() {}
         let (serve, hello, answers) = (Arc::clone(&serve), Arc::clone(&hello), answers.clone());
+        let forbidden = serve.forbids(origin, &hello, Some(&ask));
         let content = ask.is_for_content().then(|| Arc::clone(&content));
         tasks.spawn(async move {
             // Until the answer has its room among those that wait: what is not begun costs nothing.
@@ -141,19 +168,24 @@ async fn exchange<S: Serve>(
                 Some(content) => Some(content.acquire_owned().await.expect("the semaphore is never closed")),
                 None => None,
             };
-            let answer = serve.answer(hello, ask).await;
+            let answer = match forbidden {
+                Some(why) => Answer::Failed { code: "LW0403".into(), why },
+                None => serve.answer(hello, ask).await,
+            };
             let bytes = frame::bytes(kind, &(id, answer)).unwrap_or_else(|error| {
                 let failed = Answer::Failed { code: "LW0702".into(), why: error.to_string() };
                 frame::bytes(kind, &(id, failed)).expect("a short answer fits")
             });
             answers.send(bytes).await.ok();
-            drop((permit, room));
+            drop((permit, room, in_progress));
         });
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use leaseward_state::config::Digest;
     use tokio::io::{DuplexStream, duplex};
     use tokio::task::JoinHandle;
@@ -344,5 +376,10 @@ mod tests {
         assert!(before_word.is_some_and(|blobs| blobs <= 2 * bound as u64), "{before_word:?}");
         drop(ours);
         served.await.expect("it does not panic").expect_err("the connection ended");
+    }
+
+    async fn connection<S: Serve>(stream: Box<dyn Duplex>, serve: Arc<S>, common: Common) -> Result<(), FrameError> {
+        let slot = Slots::new(1).admit().await.expect("a free slot");
+        super::connection(stream, serve, common, &slot, &Origin::default()).await
     }
 }

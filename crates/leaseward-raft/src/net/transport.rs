@@ -12,6 +12,7 @@ use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use crate::limits::{CONNECT_TIMEOUT, KEEPALIVE_EACH, KEEPALIVE_LOOKS, UNACKNOWLEDGED_MAX};
+use crate::net::origin::Origin;
 #[cfg(feature = "simulation")]
 use crate::simulation;
 
@@ -128,6 +129,14 @@ pub enum Accepted {
 }
 
 impl Accepted {
+    pub(crate) fn origin(&self) -> Origin {
+        match self {
+            Self::Plain(stream) => Origin::of(stream),
+            #[cfg(feature = "simulation")]
+            Self::Simulated(_) => Origin::default(),
+        }
+    }
+
     /// Returns the stream, ready for the first frame.
     ///
     /// # Errors

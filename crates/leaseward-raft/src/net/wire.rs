@@ -341,6 +341,8 @@ pub enum Ask {
     PutDelta(SharedBytes),
     /// Is your disk too full to take proposals and content?
     Full,
+    /// Requests the digest of the state after the entry with this index. Needs feature level 16.
+    Digest(u64),
 }
 
 impl Ask {
@@ -517,6 +519,8 @@ pub enum Answer {
     Delta(Option<SharedBytes>),
     /// To [`Ask::Set`].
     Set(SetView),
+    /// To [`Ask::Digest`]; `None` if the node has not applied that entry yet, or applied it long ago.
+    Digest(Option<u64>),
 }
 
 /// The answer to a proposal.
@@ -590,6 +594,7 @@ impl Ask {
                 | Self::PutFrames(_)
                 | Self::PutDelta(_)
                 | Self::Told { .. }
+                | Self::Digest(_)
         )
     }
 }

@@ -8,9 +8,12 @@
 //! is damaged and a record of a later batch is valid, the damage came after the sync: bit rot. If nothing later is
 //! valid, the sync never returned: a torn tail, and nobody was told that it is durable.
 
+use std::io;
 use std::ops::Range;
 
+use crate::disk::DiskFile;
 use crate::limits::RECORD_BYTES_MAX;
+use crate::rules::{Rule, broken};
 
 /// Bytes of a record before its payload.
 pub(super) const HEAD_BYTES: usize = 19;
@@ -156,6 +159,21 @@ fn parse(bytes: &[u8], at: usize) -> Parsed {
         }
         _ => Parsed::Newer,
     }
+}
+
+/// Reads the payload of the entry at `offset`, and verifies the checksum of its record.
+pub(crate) fn read_entry(file: &dyn DiskFile, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+    let mut record = vec![0; HEAD_BYTES + length];
+    file.read_at(&mut record, offset - HEAD_BYTES as u64)?;
+    let is_intact = matches!(parse(&record, 0), Parsed::Record(found, end) if found.kind == RecordKind::Entry && end == record.len());
+    if !is_intact && !broken(Rule::Checksum) {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("LW0604: the entry at byte {offset} fails its checksum"),
+        ));
+    }
+    record.drain(..HEAD_BYTES);
+    Ok(record)
 }
 
 /// Returns everything valid at the beginning of a segment, and how it ends.

@@ -21,6 +21,7 @@ pub(crate) fn record_keys() -> Vec<RecordKey> {
         RecordKey::Program(SessionId(3)),
         RecordKey::Access,
         RecordKey::Forgotten(set()),
+        RecordKey::InitialLevel,
     ]
 }
 
@@ -142,6 +143,7 @@ pub(crate) fn records() -> Vec<Record> {
             Arc::new(SaidUnder { terms: terms(), session: Some(SessionId(4)) }),
         ),
         Record::Forgotten(ForgottenSet { head: 1, removed: Revision(2) }),
+        Record::InitialLevel(16),
     ]
 }
 

@@ -63,6 +63,7 @@ pub(crate) fn asks() -> Vec<Ask> {
         Ask::Drained { machine: machine(), known: true },
         Ask::PutDelta(vec![8].into()),
         Ask::Full,
+        Ask::Digest(7),
     ]
 }
 
@@ -129,6 +130,7 @@ pub(crate) fn answers() -> Vec<Answer> {
             version: Some(VersionOrder { number: 9, manifest: Digest([3; 32]) }),
             spec: Arc::default(),
         }),
+        Answer::Digest(Some(8)),
     ]
 }
 

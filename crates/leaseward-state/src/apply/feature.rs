@@ -4,15 +4,19 @@
 //! that a node of an older release never meets an entry that it cannot read. The level only rises, by an entry that
 //! the leader proposes after it has asked every node.
 
+use std::sync::Arc;
+
 use super::Outcome;
 use crate::command::{Command, Reply};
 use crate::event::Event;
+use crate::policy::VOTERS_MIN_DEFAULT;
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::token::Revision;
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 15;
+pub const FEATURE_LEVEL: u32 = 16;
 
 /// From this level on an agent's session is superseded, and its sweep believed, by those that come after the last one only
 /// ([`crate::session::Incarnation::follows`]). Earlier releases drew their instances by lot.
@@ -101,6 +105,19 @@ pub(super) const REFUSED_IS_NO_WAY_BACK: u32 = 14;
 /// waited for a version, or built upon one, took another one of that number for it.
 pub(super) const NUMBERS_OUTLIVE_SETS: u32 = 15;
 
+/// A cluster that is created at this level or above keeps three voters and does not trust every local user
+/// ([`State::has_safe_defaults`]). An upgrade to this level changes neither.
+pub const SAFE_DEFAULTS: u32 = 16;
+
+/// From this level on, nodes compare digests of their states. Earlier releases cannot read the request.
+pub const STATE_DIGESTS: u32 = 16;
+
+/// From this level on, a hook may list its success codes. A leader of an earlier release would ignore the list.
+const HOOK_SUCCESS_CODES: u32 = 16;
+
+/// From this level on, a boot ID that could not be read does not prove a reboot.
+pub(super) const REBOOTS_NEED_BOOT_IDS: u32 = 16;
+
 impl Command {
     /// Returns the feature level that this command came with.
     #[must_use]
@@ -108,6 +125,9 @@ impl Command {
         match self {
             Self::AcquireOpening { .. } | Self::ChangeToken { .. } => 1,
             Self::ReportSyncUnder { .. } => REPORTS_NAME_TERMS,
+            Self::PutServer { spec, .. } if spec.hooks.values().any(|hook| hook.success_codes().is_some()) => {
+                HOOK_SUCCESS_CODES
+            }
             Self::Atomic { commands, .. } => commands.iter().map(Self::feature_level).max().unwrap_or(0),
             _ => 0,
         }
@@ -126,6 +146,12 @@ impl State {
     pub(super) fn raise_feature_level(&mut self, to: u32, events: &mut Vec<Event>) -> Outcome {
         if to < self.feature_level {
             return Err(Refusal::Outdated(format!("the feature level is {} already", self.feature_level)));
+        }
+        // The first entry of a cluster sets its level.
+        if self.revision == Revision(1) && to >= SAFE_DEFAULTS {
+            self.initial_level = Some(to);
+            Arc::make_mut(&mut self.policy).voters_min = VOTERS_MIN_DEFAULT;
+            self.touched.extend([RecordKey::InitialLevel, RecordKey::Policy]);
         }
         if to > self.feature_level {
             self.feature_level = to;

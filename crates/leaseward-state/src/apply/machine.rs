@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::Outcome;
+use super::feature::REBOOTS_NEED_BOOT_IDS;
 use super::feature::{INCARNATIONS_COUNTED, PINS_GO_WITH_MACHINES, PROFILES_FOLLOW};
 use super::session::check_ttl;
 use crate::command::{OpenMachine, Reply};
@@ -47,6 +48,8 @@ impl State {
         // A machine that boots again is not told apart from a second one of the same name. While the first one renews its
         // session, the other stays out; after a real reboot nobody does, and it runs out of time.
         let rebooted = known.as_ref().is_some_and(|machine| machine.incarnation.boot_id != open.incarnation.boot_id);
+        let are_boot_ids_known =
+            open.incarnation.knows_boot() && known.as_ref().is_some_and(|machine| machine.incarnation.knows_boot());
         if rebooted && old.is_some() {
             return Err(Refusal::InUse {
                 kind: "machine".into(),
@@ -86,7 +89,7 @@ impl State {
         };
         self.machines.insert(open.machine.clone(), Arc::new(machine));
         self.touched.insert(RecordKey::Machine(open.machine.clone()));
-        if rebooted {
+        if rebooted && (are_boot_ids_known || self.feature_level < REBOOTS_NEED_BOOT_IDS) {
             self.prove_all_dead(&open.machine, &FenceProof::Rebooted, events);
         } else if open.swept && follows {
             self.prove_all_dead(&open.machine, &FenceProof::Swept, events);

@@ -22,6 +22,11 @@ impl State {
         if policy.candidates.len() > NAMES_MAX {
             return Err(Refusal::Invalid(format!("a policy names at most {NAMES_MAX} candidates")));
         }
+        let mut policy = policy.clone();
+        if self.has_safe_defaults() && policy.voters_min == self.policy.voters_min {
+            // `voters_max=1` alone is a valid request, although the default minimum is above it.
+            policy.voters_min = policy.voters_min.min(policy.voters_max);
+        }
         let odd = |voters: u32| voters % 2 == 1 && voters <= VOTERS_MAX;
         if !odd(policy.voters_max) || !odd(policy.voters_min) || policy.voters_min > policy.voters_max {
             return Err(Refusal::Invalid(format!(
@@ -37,7 +42,7 @@ impl State {
             return Ok(Reply::Version(current));
         }
         let paused_before = self.policy.maintenance.is_some();
-        self.policy = Arc::new(Policy { version: current + 1, ..policy.clone() });
+        self.policy = Arc::new(Policy { version: current + 1, ..policy });
         self.touched.insert(RecordKey::Policy);
         events.push(Event::PolicyChanged { version: current + 1 });
         if paused_before != self.policy.maintenance.is_some() {

@@ -1,6 +1,6 @@
 //! What a command is called, and who may propose it.
 
-use super::Command;
+use super::{Command, PublishSet};
 
 impl Command {
     /// Returns the command's name, for logs.
@@ -51,6 +51,15 @@ impl Command {
             Self::StepRollout { .. } => "step_rollout",
             Self::ReportProgram { .. } => "report_program",
             Self::ChangeToken { .. } => "change_token",
+        }
+    }
+
+    /// Returns the config versions that it publishes, also within a transaction.
+    pub fn publications_mut(&mut self) -> Vec<&mut PublishSet> {
+        match self {
+            Self::Publish { sets, .. } => sets.iter_mut().collect(),
+            Self::Atomic { commands, .. } => commands.iter_mut().flat_map(Self::publications_mut).collect(),
+            _ => Vec::new(),
         }
     }
 

@@ -10,9 +10,9 @@ use std::io::{BufReader, Read};
 use std::path::Path;
 
 use leaseward_raft::life::Life;
-use leaseward_state::State;
 use leaseward_state::config::Digest;
 use leaseward_state::record::{Record, RecordKey};
+use leaseward_state::{SetName, State};
 use leaseward_sync::{frame, manifest};
 
 use super::format::{BackupError, Head, Part, Reader};
@@ -43,9 +43,18 @@ pub struct Contents {
 /// # Errors
 /// [`BackupError`], with the first thing that is wrong.
 pub fn verify(file: &Path) -> Result<Contents, BackupError> {
+    inspect(file).map(|(contents, _)| contents)
+}
+
+/// As [`verify`]. Also returns the config versions that the backup omits because their content was missing.
+///
+/// # Errors
+/// As [`verify`].
+pub fn inspect(file: &Path) -> Result<(Contents, Vec<(SetName, u64)>), BackupError> {
     let named = |error| BackupError::Io(std::io::Error::other(format!("{}: {error}", file.display())));
-    read(BufReader::with_capacity(1 << 20, File::open(file).map_err(named)?), file, |_| Ok(()))
-        .map(|(contents, _)| contents)
+    read(BufReader::with_capacity(1 << 20, File::open(file).map_err(named)?), file, |_| Ok(())).map(
+        |(contents, state)| (contents, state.omitted_versions().map(|(set, number)| (set.clone(), number)).collect()),
+    )
 }
 
 /// Reads and checks all of it, and shows some blobs at a time in their stored form.

@@ -4,25 +4,23 @@
 //! way, however long that is; memory holds a few pieces and the names of blobs, whatever the
 //! size; it needs no room on this disk. An error ends the stream without its end, so nobody takes it for whole.
 
-use std::collections::BTreeSet;
+use std::cell::OnceCell;
 use std::io::{self, Write};
-use std::path::Path;
 use std::sync::Arc;
 
 use leaseward_raft::Frames;
-use leaseward_raft::clock::wall_millis;
 use leaseward_state::config::{Digest, Version};
-use leaseward_state::{Revision, State, UnixMillis};
-use leaseward_sync::{DigestSet, frame, manifest};
+use leaseward_state::{Revision, State};
+use leaseward_sync::DigestSet;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use super::format::{Head, Writer};
+use super::write::{Completion, ReadError, Sink, Source, write};
 use crate::content::QuorumContent;
-use crate::error::Result;
-use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN};
+use crate::error::{Error, Result};
+use crate::limits::{BACKUP_LEADER_WITHIN, MADE_LOOK_EACH, MADE_WITHIN};
 
 /// Bytes of a piece.
 const PIECE_BYTES: usize = 256 << 10;
@@ -45,21 +43,30 @@ impl QuorumContent {
     /// # Errors
     /// [`crate::Error::Unavailable`] if nobody leads.
     pub async fn backup(&self) -> Result<Backup> {
-        let state = self.replica().read().await?.state;
+        Ok(self.backup_of(self.replica().read().await?.state, true))
+    }
+
+    /// As [`QuorumContent::backup`]. Without a leader it holds what is in this node's log, which may lack the latest writes.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] if the log cannot be read.
+    pub async fn stale_backup(&self) -> Result<Backup> {
+        if let Ok(Ok(backup)) = timeout(BACKUP_LEADER_WITHIN, self.backup()).await {
+            return Ok(backup);
+        }
+        let state = self.replica().state_at_end_of_log().await;
+        let state = state.map_err(|error| Error::Failed { code: error.code().to_owned(), why: error.to_string() })?;
+        Ok(self.backup_of(Arc::new(state), false))
+    }
+
+    fn backup_of(&self, state: Arc<State>, has_quorum: bool) -> Backup {
         self.keep_for_backup(&state);
-        let head = Head {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            cluster: self.replica().cluster(),
-            generation: state.generation(),
-            revision: state.revision(),
-            feature_level: state.feature_level(),
-            at: UnixMillis(wall_millis()),
-        };
         let (send, pieces) = mpsc::channel(PIECES_WAITING);
-        let (content, handle, revision) = (self.clone(), Handle::current(), state.revision());
+        let (cluster, revision) = (self.replica().cluster(), state.revision());
+        let source = Nodes { content: self.clone(), runtime: Handle::current(), has_quorum, built_by: OnceCell::new() };
         tokio::task::spawn_blocking(move || {
             let pieces = Pieces { send: send.clone(), piece: Vec::new() };
-            match content.write_backup(pieces, &head, &state, &handle) {
+            match write(pieces, cluster, &state, &source).and_then(Pieces::flush_last) {
                 Ok(()) => info!(%revision, "made a backup"),
                 Err(error) => {
                     warn!(%revision, %error, "a backup was not made");
@@ -67,77 +74,64 @@ impl QuorumContent {
                 }
             }
         });
-        Ok(Backup { revision, pieces })
+        Backup { revision, pieces }
+    }
+}
+
+/// The content of this node, and of the others for what is damaged here or did not fit the disk.
+struct Nodes {
+    content: QuorumContent,
+    runtime: Handle,
+    /// Whether a quorum must confirm that a blob is lost.
+    has_quorum: bool,
+    /// Other nodes may build versions from their deltas only once they are asked. They have until then.
+    built_by: OnceCell<Instant>,
+}
+
+impl Source for Nodes {
+    fn complete(&self, version: &Version) -> Completion {
+        let store = self.content.store();
+        match self.runtime.block_on(self.content.version(version, None)) {
+            Ok(_) => Completion::Complete,
+            // The failure to build it from its delta is reported as missing content.
+            Err(_) if store.complete(version) == Completion::DiskFailed => Completion::DiskFailed,
+            Err(error) => Completion::after(error.code()),
+        }
     }
 
-    fn write_backup(&self, out: Pieces, head: &Head, state: &Arc<State>, handle: &Handle) -> io::Result<()> {
-        let mut writer = Writer::new(out, head)?;
-        for record in state.records() {
-            writer.record(&record)?;
-        }
-        // Apart, as a file may hold the very bytes of a manifest.
-        let (mut trees, mut written) = (DigestSet::default(), DigestSet::default());
-        for (_, set) in state.sets() {
-            // Ascending, so that what a delta builds on is here before it.
-            for version in set.versions.values().filter(|version| trees.insert(version.manifest)) {
-                self.write_version(&mut writer, version, &mut written, handle)?;
-            }
-        }
-        writer.finish()?.flush_last()
-    }
-
-    fn write_version(
-        &self,
-        writer: &mut Writer<Pieces>,
-        version: &Version,
-        written: &mut DigestSet,
-        handle: &Handle,
-    ) -> io::Result<()> {
-        if let Err(error) = handle.block_on(self.version(version, None)) {
-            info!(version = version.number, %error, "what is not here comes into the backup from other nodes");
-        }
-        let mut chunks = BTreeSet::new();
-        self.read_through([version.manifest], handle, |name, stored| {
-            let plain = frame::unpack(name, stored, Path::new("a manifest"));
-            chunks = plain.and_then(|plain| manifest::decode(&plain)).map_err(io::Error::other)?.chunk_names();
-            if written.insert(name) { writer.blob(name, stored) } else { Ok(()) }
-        })?;
-        let new = chunks.into_iter().filter(|digest| written.insert(*digest));
-        self.read_through(new, handle, |digest, stored| writer.blob(digest, stored))
-    }
-
-    /// Gives `take` each of these blobs in its stored form. What had no room here, or is damaged, comes from other nodes.
-    fn read_through(
-        &self,
-        digests: impl IntoIterator<Item = Digest>,
-        handle: &Handle,
-        mut take: impl FnMut(Digest, &[u8]) -> io::Result<()>,
-    ) -> io::Result<()> {
+    fn read(&self, digests: Vec<Digest>, sink: Sink<'_>) -> Result<(), ReadError> {
         let mut lacking = Vec::new();
         for digest in digests {
-            match self.store().get_frame(digest) {
-                Ok(stored) => take(digest, &stored)?,
+            match self.content.store().get_frame(digest) {
+                Ok(stored) => sink(digest, &stored)?,
                 Err(_) => lacking.push(digest),
             }
         }
         while !lacking.is_empty() {
-            let frames = handle.block_on(self.frames_once_made(&lacking)).map_err(io::Error::other)?;
-            frames.iter().try_for_each(|(digest, stored)| take(*digest, stored.as_slice()))?;
+            let frames = self.runtime.block_on(self.fetch(&lacking))?;
+            frames.iter().try_for_each(|(digest, stored)| sink(*digest, stored.as_slice()))?;
             let taken: DigestSet = frames.iter().map(|(digest, _)| *digest).collect();
             lacking.retain(|digest| !taken.contains(digest));
         }
         Ok(())
     }
+}
 
-    /// As [`QuorumContent::frames_elsewhere`]. Others may make a version from its delta only now that they are asked for it.
-    async fn frames_once_made(&self, digests: &[Digest]) -> Result<Frames> {
-        let until = Instant::now() + MADE_WITHIN;
-        loop {
-            match self.frames_elsewhere(digests).await {
-                Err(_) if Instant::now() < until => sleep(MADE_LOOK_EACH).await,
-                done => return done,
+impl Nodes {
+    async fn fetch(&self, digests: &[Digest]) -> Result<Frames, ReadError> {
+        let error = loop {
+            match self.content.frames_elsewhere(digests).await {
+                Ok(frames) => return Ok(frames),
+                Err(error) if Instant::now() >= *self.built_by.get_or_init(|| Instant::now() + MADE_WITHIN) => {
+                    break error;
+                }
+                Err(_) => sleep(MADE_LOOK_EACH).await,
             }
+        };
+        if !self.has_quorum || self.content.quorum_lacks(digests[0]).await {
+            return Err(ReadError::Lost(error.to_string()));
         }
+        Err(io::Error::other(error).into())
     }
 }
 

@@ -170,7 +170,7 @@ fn grace(state: &State, server: &Server) -> Duration {
     Duration::from_millis(server.spec.grace_ms.or(earned).unwrap_or(0))
 }
 
-fn refused(error: StartError) -> BackupError {
+pub(super) fn refused(error: StartError) -> BackupError {
     let why = match &error {
         StartError::Refused { why, .. } => why.clone(),
         other => other.to_string(),
@@ -178,7 +178,7 @@ fn refused(error: StartError) -> BackupError {
     BackupError::Directory { code: error.code().to_owned(), why }
 }
 
-async fn spawn<T: Send + 'static>(
+pub(super) async fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {
     match tokio::task::spawn_blocking(work).await {

@@ -135,6 +135,18 @@ impl QuorumContent {
         Ok(())
     }
 
+    /// Returns whether a quorum of voters confirms that it lacks a blob which this node cannot read.
+    pub(crate) async fn quorum_lacks(&self, digest: Digest) -> bool {
+        let mut lacking = BTreeSet::from([self.replica.node()]);
+        for id in self.others() {
+            if matches!(self.ask_for_frames(id, &[digest]).await, Ok(Answer::Frames { frames, .. }) if frames.is_empty())
+            {
+                lacking.insert(id);
+            }
+        }
+        is_quorum(&self.replica.status().membership, &lacking)
+    }
+
     /// Makes these blobs durable here.
     async fn hold(&self, digests: Vec<Digest>) -> Result<()> {
         let missing = self.with(move |store| store.settle().map(|()| store.missing(&digests))).await?;

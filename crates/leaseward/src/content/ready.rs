@@ -22,7 +22,7 @@ use crate::error::Result;
 use crate::limits::MADE_PACK_BYTES;
 
 /// A version that may be committed.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Ready {
     /// Regular files in it.
     pub files: u64,
@@ -40,6 +40,12 @@ impl QuorumContent {
     /// [`Error::Failed`](crate::Error::Failed) with `LW0801` if nobody has a blob, or with what is wrong with the
     /// manifest; [`Error::Unavailable`](crate::Error::Unavailable) if no quorum keeps them.
     pub async fn ready(&self, base: Option<Option<(u64, Digest)>>, manifest: Digest) -> Result<Ready> {
+        let ready = self.prepare(base, manifest).await?;
+        self.prepared.insert(manifest, ready.clone());
+        Ok(ready)
+    }
+
+    pub(super) async fn prepare(&self, base: Option<Option<(u64, Digest)>>, manifest: Digest) -> Result<Ready> {
         let old = base.flatten().map(|(_, old)| old);
         // Most of the new one is as it is there. If it is not here, nobody waits for it.
         let beside = match old {
@@ -147,7 +153,7 @@ fn is_much_new(old: &Spelled, next: &Spelled, fresh: &[Chunk]) -> bool {
 }
 
 /// Keeps what a delta makes in a store that has what it builds on. Returns how many blobs that are.
-pub(super) fn make(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_sync::Result<usize> {
+pub(crate) fn make(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_sync::Result<usize> {
     let delta = delta::Delta::open(bytes)?;
     let base = if delta.base() == leaseward_sync::empty_tree() {
         Spelled::default()

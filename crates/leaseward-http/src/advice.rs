@@ -1,0 +1,46 @@
+//! Warnings about risky configuration. `status` shows them, but they do not make a cluster degraded.
+
+use leaseward_raft::Replica;
+use leaseward_raft::net::transport::Transport;
+use leaseward_state::State;
+use leaseward_state::policy::VOTERS_MIN_DEFAULT;
+use leaseward_state::server::{HookStep, ServerSpec};
+
+pub(crate) fn all(replica: &Replica, state: &State, nodes: usize) -> Vec<String> {
+    let hooks = state.servers().filter_map(|(name, server)| fence_hook_warning(name.as_str(), &server.spec));
+    open_access_warning(replica).into_iter().chain(shrinking_warning(state, nodes)).chain(hooks).collect()
+}
+
+/// Returns a warning if this node accepts administrative requests from unidentified clients.
+#[must_use]
+pub fn open_access_warning(replica: &Replica) -> Option<String> {
+    if !replica.trusts_local_users() || replica.published().borrow().state.access().is_on() {
+        return None;
+    }
+    let (who, fix) = match replica.transport() {
+        Transport::PlainAnywhere => {
+            ("any client that reaches this node", "create an access token and firewall the peer port")
+        }
+        Transport::PlainLoopback => ("any local user", "set `access.trust_local_users = false`"),
+    };
+    Some(format!(
+        "access is open: {who} can run commands and write files as the agent's user (usually root) on every machine; {fix}"
+    ))
+}
+
+/// Returns a warning if exit code 4 of a server's fence hook counts as proof by default.
+#[must_use]
+pub fn fence_hook_warning(server: &str, spec: &ServerSpec) -> Option<String> {
+    spec.hooks.get(&HookStep::Fence)?.success_codes().is_none().then(|| {
+        format!("the fence hook of server {server} counts exit code 4 as proof, which many programs use for a failure; set `success_codes = [0]`")
+    })
+}
+
+/// On a newer cluster a low minimum is the operator's choice.
+fn shrinking_warning(state: &State, nodes: usize) -> Option<String> {
+    let policy = state.policy();
+    let could_keep_three = nodes.min(policy.voters_max as usize) >= VOTERS_MIN_DEFAULT as usize;
+    (!state.has_safe_defaults() && could_keep_three && policy.voters_min < VOTERS_MIN_DEFAULT).then(|| {
+        "lost nodes can shrink this cluster to one voter, whose loss stops it; run `leaseward policy set voters_min=3`".to_owned()
+    })
+}

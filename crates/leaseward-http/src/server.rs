@@ -1,0 +1,81 @@
+//! The API on a TCP port.
+//!
+//! Invariants: connections are bounded in number and in idle time, and every request carries its [`Origin`].
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::Request;
+use axum::serve::Listener;
+use futures_util::StreamExt;
+use futures_util::stream::unfold;
+use http_body_util::BodyExt;
+use hyper::body::{Body as _, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use leaseward_raft::limits::IDLE_TIMEOUT;
+use leaseward_raft::net::origin::Origin;
+use leaseward_raft::net::slots::{Slot, Slots};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use tracing::debug;
+
+use crate::api::{Api, router};
+use crate::limits::CONNECTIONS_MAX;
+
+/// Serves the API until the future is dropped.
+///
+/// # Errors
+/// Those of the listener; none in practice, as failed connections are skipped.
+pub async fn serve(mut listener: TcpListener, api: Api) -> io::Result<()> {
+    let (router, slots) = (router(api), Slots::new(CONNECTIONS_MAX));
+    loop {
+        let (stream, _) = Listener::accept(&mut listener).await;
+        if let Some(slot) = slots.admit().await {
+            tokio::spawn(connection(stream, slot, router.clone()));
+        }
+    }
+}
+
+async fn connection(stream: TcpStream, slot: Slot, router: Router) {
+    // Otherwise the end of a response waits for an acknowledgement, which a client delays by 40 ms.
+    stream.set_nodelay(true).ok();
+    let (origin, router) = (Arc::new(Origin::of(&stream)), TowerToHyperService::new(router));
+    let service = service_fn(|mut request: Request<Incoming>| {
+        let in_progress = slot.request();
+        request.extensions_mut().insert(Arc::clone(&origin));
+        let response = router.call(request.map(with_timeout));
+        // The request lasts as long as the body of its response, which may be a stream.
+        let keep = move |error| {
+            let _ = &in_progress;
+            error
+        };
+        async move { Ok::<_, Infallible>(response.await?.map(|body| Body::new(body.map_err(keep)))) }
+    });
+    let served = http1::Builder::new().serve_connection(TokioIo::new(slot.track(stream)), service);
+    if let Some(Err(error)) = slot.run(served).await {
+        debug!(%error, "an API connection failed");
+    }
+}
+
+/// Returns a request body that fails when the client stops sending it.
+fn with_timeout(body: Incoming) -> Body {
+    if body.is_end_stream() {
+        return Body::empty();
+    }
+    Body::from_stream(
+        unfold(body.into_data_stream(), async |mut pieces| {
+            let piece = match timeout(IDLE_TIMEOUT, pieces.next()).await {
+                Ok(piece) => piece?.map_err(io::Error::other),
+                Err(elapsed) => Err(elapsed.into()),
+            };
+            Some((piece, pieces))
+        })
+        .fuse(),
+    )
+}

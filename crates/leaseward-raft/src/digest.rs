@@ -1,0 +1,77 @@
+//! A running digest of the state: the sum of the checksums of its records, updated by each entry.
+//!
+//! Invariants: the digest depends only on the state and the log position, not on how a node got there. It leaves out
+//! text that the state machine generates (events, refusals, reasons), because releases may word that differently.
+//! Nodes of different releases compare digests, so a change to what is covered needs a new feature level.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex};
+
+use leaseward_state::State;
+use leaseward_state::record::{Record, RecordKey};
+use serde::Serialize;
+
+use crate::codec;
+use crate::limits::DIGESTS_KEPT;
+use crate::stored::LogPosition;
+
+/// The digest of the current state.
+pub(crate) struct StateDigest(u64);
+
+impl StateDigest {
+    pub(crate) fn of(state: &State) -> Self {
+        // The policy counts whether or not it was ever stored.
+        let keys = state.keys().filter(|key| *key != RecordKey::Policy).chain([RecordKey::Policy]);
+        Self(keys.map(|key| of_record(state, &key)).fold(0, u64::wrapping_add))
+    }
+
+    pub(crate) fn update(&mut self, before: &State, after: &State, touched: &BTreeSet<RecordKey>) {
+        for key in touched {
+            self.0 = self.0.wrapping_sub(of_record(before, key)).wrapping_add(of_record(after, key));
+        }
+    }
+}
+
+fn checksum(value: &impl Serialize) -> u64 {
+    crc32c::crc32c(&codec::encode(value)).into()
+}
+
+fn of_record(state: &State, key: &RecordKey) -> u64 {
+    let Some(record) = state.record(key) else { return 0 };
+    match &record {
+        Record::Meta(meta) => checksum(&(meta.revision, meta.generation, meta.feature_level)),
+        Record::Machine(machine) => checksum(&(key, machine.session, &machine.profile, machine.confirmed_dead)),
+        Record::Server(server) => {
+            let placed = server.assignment().map(|at| (&at.machine, at.token));
+            checksum(&(key, &server.spec, server.version, server.wanted, placed))
+        }
+        Record::Set(set) => checksum(&(key, set.head, &set.spec, &set.pins)),
+        Record::Version(version) => checksum(&(key, version.manifest)),
+        Record::Session(_)
+        | Record::Lease(_)
+        | Record::Policy(_)
+        | Record::Access(_)
+        | Record::Forgotten(_)
+        | Record::InitialLevel(_) => checksum(&(key, &record)),
+        Record::Sync(_) | Record::SyncUnder(..) | Record::Program(_) | Record::Answer(_) | Record::Ledger(_) => 0,
+    }
+}
+
+/// The digests after the most recent entries, by ascending log index. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct DigestHistory(Arc<Mutex<VecDeque<(u64, u64)>>>);
+
+impl DigestHistory {
+    pub(crate) fn push(&self, position: LogPosition, digest: &StateDigest) {
+        let mut all = self.0.lock().expect("no holder of this lock panics");
+        if all.len() == DIGESTS_KEPT {
+            all.pop_front();
+        }
+        all.push_back((position.index, digest.0.wrapping_add(checksum(&position))));
+    }
+
+    pub(crate) fn at(&self, index: u64) -> Option<u64> {
+        let all = self.0.lock().expect("no holder of this lock panics");
+        all.binary_search_by_key(&index, |(index, _)| *index).ok().map(|found| all[found].1)
+    }
+}

@@ -1,0 +1,93 @@
+//! What the other users of this machine may request.
+//!
+//! Invariant: unless local users are trusted, only root and the node's own user act as a node, an agent or an operator
+//! on the peer port. Any of these roles can make an agent run a command. Other users read and hold leases.
+
+use leaseward_state::apply::feature::SAFE_DEFAULTS;
+use leaseward_state::session::Owner;
+use leaseward_state::{Command, Revision, SessionId, State};
+
+use crate::net::origin::Origin;
+use crate::net::transport::Transport;
+use crate::net::wire::{Ask, Hello};
+use crate::replica::{Replica, Shared};
+
+impl Replica {
+    /// Sets whether every local user may request everything. Only the first call counts.
+    pub fn trust_local_users(&self, trust: bool) {
+        self.shared.trusts_local_users.set(trust).ok();
+    }
+
+    /// Returns whether every local user may request everything that no access token protects. That is always so with
+    /// [`Transport::PlainAnywhere`], and by default in clusters that were created before feature level 16.
+    #[must_use]
+    pub fn trusts_local_users(&self) -> bool {
+        self.shared.trusts_local_users()
+    }
+
+    /// Returns whether connections may leave this machine.
+    #[must_use]
+    pub fn transport(&self) -> Transport {
+        self.shared.settings.transport
+    }
+}
+
+impl Shared {
+    fn trusts_local_users(&self) -> bool {
+        let by_default = || {
+            let published = self.published();
+            let state = &published.borrow().state;
+            // Before its first entry a node cannot know the age of its cluster.
+            let may_be_new = state.revision() == Revision(0) && self.settings.feature_level >= SAFE_DEFAULTS;
+            !may_be_new && !state.has_safe_defaults()
+        };
+        self.settings.transport == Transport::PlainAnywhere
+            || self.trusts_local_users.get().copied().unwrap_or_else(by_default)
+    }
+
+    /// Returns why a connection may not send this hello, or this request.
+    pub(crate) fn forbids(&self, origin: &Origin, hello: &Hello, ask: Option<&Ask>) -> Option<String> {
+        if self.trusts_local_users() || origin.is_privileged() {
+            return None;
+        }
+        let is_allowed =
+            hello.node.is_none() && ask.is_none_or(|ask| is_unprivileged(&self.published().borrow().state, ask));
+        (!is_allowed).then(|| origin.refusal())
+    }
+}
+
+fn is_unprivileged(state: &State, ask: &Ask) -> bool {
+    match ask {
+        Ask::Propose(request) => is_of_lease_holders(state, &request.command),
+        Ask::Renew(renewals) => renewals.iter().all(|renewal| !is_machine(state, renewal.session)),
+        Ask::Ping
+        | Ask::Status
+        | Ask::Full
+        | Ask::ReadPoint
+        | Ask::View { .. }
+        | Ask::Drained { .. }
+        | Ask::Set { .. }
+        | Ask::GetBlob(_)
+        | Ask::GetFrames(_)
+        | Ask::Delta { .. } => true,
+        _ => false,
+    }
+}
+
+fn is_of_lease_holders(state: &State, command: &Command) -> bool {
+    match command {
+        Command::OpenSession { .. }
+        | Command::AcquireOpening { .. }
+        | Command::Withdraw { .. }
+        | Command::Release { .. }
+        | Command::ReportProgram { .. } => true,
+        Command::Acquire(acquire) => !is_machine(state, acquire.session),
+        Command::EndSession { session } => !is_machine(state, *session),
+        Command::Atomic { commands, .. } => commands.iter().all(|command| is_of_lease_holders(state, command)),
+        _ => false,
+    }
+}
+
+fn is_machine(state: &State, session: SessionId) -> bool {
+    state.session(session).is_some_and(|session| matches!(session.owner, Owner::Machine(_)))
+}

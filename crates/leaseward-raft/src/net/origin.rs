@@ -1,0 +1,161 @@
+//! Which local user owns the other end of a TCP connection, according to the kernel.
+//!
+//! Invariant: an unknown owner is not privileged. The kernel reports user 0 for a socket that its process has closed,
+//! so only a socket that still has an inode counts.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::OnceLock;
+
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
+use tokio::net::TcpStream;
+
+/// Where an accepted connection comes from. The default is an unknown origin.
+#[derive(Debug, Default)]
+pub struct Origin {
+    /// The addresses of the client and of the server.
+    ends: Option<(SocketAddr, SocketAddr)>,
+    user: OnceLock<u32>,
+}
+
+impl Origin {
+    /// Returns the origin of an accepted connection. Its owner is looked up when first needed.
+    #[must_use]
+    pub fn of(stream: &TcpStream) -> Self {
+        let ends = stream.peer_addr().ok().map(canonical).zip(stream.local_addr().ok().map(canonical));
+        Self { ends, user: OnceLock::new() }
+    }
+
+    /// Returns whether the client connected to a loopback address, or may have.
+    #[must_use]
+    pub fn is_loopback(&self) -> bool {
+        self.ends.is_none_or(|(_, server)| server.ip().is_loopback())
+    }
+
+    /// Returns whether the client is root, or the user of this process.
+    #[must_use]
+    pub fn is_privileged(&self) -> bool {
+        self.user().is_some_and(|user| user == 0 || user == rustix::process::geteuid().as_raw())
+    }
+
+    /// Returns the message for a request that needs privileges.
+    #[must_use]
+    pub fn refusal(&self) -> String {
+        let client = self.user().map_or_else(|| "an unidentified user".to_owned(), |user| format!("user {user}"));
+        format!(
+            "this request needs root or the agent's user, but comes from {client}: use sudo, use the API with an access \
+             token, or set `access.trust_local_users = true`"
+        )
+    }
+
+    fn user(&self) -> Option<u32> {
+        if let Some(user) = self.user.get() {
+            return Some(*user);
+        }
+        let (client, server) = self.ends?;
+        // Some kernels and sandboxes have no sock_diag. The tables in /proc are much slower.
+        let slowly = || owner_by_proc(client, server);
+        let user = owner_by_netlink(client, server).unwrap_or_else(|_| client.ip().is_loopback().then(slowly)?)?;
+        Some(*self.user.get_or_init(|| user))
+    }
+}
+
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+/// Looks up one socket, as described in sock_diag(7).
+fn owner_by_netlink(client: SocketAddr, server: SocketAddr) -> io::Result<Option<u32>> {
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
+    const NLM_F_REQUEST: u16 = 1;
+    const IPPROTO_TCP: u8 = 6;
+    let octets = |address: SocketAddr| match address.ip() {
+        IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
+        IpAddr::V6(ip) => ip.octets(),
+    };
+    let family = if client.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let ports = [client.port().to_be_bytes(), server.port().to_be_bytes()].concat();
+    let request: [&[u8]; _] = [
+        // nlmsghdr: length, type, flags, sequence and port.
+        &72_u32.to_ne_bytes(),
+        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
+        &NLM_F_REQUEST.to_ne_bytes(),
+        &[0; 8],
+        // inet_diag_req_v2: no extensions, every state.
+        &[family.as_raw() as u8, IPPROTO_TCP, 0, 0],
+        &[0xff; 4],
+        // inet_diag_sockid: any interface, no cookie.
+        &ports,
+        &octets(client),
+        &octets(server),
+        &[0; 4],
+        &[0xff; 8],
+    ];
+    let socket =
+        socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
+    send(&socket, &request.concat(), SendFlags::empty())?;
+    // nlmsghdr and inet_diag_msg. The kernel has responded when `send` returns.
+    let mut response = [0_u8; 88];
+    recv(&socket, &mut response, RecvFlags::DONTWAIT)?;
+    if response[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    let word = |at: usize| u32::from_ne_bytes(response[at..at + 4].try_into().expect("four bytes"));
+    let (user, inode) = (word(80), word(84));
+    // Without a connected socket, the kernel responds with a listener on the client's port, if there is one.
+    Ok((inode != 0 && response[20..24] == ports).then_some(user))
+}
+
+fn owner_by_proc(client: SocketAddr, server: SocketAddr) -> Option<u32> {
+    let owner = |line: &str| {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let [_, local, remote, _, _, _, _, user, _, inode, ..] = fields[..] else { return None };
+        (parse_address(local)? == client && parse_address(remote)? == server && inode != "0")
+            .then(|| user.parse().ok())?
+    };
+    ["/proc/net/tcp", "/proc/net/tcp6"]
+        .iter()
+        .find_map(|table| std::fs::read_to_string(table).ok()?.lines().find_map(owner))
+}
+
+/// Parses `0100007F:1CFC`: the address is in 32-bit words of the host's byte order.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (ip, port) = text.split_once(':')?;
+    let mut octets = Vec::new();
+    for at in (0..ip.len()).step_by(8) {
+        octets.extend(u32::from_str_radix(ip.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    }
+    let v4 = <[u8; 4]>::try_from(&octets[..]).map(IpAddr::from);
+    let ip = v4.or_else(|_| <[u8; 16]>::try_from(&octets[..]).map(IpAddr::from)).ok()?;
+    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn open_socket_has_its_owner_and_a_closed_one_has_none() {
+        for host in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
+            let Ok(listener) = TcpListener::bind((host, 0)).await else {
+                println!("left out: this machine has no {host}");
+                continue;
+            };
+            let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let (accepted, _) = listener.accept().await.unwrap();
+            let (client, server) = Origin::of(&accepted).ends.unwrap();
+            let me = Some(rustix::process::geteuid().as_raw());
+            // The table may skip a line while other sockets close.
+            assert_eq!((0..10).find_map(|_| owner_by_proc(client, server)), me, "{host}");
+            match owner_by_netlink(client, server) {
+                Ok(owner) => assert_eq!(owner, me, "{host}"),
+                Err(error) => println!("left out: this kernel has no sock_diag: {error}"),
+            }
+            drop(stream);
+            assert_eq!(owner_by_proc(client, server), None, "{host}");
+            assert!(!Origin::of(&accepted).is_privileged(), "{host}");
+        }
+    }
+}

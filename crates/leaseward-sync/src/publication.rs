@@ -1,0 +1,41 @@
+//! The rule for a new version of an encrypted set: every file is encrypted, and members can decrypt them all.
+
+use leaseward_state::SetName;
+use leaseward_state::config::spec::SetSpec;
+use leaseward_state::config::{Digest, ManifestNode};
+
+use crate::secret::is_sealed;
+use crate::{Spelled, secrets_fit};
+
+/// Checks a version of a set that has a key. `blob` returns `None` for a blob that is missing. Its file passes, so the
+/// check is final only once all content is there. `refuse` makes the caller's error from a code and a reason.
+///
+/// # Errors
+/// Those of `blob` and `refuse`.
+pub async fn check_encrypted<E, F: Future<Output = Result<Option<Vec<u8>>, E>>>(
+    set: &SetName,
+    spec: &SetSpec,
+    version: &Spelled,
+    blob: impl Fn(Digest) -> F,
+    refuse: fn(String, String) -> E,
+) -> Result<(), E> {
+    let Some(key) = &spec.key else { return Ok(()) };
+    secrets_fit(version, spec).map_err(|error| refuse(error.code().to_owned(), error.to_string()))?;
+    for entry in &version.entries {
+        let ManifestNode::File { chunks, .. } = &entry.node else { continue };
+        let first = match chunks.first() {
+            Some(chunk) => blob(chunk.digest).await?,
+            None => Some(Vec::new()),
+        };
+        if first.is_some_and(|bytes| !is_sealed(&bytes)) {
+            return Err(refuse("LW0101".to_owned(), not_encrypted(set, key, &entry.path)));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the message for a plain file in an encrypted set.
+#[must_use]
+pub fn not_encrypted(set: &SetName, key: &str, path: &str) -> String {
+    format!("config/{set} is encrypted with the key {key}, and {path} is not: publish it with that key (`--key FILE`)")
+}

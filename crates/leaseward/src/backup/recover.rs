@@ -1,0 +1,99 @@
+//! Recovery from a lost majority: a backup of one stopped node, restored as the next generation.
+//!
+//! Invariants: the rules of a restore apply unchanged. The survivor's directory keeps its data, and stays locked until
+//! the new one is ready.
+
+use std::fs::File;
+use std::io::{self, BufWriter};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use leaseward_raft::restore::claimable;
+use leaseward_raft::survivor::Survivor;
+use leaseward_state::config::{Digest, Version};
+use leaseward_state::{Generation, SetName, UnixMillis};
+use leaseward_sync::BlobStore;
+
+use super::restore::{refused, spawn};
+use super::write::{Completion, ReadError, Sink, Source, write};
+use super::{BackupError, Restored, inspect, restore};
+use crate::content::apply_delta;
+
+/// The backup that a recovery leaves in the survivor's directory, next to the mark of its generation.
+const BACKUP: &str = "recovery.lwb";
+
+/// A recovered cluster, and what it may have lost.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Recovered {
+    /// The new generation.
+    pub restored: Restored,
+    /// The time of the survivor's last write. Later writes are lost.
+    pub last_write: UnixMillis,
+    /// The config versions whose content the survivor lacks.
+    pub omitted: Vec<(SetName, u64)>,
+    /// The other nodes of the old generation. They must not start with their old data.
+    pub others: Vec<String>,
+    /// Why the survivor had stopped serving, if its state differed from the others'.
+    pub divergence: Option<String>,
+}
+
+/// Makes `to` the data directory of the first voter of a new generation, from the data directory of a stopped node.
+/// `at_least` and `generation` are those of [`restore()`]. Not cancel safe: `to` must be emptied then.
+///
+/// # Errors
+/// [`BackupError`], with `LW0606` if the node still runs.
+pub async fn recover(
+    from: PathBuf,
+    to: PathBuf,
+    at_least: Duration,
+    generation: Option<Generation>,
+) -> Result<Recovered, BackupError> {
+    let survivor = Survivor::open(&from).await.map_err(refused)?;
+    claimable(&to).map_err(refused)?;
+    let file = from.join(BACKUP);
+    let (survivor, omitted) = spawn(move || {
+        back_up(&survivor, &from).map_err(|error| {
+            BackupError::Io(io::Error::new(error.kind(), format!("cannot back up {}: {error}", from.display())))
+        })?;
+        Ok((survivor, inspect(&from.join(BACKUP))?.1))
+    })
+    .await?;
+    let restored = restore(file, to, at_least, generation).await?;
+    Ok(Recovered {
+        restored,
+        last_write: survivor.state.now(),
+        omitted,
+        others: survivor.others,
+        divergence: survivor.divergence,
+    })
+}
+
+fn back_up(survivor: &Survivor, dir: &Path) -> io::Result<()> {
+    let store = BlobStore::open(&dir.join("blobs")).map_err(io::Error::other)?;
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(BACKUP))?;
+    write(BufWriter::new(file), survivor.cluster, &survivor.state, &store)?.into_inner()?.sync_all()
+}
+
+impl Source for BlobStore {
+    fn complete(&self, version: &Version) -> Completion {
+        let built = version.delta.as_ref().map(|delta| apply_delta(self, delta.bytes.as_slice(), version.manifest));
+        match built {
+            Some(Err(error)) => Completion::after(error.code()),
+            _ => Completion::Unverified,
+        }
+    }
+
+    fn read(&self, digests: Vec<Digest>, sink: Sink<'_>) -> Result<(), ReadError> {
+        for digest in digests {
+            match self.get_frame(digest) {
+                Ok(stored) => sink(digest, &stored)?,
+                // The store forgets a blob that it finds damaged.
+                Err(error) if !self.lacking(&[digest]).is_empty() => return Err(ReadError::Lost(error.to_string())),
+                Err(error) => return Err(io::Error::other(error).into()),
+            }
+        }
+        Ok(())
+    }
+}

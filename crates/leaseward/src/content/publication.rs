@@ -1,0 +1,107 @@
+//! Validates every publication before it is proposed, whether it comes from the API, a client, or this process.
+//!
+//! Invariant: a version passes only with the result of [`QuorumContent::ready`]. A caller that has just obtained that
+//! result does not pay for it twice.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use leaseward_raft::{Later, PublishCheck};
+use leaseward_state::command::PublishSet;
+use leaseward_state::config::Digest;
+use leaseward_state::config::delta::InlineDelta;
+use leaseward_state::state::ConfigSet;
+use leaseward_sync::delta::Delta;
+use leaseward_sync::publication::check_encrypted;
+use tokio::time::Instant;
+
+use super::ready::make;
+use super::{QuorumContent, Ready};
+use crate::error::{Error, Result};
+use crate::limits::{PREPARED_FOR, PREPARED_MAX};
+
+/// The recent results of [`QuorumContent::ready`], oldest first.
+#[derive(Default)]
+pub(super) struct Prepared(Mutex<VecDeque<(Instant, Digest, Ready)>>);
+
+impl Prepared {
+    fn recent(&self) -> MutexGuard<'_, VecDeque<(Instant, Digest, Ready)>> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        while all.len() > PREPARED_MAX || all.front().is_some_and(|(at, ..)| at.elapsed() > PREPARED_FOR) {
+            all.pop_front();
+        }
+        all
+    }
+
+    pub(super) fn insert(&self, manifest: Digest, ready: Ready) {
+        self.recent().push_back((Instant::now(), manifest, ready));
+    }
+
+    fn take(&self, publish: &PublishSet) -> Option<Ready> {
+        let mut all = self.recent();
+        let at = all
+            .iter()
+            .position(|(_, manifest, ready)| *manifest == publish.manifest && ready.delta == publish.delta)?;
+        all.remove(at).map(|(.., ready)| ready)
+    }
+}
+
+impl PublishCheck for QuorumContent {
+    fn check<'a>(&'a self, publish: &'a mut PublishSet) -> Later<'a, Result<(), (String, String)>> {
+        Box::pin(async move {
+            self.validate(publish).await.map_err(|error| match error {
+                Error::Failed { code, why } => (code, why),
+                other => (other.code().to_owned(), other.to_string()),
+            })
+        })
+    }
+}
+
+impl QuorumContent {
+    async fn validate(&self, publish: &mut PublishSet) -> Result<()> {
+        let set = self.set_of(publish);
+        let has_base = publish.delta.as_ref().is_none_or(|delta| builds_on(delta, set.as_ref()));
+        let ready = match self.prepared.take(publish).filter(|_| has_base) {
+            Some(ready) => ready,
+            None => self.prepare_whole(publish).await?,
+        };
+        (publish.files, publish.bytes, publish.delta) = (ready.files, ready.bytes, ready.delta);
+        self.check_encryption(publish).await
+    }
+
+    /// Puts all of a version on a quorum. A delta that the caller brought only supplies content.
+    async fn prepare_whole(&self, publish: &mut PublishSet) -> Result<Ready> {
+        let state = self.replica.read().await?.state;
+        if let Some(delta) = publish.delta.take() {
+            publish.parent.get_or_insert(delta.base);
+            if let Some(base) = state.set(&publish.set).and_then(|set| set.versions.get(&delta.base)) {
+                self.version(base, None).await?;
+            }
+            let (manifest, _turn) = (publish.manifest, self.deltas.turn().await);
+            self.with(move |store| make(store, delta.bytes.as_slice(), manifest)).await?;
+        }
+        // Before a plain file can reach the other voters.
+        self.check_encryption(publish).await?;
+        self.prepare(None, publish.manifest).await
+    }
+
+    async fn check_encryption(&self, publish: &PublishSet) -> Result<()> {
+        let Some(set) = self.set_of(publish).filter(|set| set.spec.key.is_some()) else { return Ok(()) };
+        let version = self.manifest(publish.manifest).await?;
+        let blob = |digest| async move { self.get(digest).await.map(Some) };
+        check_encrypted(&publish.set, &set.spec, &version, blob, |code, why| Error::Failed { code, why }).await
+    }
+
+    fn set_of(&self, publish: &PublishSet) -> Option<ConfigSet> {
+        self.replica.published().borrow().state.set(&publish.set).cloned()
+    }
+}
+
+/// Returns whether a delta was made for the version of this set that it names.
+fn builds_on(delta: &InlineDelta, set: Option<&ConfigSet>) -> bool {
+    let base = match delta.base {
+        0 => Some(leaseward_sync::empty_tree()),
+        number => set.and_then(|set| set.versions.get(&number)).map(|version| version.manifest),
+    };
+    Delta::open(delta.bytes.as_slice()).is_ok_and(|opened| Some(opened.base()) == base)
+}
