@@ -238,7 +238,7 @@ async fn notify(lab: &Lab, tally: &Tally) -> Duration {
 /// Asks for all leases again and again on one connection, and reads nothing.
 async fn ask_and_never_listen(lab: &Lab, voter: usize) -> Option<TcpStream> {
     let mut stream = TcpStream::connect(lab.api(voter)).await.ok()?;
-    let question = "GET /v1/leases?limit=1000&consistency=stale HTTP/1.1\r\nHost: a\r\n\r\n".repeat(200);
+    let question = "GET /v1/leases?limit=1000&consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(200);
     timeout(Duration::from_secs(1), stream.write_all(question.as_bytes())).await.ok();
     Some(stream)
 }

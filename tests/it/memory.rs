@@ -89,10 +89,10 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
 
     let mut silent = Vec::new();
     for number in 0..DEAF {
-        let lists = "GET /v1/leases?limit=1000&consistency=stale HTTP/1.1\r\nHost: a\r\n\r\n".repeat(200);
+        let lists = "GET /v1/leases?limit=1000&consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(200);
         silent.push(Deaf::ask(lab.api(number % 3), &lists).await);
     }
-    let events = "GET /v1/events HTTP/1.1\r\nHost: a\r\nAccept: text/event-stream\r\n\r\n";
+    let events = "GET /v1/events HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n";
     let mut late = Vec::new();
     for number in 0..DEAF {
         late.push(Deaf::ask(lab.api(number % 3), events).await);

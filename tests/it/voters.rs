@@ -147,7 +147,7 @@ async fn a_standby_takes_the_place_of_a_lost_voter_once_it_has_all_the_content()
     // Its store takes nothing: it has the log, and could give nobody this version's files, which are not in it.
     let blocked = Blocked::voter(&lab, standby);
     publish(&lab, "first");
-    set_policy(&lab, &[SILENCE]);
+    set_policy(&lab, &[SILENCE, "voters_min=1"]);
     lab.kill_voter(victim);
     let mut lost = BTreeSet::from([victim]);
     let alone = voters(&lab, 1, &lost).await;

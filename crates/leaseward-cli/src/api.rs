@@ -239,6 +239,8 @@ impl Api {
         let route = route.into().with("consistency", &self.consistency);
         let path = route.as_str();
         let mut last = Diagnostic::new("LW0501", "no address is known");
+        // The refusal of a node says more than the silence of the next one.
+        let mut has_response = false;
         let all = self.target.api.len();
         for address in &self.target.api {
             let timeout = self.target.timeout;
@@ -253,9 +255,12 @@ impl Api {
                 () = silent(&http, host, share(timeout, all - 1)), if all > 1 => None,
             };
             let Some(mut response) = begun else {
-                last = Diagnostic::new("LW0501", format!("no answer at {address}"));
+                if !has_response {
+                    last = Diagnostic::new("LW0501", format!("no answer at {address}"));
+                }
                 continue;
             };
+            has_response = true;
             let status = response.status();
             if !status.is_success() {
                 last = problem(status, &response.bytes().await.unwrap_or_default());

@@ -29,6 +29,7 @@ const REFUSED: &[&str] = &[
     "remote agent",
     "man --dir",
     "backup restore",
+    "node recover",
     "context add",
     "context use",
     "context rm",

@@ -330,7 +330,7 @@ mod tests {
         let file = dir.path().join("dog");
         fs::write(&file, b"").unwrap();
         let found = watchdog_at(Some(&file));
-        assert!(found.state == State::Ok && found.fact.contains("not measured"), "{found:?}");
+        assert!(found.state == State::Warning && found.fact.contains("not measured"), "{found:?}");
         assert_eq!(fs::read(&file).unwrap(), b"", "it was petted");
         for none in [&dir.path().join("none"), Path::new("/dev/null")] {
             let found = watchdog_at(Some(none));

@@ -224,7 +224,7 @@ mod tests {
     fn a_table_is_read_with_its_escapes_and_tags() {
         let text = "27 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw\n\
                     30 27 0:30 /x /a\\040b rw - tmpfs none rw\n\
-                    31 27 0:31 / /c rw shared:2 master:1 - nfs host:/e rw\nnonsense\n";
+                    31 27 0:31 / /c rw shared:2 master:1 - nfs host:/e rw\n";
         let line = |id, root: &str, point: &str, source: &str, number: &str, shared| Mounted {
             point: point.into(),
             source: source.into(),

@@ -45,6 +45,7 @@ pub const BODIES: &[Body] = bodies! {
     Renew: r#"{"sessions":[{"session":"7","known":"9"},{"session":"8"}]}"#;
     ReplaceNode: r#"{"with":4}"#;
     Resync: r#"{"machines":["alfa"]}"#;
+    KeepAlive: r#"{"name":"batch/nightly","token":"7"}"#;
     Revoke: r#"{"name":"batch/nightly","token":"7"}"#;
     RevokeToken: r#"{"by":"me"}"#;
     Rollback: r#"{"to":3,"author":"me","message":"why"}"#;

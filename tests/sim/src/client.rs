@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use leaseward::client::Client;
-use leaseward::keeper::Standing;
+use leaseward::clock::Moment;
+use leaseward::keeper::{Keeper, Standing};
 use leaseward::{Cluster, Lease, LeaseName, SetName};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{Answer, Ask};
@@ -77,7 +78,13 @@ async fn take_leases(host: Arc<Host>, habits: Habits, judge: Judge) {
         turn += 1;
         let name = habits.leases[turn % habits.leases.len()].clone();
         let Ok(request) = cluster.lease(name.to_string()) else { return };
-        let taken = request.ttl(habits.ttl).owner(host.name()).acquire_timeout(habits.ttl * 4).await;
+        // Without a stop budget, the judge sees the lease as held until its very last moment.
+        let taken = request
+            .ttl(habits.ttl)
+            .stop_budget(Duration::ZERO)
+            .owner(host.name())
+            .acquire_timeout(habits.ttl * 4)
+            .await;
         match taken {
             Ok(lease) => hold(&host, &habits, &judge, &client, lease).await,
             Err(_) => sleep(between(Duration::from_millis(10), Duration::from_millis(200))).await,
@@ -94,9 +101,19 @@ async fn hold(host: &Arc<Host>, habits: &Habits, judge: &Judge, client: &Client,
     let until = Instant::now() + between(habits.holds.0, habits.holds.1);
     // Whoever hears that a lease is all but lost should stop. These go on for as long as they may.
     let stubborn = habits.clings || !chance(4);
-    let standing = lease.standing();
+    let resumed = tokio::spawn({
+        let (host, judge, client, gives) = (Arc::clone(host), judge.clone(), client.clone(), Arc::clone(&gives));
+        let (lost, session, ttl, began) = (lease.cancelled(), lease.session(), habits.ttl, Moment::now());
+        // The library stops renewing a lost lease. An agent goes on until its session is over, and that must be safe too.
+        async move {
+            lost.cancelled().await;
+            let keeper = Keeper::start(client, session, ttl, began);
+            judge.resumed(number, keeper.standing());
+            watch_session(host, judge, keeper.standing(), gives).await;
+        }
+    });
     while Instant::now() < until && !judge.is_stopped() {
-        let lost = if habits.clings { standing.borrow().over } else { lease.check().is_err() };
+        let lost = if habits.clings { resumed.is_finished() } else { lease.check().is_err() };
         if lost || (judge.is_hurried() && chance(3)) {
             break;
         }
@@ -115,6 +132,7 @@ async fn hold(host: &Arc<Host>, habits: &Habits, judge: &Judge, client: &Client,
             break;
         }
     }
+    resumed.abort();
     judge.gave(number);
     gives.store(true, Ordering::Relaxed);
     if chance(3) {

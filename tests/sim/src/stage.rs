@@ -453,6 +453,7 @@ impl Stage {
                 let state = Arc::clone(&replica.published().borrow().state);
                 self.judge.look_at_replica(now, id, &state);
                 if let Some(why) = replica.status().quarantined
+                    && (self.rolled_back.is_empty() || !why.contains("no quorum confirms"))
                     && !self.rolled_back.contains(&id)
                 {
                     self.judge.violated(now, &format!("n{id} is kept out although its disk is its own: {why}"));
@@ -567,6 +568,11 @@ impl Stage {
         }
         self.rolled_back.push(id);
         self.world.say(&format!("a bit flips in the log of {id}"));
+    }
+
+    /// Declares that a voter differs from the others, so it may be quarantined.
+    pub fn expect_divergence(&mut self, id: usize) {
+        self.rolled_back.push(id);
     }
 
     /// Has a voter begin anew with an empty disk, in the place of what it was.

@@ -214,8 +214,7 @@ async fn versions_are_listed_read_and_rolled_back() {
 
     // Clients would resolve `..` before they ask.
     let mut raw = tokio::net::TcpStream::connect(cluster.address(0)).await.unwrap();
-    let request =
-        "GET /v1/configs/app/versions/1/files/conf.d/../../etc HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
+    let request = "GET /v1/configs/app/versions/1/files/conf.d/../../etc HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
     raw.write_all(request.as_bytes()).await.unwrap();
     let mut text = String::new();
     timeout(PATIENCE, raw.read_to_string(&mut text)).await.expect("in time").unwrap();

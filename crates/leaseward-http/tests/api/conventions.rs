@@ -18,6 +18,7 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
     vec![
         ask("PUT", "/v1/leases/new", Some(json!({ "session": session, "holder": "h" }))),
         ask("DELETE", &format!("/v1/leases/held?token={token}"), None),
+        ask("POST", "/v1/leases:keepalive", Some(json!({ "name": "held", "token": token }))),
         ask("POST", "/v1/leases:revoke", Some(json!({ "name": "held" }))),
         ask("POST", "/v1/leases:renew", Some(json!({ "sessions": [{ "session": session }] }))),
         ask("POST", "/v1/sessions", Some(json!({ "name": "x" }))),

@@ -131,7 +131,7 @@ async fn what_is_wrong_is_said_with_its_code() {
 
     // Clients would resolve `..` before they ask.
     let mut raw = tokio::net::TcpStream::connect(cluster.address(0)).await.unwrap();
-    raw.write_all(b"GET /v1/leases/a/../b HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
+    raw.write_all(b"GET /v1/leases/a/../b HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut text = String::new();
     timeout(PATIENCE, raw.read_to_string(&mut text)).await.expect("in time").unwrap();
     assert!(text.starts_with("HTTP/1.1 422") && text.contains("LW0101"), "{text}");

@@ -262,6 +262,9 @@ async fn a_node_without_a_vote_takes_part_though_the_only_voter_that_it_knew_is_
     let leader = cluster.leader().await;
     let [away, heir] = [1, 2].map(|i| (leader + i) % 3);
     let [old, demoted, by] = [leader, away, heir].map(|i| cluster.node(i).node());
+    let policy = Box::new(leaseward_state::policy::Policy { voters_min: 1, ..Default::default() });
+    let allow_one = leaseward_state::Command::PutPolicy { policy, if_version: None };
+    cluster.node(leader).propose(allow_one.into()).await.expect("committed");
     change(&cluster, leader, MemberChange::Demote(demoted), away, &[old]).await;
     cluster.stop(away).await;
     let term = cluster.node(leader).status().term;

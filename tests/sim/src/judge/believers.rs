@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use leaseward::keeper::Standing;
 use leaseward::{FencingToken, Lease, LeaseName, SetName};
 use leaseward_raft::simulation;
 use leaseward_state::State;
 use leaseward_state::config::Digest;
+use tokio::sync::watch;
 
 use super::Judge;
 use crate::clocks::At;
@@ -19,6 +21,8 @@ pub struct Hold {
     pub host: Arc<Host>,
     /// The lease.
     pub lease: Arc<Lease>,
+    /// Its session, if the program renews that itself after the lease was lost.
+    pub resumed: Option<watch::Receiver<Standing>>,
 }
 
 /// An effect on its way to what a lease guards.
@@ -40,7 +44,7 @@ impl Judge {
         let mut inner = self.lock();
         inner.next += 1;
         let number = inner.next;
-        inner.holds.insert(number, Hold { host: Arc::clone(host), lease: Arc::clone(lease) });
+        inner.holds.insert(number, Hold { host: Arc::clone(host), lease: Arc::clone(lease), resumed: None });
         let before = inner.granted.insert((lease.name().clone(), lease.token()), host.id());
         drop(inner);
         if let Some(before) = before {
@@ -48,6 +52,13 @@ impl Judge {
             self.violated(host.now(), &format!("{token} of {name} was granted twice: to {before} and {}", host.id()));
         }
         number
+    }
+
+    /// Learns that a program renews the session of a lost lease, and trusts the responses.
+    pub fn resumed(&self, number: u64, standing: watch::Receiver<Standing>) {
+        if let Some(hold) = self.lock().holds.get_mut(&number) {
+            hold.resumed = Some(standing);
+        }
     }
 
     /// Learns that a program has dropped a lease.
@@ -86,7 +97,11 @@ impl Judge {
         for (_, hold) in holds {
             let believes = {
                 let _there = simulation::enter(Arc::clone(&hold.host) as Arc<dyn simulation::Host>);
+                let is_confirmed = |now: &Standing| {
+                    !now.remaining().is_zero() && now.held.get(hold.lease.name()) == Some(&hold.lease.token())
+                };
                 hold.lease.check().is_ok()
+                    || hold.resumed.as_ref().is_some_and(|standing| is_confirmed(&standing.borrow()))
             };
             if !believes {
                 continue;

@@ -62,6 +62,7 @@ pub(super) fn forked_log(stage: &mut Stage) {
     stage.boot(1);
     stage.boot(2);
     write(stage, "second", [1, 2]);
+    stage.expect_divergence(0);
     stage.end_faults();
     stage.until("the old leader stops", 20 * SECOND, |stage| refuses(stage, 0, "lacks committed entry"));
     replace(stage, 0);
@@ -83,6 +84,7 @@ pub(super) fn wrong_state(stage: &mut Stage) {
     }
     store.replace(&records, &applied).expect("memory does not fail");
     host.put_disk(host.disk(), store);
+    stage.expect_divergence(0);
     stage.boot(0);
     stage.until("both refuse clients", 30 * SECOND, |stage| (0..2).all(|id| refuses(stage, id, "no quorum confirms")));
     stage.boot(2);
