@@ -28,7 +28,7 @@ pub(crate) use self::remote::{RemoteAgent, RemoteCommand, RemoteRun};
 pub(crate) use self::server::ServerCommand;
 pub(crate) use self::token::TokenCommand;
 
-/// Exactly one, somewhere: leases with fencing tokens, failover of servers, versioned config on every machine.
+/// Leases with fencing tokens, server failover and versioned config for a cluster of machines.
 #[derive(Debug, Parser)]
 #[command(
     name = "leaseward",
@@ -45,37 +45,39 @@ pub(crate) struct Arguments {
 
 /// Flags of every command.
 #[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// API addresses, host:port or unix:/path, separated by commas. Default: the context, then the agent of this
-    /// machine.
+    /// Comma-separated API addresses, each host:port or unix:/path. Default: the context's addresses, or else the local
+    /// agent.
     #[arg(long, global = true, env = "LEASEWARD_ADDR")]
     pub(crate) addr: Option<String>,
-    /// The cluster of this name in the contexts file.
+    /// Context (saved cluster connection) to use. Default: the one selected with `context use`.
     #[arg(long, global = true, env = "LEASEWARD_CONTEXT")]
     pub(crate) context: Option<String>,
-    /// The file with the access token to ask with. Default: the context's.
+    /// File that contains the access token. Default: the context's token file.
     #[arg(long, global = true, value_name = "FILE", env = "LEASEWARD_TOKEN_FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// table, wide, json, jsonl, yaml, name, or field=.path.to.field
+    /// Output format: table, wide, json, jsonl, yaml, name, or field=.path.to.field
     #[arg(short = 'o', long, global = true, env = "LEASEWARD_OUTPUT", default_value = "table")]
     pub(crate) output: String,
-    /// Shows every change until interrupted.
+    /// Print the output again after every change, until interrupted.
     #[arg(short, long, global = true)]
     pub(crate) watch: bool,
-    /// How long an answer may take.
+    /// Time limit for a request, and for waiting on its result.
     #[arg(long, global = true, env = "LEASEWARD_TIMEOUT", default_value = "10s", value_parser = crate::duration::parse)]
     pub(crate) timeout: Duration,
-    /// linearizable, leader or stale.
+    /// Read consistency: linearizable, leader (same as linearizable) or stale (the responding node's local state).
     #[arg(long, global = true, env = "LEASEWARD_CONSISTENCY", default_value = "linearizable")]
     pub(crate) consistency: String,
-    /// Does not ask.
+    /// Skip confirmation prompts.
     #[arg(long, global = true, env = "LEASEWARD_YES", value_parser = FalseyValueParser::new())]
     pub(crate) yes: bool,
-    /// Shows what would be asked of the cluster, and does nothing. Commands that cannot say what they would do refuse it:
-    /// dev, agent, doctor, run, remote, man --dir, backup restore, context add, use and rm, config pull and key --create.
+    /// Show what would be done without changing anything. Rejected by dev, agent, doctor, run, remote, man --dir,
+    /// backup restore, node recover, context add/use/rm, config pull and config key --create.
     #[arg(long, global = true)]
     pub(crate) dry_run: bool,
-    /// Does not wait for the effect: of a server until it is so, of config until its members have it.
+    /// Return once a change is accepted, without waiting for the operation to finish or for members to apply the config
+    /// version.
     #[arg(long, global = true, env = "LEASEWARD_NO_WAIT", value_parser = FalseyValueParser::new())]
     pub(crate) no_wait: bool,
 }
@@ -83,140 +85,156 @@ pub(crate) struct Global {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
-    /// Starts a cluster of processes on this machine, and shows a failover.
+    /// Start a local development cluster and demonstrate a failover.
     #[command(after_help = "Examples:\n  leaseward dev\n  leaseward dev --exit-after-demo")]
     Dev(DevArguments),
-    /// Runs the daemon.
+    /// Run the Leaseward daemon.
     #[command(after_help = "Examples:\n  leaseward agent\n  leaseward agent --check --config leaseward.toml")]
     Agent(AgentArguments),
-    /// Shows the cluster on one screen. Exits with 1 if it is degraded.
+    /// Show a summary of cluster health.
+    ///
+    /// Exits with 1 if the cluster is degraded, and with 6 if it is down.
     #[command(after_help = "Examples:\n  leaseward status\n  leaseward status -o field=.leader")]
     Status,
-    /// Checks this machine: clocks, disk, privileges; with --fence also that servers, and as root packets of their
-    /// addresses, end at their deadlines. Exits with 1 if something failed.
+    /// Check this machine's clocks, disk and privileges.
+    ///
+    /// With --fence, test instead that servers are killed at their lease deadlines and, when run as root, that packets
+    /// from their addresses are blocked. Exits with 1 if a check fails.
     #[command(after_help = "Examples:\n  leaseward doctor\n  leaseward doctor --fence --trials 1 --budget 5m")]
     Doctor(DoctorArguments),
-    /// Shows what happened.
+    /// Show the cluster's event history.
     #[command(after_help = "Examples:\n  leaseward events --since 10m\n  leaseward events -f --for server/pay-1")]
     Events(EventsArguments),
-    /// Explains an error code, or how something is and why.
+    /// Explain an error code, or the state of an object and its cause.
     #[command(after_help = "Examples:\n  leaseward explain LW0412\n  leaseward explain server/pay-1")]
     Explain {
-        /// LW0412, server/NAME, lease/NAME, node/NAME or config/SET
+        /// Error code (such as LW0412) or object: server/NAME, lease/NAME, node/NAME or config/SET
         what: String,
     },
-    /// Says what would move where, and how long it would take, if machines died now.
+    /// Predict where servers would move, and how long it would take, if machines failed.
     #[command(
         after_help = "Examples:\n  leaseward whatif machine m1 down\n  leaseward whatif machine m1,m2 down -o json"
     )]
     Whatif {
-        /// machine NAME[,NAME…] down
+        /// Failure to predict, in the form: machine NAME[,NAME…] down
         #[arg(required = true)]
         event: Vec<String>,
     },
-    /// Waits until something is so.
+    /// Wait until a condition is met.
     ///
-    /// config/SET=synced: the newest version is live on every connected member that is not pinned. config/SET=synced@N: version N,
-    /// or one that was published upon it, is. Both fail with LW0816 (exit 1) as soon as that version was taken back, by
-    /// itself or by somebody: then members have older content, and nobody published that as new. @N fails as well if
-    /// somebody brought back what was there before N. Plain `synced` goes on failing until the next version is published;
-    /// to wait for what came back, name its version.
-    #[command(
-        after_help = "Examples:\n  leaseward wait server/pay-1=running\n  leaseward wait config/app=synced@1 --timeout 1m"
-    )]
+    /// Exits with 7 if --timeout expires first.
+    ///
+    /// config/SET=synced waits until every connected, unpinned member has applied the latest version.
+    /// config/SET=synced@N waits for version N, or a later version based on it.
+    ///
+    /// Both fail with LW0816 (exit 1) as soon as the version is rolled back, automatically or by an operator, because
+    /// members then have older content. @N also fails if a later version restores the content from before N. Plain
+    /// `synced` keeps failing until the next publish; to wait for the restored content, specify its version.
+    #[command(after_help = "Examples:\n  \
+            leaseward wait server/pay-1=running\n  \
+            leaseward wait config/app=synced@1 --timeout 1m")]
     Wait {
-        /// server/NAME=PHASE, config/SET=synced[@VERSION], lease/NAME=free|held, cluster=healthy, op/ID
+        /// Condition to wait for: server/NAME=PHASE (such as running or stopped), config/SET=synced[@VERSION],
+        /// lease/NAME=free, lease/NAME=held, cluster=healthy, or op/ID for the end of an operation.
         condition: String,
     },
-    /// Runs a command only while a lease is held.
-    #[command(
-        after_help = "Examples:\n  leaseward run --lease batch/nightly -- ./nightly.sh\n  leaseward run --lease x --ttl 10s --wait 5m -- sleep 1"
-    )]
+    /// Run a command while holding a lease, and stop it if the lease is lost.
+    ///
+    /// Exits with the command's exit code, with 75 if the lease was lost, with 76 if it was not acquired, or with 125
+    /// if Leaseward itself failed.
+    #[command(after_help = "Examples:\n  \
+            leaseward run --lease batch/nightly -- ./nightly.sh\n  \
+            leaseward run --lease x --ttl 10s --wait 5m -- sleep 1")]
     Run(RunArguments),
-    /// Leases.
+    /// Acquire, renew, release and inspect leases.
     #[command(subcommand, after_help = "Examples:\n  leaseward lease ls\n  leaseward lease get batch/nightly -o yaml")]
     Lease(LeaseCommand),
-    /// Servers.
+    /// Define and control servers: the processes that the cluster keeps running.
     #[command(subcommand, after_help = "Examples:\n  leaseward server ls -o wide\n  leaseward server stop pay-1")]
     Server(ServerCommand),
-    /// Machines.
+    /// Manage the machines that run servers.
     #[command(
         subcommand,
         after_help = "Examples:\n  leaseward machine ls -o wide\n  leaseward machine cordon m2 -m \"new disk\""
     )]
     Machine(MachineCommand),
-    /// A time in which nothing is moved or restarted.
+    /// Suspend or resume automatic server moves and restarts across the cluster.
     #[command(
         subcommand,
         after_help = "Examples:\n  leaseward maintenance on -m \"new switches\" --for 2h\n  leaseward maintenance off"
     )]
     Maintenance(MaintenanceCommand),
-    /// How carefully the master acts.
+    /// Show or change the cluster's failover policy and limits.
     #[command(subcommand, after_help = "Examples:\n  leaseward policy get\n  leaseward policy set concurrent_starts=4")]
     Policy(PolicyCommand),
-    /// Nodes that store the log.
+    /// Manage the nodes that store the Raft log.
     #[command(subcommand, after_help = "Examples:\n  leaseward node ls\n  leaseward node transfer-leader --to n2")]
     Node(NodeCommand),
-    /// Machines that are reached by ssh.
+    /// Manage machines over SSH.
     #[command(
         subcommand,
-        after_help = "Examples:\n  leaseward remote run --join 10.0.0.11:7421 --plain --machine pay --to root@10.0.0.21 --check\n  leaseward remote agent --check"
+        after_help = "Examples:\n  \
+            leaseward remote run --join 10.0.0.11:7421 --plain --machine pay --to root@10.0.0.21 --check\n  \
+            leaseward remote agent --check"
     )]
     Remote(RemoteCommand),
-    /// Config sets.
+    /// Publish, inspect and roll back config sets.
     #[command(subcommand, after_help = "Examples:\n  leaseward config ls\n  leaseward config monitor app")]
     Config(ConfigCommand),
-    /// The state and the content of the cluster in one file, and a cluster made of it again.
+    /// Create, verify and restore cluster backups.
     #[command(
         subcommand,
         after_help = "Examples:\n  leaseward backup create wednesday.lwb\n  leaseward backup verify app.lwb"
     )]
     Backup(BackupCommand),
-    /// Who may ask what. While there is no token, everybody who reaches the API may ask everything.
+    /// Manage API access tokens.
+    ///
+    /// Token authentication is off until the first token is created, so clients that can reach the API may have full
+    /// access.
     #[command(
         subcommand,
         after_help = "Examples:\n  leaseward token ls\n  leaseward token create ops --role admin --dry-run"
     )]
     Token(TokenCommand),
-    /// Clusters that this user knows.
+    /// Manage contexts: this user's saved cluster connections.
     #[command(subcommand, after_help = "Examples:\n  leaseward context ls\n  leaseward context use prod")]
     Context(ContextCommand),
-    /// Calls the API.
+    /// Send a raw request to the HTTP API.
     #[command(after_help = "Examples:\n  leaseward api GET /v1/leases\n  leaseward api POST /v1/servers/pay-1/stop")]
     Api {
-        /// GET, PUT, POST or DELETE.
+        /// HTTP method: GET, PUT, POST or DELETE.
         method: String,
-        /// Such as /v1/leases.
+        /// Request path, such as /v1/leases.
         path: String,
-        /// The JSON body.
+        /// Request body, as JSON.
         body: Option<String>,
     },
-    /// Prints a completion script for a shell.
+    /// Print a shell completion script.
     #[command(after_help = "Examples:\n  leaseward completion bash > leaseward.bash\n  leaseward completion fish")]
     Completion {
-        /// The shell.
+        /// Shell to generate the script for.
         shell: Shell,
     },
-    /// Prints the manual page of a command, or writes all of them into a directory.
+    /// Print a command's man page, or write all man pages to a directory.
     #[command(after_help = "Examples:\n  leaseward man server move\n  leaseward man --dir man1")]
     Man {
-        /// The command; all of them together if none.
+        /// Command whose page to print, such as `server move`. Default: the top-level page.
         command: Vec<String>,
-        /// Writes a page for each command here.
+        /// Write one man page per command to this directory.
         #[arg(long, value_name = "DIR", conflicts_with = "command")]
         dir: Option<PathBuf>,
     },
-    /// Prints this program's version, and those of the nodes if they are asked.
+    /// Print the version of this program.
     #[command(after_help = "Examples:\n  leaseward version\n  leaseward version --check-cluster")]
     Version {
-        /// Asks every node of the cluster. Exits with 1 if their versions differ from this one.
+        /// Also print every node's version. Exits with 1 if a node is unreachable or runs a different version.
         #[arg(long)]
         check_cluster: bool,
     },
-    /// The process around a server. Not for people.
+    /// Supervise one server process (internal).
     #[command(hide = true)]
     Shim {
-        /// For the shim.
+        /// Arguments for the shim.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         rest: Vec<OsString>,
     },
@@ -235,51 +253,51 @@ pub(crate) enum Shell {
 
 #[derive(Debug, Args)]
 pub(crate) struct DevArguments {
-    /// Ends after the demo instead of waiting for Ctrl-C.
+    /// Exit after the demo instead of waiting for Ctrl-C.
     #[arg(long)]
     pub(crate) exit_after_demo: bool,
-    /// Starts the cluster only.
+    /// Start the cluster without running the demo.
     #[arg(long)]
     pub(crate) no_demo: bool,
-    /// Keeps the state here instead of in a temporary directory.
+    /// Store the cluster's state in this directory and keep it on exit. Default: a temporary directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) keep: Option<PathBuf>,
-    /// Voters and machines, each as many as this.
+    /// Number of voters, and also of machines, to start (1 to 9).
     #[arg(long, default_value_t = 3)]
     pub(crate) nodes: usize,
-    /// The first of the ports that are used; 0: any free ones.
+    /// First of the consecutive ports to listen on; 0 picks free ports.
     #[arg(long, default_value_t = 0)]
     pub(crate) port: u16,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct AgentArguments {
-    /// The settings file.
+    /// Path to the agent's settings file.
     #[arg(long, env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
     pub(crate) config: PathBuf,
-    /// Checks the settings and ends.
+    /// Validate the settings and exit.
     #[arg(long)]
     pub(crate) check: bool,
-    /// Ends when the process that started it ends.
+    /// Exit when the parent process exits.
     #[arg(long, hide = true)]
     pub(crate) die_with_parent: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArguments {
-    /// The directory whose disk is looked at. Default: that of --config, or of temporary files.
+    /// Directory whose disk to check. Default: `node.data` from --config, or else the temporary directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
-    /// The settings of this machine's agent: their directory and watchdog are looked at.
+    /// Agent settings file from which to take the data directory and watchdog device.
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// The watchdog that is looked at. It is not opened: it might reset this machine.
+    /// Watchdog device to inspect. The device is never opened, because that could reset the machine.
     #[arg(long, value_name = "DEVICE")]
     pub(crate) watchdog: Option<PathBuf>,
-    /// Attacks servers that resist, on this machine, and counts who survives.
+    /// Test fencing: start test servers that resist being killed, inject faults ("attacks"), and count survivors.
     #[arg(long)]
     pub(crate) fence: bool,
-    /// How often each attack is tried.
+    /// Number of trials per attack, with --fence.
     #[arg(
         long,
         value_name = "N",
@@ -288,49 +306,49 @@ pub(crate) struct DoctorArguments {
         value_parser = clap::value_parser!(u32).range(1..=10_000)
     )]
     pub(crate) trials: u32,
-    /// Stops attacking after this time; exits with 1 if fewer trials were done by then.
+    /// Time limit for --fence. Exits with 1 if the trials have not finished by then.
     #[arg(long, value_name = "DURATION", requires = "fence", value_parser = crate::duration::parse)]
     pub(crate) budget: Option<Duration>,
-    /// Also puts this machine to sleep for a few seconds, if it can, while servers' deadlines pass.
+    /// With --fence, also suspend this machine for a few seconds, if supported, while lease deadlines pass.
     #[arg(long, requires = "fence")]
     pub(crate) suspend: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArguments {
-    /// Goes on showing them as they happen.
+    /// Keep printing new events until interrupted.
     #[arg(short, long)]
     pub(crate) follow: bool,
-    /// Only of this object: server/pay-1, lease/x, config/app; or of this kind: server.
+    /// Show only events for this object (server/pay-1, lease/x, config/app) or this kind of object (server).
     #[arg(long = "for", value_name = "OBJECT")]
     pub(crate) object: Option<String>,
-    /// Only after this revision.
+    /// Show only events after this revision.
     #[arg(long)]
     pub(crate) after: Option<u64>,
-    /// Only what happened since then: so long ago, such as 10m, or a time such as 2026-11-21T14:02:00Z
+    /// Show only events since this time: an age such as 10m, or a timestamp such as 2026-11-21T14:02:00Z
     #[arg(long, value_name = "TIME", value_parser = crate::moment::parse)]
     pub(crate) since: Option<Time>,
-    /// Only what happened before then, given like --since
+    /// Show only events before this time: an age such as 10m, or a timestamp such as 2026-11-21T14:02:00Z
     #[arg(long, value_name = "TIME", value_parser = crate::moment::parse, conflicts_with = "follow")]
     pub(crate) until: Option<Time>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RunArguments {
-    /// The lease.
+    /// Name of the lease to hold while the command runs.
     #[arg(long)]
     pub(crate) lease: String,
-    /// After a crash of this machine others wait this long.
+    /// Time to live of the lease: how long other clients wait for it if this machine crashes.
     #[arg(long, default_value = "3s", value_parser = crate::duration::parse)]
     pub(crate) ttl: Duration,
-    /// Waits for the lease this long.
+    /// How long to wait if another client holds the lease.
     #[arg(long, default_value = "0s", value_parser = crate::duration::parse)]
     pub(crate) wait: Duration,
-    /// When the lease is being lost, the command has this long between SIGTERM and SIGKILL. Default: a quarter of
+    /// Time between SIGTERM and SIGKILL when the lease is being lost; at most half of --ttl. Default: a quarter of
     /// --ttl.
     #[arg(long, value_parser = crate::duration::parse)]
     pub(crate) grace: Option<Duration>,
-    /// The command. Whatever signal tells this program to end, the command hears SIGTERM.
+    /// Command to run, with its arguments. SIGTERM, SIGINT, SIGQUIT and SIGHUP are forwarded to it as SIGTERM.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     pub(crate) command: Vec<OsString>,
 }
@@ -338,64 +356,71 @@ pub(crate) struct RunArguments {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum LeaseCommand {
-    /// Lists leases.
+    /// List leases.
     #[command(after_help = "Examples:\n  leaseward lease ls\n  leaseward lease ls batch/ -w")]
     Ls {
-        /// Only those whose names begin so.
+        /// List only leases whose names start with this prefix.
         prefix: Option<String>,
     },
-    /// Shows one lease.
-    #[command(
-        after_help = "Examples:\n  leaseward lease get batch/nightly\n  leaseward lease get batch/nightly -o field=.token"
-    )]
+    /// Show one lease.
+    #[command(after_help = "Examples:\n  \
+            leaseward lease get batch/nightly\n  \
+            leaseward lease get batch/nightly -o field=.token")]
     Get {
-        /// The lease.
+        /// Name of the lease.
         name: String,
     },
-    /// Takes a lease in a session of its own, and prints both. Renew the session, or it ends.
-    #[command(
-        after_help = "Examples:\n  leaseward lease acquire x --holder me --ttl 30s\n  leaseward lease acquire y --wait 1m -o field=.token"
-    )]
+    /// Acquire a lease in a new session, and print the lease.
+    ///
+    /// The session and its lease expire after --ttl unless renewed with `lease renew`. Use `-o wide` to see the session
+    /// ID.
+    #[command(after_help = "Examples:\n  \
+            leaseward lease acquire x --holder me --ttl 30s\n  \
+            leaseward lease acquire y --wait 1m -o field=.token")]
     Acquire {
-        /// The lease.
+        /// Name of the lease.
         name: String,
-        /// Who holds it.
+        /// Holder name to record on the lease. Default: "cli (pid N)".
         #[arg(long)]
         holder: Option<String>,
         /// Time to live of the session.
         #[arg(long, default_value = "30s")]
         ttl: String,
-        /// Waits this long.
+        /// How long to wait if another client holds the lease. Default: fail immediately.
         #[arg(long)]
         wait: Option<String>,
     },
-    /// Renews a lease or a session. Fails if the lease is lost, or the session has lost its last lease.
-    #[command(
-        after_help = "Examples:\n  leaseward lease renew batch/nightly --token $(leaseward lease get batch/nightly -o field=.token)\n  leaseward lease renew $(leaseward lease acquire x -o field=.session)"
-    )]
+    /// Renew a lease or a session.
+    ///
+    /// Fails if the lease is lost, or if the session has lost its last lease.
+    #[command(after_help = "Examples:\n  \
+            leaseward lease renew batch/nightly --token $(leaseward lease get batch/nightly -o field=.token)\n  \
+            leaseward lease renew $(leaseward lease acquire x -o field=.session)")]
     Renew {
-        /// A lease's name with --token, or else a session's ID.
+        /// Lease name (with --token), or session ID (without).
         #[arg(value_name = "NAME|SESSION")]
         target: String,
-        /// The fencing token under which the lease is held.
+        /// Fencing token with which the lease was granted.
         #[arg(long)]
         token: Option<u64>,
     },
-    /// Gives a lease back.
-    #[command(
-        after_help = "Examples:\n  leaseward lease release x --token $(leaseward lease get x -o field=.token)\n  leaseward lease release y --token $(leaseward lease acquire y -o field=.token)"
-    )]
+    /// Release a lease.
+    #[command(after_help = "Examples:\n  \
+            leaseward lease release x --token $(leaseward lease get x -o field=.token)\n  \
+            leaseward lease release y --token $(leaseward lease acquire y -o field=.token)")]
     Release {
-        /// The lease.
+        /// Name of the lease.
         name: String,
-        /// The token under which it is held.
+        /// Fencing token with which the lease was granted.
         #[arg(long)]
         token: u64,
     },
-    /// Takes a lease away from its holder. The next one gets it after the holder's time to live.
+    /// Revoke a lease from its holder.
+    ///
+    /// The lease can be granted again after the holder's time to live has passed.
     #[command(after_help = "Examples:\n  leaseward lease revoke x\n  leaseward lease revoke x --yes")]
     Revoke {
-        /// The lease.
+        /// Name of the lease.
         name: String,
     },
 }
@@ -403,76 +428,78 @@ pub(crate) enum LeaseCommand {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum NodeCommand {
-    /// Lists nodes.
+    /// List nodes.
     #[command(after_help = "Examples:\n  leaseward node ls\n  leaseward node ls -o wide")]
     Ls,
-    /// Shows one node.
+    /// Show one node.
     #[command(after_help = "Examples:\n  leaseward node get n1\n  leaseward node get n1 -o field=.role")]
     Get {
-        /// The node's id or name.
+        /// ID or name of the node.
         node: String,
     },
-    /// Makes a voter of a learner.
+    /// Promote a learner to a voter.
     #[command(after_help = "Examples:\n  leaseward node promote n3\n  leaseward node promote n3 --dry-run")]
     Promote {
-        /// The node's id or name.
+        /// ID or name of the node.
         node: String,
     },
-    /// Makes a learner of a voter.
+    /// Demote a voter to a learner.
     #[command(after_help = "Examples:\n  leaseward node demote n3\n  leaseward node demote n3 --yes")]
     Demote {
-        /// The node's id or name.
+        /// ID or name of the node.
         node: String,
     },
-    /// Has a node that does not vote yet take the place of another one, which is removed.
-    #[command(
-        after_help = "Examples:\n  leaseward node replace n3 --with n2 --dry-run\n  leaseward node replace n3 --with n2 --no-wait --dry-run"
-    )]
+    /// Replace a node with a non-voting node, and remove it from the cluster.
+    #[command(after_help = "Examples:\n  \
+            leaseward node replace n3 --with n2 --dry-run\n  \
+            leaseward node replace n3 --with n2 --no-wait --dry-run")]
     Replace {
-        /// The id or name of the node that goes, such as one that is dead.
+        /// ID or name of the node to remove, such as a failed one.
         node: String,
-        /// The id or name of the node that comes: one that has joined the cluster.
+        /// ID or name of the replacement node, which must have joined the cluster.
         #[arg(long)]
         with: String,
     },
-    /// Removes a node from the cluster.
+    /// Remove a node from the cluster.
     #[command(after_help = "Examples:\n  leaseward node rm n3 --dry-run\n  leaseward node rm n3")]
     Rm {
-        /// The node's id or name.
+        /// ID or name of the node.
         node: String,
     },
-    /// Recovers from the loss of most voters: makes a new cluster generation from a stopped survivor's data directory.
+    /// Recover from a permanent loss of quorum, using a surviving node's data.
     ///
-    /// Stop every node of the old cluster first. Writes that the survivor did not receive are lost.
-    #[command(
-        after_help = "Examples:\n  leaseward node recover survivor --to recovered\n  leaseward node recover survivor --to recovered-too --wait 6s"
-    )]
+    /// Creates a new cluster generation from the survivor's data directory. Stop every node of the old cluster first.
+    /// Writes that the survivor did not receive are lost.
+    #[command(after_help = "Examples:\n  \
+            leaseward node recover survivor --to recovered\n  \
+            leaseward node recover survivor --to recovered-too --wait 6s")]
     Recover {
-        /// The survivor's `node.data`. It keeps its data.
+        /// Data directory (`node.data`) of the stopped surviving node. Its data is kept.
         #[arg(value_name = "DIR")]
         from: PathBuf,
-        /// The data directory of the new generation's first voter. It must be empty.
+        /// Data directory (`node.data`) for the new generation's first voter. Must be empty.
         #[arg(long, value_name = "DIR")]
         to: PathBuf,
-        /// Waits at least this long for the old cluster's servers to stop, if the survivor may have missed a longer TTL or grace.
+        /// Minimum time to wait for the old cluster's servers to stop. Set it if the survivor may have missed a change
+        /// to a longer TTL or grace period.
         #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::duration::parse)]
         wait: std::time::Duration,
-        /// The new generation. Needed if the cluster was restored or recovered from another directory before.
+        /// Number of the new generation. Required if the cluster was previously restored or recovered from another
+        /// directory.
         #[arg(long, value_name = "N")]
         generation: Option<u16>,
     },
-    /// Makes another voter the leader.
+    /// Transfer leadership to another voter.
     #[command(after_help = "Examples:\n  leaseward node transfer-leader\n  leaseward node transfer-leader --to n2")]
     TransferLeader {
-        /// The node's id or name; the one that is furthest along if none.
+        /// ID or name of the new leader. Default: the most up-to-date voter.
         #[arg(long)]
         to: Option<String>,
     },
-    /// Shows in which order to upgrade the nodes; or ends an upgrade.
+    /// Show the order in which to upgrade nodes, or finish an upgrade.
     #[command(after_help = "Examples:\n  leaseward node upgrade\n  leaseward node upgrade --finish")]
     Upgrade {
-        /// Every node runs the new release: what it brought may be used from now on, and no older release can come
-        /// back.
+        /// Enable the new release's features once every node runs it. Nodes cannot be downgraded afterwards.
         #[arg(long)]
         finish: bool,
     },
@@ -481,30 +508,32 @@ pub(crate) enum NodeCommand {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum ContextCommand {
-    /// Lists contexts.
+    /// List contexts.
     #[command(after_help = "Examples:\n  leaseward context ls\n  leaseward context ls -o json")]
     Ls,
-    /// Uses a context from now on.
+    /// Select the default context.
     #[command(after_help = "Examples:\n  leaseward context use prod\n  leaseward context use dev")]
     Use {
-        /// The context.
+        /// Name of the context.
         name: String,
     },
-    /// Adds a context.
-    #[command(
-        after_help = "Examples:\n  leaseward context add prod 10.0.0.11:7420\n  leaseward context add prod 10.0.0.11:7420 10.0.0.12:7420 10.0.0.13:7420"
-    )]
+    /// Add or replace a context.
+    ///
+    /// If --token-file is given, its path is saved in the context.
+    #[command(after_help = "Examples:\n  \
+            leaseward context add prod 10.0.0.11:7420\n  \
+            leaseward context add prod 10.0.0.11:7420 10.0.0.12:7420 10.0.0.13:7420")]
     Add {
-        /// The context.
+        /// Name of the context.
         name: String,
-        /// API addresses, host:port.
+        /// API addresses of the cluster's nodes, each host:port.
         #[arg(required = true)]
         api: Vec<String>,
     },
-    /// Forgets a context.
+    /// Delete a context.
     #[command(after_help = "Examples:\n  leaseward context rm prod\n  leaseward context rm dev")]
     Rm {
-        /// The context.
+        /// Name of the context.
         name: String,
     },
 }

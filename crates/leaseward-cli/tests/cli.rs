@@ -32,6 +32,30 @@ fn every_command_has_help() {
 }
 
 #[test]
+fn help_lists_own_flags_apart_from_global_ones() {
+    let flags = |section: &str| -> Vec<String> {
+        let lines = section.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --"));
+        lines.filter_map(|line| line.split(' ').find(|word| word.starts_with("--"))).map(str::to_owned).collect()
+    };
+    for (command, expected) in [
+        ("--help", "--help --version"),
+        ("run --help", "--lease --ttl --wait --grace --help"),
+        ("server move -h", "--to --no-rollback --help"),
+        ("server move --help", "--to --no-rollback --help"),
+    ] {
+        let output = leaseward(&command.split(' ').collect::<Vec<_>>());
+        let help = String::from_utf8_lossy(&output.stdout);
+        let (own, global) = help.split_once("\nGlobal options:\n").expect("help has a section for global options");
+        assert_eq!(flags(own).join(" "), expected, "{help}");
+        assert_eq!(
+            flags(global).join(" "),
+            "--addr --context --token-file --output --watch --timeout --consistency --yes --dry-run --no-wait",
+            "{help}"
+        );
+    }
+}
+
+#[test]
 fn a_cluster_that_does_not_answer_is_exit_code_6_with_a_hint() {
     let output = leaseward(&["--addr", "127.0.0.1:1", "status"]);
     assert_eq!(output.status.code(), Some(6));

@@ -8,42 +8,49 @@ use clap::Subcommand;
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum BackupCommand {
-    /// Writes the state and the content of the cluster into one file, which only its owner can read. Without a leader,
-    /// `--consistency stale` backs up what one node knows.
+    /// Write the cluster's state and config content to a backup file.
+    ///
+    /// Only the file's owner can read it. If the cluster has no leader, use `--consistency stale` to back up one node's
+    /// local state.
     #[command(
         after_help = "Examples:\n  leaseward backup create monday.lwb\n  leaseward backup create tuesday.lwb -o json"
     )]
     Create {
-        /// The file. It must not be there.
+        /// Backup file to write. Must not exist, unless --force is given.
         file: PathBuf,
-        /// Replaces a file that is there, once the new one is whole.
+        /// Replace an existing file once the new backup is complete.
         #[arg(long)]
         force: bool,
     },
-    /// Reads a backup to its end, and shows what is in it. Exits with 1 if it is not whole.
-    #[command(
-        after_help = "Examples:\n  leaseward backup verify app.lwb\n  leaseward backup verify app.lwb -o field=.versions"
-    )]
+    /// Verify a backup and summarize its contents.
+    ///
+    /// Reads the entire file. Exits with 1 if it is truncated or corrupt.
+    #[command(after_help = "Examples:\n  \
+            leaseward backup verify app.lwb\n  \
+            leaseward backup verify app.lwb -o field=.versions")]
     Verify {
-        /// The file.
+        /// Backup file to verify.
         file: PathBuf,
     },
-    /// Makes the data directory of the first voter of a new life of the cluster. Stop the old one first, everywhere.
-    #[command(
-        after_help = "Examples:\n  leaseward backup restore app.lwb --to restored\n  leaseward backup restore app.lwb --to restored-too --wait 6s"
-    )]
+    /// Restore a backup into an empty data directory, as the first voter of a new cluster generation.
+    ///
+    /// Stop the old cluster on every machine first.
+    #[command(after_help = "Examples:\n  \
+            leaseward backup restore app.lwb --to restored\n  \
+            leaseward backup restore app.lwb --to restored-too --wait 6s")]
     Restore {
-        /// The file.
+        /// Backup file to restore.
         file: PathBuf,
-        /// The directory: `node.data` of the voter's settings. It must be empty.
+        /// Data directory (`node.data`) for the new generation's first voter. Must be empty.
         #[arg(long, value_name = "DIR")]
         to: PathBuf,
-        /// Waits at least this long, until no server of the old cluster can run. By itself it waits as the backup says; a
-        /// machine that came later with a longer `timing.lease_ttl`, or a server with a longer `grace`, is not in it.
+        /// Minimum time to wait for the old cluster's servers to stop. The restore always waits for the time computed
+        /// from the backup; set this if a longer `timing.lease_ttl` or server `grace` was configured after the backup.
         #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::duration::parse)]
         wait: Duration,
-        /// One more than the `generation` that the last restore printed, so that tokens and versions go on above those of that life.
-        /// By itself it is one more than the backup's, and than that of each restore that left its mark beside the backup.
+        /// Number of the new generation: one more than the last restore printed, so that fencing tokens and versions
+        /// keep increasing. Default: one more than the highest generation in the backup and in the marker files next to
+        /// it.
         #[arg(long, value_name = "N")]
         generation: Option<u16>,
     },

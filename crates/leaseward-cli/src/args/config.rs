@@ -7,277 +7,287 @@ use clap::{Args, Subcommand, ValueEnum};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum ConfigCommand {
-    /// Lists config sets.
+    /// List config sets.
     #[command(after_help = "Examples:\n  leaseward config ls\n  leaseward config ls -o wide")]
     Ls,
-    /// Shows one config set with its files, or one file of it.
+    /// List the files of a config set, or print one file.
     #[command(after_help = "Examples:\n  leaseward config get app\n  leaseward config get app limits.toml --version 1")]
     Get {
-        /// The set.
+        /// Name of the config set.
         set: String,
-        /// A file of it.
+        /// Path of the file to print, within the set. Default: list all files.
         path: Option<String>,
-        /// The version; the newest if none.
+        /// Version to read. Default: the latest.
         #[arg(long)]
         version: Option<u64>,
-        /// The key of an encrypted set: shows the plain file.
+        /// Key file of an encrypted set, to print the file decrypted.
         #[arg(long, value_name = "FILE")]
         key: Option<PathBuf>,
     },
-    /// Publishes a directory, a tar file or what stands on a member's disk as the next version of a set.
-    #[command(
-        after_help = "Examples:\n  leaseward config publish app --from ./etc/app -m \"raise limits\"\n  leaseward config publish app --from-member m1 -m \"what was changed by hand\""
-    )]
+    /// Publish a directory, a tar file or a member's current files as a new version of a set.
+    #[command(after_help = "Examples:\n  \
+            leaseward config publish app --from ./etc/app -m \"raise limits\"\n  \
+            leaseward config publish app --from-member m1 -m \"keep local changes\"")]
     Publish(PublishArguments),
-    /// Changes one file of a set, or many of them at once: one new version.
-    #[command(
-        after_help = "Examples:\n  leaseward config put app limits.toml --from ./etc/app/limits.toml\n  leaseward config put app new.toml --text \"max = 1\" --if-version 2"
-    )]
+    /// Change individual files of a set, as one new version.
+    #[command(after_help = "Examples:\n  \
+            leaseward config put app limits.toml --from ./etc/app/limits.toml\n  \
+            leaseward config put app new.toml --text \"max = 1\" --if-version 2")]
     Put(PutArguments),
-    /// Opens a file of a set in an editor ($VISUAL, $EDITOR) and publishes what was written.
+    /// Edit a file of a set in $VISUAL or $EDITOR, and publish the result.
     ///
-    /// Nobody else can edit the same set so meanwhile: it takes the lease config-edit/SET.
-    #[command(
-        after_help = "Examples:\n  leaseward config edit app limits.toml\n  leaseward config edit app limits.toml -m \"raise limits\""
-    )]
+    /// Holds the lease config-edit/SET, so only one `config edit` can run per set.
+    #[command(after_help = "Examples:\n  \
+            leaseward config edit app limits.toml\n  \
+            leaseward config edit app limits.toml -m \"raise limits\"")]
     Edit {
-        /// The set.
+        /// Name of the config set.
         set: String,
-        /// The file.
+        /// Path of the file to edit, within the set.
         path: String,
-        /// The key of an encrypted set. The editor's file is plain and for its owner alone, and removed once it is published.
+        /// Key file of an encrypted set. The editor gets a decrypted copy that only its owner can read and that is
+        /// deleted after publishing.
         #[arg(long, value_name = "FILE")]
         key: Option<PathBuf>,
-        /// Why.
+        /// Message to record with the new version.
         #[arg(short, long, default_value = "")]
         message: String,
     },
-    /// Shows what two versions differ in. Exits with 1 if they do.
+    /// Show the differences between two versions of a set.
+    ///
+    /// Exits with 1 if they differ.
     #[command(after_help = "Examples:\n  leaseward config diff app 1 1\n  leaseward config diff app 2 2 -o json")]
     Diff {
-        /// The set.
+        /// Name of the config set.
         set: String,
-        /// The older version; 0: nothing.
+        /// Older version; 0 compares against an empty set.
         from: u64,
-        /// The newer version; the newest if none.
+        /// Newer version. Default: the latest.
         to: Option<u64>,
     },
-    /// Writes a version of a set into a directory or a tar file.
-    #[command(
-        after_help = "Examples:\n  leaseward config pull app --to ./pulled\n  leaseward config pull app --tar app.tar --version 1"
-    )]
+    /// Download a version of a set to a directory or a tar file.
+    #[command(after_help = "Examples:\n  \
+            leaseward config pull app --to ./pulled\n  \
+            leaseward config pull app --tar app.tar --version 1")]
     Pull {
-        /// The set.
+        /// Name of the config set.
         set: String,
-        /// The directory; it must not exist, or be empty.
+        /// Directory to write to. Must be empty or not exist.
         #[arg(long, value_name = "DIR")]
         to: Option<PathBuf>,
-        /// The tar file; -: standard output.
+        /// Tar file to write, or - for standard output.
         #[arg(long, value_name = "FILE", conflicts_with = "to")]
         tar: Option<PathBuf>,
-        /// The version; the newest if none.
+        /// Version to download. Default: the latest.
         #[arg(long)]
         version: Option<u64>,
-        /// The key of an encrypted set: writes plain files.
+        /// Key file of an encrypted set, to write the files decrypted.
         #[arg(long, value_name = "FILE")]
         key: Option<PathBuf>,
     },
-    /// Says whether a directory holds a version of a set, but for what the set ignores. Exits with 1 if it does not.
-    #[command(
-        after_help = "Examples:\n  leaseward config verify app --dir ./etc/app\n  leaseward config verify app --dir ./etc/app --version 1"
-    )]
+    /// Check that a directory matches a version of a set.
+    ///
+    /// Skips paths that match the policy's `ignore` patterns. Exits with 1 if there are differences.
+    #[command(after_help = "Examples:\n  \
+            leaseward config verify app --dir ./etc/app\n  \
+            leaseward config verify app --dir ./etc/app --version 1")]
     Verify {
-        /// The set.
+        /// Name of the config set.
         set: String,
-        /// The directory.
+        /// Directory to check.
         #[arg(long)]
         dir: PathBuf,
-        /// The version; the newest if none.
+        /// Version to compare against. Default: the latest.
         #[arg(long)]
         version: Option<u64>,
-        /// The key of an encrypted set, whose plain files the directory holds.
+        /// Key file of an encrypted set, if the directory holds the decrypted files.
         #[arg(long, value_name = "FILE")]
         key: Option<PathBuf>,
     },
-    /// Lists the versions of a set.
+    /// List the versions of a set.
     #[command(after_help = "Examples:\n  leaseward config history app\n  leaseward config history app -o json")]
     History {
-        /// The set.
+        /// Name of the config set.
         set: String,
     },
-    /// Makes an older version the newest one, under a new number.
-    #[command(
-        after_help = "Examples:\n  leaseward config rollback app --to 1 -m \"license\"\n  leaseward config rollback app --to 1 --dry-run"
-    )]
+    /// Roll back a set by republishing an older version under a new number.
+    #[command(after_help = "Examples:\n  \
+            leaseward config rollback app --to 1 -m \"license\"\n  \
+            leaseward config rollback app --to 1 --dry-run")]
     Rollback {
-        /// The set.
+        /// Name of the config set.
         set: String,
-        /// The older version.
+        /// Version whose content to restore.
         #[arg(long)]
         to: u64,
-        /// Why.
+        /// Message to record with the new version.
         #[arg(short, long, default_value = "")]
         message: String,
     },
-    /// Shows how far every member is.
+    /// Show the sync status of every member of a set.
     #[command(after_help = "Examples:\n  leaseward config monitor app\n  leaseward config monitor app -w")]
     Monitor {
-        /// The set.
+        /// Name of the config set.
         set: String,
     },
-    /// Shows or sets how a set is kept on its members: checks, reloads, drift, rollout, templates.
+    /// Show or change a set's policy: checks, reloads, drift, rollout and templates.
     ///
-    /// Keys are those that it shows, such as drift=repair, rollout.canaries=1, check.command='["nginx","-t"]'.
-    #[command(
-        after_help = "Examples:\n  leaseward config policy app\n  leaseward config policy app drift=repair rollout.canaries=1"
-    )]
+    /// Run without KEY=VALUE to list the keys. Example settings: drift=repair, rollout.canaries=1,
+    /// check.command='["nginx","-t"]'.
+    #[command(after_help = "Examples:\n  \
+            leaseward config policy app\n  \
+            leaseward config policy app drift=repair rollout.canaries=1")]
     Policy {
-        /// The set.
+        /// Name of the config set.
         set: String,
-        /// What to set; the rest stays as it is.
+        /// Policy keys to change; other keys keep their values. An empty VALUE resets the key.
         #[arg(value_name = "KEY=VALUE")]
         values: Vec<String>,
-        /// Replaces the whole policy by this TOML file.
+        /// Replace the entire policy with this TOML file.
         #[arg(short, long, conflicts_with = "values")]
         file: Option<PathBuf>,
     },
-    /// Shows the rollout of a set's newest version, or says what becomes of it.
+    /// Show or control the rollout of a set's latest version.
     #[command(after_help = "Examples:\n  leaseward config rollout app\n  leaseward config rollout app show -o json")]
     Rollout {
-        /// The set.
+        /// Name of the config set.
         set: String,
-        /// What becomes of it.
+        /// Action to take on the rollout.
         #[arg(value_enum, default_value = "show")]
         action: RolloutAction,
     },
-    /// Keeps a member of a set, or all of them, at a version.
-    #[command(
-        after_help = "Examples:\n  leaseward config pin app --machine m3 --version 1 -m \"old hardware\"\n  leaseward config pin app --machine m3 --as-is -m maintenance"
-    )]
+    /// Pin one member of a set, or all members, to a version.
+    #[command(after_help = "Examples:\n  \
+            leaseward config pin app --machine m3 --version 1 -m \"old hardware\"\n  \
+            leaseward config pin app --machine m3 --as-is -m maintenance")]
     Pin {
-        /// The set.
+        /// Name of the config set.
         set: String,
-        /// The member; all of them if none.
+        /// Member to pin. Default: all members.
         #[arg(long)]
         machine: Option<String>,
-        /// The version.
+        /// Version to pin to.
         #[arg(long, required_unless_present = "as_is")]
         version: Option<u64>,
-        /// What is there stays there, and nothing is touched or repaired.
+        /// Keep the files that are on disk, with no updates and no drift repair.
         #[arg(long, conflicts_with = "version")]
         as_is: bool,
-        /// Why.
+        /// Reason to record with the pin.
         #[arg(short, long, default_value = "")]
         message: String,
     },
-    /// Lets a member of a set, or all of them, go on to the newest version.
+    /// Remove a pin, so that members follow the latest version again.
     #[command(after_help = "Examples:\n  leaseward config unpin app --machine m3\n  leaseward config unpin app")]
     Unpin {
-        /// The set.
+        /// Name of the config set.
         set: String,
-        /// The member; what was said of all of them if none.
+        /// Member to unpin. Default: remove the set-wide pin and keep the pins of individual members.
         #[arg(long)]
         machine: Option<String>,
     },
-    /// Has members look at every file, put right what is wrong, and try again what they refused.
+    /// Make members rescan all files, repair drift and retry rejected versions.
     #[command(
         after_help = "Examples:\n  leaseward config sync app\n  leaseward config sync app --machine m1 --machine m2"
     )]
     Sync {
-        /// The set.
+        /// Name of the config set.
         set: String,
-        /// The members; all of them if none.
+        /// Member to resync; repeat for several. Default: all members.
         #[arg(long)]
         machine: Vec<String>,
     },
-    /// Makes a key for encrypted sets, or shows what a key is called.
+    /// Create a key for encrypted sets, or print a key's fingerprint.
     #[command(after_help = "Examples:\n  leaseward config key new.key --create\n  leaseward config key app.key")]
     Key {
-        /// The file.
+        /// Path to the key file.
         file: PathBuf,
-        /// Makes it.
+        /// Generate a new key and write it to the file.
         #[arg(long)]
         create: bool,
     },
-    /// Forgets a set. Its files stay where they are, until another set is kept in the same directory.
+    /// Delete a config set.
+    ///
+    /// Its files stay on the members until another set uses the same directory.
     #[command(after_help = "Examples:\n  leaseward config rm app\n  leaseward config rm app --dry-run")]
     Rm {
-        /// The set.
+        /// Name of the config set.
         set: String,
     },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct PublishArguments {
-    /// The set.
+    /// Name of the config set.
     pub(crate) set: String,
-    /// The directory.
+    /// Directory to publish.
     #[arg(long, value_name = "DIR", required_unless_present_any = ["tar", "from_member"])]
     pub(crate) from: Option<PathBuf>,
-    /// The tar file; -: standard input.
+    /// Tar file to publish, or - for standard input.
     #[arg(long, value_name = "FILE", conflicts_with = "from")]
     pub(crate) tar: Option<PathBuf>,
-    /// What stands on this member's disk now, changed by hand or not.
+    /// Publish the files currently on this member's disk, including local changes.
     #[arg(long, value_name = "MACHINE", conflicts_with_all = ["from", "tar", "key"])]
     pub(crate) from_member: Option<String>,
-    /// Publishes this directory in another set with it: all of them, or none. SET@VERSION=DIR: only if that is its newest version.
+    /// Also publish DIR to another set in the same transaction; repeat for several. With SET@VERSION=DIR, publish only
+    /// if VERSION is that set's latest version.
     #[arg(long, value_name = "SET=DIR", requires = "from", conflicts_with_all = ["tar", "from_member"])]
     pub(crate) also: Vec<String>,
-    /// Encrypts every file with this key.
+    /// Key file with which to encrypt every file.
     #[arg(long, value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
-    /// Why.
+    /// Message to record with the new version.
     #[arg(short, long, default_value = "")]
     pub(crate) message: String,
-    /// Only if this is the newest version; 0: only if the set is new.
+    /// Publish only if this is the set's latest version; 0 means only if the set is new.
     #[arg(long)]
     pub(crate) if_version: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct PutArguments {
-    /// The set.
+    /// Name of the config set.
     pub(crate) set: String,
-    /// The file of the set.
+    /// Path of the file to change, within the set.
     #[arg(required_unless_present = "batch")]
     pub(crate) path: Option<String>,
-    /// What it says from now on: a file here; - for standard input.
+    /// Read the new content from this local file, or - for standard input.
     #[arg(long, value_name = "FILE")]
     pub(crate) from: Option<PathBuf>,
-    /// What it says from now on.
+    /// Use this text as the new content.
     #[arg(long, conflicts_with = "from")]
     pub(crate) text: Option<String>,
-    /// It goes away, with everything below it.
+    /// Remove the path and everything under it.
     #[arg(long, conflicts_with_all = ["from", "text"])]
     pub(crate) remove: bool,
-    /// Its permission bits, octal.
+    /// Permission bits of the file, in octal.
     #[arg(long)]
     pub(crate) mode: Option<String>,
-    /// Many changes at once: a file with one JSON object a line, {"path": …, "content": …} or {"path": …, "remove": true}.
+    /// Read changes from a file with one JSON object per line: {"path": …, "content": …} or {"path": …, "remove":
+    /// true}.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["path", "from", "text", "remove", "mode"])]
     pub(crate) batch: Option<PathBuf>,
-    /// Encrypts what it says with the key of the set.
+    /// Key file of an encrypted set, to encrypt the new content.
     #[arg(long, value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
-    /// Why.
+    /// Message to record with the new version.
     #[arg(short, long, default_value = "")]
     pub(crate) message: String,
-    /// Only if this is the newest version; 0: only if the set is new.
+    /// Publish only if this is the set's latest version; 0 means only if the set is new.
     #[arg(long)]
     pub(crate) if_version: Option<u64>,
 }
 
-/// What becomes of a rollout.
+/// An action of `config rollout`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RolloutAction {
-    /// Shows it.
+    /// Show the rollout's progress.
     Show,
-    /// It stands still.
+    /// Halt the rollout.
     Halt,
-    /// It goes on; members that failed so far are passed over.
+    /// Resume the rollout, skipping members that have failed.
     Resume,
-    /// Everybody goes back.
+    /// Roll back all members.
     Abort,
-    /// Everybody gets the version now.
+    /// Release the version to all members immediately.
     Finish,
 }

@@ -7,54 +7,56 @@ use clap::{Args, Subcommand};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum MachineCommand {
-    /// Lists machines.
+    /// List machines.
     #[command(after_help = "Examples:\n  leaseward machine ls\n  leaseward machine ls -o wide")]
     Ls,
-    /// Shows one machine.
+    /// Show one machine.
     #[command(after_help = "Examples:\n  leaseward machine get m1\n  leaseward machine get m1 -o field=.servers")]
     Get {
-        /// The machine.
+        /// Name of the machine.
         name: String,
     },
-    /// Keeps new servers away from a machine.
-    #[command(
-        after_help = "Examples:\n  leaseward machine cordon m2 -m \"new disk\"\n  leaseward machine cordon m2 -m \"new disk\" --dry-run"
-    )]
+    /// Stop placing new servers on a machine.
+    #[command(after_help = "Examples:\n  \
+            leaseward machine cordon m2 -m \"new disk\"\n  \
+            leaseward machine cordon m2 -m \"new disk\" --dry-run")]
     Cordon(CordonArguments),
-    /// Moves every server off a machine, one after the other, and keeps new ones away.
-    #[command(
-        after_help = "Examples:\n  leaseward machine drain m2 -m firmware --for 2h --yes\n  leaseward machine drain m2 -m firmware --dry-run"
-    )]
+    /// Cordon a machine and move its servers away, one at a time.
+    #[command(after_help = "Examples:\n  \
+            leaseward machine drain m2 -m firmware --for 2h --yes\n  \
+            leaseward machine drain m2 -m firmware --dry-run")]
     Drain(CordonArguments),
-    /// Keeps new servers away from a machine that is not to be trusted.
-    #[command(
-        after_help = "Examples:\n  leaseward machine quarantine m2 -m \"flapping\" --for 2h\n  leaseward machine quarantine m2 -m \"flapping\" --dry-run"
-    )]
+    /// Mark a machine as unreliable, so that it gets new servers only as a last resort.
+    #[command(after_help = "Examples:\n  \
+            leaseward machine quarantine m2 -m \"flapping\" --for 2h\n  \
+            leaseward machine quarantine m2 -m \"flapping\" --dry-run")]
     Quarantine(CordonArguments),
-    /// Lets servers come to a machine again: ends its cordon, drain or quarantine, and trusts it.
+    /// End a machine's cordon, drain or quarantine, so that it accepts servers again.
     #[command(
         alias = "uncordon",
         after_help = "Examples:\n  leaseward machine resume m2\n  leaseward machine resume m2 --dry-run"
     )]
     Resume {
-        /// The machine.
+        /// Name of the machine.
         name: String,
     },
-    /// Says that a lost machine is off: its servers may start elsewhere. If it is not off, they may run twice.
-    #[command(
-        after_help = "Examples:\n  leaseward machine confirm-dead m3 --confirm m3 --dry-run\n  leaseward machine confirm-dead m3 --confirm m3"
-    )]
+    /// Confirm that a lost machine is powered off, so that its servers can start elsewhere.
+    ///
+    /// If the machine is still running, two instances of each of its servers may run at once.
+    #[command(after_help = "Examples:\n  \
+            leaseward machine confirm-dead m3 --confirm m3 --dry-run\n  \
+            leaseward machine confirm-dead m3 --confirm m3")]
     ConfirmDead {
-        /// The machine.
+        /// Name of the machine.
         name: String,
-        /// Its name once more, where nobody can be asked.
+        /// Machine name again, to confirm without a prompt. Required when there is no terminal.
         #[arg(long)]
         confirm: Option<String>,
     },
-    /// Forgets a machine that is gone.
+    /// Remove a disconnected machine from the cluster.
     #[command(after_help = "Examples:\n  leaseward machine rm m3 --dry-run\n  leaseward machine rm m3")]
     Rm {
-        /// The machine.
+        /// Name of the machine.
         name: String,
     },
 }
@@ -62,32 +64,34 @@ pub(crate) enum MachineCommand {
 // No doc comment: it would take the place of the help of both commands that use it.
 #[derive(Debug, Args)]
 pub(crate) struct CordonArguments {
-    /// The machine.
+    /// Name of the machine.
     pub(crate) name: String,
-    /// Why.
+    /// Reason to record on the machine.
     #[arg(short, long)]
     pub(crate) message: String,
-    /// It ends by itself after this.
-    #[arg(long = "for", value_parser = crate::duration::parse)]
+    /// Lift the restriction automatically after this duration, such as 2h.
+    #[arg(long = "for", value_name = "DURATION", value_parser = crate::duration::parse)]
     pub(crate) lasting: Option<Duration>,
 }
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum MaintenanceCommand {
-    /// Nothing is moved or restarted until it ends. Leases and fences go on.
-    #[command(
-        after_help = "Examples:\n  leaseward maintenance on -m \"new switches\" --for 2h\n  leaseward maintenance on -m \"new switches\" --dry-run"
-    )]
+    /// Enter maintenance mode: suspend automatic server moves and restarts.
+    ///
+    /// Leases and fencing stay in effect.
+    #[command(after_help = "Examples:\n  \
+            leaseward maintenance on -m \"new switches\" --for 2h\n  \
+            leaseward maintenance on -m \"new switches\" --dry-run")]
     On {
-        /// Why.
+        /// Reason for the maintenance.
         #[arg(short, long)]
         message: String,
-        /// It ends by itself after this.
-        #[arg(long = "for", value_parser = crate::duration::parse)]
+        /// Leave maintenance mode automatically after this duration, such as 2h.
+        #[arg(long = "for", value_name = "DURATION", value_parser = crate::duration::parse)]
         lasting: Option<Duration>,
     },
-    /// Ends it.
+    /// Leave maintenance mode.
     #[command(after_help = "Examples:\n  leaseward maintenance off\n  leaseward maintenance off --dry-run")]
     Off,
 }
@@ -95,15 +99,15 @@ pub(crate) enum MaintenanceCommand {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum PolicyCommand {
-    /// Shows how carefully the master acts.
+    /// Show the cluster's failover policy and limits.
     #[command(after_help = "Examples:\n  leaseward policy get\n  leaseward policy get -o yaml")]
     Get,
-    /// Changes some of it.
-    #[command(
-        after_help = "Examples:\n  leaseward policy set concurrent_starts=4 brake=5s\n  leaseward policy set candidates=m1,m2 --dry-run"
-    )]
+    /// Change keys of the cluster's failover policy and limits.
+    #[command(after_help = "Examples:\n  \
+            leaseward policy set concurrent_starts=4 brake=5s\n  \
+            leaseward policy set candidates=m1,m2 --dry-run")]
     Set {
-        /// KEY=VALUE, as `policy get -o yaml` shows them.
+        /// Settings to change, each KEY=VALUE. `policy get` lists the keys.
         #[arg(required = true)]
         values: Vec<String>,
     },

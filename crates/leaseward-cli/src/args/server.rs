@@ -8,128 +8,133 @@ use clap::Subcommand;
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum ServerCommand {
-    /// Lists servers.
+    /// List servers.
     #[command(after_help = "Examples:\n  leaseward server ls\n  leaseward server ls -o wide")]
     Ls,
-    /// Shows one server.
+    /// Show one server.
     #[command(after_help = "Examples:\n  leaseward server get pay-1\n  leaseward server get pay-1 -o field=.machine")]
     Get {
-        /// The server.
+        /// Name of the server.
         name: String,
     },
-    /// Defines servers from TOML files.
-    #[command(
-        after_help = "Examples:\n  leaseward server apply -f pay-1.toml\n  leaseward server apply -f pay-1.toml --dry-run"
-    )]
+    /// Create or update servers from TOML spec files.
+    #[command(after_help = "Examples:\n  \
+            leaseward server apply -f pay-1.toml\n  \
+            leaseward server apply -f pay-1.toml --dry-run")]
     Apply {
-        /// The file.
+        /// Server spec file; repeat for several.
         #[arg(short, long = "file", required = true)]
         files: Vec<PathBuf>,
-        /// Also what no machine of the cluster could run, or what leaves no room for the loss of one.
+        /// Apply even if no machine can run the server, or if it leaves too little capacity to survive a machine
+        /// failure.
         #[arg(long)]
         force: bool,
     },
-    /// Starts a server, also one that failed.
+    /// Start a stopped or failed server.
     #[command(after_help = "Examples:\n  leaseward server start pay-1\n  leaseward server start pay-1 --no-wait")]
     Start {
-        /// The server.
+        /// Name of the server.
         name: String,
     },
-    /// Stops a server; it stays stopped.
+    /// Stop a server and keep it stopped.
     #[command(after_help = "Examples:\n  leaseward server stop pay-1\n  leaseward server stop pay-1 --yes")]
     Stop {
-        /// The server.
+        /// Name of the server.
         name: String,
     },
-    /// Stops a server and starts it again on its machine.
+    /// Restart a server on its current machine.
     #[command(
         after_help = "Examples:\n  leaseward server restart pay-1 --dry-run\n  leaseward server restart pay-1 --yes"
     )]
     Restart {
-        /// The server.
+        /// Name of the server.
         name: String,
     },
-    /// Moves a server to another machine. It goes back if it cannot be started there.
+    /// Move a server to another machine.
+    ///
+    /// If the server fails to start there, it moves back.
     #[command(
         after_help = "Examples:\n  leaseward server move pay-1 --to m2\n  leaseward server move pay-1 --to m2 --yes"
     )]
     Move {
-        /// The server.
+        /// Name of the server.
         name: String,
-        /// The machine.
+        /// Machine to move the server to.
         #[arg(long)]
         to: String,
-        /// It does not go back.
+        /// Do not move the server back if it fails to start.
         #[arg(long)]
         no_rollback: bool,
     },
-    /// Moves a server to the first of its candidates.
+    /// Move a server to the first machine in its `candidates` list.
     #[command(
         after_help = "Examples:\n  leaseward server failback pay-1 --dry-run\n  leaseward server failback pay-1 --yes"
     )]
     Failback {
-        /// The server.
+        /// Name of the server.
         name: String,
     },
-    /// Leaves a server as it is: it is neither restarted nor moved.
-    #[command(
-        after_help = "Examples:\n  leaseward server pause pay-1 -m \"looking at it\" --for 2h\n  leaseward server pause pay-1 -m \"looking at it\" --dry-run"
-    )]
+    /// Suspend automatic restarts and moves of a server.
+    #[command(after_help = "Examples:\n  \
+            leaseward server pause pay-1 -m \"debugging\" --for 2h\n  \
+            leaseward server pause pay-1 -m \"debugging\" --dry-run")]
     Pause {
-        /// The server.
+        /// Name of the server.
         name: String,
-        /// Why.
+        /// Reason for the pause.
         #[arg(short, long)]
         message: String,
-        /// The pause ends by itself after this.
-        #[arg(long = "for", value_parser = crate::duration::parse)]
+        /// End the pause automatically after this duration, such as 2h.
+        #[arg(long = "for", value_name = "DURATION", value_parser = crate::duration::parse)]
         lasting: Option<Duration>,
     },
-    /// Ends the pause of a server.
+    /// Resume automatic restarts and moves of a paused server.
     #[command(after_help = "Examples:\n  leaseward server resume pay-1\n  leaseward server resume pay-1 --dry-run")]
     Resume {
-        /// The server.
+        /// Name of the server.
         name: String,
     },
-    /// Shows a server's interruptions, each phase by phase.
+    /// Show a server's outages, with the timing of each phase.
     #[command(after_help = "Examples:\n  leaseward server history pay-1\n  leaseward server history pay-1 -o json")]
     History {
-        /// The server.
+        /// Name of the server.
         name: String,
     },
-    /// Shows what a server printed, from whichever machine has it.
+    /// Show a server's logs.
     #[command(
         after_help = "Examples:\n  leaseward server logs pay-1 --lines 20\n  leaseward server logs pay-1 --machine m2"
     )]
     Logs {
-        /// The server.
+        /// Name of the server.
         name: String,
-        /// The last so many lines.
+        /// Number of lines to show from the end of the log.
         #[arg(long, default_value = "200")]
         lines: u32,
-        /// What it printed on this machine; otherwise where it runs, or ran last.
+        /// Machine whose log to read. Default: the one where the server runs, or last ran.
         #[arg(long, conflicts_with = "here")]
         machine: Option<String>,
-        /// Reads this machine's file, and asks no cluster.
+        /// Read the local log file without contacting the cluster.
         #[arg(long)]
         here: bool,
-        /// The settings file of this machine's agent, for --here.
+        /// With --here: settings file of the local agent.
         #[arg(long, env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
         config: PathBuf,
     },
-    /// Shows what applying a file would change. Exits with 1 if something would.
+    /// Show what applying a spec file would change.
+    ///
+    /// Exits with 1 if there are differences.
     #[command(
         after_help = "Examples:\n  leaseward server diff -f pay-1.toml\n  leaseward server diff -f pay-1.toml -o json"
     )]
     Diff {
-        /// The file.
+        /// Server spec file to compare.
         #[arg(short, long)]
         file: PathBuf,
     },
-    /// Forgets a stopped server.
+    /// Delete a stopped server.
     #[command(after_help = "Examples:\n  leaseward server rm pay-1\n  leaseward server rm pay-1 --dry-run")]
     Rm {
-        /// The server.
+        /// Name of the server.
         name: String,
     },
 }

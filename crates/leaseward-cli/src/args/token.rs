@@ -8,32 +8,39 @@ use clap::Subcommand;
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum TokenCommand {
-    /// Makes a token and shows it, once. The first one is an administrator's: from then on nobody is answered without one.
-    #[command(
-        after_help = "Examples:\n  leaseward token create ops --role admin --dry-run\n  leaseward token create ci --role publisher:app --ttl 30d --dry-run"
-    )]
+    /// Create an access token and print it once.
+    ///
+    /// The first token must have the admin role. Creating it turns on token authentication for the API.
+    #[command(after_help = "Examples:\n  \
+            leaseward token create ops --role admin --dry-run\n  \
+            leaseward token create ci --role publisher:app --ttl 30d --dry-run")]
     Create {
-        /// The token's name.
+        /// Name of the access token.
         name: String,
-        /// viewer, operator, publisher:SET, publisher:BEGINNING*, holder:PREFIX or admin; several times for several.
+        /// Role to grant: viewer, operator, publisher:SET, publisher:PREFIX*, holder:PREFIX or admin; repeat for
+        /// several.
         #[arg(long, required = true)]
         role: Vec<String>,
-        /// It ends by itself after this time.
+        /// Expire the token after this duration, such as 30d. Default: never.
         #[arg(long, value_parser = crate::duration::parse)]
         ttl: Option<Duration>,
-        /// Writes it into this new file, for its owner alone, instead of showing it.
+        /// Write the token to this new file, readable only by its owner, instead of printing it.
         #[arg(long, value_name = "FILE")]
         to: Option<PathBuf>,
     },
-    /// Lists tokens: who may do what. Their secrets are nowhere.
+    /// List access tokens and their roles.
+    ///
+    /// The cluster does not store token secrets, so they cannot be shown.
     #[command(after_help = "Examples:\n  leaseward token ls\n  leaseward token ls -o json")]
     Ls,
-    /// Takes a token back. After the last one everybody may ask everything again.
+    /// Revoke an access token.
+    ///
+    /// Revoking the last token turns off token authentication, so clients that can reach the API may get full access.
     #[command(
         after_help = "Examples:\n  leaseward token revoke ci --dry-run\n  leaseward token revoke ci --dry-run --yes"
     )]
     Revoke {
-        /// The token.
+        /// Name of the access token.
         name: String,
     },
 }

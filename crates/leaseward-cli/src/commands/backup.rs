@@ -65,7 +65,8 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
             let this = restored.generation.0;
             if generation.is_none() {
                 note!(
-                    "if the cluster was restored before from a backup in another directory: empty it again, and name a --generation above that one's; this is {this}"
+                    "if the cluster was restored before from a backup in another directory: empty it again, \
+                     and name a --generation above that one's; this is {this}"
                 );
             }
             match &restored.mark {

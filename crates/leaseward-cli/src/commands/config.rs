@@ -108,7 +108,8 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
             if !ignore.is_empty() {
                 let paths = ignore.join(", ");
                 note!(
-                    "so is its `ignore` ({paths}): set that again before you publish it anew, or members on which programs wrote there refuse it"
+                    "so is its `ignore` ({paths}): set that again before you publish it anew, or members on \
+                     which programs wrote there refuse it"
                 );
             }
         }

@@ -23,8 +23,10 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
         return operation::follow(session, id).await;
     }
     let bad = || {
-        Diagnostic::new("LW0104", format!("`{condition}` is not a condition"))
-            .hint("server/NAME=running, config/SET=synced[@VERSION], lease/NAME=free, lease/NAME=held, cluster=healthy, op/ID")
+        Diagnostic::new("LW0104", format!("`{condition}` is not a condition")).hint(
+            "server/NAME=running, config/SET=synced[@VERSION], lease/NAME=free, lease/NAME=held, \
+             cluster=healthy, op/ID",
+        )
     };
     let (object, state) = condition.split_once('=').ok_or_else(bad)?;
     let (kind, name) = object.split_once('/').unwrap_or((object, ""));

@@ -243,7 +243,8 @@ async fn say_if_laid_open(session: &Session, set: &str, from: &Path, tree: &Mani
     {
         let (from, path) = (from.display(), &entry.path);
         note!(
-            "{set}: {from} has mode {mode:o}, and on members it gets 755: files like {path} may be read by everybody there"
+            "{set}: {from} has mode {mode:o}, and on members it gets 755: files like {path} may be read by \
+             everybody there"
         );
     }
     Ok(())
@@ -264,7 +265,8 @@ async fn confirm_only_ignored(session: &Session, set: &str, ignore: &Patterns) -
     match entries.iter().filter(|entry| entry.kind != FileKind::Directory && !ignore.ignores(&entry.path)).count() {
         0 => Ok(()),
         lost => session.confirm(&format!(
-            "Every file in what is published matches `ignore`, and every member of {set} loses the {lost} others of v{version}."
+            "Every file in what is published matches `ignore`, and every member of {set} loses the {lost} \
+             others of v{version}."
         )),
     }
 }

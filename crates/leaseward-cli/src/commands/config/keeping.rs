@@ -68,7 +68,8 @@ pub(super) async fn policy(
     let policy = SetPolicy::from_toml(&text).map_err(told)?;
     if live.is_some_and(|before| skips_rollout(&before, &policy)) {
         let what = format!(
-            "This can change the files of {set}, and a policy has no rollout: all members follow it now, without canaries or a way back."
+            "This can change the files of {set}, and a policy has no rollout: all members follow it now, \
+             without canaries or a way back."
         );
         // Scripts are not asked.
         if stdin().is_terminal() && !session.global.yes { session.confirm(&what)? } else { note!("{what}") }
