@@ -25,6 +25,12 @@ impl Diagnostic {
         Self { code, what, why: None, hints: Vec::new(), exit }
     }
 
+    /// Rewrites the main message, keeping the code, cause and hints.
+    pub(crate) fn map_what(mut self, rewrite: impl FnOnce(&str) -> String) -> Self {
+        self.what = rewrite(&self.what);
+        self
+    }
+
     /// Adds the facts behind it.
     pub(crate) fn why(mut self, why: impl Into<String>) -> Self {
         self.why = Some(why.into());

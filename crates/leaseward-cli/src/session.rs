@@ -142,8 +142,10 @@ impl Session {
         }
     }
 
-    /// Waits until `holds` says so, for as long as an answer may take; looks again after every event, while the cluster
-    /// does not answer, and each second: that a voter has room again, or all content, is no event.
+    /// Waits up to `--timeout` until `holds` returns true. `what` completes the error "timed out after … waiting for".
+    ///
+    /// Checks again after every event, while the cluster is unavailable, and once a second: some changes, such as a
+    /// voter regaining free space or receiving all content, produce no event.
     pub(crate) async fn until(
         &self,
         what: &str,
@@ -187,7 +189,7 @@ impl Session {
         if let Ok(outcome) = tokio::time::timeout(left, comes_true).await {
             return outcome;
         }
-        let late = Diagnostic::new("LW0504", format!("{what}: not so within {:?}", self.global.timeout))
+        let late = Diagnostic::new("LW0504", format!("timed out after {:?} waiting for {what}", self.global.timeout))
             .hint("--timeout 1m      wait longer");
         Err(match unanswered {
             Some(why) => late.why(why),

@@ -132,6 +132,65 @@ fn whoever_waited_too_short_for_an_operation_is_not_told_to_ask_for_it_again() {
     assert!(output.status.code() == Some(7) && said.contains("leaseward wait op/57"), "{said}");
 }
 
+/// A cluster that accepts every change and never completes one.
+fn stalled() -> Fake {
+    Fake::start(|method, path| match (method, plain(path)) {
+        (_, "/v1/operations/57" | "/v1/servers/pay/restart") => {
+            ok(&json!({ "id": "57", "verb": "restart", "subject": "server/pay", "phase": "running", "sentence": "",
+                "steps": [], "asked": "2026-01-01T00:00:00Z" }))
+        }
+        (_, "/v1/servers/pay") => ok(&server("old", 41)),
+        ("PUT", "/v1/leases/x") => refusal(409, "LW0202", "x is held by ops"),
+        (_, "/v1/leases/x") => ok(&lease("x", "held")),
+        (_, "/v1/configs/app") => ok(&set("app", 4)),
+        (_, "/v1/configs/app/changes") => ok(&version("app", 4)),
+        (_, "/v1/configs/app/members") => {
+            let member = json!({ "machine": "m1", "connected": true, "applied": 3, "phase": "behind", "at": null });
+            ok(&json!({ "revision": "7", "version": 4, "items": [member], "next_page": null }))
+        }
+        (_, "/v1/nodes") => {
+            let node = |id: u64| {
+                json!({ "id": id, "name": format!("n{id}"), "role": "voter", "witness": false, "up": true,
+                    "peer_address": "", "api_address": "" })
+            };
+            ok(&json!({ "revision": "7", "items": [node(1), node(2)] }))
+        }
+        _ => {
+            // Keeps the event long poll from spinning.
+            std::thread::sleep(Duration::from_millis(20));
+            ok(&json!({ "revision": "7", "compacted": "0", "items": [] }))
+        }
+    })
+}
+
+#[test]
+fn a_timeout_does_not_read_like_success() {
+    let cases = [
+        ("wait op/57", 7, "LW0504: timed out after 3s waiting for operation 57; it was still running"),
+        ("server restart pay", 7, "LW0504: timed out after 3s waiting for operation 57; it was still running"),
+        ("wait lease/x=free", 7, "LW0504: timed out after 3s waiting for lease/x=free"),
+        ("wait config/app=synced", 7, "LW0504: timed out after 3s waiting for config/app=synced"),
+        ("server apply -f pay.toml", 7, "LW0504: timed out after 3s waiting for server pay to start"),
+        ("config put app a --text x", 7, "LW0504: timed out after 3s waiting for members to apply app v4"),
+        ("lease acquire x --wait 1s", 5, "LW0202: timed out waiting for lease x: x is held by ops"),
+        ("lease acquire x", 5, "LW0202: x is held by ops"),
+        ("node replace n1 --with n2", 0, "warning: timed out after 3s waiting for n2 to replace n1"),
+    ];
+    std::thread::scope(|scope| {
+        for (line, code, expected) in cases {
+            scope.spawn(move || {
+                let fake = stalled();
+                std::fs::write(fake.home.path().join("pay.toml"), "command = [\"new\"]\n").expect("written");
+                let arguments: Vec<_> = line.split(' ').chain(["--yes", "--timeout=3s"]).collect();
+                let output = waits(&fake, &arguments);
+                let text = stderr(&output);
+                assert_eq!(output.status.code(), Some(code), "{line}: {text}");
+                assert!(text.contains(expected), "{line}: {text}");
+            });
+        }
+    });
+}
+
 /// Pulls a version of which a node says that it has these paths.
 fn pulled(entries: Value) -> (Fake, std::process::Output) {
     let fake = Fake::start(move |_, path| match plain(path) {

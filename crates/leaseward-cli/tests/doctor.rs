@@ -226,7 +226,7 @@ fn a_plan_is_told_and_a_budget_ends_it_with_a_result_of_each_attack() {
         let (said, errors): (Value, _) = (serde_json::from_slice(&output.stdout).expect("JSON"), text(&output.stderr));
         assert_eq!(output.status.code(), Some(1), "fewer than asked: {errors}");
         assert!(errors.contains(" attacks, 1000 trials of each: about "), "{errors}");
-        assert!(errors.contains("the budget is over"), "{errors}");
+        assert!(errors.contains("--budget expired"), "{errors}");
         let trials: Vec<u64> =
             said["cells"].as_array().expect("a list").iter().filter_map(|cell| cell["trials"].as_u64()).collect();
         let (least, most) = (trials.iter().min().expect("a cell"), trials.iter().max().expect("a cell"));

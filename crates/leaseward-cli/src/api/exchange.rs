@@ -145,7 +145,7 @@ impl Api {
                 }
                 Err(_) => return Outcome::Silent(unanswered("no answer")),
             },
-            () = is_late => return Outcome::Silent(unanswered("no answer")),
+            () = is_late => return Outcome::Silent(unanswered("timed out waiting for the node")),
         };
         let (status, mut bytes, mut until) =
             (response.status(), Vec::new(), deadline.max(Instant::now() + SILENT_AFTER));
@@ -159,7 +159,7 @@ impl Api {
                 }
                 Ok(Ok(None)) => break,
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => "its answer stands still".to_owned(),
+                Err(_) => "timed out reading the response".to_owned(),
             };
             return Outcome::Silent(Diagnostic::new("LW0501", format!("{address}: {why}")));
         }

@@ -57,8 +57,12 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
                 wait.map(|wait| wait.parse()).transpose().map_err(|error| bad("--wait", error))?;
             let ttl = Some(ttl.parse().map_err(|error| bad("--ttl", error))?);
             let ask = AcquireLease { holder, ttl, wait, ..AcquireLease::default() };
-            let asked = api.clone().and_waits(wait.unwrap_or_default().into());
-            let lease: Lease = asked.call(Method::PUT, Route::lease(&name)?, Some(&ask)).await?;
+            let wait: std::time::Duration = wait.unwrap_or_default().into();
+            let acquired = api.clone().and_waits(wait).call(Method::PUT, Route::lease(&name)?, Some(&ask)).await;
+            let lease: Lease = acquired.map_err(|error| match error.code == "LW0202" && !wait.is_zero() {
+                true => error.map_what(|what| format!("timed out waiting for lease {name}: {what}")),
+                false => error,
+            })?;
             printer::object(&session.output, &lease, &columns())
         }
         LeaseCommand::Renew { target: name, token: Some(token) } => {

@@ -129,7 +129,13 @@ async fn replace(session: &Session, node: &str, with: &str) -> Result<(), Diagno
             gone?;
             note!("✓ {with} has taken the place of {node}");
         }
-        Err(_) => note!("✓ {with} takes the place of {node} as soon as it has everything: see `leaseward node ls`"),
+        Err(_) if session.global.no_wait => {
+            note!("✓ {with} will replace {node} once it has caught up; see `leaseward node ls`");
+        }
+        Err(_) => note!(
+            "warning: timed out after {within:?} waiting for {with} to replace {node}; the replacement stays \
+             pending until {with} has caught up; see `leaseward node ls`"
+        ),
     }
     Ok(())
 }

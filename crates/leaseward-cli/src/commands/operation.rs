@@ -55,7 +55,7 @@ pub(crate) async fn ask(
 pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic> {
     let (mut shown, mut last, mut told) = (0, None::<Operation>, BTreeSet::new());
     let ended = session
-        .until(&format!("op/{id} is done"), async || {
+        .until(&format!("operation {id}"), async || {
             let operation: Operation = match session.api.get(Route::from("/v1/operations").then(id)).await {
                 // The ledger is everybody's, and goes no further back: that says nothing of what became of it.
                 Err(error) if error.code == "LW0404" && last.is_some() => {
@@ -83,10 +83,11 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
     // It goes on. Whoever asked for it again would have it done twice.
     ended.map_err(|error| match error.code.as_str() {
         "LW0504" => {
-            let hint = format!("leaseward wait op/{id} --timeout 10m      wait on; it is asked for already");
+            let hint = format!("leaseward wait op/{id} --timeout 10m      keep waiting; do not repeat the request");
             let keeps = last.iter().flat_map(|operation| &operation.waits);
             let keeps: Vec<_> = keeps.map(|wait| format!("{} waits: {}", wait.server, wait.why)).collect();
-            let error = error.hint_alone(hint);
+            let status = if last.is_some() { "it was still running at the last check" } else { "its state is unknown" };
+            let error = error.map_what(|what| format!("{what}; {status}")).hint_alone(hint);
             if keeps.is_empty() { error } else { error.why(keeps.join("\n        ")) }
         }
         _ => error,

@@ -73,12 +73,7 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
     };
     let lease = match acquired {
         Ok(Some(lease)) => lease,
-        Ok(None) | Err(Error::NotGranted) => {
-            let diagnostic = Diagnostic::new("LW0202", format!("{name} is held by somebody else"))
-                .hint(format!("leaseward lease get {name}      see who"))
-                .hint("--wait 5m      wait for it");
-            return Err(diagnostic.exit(NOT_ACQUIRED));
-        }
+        Ok(None) | Err(Error::NotGranted) => return Err(not_acquired(name.as_str(), arguments.wait)),
         Err(error) => return Err(own(error.into())),
     };
     note!("leaseward: got {name}, token {}", lease.token());
@@ -202,5 +197,28 @@ fn code(exit: Exit) -> u8 {
         Exit::Code(code) => u8::try_from(code & 0xff).unwrap_or(OWN_ERROR),
         Exit::Signal(signal) => u8::try_from(128 + signal).unwrap_or(OWN_ERROR),
         Exit::Unseen => 137,
+    }
+}
+
+/// Returns the error for a lease that was not granted within `wait`.
+fn not_acquired(name: &str, wait: Duration) -> Diagnostic {
+    let what = match wait.is_zero() {
+        true => format!("{name} is held by another client"),
+        false => format!("timed out after {wait:?} waiting for lease {name}"),
+    };
+    Diagnostic::new("LW0202", what)
+        .hint(format!("leaseward lease get {name}      show the holder"))
+        .hint("--wait 5m      set how long to wait for the lease")
+        .exit(NOT_ACQUIRED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_expired_wait_is_reported_as_a_timeout() {
+        assert_eq!(not_acquired("x", Duration::from_secs(5)).what(), "timed out after 5s waiting for lease x");
+        assert_eq!(not_acquired("x", Duration::ZERO).what(), "x is held by another client");
     }
 }

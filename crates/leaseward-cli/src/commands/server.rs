@@ -211,7 +211,7 @@ async fn runs(session: &Session, name: &str, is_new: impl Fn(&Server) -> bool) -
         return Ok(());
     }
     session
-        .until(&format!("server/{name} is running"), || async {
+        .until(&format!("server {name} to start"), || async {
             let server = get(session, name).await?;
             if server.phase == ServerPhase::Failed {
                 return Err(Diagnostic::new("LW0301", format!("{name} failed: {}", server.status)).exit(1));

@@ -74,7 +74,7 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
         *spread.borrow_mut() = now.await?;
         Ok(*spread.borrow() != Spread::GoesOn)
     };
-    let what = format!("{set} v{version} is published, and live on every member");
+    let what = format!("members to apply {set} v{version}; the version remains published");
     let mut left = patience.get();
     loop {
         match session.until_within(left, &what, look).await {

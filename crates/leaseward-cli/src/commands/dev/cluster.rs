@@ -171,7 +171,7 @@ impl DevCluster {
     }
 
     fn not_up(&self) -> Diagnostic {
-        Diagnostic::new("LW0501", format!("the cluster was not up within {UP_WITHIN:?}"))
+        Diagnostic::new("LW0501", format!("timed out after {UP_WITHIN:?} waiting for the cluster to start"))
             .hint(format!("look into {}", self.dir.join("log").display()))
     }
 

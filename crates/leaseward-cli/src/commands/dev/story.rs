@@ -25,7 +25,7 @@ pub(super) async fn tell(cluster: &mut DevCluster, began: Instant) -> Result<(),
     let v1 = publish(&api, &source, "version one").await?;
     show!("✓ config set `demo` v{v1} published                             {:.1} s", began.elapsed().as_secs_f64());
     define_server(cluster, &api).await?;
-    let server = until(&api, "`hello` runs", |server| server.phase == ServerPhase::Running).await?;
+    let server = until(&api, "`hello` to start", |server| server.phase == ServerPhase::Running).await?;
     let home = server.machine.clone().unwrap_or_default();
     show!(
         "✓ server `hello` on {home}, address {address}, fencing token {}        {:.1} s",
@@ -40,7 +40,7 @@ pub(super) async fn tell(cluster: &mut DevCluster, began: Instant) -> Result<(),
     let killed = Instant::now();
     cluster.kill_machine(&home)?;
     say(Duration::ZERO, &home, "agent and server `hello` stopped (SIGKILL)");
-    let server = until(&api, "`hello` runs again", |server| {
+    let server = until(&api, "`hello` to fail over", |server| {
         server.phase == ServerPhase::Running && server.machine.as_deref() != Some(home.as_str())
     })
     .await?;
@@ -126,7 +126,7 @@ async fn until(api: &Api, what: &str, holds: impl Fn(&Server) -> bool) -> Result
             return Ok(server);
         }
         if Instant::now() > deadline {
-            return Err(Diagnostic::new("LW0504", format!("not within {STEP_WITHIN:?}: {what}")));
+            return Err(Diagnostic::new("LW0504", format!("timed out after {STEP_WITHIN:?} waiting for {what}")));
         }
         sleep(Duration::from_millis(10)).await;
     }
@@ -148,7 +148,7 @@ async fn synced(
         if Instant::now() > deadline {
             return Err(Diagnostic::new(
                 "LW0504",
-                format!("not within {STEP_WITHIN:?}: members have version {version}"),
+                format!("timed out after {STEP_WITHIN:?} waiting for members to apply version {version}"),
             ));
         }
         sleep(Duration::from_millis(10)).await;

@@ -90,7 +90,7 @@ pub(super) async fn run(output: &Output, doctor: DoctorArguments) -> Result<u8, 
     };
     let is_short = rows.iter().any(Row::is_short);
     if is_short {
-        note!("the budget is over: not every attack was tried {} times", doctor.trials);
+        note!("timed out: --budget expired before every attack had {} trials", doctor.trials);
     }
     let matrix = Matrix::of(allowed, &rows, doctor.watchdog.as_deref());
     let fails = matrix.level == FenceLevel::F0.to_string() || is_short;
