@@ -14,9 +14,10 @@ fn main() {
     let mut table = String::from("/// The pages, by ascending codes.\nconst PAGES: &[(&str, &str)] = &[\n");
     for page in pages.iter().filter(|page| page.extension().is_some_and(|extension| extension == "md")) {
         let code = page.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default();
-        writeln!(table, "    ({code:?}, include_str!({:?})),", page.display().to_string()).expect("a text grows");
+        writeln!(table, "    ({code:?}, include_str!({:?})),", page.display().to_string())
+            .expect("writing to a String cannot fail");
     }
     table.push_str("];\n");
-    let out = std::env::var("OUT_DIR").expect("cargo says where");
+    let out = std::env::var("OUT_DIR").expect("cargo sets OUT_DIR");
     std::fs::write(Path::new(&out).join("pages.rs"), table).expect("the table can be written");
 }

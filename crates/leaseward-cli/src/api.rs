@@ -85,7 +85,8 @@ impl Api {
     /// Returns a list, with the items of all its pages.
     pub(crate) async fn list<T: DeserializeOwned>(&self, route: impl Into<Route>) -> Result<T, Diagnostic> {
         let route = route.into().with("limit", PAGE_MAX);
-        let strange = |why: &str| Diagnostic::new("LW0701", format!("{}: a strange answer: {why}", route.as_str()));
+        let strange =
+            |why: &str| Diagnostic::new("LW0701", format!("unexpected response from {}: {why}", route.as_str()));
         let mut whole: Value = self.get(&route).await?;
         let mut next = next_page(&mut whole);
         while let Some(page) = next {
@@ -93,10 +94,10 @@ impl Api {
             next = next_page(&mut more);
             // It would be asked for ever.
             if next.as_ref() == Some(&page) {
-                return Err(strange("a page that is its own next one"));
+                return Err(strange("a page refers to itself as the next page"));
             }
             let (Some(items), Some(others)) = (items(&mut whole), items(&mut more)) else {
-                return Err(strange("a page without items"));
+                return Err(strange("a page has no `items`"));
             };
             items.append(others);
         }
@@ -151,7 +152,7 @@ impl Api {
                 return Err(Diagnostic::new("", "").exit(0));
             }
             let body = body.map(|body| serde_json::to_string(body).unwrap_or_default()).unwrap_or_default();
-            return Err(Diagnostic::new("", format!("would ask: {method} {path} {body}")).exit(0));
+            return Err(Diagnostic::new("", format!("would send: {method} {path} {body}")).exit(0));
         }
         self.ask(key, method, route.as_str(), body, headers).await
     }
@@ -181,7 +182,7 @@ impl Api {
             .await?;
         let bytes = if bytes.is_empty() { b"null".to_vec() } else { bytes };
         serde_json::from_slice(&bytes)
-            .map_err(|error| Diagnostic::new("LW0701", format!("{path}: a strange answer: {error}")))
+            .map_err(|error| Diagnostic::new("LW0701", format!("unexpected response from {path}: {error}")))
     }
 
     /// Returns what would come of a change that is not made.
@@ -238,7 +239,7 @@ impl Api {
     ) -> Result<(), Diagnostic> {
         let route = route.into().with("consistency", &self.consistency);
         let path = route.as_str();
-        let mut last = Diagnostic::new("LW0501", "no address is known");
+        let mut last = Diagnostic::new("LW0501", "no API address is configured");
         // The refusal of a node says more than the silence of the next one.
         let mut has_response = false;
         let all = self.target.api.len();
@@ -256,7 +257,7 @@ impl Api {
             };
             let Some(mut response) = begun else {
                 if !has_response {
-                    last = Diagnostic::new("LW0501", format!("no answer at {address}"));
+                    last = Diagnostic::new("LW0501", format!("no response from the node at {address}"));
                 }
                 continue;
             };
@@ -271,8 +272,8 @@ impl Api {
             }
             // What was taken cannot be given back: another node would begin anew.
             let broken = |error: reqwest::Error| {
-                let hint = "that node's log says why, if it lives; --addr asks another one";
-                Diagnostic::new("LW0501", format!("{address}: it broke off: {error}")).hint(hint)
+                let hint = "check that node's log, or try another node with --addr";
+                Diagnostic::new("LW0501", format!("download from {address} was interrupted: {error}")).hint(hint)
             };
             while let Some(piece) = response.chunk().await.map_err(broken)? {
                 take(&piece)?;
@@ -334,7 +335,7 @@ fn client(with: impl FnOnce(reqwest::ClientBuilder) -> reqwest::ClientBuilder) -
     // Shorter than the timeout of the node, which could otherwise close a connection just as it is reused.
     with(builder.pool_idle_timeout(leaseward_raft::limits::IDLE_TIMEOUT / 2))
         .build()
-        .expect("a plain client can be made")
+        .expect("an HTTP client without TLS always builds")
 }
 
 fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {

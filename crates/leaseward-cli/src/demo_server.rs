@@ -17,13 +17,13 @@ use crate::printer::note;
 /// stands for the machine's name.
 pub(crate) fn main(arguments: Vec<OsString>) -> ExitCode {
     let [address, files] = arguments.as_slice() else {
-        note!("demo-server ADDRESS FILES");
+        note!("usage: demo-server ADDRESS FILES");
         return ExitCode::from(2);
     };
     let machine = std::env::var("LEASEWARD_MACHINE").unwrap_or_default();
     let files = PathBuf::from(files.to_string_lossy().replace("{machine}", &machine));
     let Ok(address) = address.to_string_lossy().parse::<SocketAddr>() else {
-        note!("{} is no address", address.display());
+        note!("{} is not a valid address", address.display());
         return ExitCode::from(2);
     };
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {

@@ -69,10 +69,10 @@ impl Diagnostic {
 /// Returns what to do about a code where nobody knows more: what is found on this machine says no more than what is so.
 fn usual_hint(code: &str) -> Option<&'static str> {
     Some(match code {
-        "LW0600" => "mend what is named, or name another one",
-        "LW0701" => "see whether it is a node, and of which release: leaseward version --check-cluster",
-        "LW0804" => "change or take away what is named, then try again",
-        "LW0807" => "try again when nobody writes there",
+        "LW0600" => "fix the file, directory or address in the message, or use another one",
+        "LW0701" => "check that the address is a Leaseward node, and its release: leaseward version --check-cluster",
+        "LW0804" => "fix or remove the path in the message, then try again",
+        "LW0807" => "try again once the files stop changing",
         _ => return None,
     })
 }
@@ -122,7 +122,7 @@ mod tests {
         let bare = Diagnostic::new("LW0807", "a changed").to_string();
         assert_eq!(
             bare,
-            "error LW0807: a changed\n  do    try again when nobody writes there\n  more  leaseward explain LW0807"
+            "error LW0807: a changed\n  do    try again once the files stop changing\n  more  leaseward explain LW0807"
         );
         let said = Diagnostic::new("LW0807", "a changed").hint("stop the writer").to_string();
         assert!(said.contains("do    stop the writer") && !said.contains("try again"), "{said}");

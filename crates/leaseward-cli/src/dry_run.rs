@@ -13,7 +13,7 @@ use crate::diagnostic::Diagnostic;
 /// Refuses a command that would act all the same.
 pub(crate) fn check(command: &Command) -> Result<(), Diagnostic> {
     let Some(what) = acts(command) else { return Ok(()) };
-    let refused = Diagnostic::new("LW0104", format!("{what} cannot say what it would do"))
+    let refused = Diagnostic::new("LW0104", format!("{what} does not support --dry-run"))
         .hint(format!("leaseward {what} …      without --dry-run"));
     Err(if matches!(command, Command::Run(_)) { refused.exit(OWN_ERROR) } else { refused })
 }

@@ -190,8 +190,10 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
 async fn call(session: &Session, method: &str, path: &str, body: Option<&str>) -> Result<(), Diagnostic> {
     let bad = |what: String| Diagnostic::new("LW0104", what);
     let method = Method::from_bytes(method.to_uppercase().as_bytes()).map_err(|error| bad(error.to_string()))?;
-    let body: Option<Value> =
-        body.map(serde_json::from_str).transpose().map_err(|error| bad(format!("the body is no JSON: {error}")))?;
+    let body: Option<Value> = body
+        .map(serde_json::from_str)
+        .transpose()
+        .map_err(|error| bad(format!("request body is not valid JSON: {error}")))?;
     let answer: Value = session.api.call(method, Route::typed(path)?, body.as_ref()).await?;
     printer::document_line(&serde_json::to_string_pretty(&answer).map_err(|error| bad(error.to_string()))?);
     Ok(())

@@ -18,7 +18,7 @@ fn before(now_ms: u64, text: &str) -> Result<Time, String> {
         return Ok(Time::from_unix_millis(now_ms.saturating_sub(ago)));
     }
     serde_json::from_value(text.into())
-        .map_err(|_| format!("`{text}` is neither so long ago, such as 10m, nor a time such as 2026-11-21T14:02:00Z"))
+        .map_err(|_| format!("`{text}` is not an age such as 10m or a timestamp such as 2026-11-21T14:02:00Z"))
 }
 
 #[cfg(test)]

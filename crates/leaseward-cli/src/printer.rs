@@ -55,7 +55,7 @@ impl Output {
             other => match other.strip_prefix("field=") {
                 Some(path) => Self::Field(path.split('.').filter(|part| !part.is_empty()).map(str::to_owned).collect()),
                 None => {
-                    return Err(Diagnostic::new("LW0104", format!("-o {other} is not an output"))
+                    return Err(Diagnostic::new("LW0104", format!("unknown output format `{other}`"))
                         .hint("use table, wide, json, jsonl, yaml, name or field=.path"));
                 }
             },
@@ -136,12 +136,12 @@ fn document_as(output: &Output, document: &Value) {
     if *output == Output::Yaml {
         document_line(yaml(document, 0).trim_end());
     } else {
-        document_line(&serde_json::to_string_pretty(document).expect("a value can be written"));
+        document_line(&serde_json::to_string_pretty(document).expect("a JSON value always serializes"));
     }
 }
 
 fn to_value(document: &impl Serialize) -> Value {
-    serde_json::to_value(document).expect("our own objects can be written")
+    serde_json::to_value(document).expect("API objects serialize to JSON")
 }
 
 fn name(item: &Value) -> String {

@@ -111,7 +111,8 @@ impl Prepared {
     /// Asks what the cluster lacks, and what that replaces in the set. Returns whether it was told.
     async fn offer(&mut self, api: &Api) -> bool {
         let offered = patching::offer(api, &self.set, &self.scanned).await;
-        let offered = offered.inspect_err(|error| tracing::debug!(?error, "no patches are sent"));
+        let offered =
+            offered.inspect_err(|error| tracing::debug!(?error, "patch negotiation failed; sending full blobs"));
         let Ok(Some((parts, is_new))) = offered else { return false };
         self.new = usize::from(is_new) + parts.iter().map(|part| part.new.len()).sum::<usize>();
         let (whole, edited): (Vec<Part>, _) = parts.into_iter().partition(|part| part.old.is_empty());
@@ -146,9 +147,11 @@ impl Prepared {
         let (files, bytes) = self.scanned.manifest().totals();
         let whose = match self.scanned.owners() {
             0 | 1 => String::new(),
-            users => format!("; they belong to {users} users here, and to whom `owner` names on each member"),
+            users => {
+                format!("; the files have {users} different owners here, but on members the policy's `owner` applies")
+            }
         };
-        format!("{files} files, {bytes} bytes; {} of {} pieces are new{whose}", self.new, self.scanned.pieces() + 1)
+        format!("{files} files, {bytes} bytes; {} of {} chunks are new{whose}", self.new, self.scanned.pieces() + 1)
     }
 
     /// Sends what the cluster lacks.
@@ -205,7 +208,7 @@ impl Prepared {
         let Some(seen) = self.seen.clone() else { return };
         let scanned = Arc::clone(&self.scanned);
         if let Err(error) = blocking(move || scanned.remember(&seen)).await {
-            tracing::debug!(?error, "cannot note what was read");
+            tracing::debug!(?error, "cannot save the scan cache");
         }
     }
 

@@ -70,7 +70,8 @@ impl Route {
     /// Returns a path as somebody typed all of it.
     pub(crate) fn typed(path: &str) -> Result<Self, Diagnostic> {
         if !path.starts_with('/') {
-            return Err(Diagnostic::new("LW0104", format!("`{path}` is no path of the API")).hint("such as /v1/leases"));
+            return Err(Diagnostic::new("LW0104", format!("invalid API path `{path}`"))
+                .hint("use an absolute path such as /v1/leases"));
         }
         Ok(Self(path.to_owned()))
     }
@@ -100,7 +101,7 @@ impl Route {
         for byte in text.bytes() {
             match byte {
                 b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => self.0.push(char::from(byte)),
-                byte => write!(self.0, "%{byte:02X}").expect("a text grows"),
+                byte => write!(self.0, "%{byte:02X}").expect("writing to a String cannot fail"),
             }
         }
     }
@@ -113,7 +114,7 @@ impl Route {
 
 fn refused(bad: &BadName) -> Diagnostic {
     Diagnostic::new("LW0101", bad.to_string())
-        .hint("letters, digits and . _ - make a name; / is for the names of leases alone")
+        .hint("names may contain letters, digits and . _ -; only lease names may contain /")
 }
 
 #[cfg(test)]

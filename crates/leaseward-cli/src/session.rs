@@ -61,7 +61,7 @@ impl Trouble {
             }
             Err(error) if passes(&error) => {
                 if self.0.as_ref() != Some(&error.code) {
-                    note!("{error}\nIt is asked again until it answers.");
+                    note!("{error}\nRetrying until the cluster responds.");
                     self.0 = Some(error.code);
                 }
                 tokio::time::sleep(ASKED_AGAIN_AFTER).await;
@@ -162,7 +162,7 @@ impl Session {
         mut holds: impl AsyncFnMut() -> Result<bool, Diagnostic>,
     ) -> Result<(), Diagnostic> {
         // Within the rest of a wait it need not have answered once more.
-        let mut unanswered = (left >= self.global.timeout).then(|| "the cluster did not answer".to_owned());
+        let mut unanswered = (left >= self.global.timeout).then(|| "the cluster did not respond".to_owned());
         let comes_true = async {
             loop {
                 let looked = async {
@@ -176,7 +176,7 @@ impl Session {
                         self.changed_within(after, LOOKED_AT_EACH).await.is_ok()
                     }
                     Err(error) if passes(&error) => {
-                        unanswered = Some(format!("the cluster does not answer: {}: {}", error.code, error.what()));
+                        unanswered = Some(format!("the cluster is unavailable: {}: {}", error.code, error.what()));
                         false
                     }
                     Err(error) => return Err(error),
@@ -202,20 +202,23 @@ impl Session {
         let typed = match given {
             Some(given) => given,
             None if stdin().is_terminal() => {
-                printer::ask(&format!("{what}\nType the name to go on: "));
+                printer::ask(&format!("{what}\nType the name to confirm: "));
                 let mut answer = String::new();
                 stdin().read_line(&mut answer).ok();
                 answer.trim().to_owned()
             }
             None => {
-                return Err(Diagnostic::new("LW0104", format!("{what} Nobody can be asked here"))
-                    .hint(format!("--confirm {name}      do it")));
+                return Err(Diagnostic::new(
+                    "LW0104",
+                    format!("confirmation required, but stdin is not a terminal. {what}"),
+                )
+                .hint(format!("--confirm {name}      confirm without a prompt")));
             }
         };
         if typed == name {
             return Ok(typed);
         }
-        Err(Diagnostic::new("LW0104", format!("`{typed}` is not {name}: nothing was done")))
+        Err(Diagnostic::new("LW0104", format!("cancelled: `{typed}` does not match {name}")))
     }
 
     /// Asks on a terminal, refuses elsewhere without `--yes`.
@@ -224,14 +227,18 @@ impl Session {
             return Ok(());
         }
         if !stdin().is_terminal() {
-            return Err(Diagnostic::new("LW0104", format!("{what} Nobody can be asked here")).hint("--yes      do it"));
+            return Err(Diagnostic::new(
+                "LW0104",
+                format!("confirmation required, but stdin is not a terminal. {what}"),
+            )
+            .hint("--yes      confirm without a prompt"));
         }
-        printer::ask(&format!("{what}\nGo on? [y/N] "));
+        printer::ask(&format!("{what}\nContinue? [y/N] "));
         let mut answer = String::new();
         stdin().read_line(&mut answer).ok();
         if answer.trim().eq_ignore_ascii_case("y") {
             return Ok(());
         }
-        Err(Diagnostic::new("LW0104", "nothing was done"))
+        Err(Diagnostic::new("LW0104", "cancelled; nothing was changed"))
     }
 }

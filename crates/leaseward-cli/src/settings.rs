@@ -279,7 +279,7 @@ impl Settings {
     pub(crate) fn read(path: &Path) -> Result<Self, Diagnostic> {
         let text = std::fs::read_to_string(path).map_err(|error| {
             Diagnostic::new("LW0100", format!("cannot read {}: {error}", path.display()))
-                .hint("name another file with --config, or make this one")
+                .hint("create the file, or specify another one with --config")
         })?;
         Self::parse(&text, &path.display().to_string())
     }
@@ -295,7 +295,7 @@ impl Settings {
             let diagnostic = Diagnostic::new(code, format!("{origin}{place}: {}", error.message()));
             match suggestion(error.message()) {
                 Some(known) => diagnostic.hint(format!("did you mean `{known}`?")),
-                None => diagnostic.hint("config/leaseward.toml in the sources shows every key"),
+                None => diagnostic.hint("docs/reference/settings.md lists every key"),
             }
         })?;
         settings.validate()?;
@@ -311,19 +311,23 @@ impl Settings {
         }
         let ttl = self.timing.lease_ttl.0;
         if ttl < Duration::from_millis(leaseward_state::limits::TTL_MS_MIN) {
-            return Err(Diagnostic::new("LW0102", format!("timing.lease_ttl: {ttl:?} is below the floor of 200 ms"))
-                .hint("a shorter one would end leases by mistake on a busy machine"));
+            return Err(Diagnostic::new("LW0102", format!("timing.lease_ttl: {ttl:?} is below the minimum of 200 ms"))
+                .hint("raise it: on a busy machine such a short TTL lets healthy leases expire"));
         }
         if self.node.role == Role::Witness && self.cluster.join.is_empty() {
-            return bad("cluster.join", "a witness begins no cluster".into(), "name at least one voter, host:port");
+            return bad(
+                "cluster.join",
+                "a witness cannot bootstrap a cluster".into(),
+                "list at least one voter, as host:port",
+            );
         }
         if self.node.role == Role::Member && self.cluster.join.is_empty() {
-            return bad("cluster.join", "a member needs nodes to join".into(), "name at least one voter, host:port");
+            return bad("cluster.join", "a member needs nodes to join".into(), "list at least one voter, as host:port");
         }
         let anywhere = [self.node.listen.ip(), self.peer_listen().ip()].into_iter().find(IpAddr::is_unspecified);
         if let Some(ip) = anywhere.filter(|_| self.node.role != Role::Member && self.node.advertise.is_none()) {
-            let why = format!("others cannot reach {ip}");
-            return bad("node.advertise", why, "set it to an address of this machine that the others reach");
+            let why = format!("required because other nodes cannot connect to {ip}");
+            return bad("node.advertise", why, "set it to an address of this machine that other nodes can reach");
         }
         let is_elsewhere = |address: &&String| {
             let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
@@ -338,8 +342,8 @@ impl Settings {
             return bad("access.trust_local_users", why, "remove one of the two settings");
         }
         if self.cluster.replace && self.cluster.join.is_empty() {
-            let why = "it would begin a cluster of its own".to_owned();
-            return bad("cluster.replace", why, "name another voter in cluster.join, host:port");
+            let why = "requires cluster.join, or this node would bootstrap a new cluster".to_owned();
+            return bad("cluster.replace", why, "list another voter in cluster.join, as host:port");
         }
         let storage = &self.storage;
         for (key, bytes) in
@@ -347,11 +351,15 @@ impl Settings {
         {
             if bytes < STORAGE_BYTES_MIN {
                 let fix = format!("set storage.{key} to {STORAGE_BYTES_MIN} or more");
-                return bad(&format!("storage.{key}"), format!("{bytes} bytes are less than one large entry"), &fix);
+                return bad(
+                    &format!("storage.{key}"),
+                    format!("{bytes} bytes is smaller than one large log entry"),
+                    &fix,
+                );
             }
         }
         if storage.content_kept.0 < CONTENT_KEPT_MIN {
-            let why = format!("{:?} is less than a publication may take", storage.content_kept.0);
+            let why = format!("{:?} is too short for a publish to finish", storage.content_kept.0);
             return bad("storage.content_kept", why, "set it to \"30s\" or more; \"1h\" is usual");
         }
         for set in self.machine.targets.keys() {

@@ -69,7 +69,7 @@ impl Contexts {
         match std::fs::read_to_string(&path) {
             Ok(text) => toml::from_str(&text).map_err(|error| {
                 Diagnostic::new("LW0104", format!("{}: {}", path.display(), error.message()))
-                    .hint("mend the file, or remove it")
+                    .hint("fix or delete the file")
             }),
             Err(_) => Ok(Self::default()),
         }
@@ -106,7 +106,7 @@ impl Target {
                 Some(context) => (context.api.clone(), context.token_file.clone()),
                 None => {
                     return Err(Diagnostic::new("LW0404", format!("there is no context `{name}`"))
-                        .hint("leaseward context ls      see which there are"));
+                        .hint("leaseward context ls      list contexts"));
                 }
             },
             None => (local(), None),
@@ -135,13 +135,13 @@ fn local() -> Vec<String> {
 fn token(file: &Path) -> Result<String, Diagnostic> {
     let failed = |why: String| {
         Diagnostic::new("LW0100", format!("cannot read the token in {}: {why}", file.display()))
-            .hint("leaseward token create NAME --role ROLE --to FILE      makes one")
+            .hint("leaseward token create NAME --role ROLE --to FILE      create a token")
     };
     let text = std::fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;
     let token = text.trim();
     match token.starts_with(leaseward_http::access::TOKEN_PREFIX) && token.bytes().all(|byte| byte.is_ascii_graphic()) {
         true => Ok(token.to_owned()),
-        false => Err(failed("it has none".into())),
+        false => Err(failed("the file does not contain a valid token".into())),
     }
 }
 

@@ -36,7 +36,7 @@ static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 pub(crate) fn set_level(level: &str) {
     match EnvFilter::try_new(directives(level)) {
         Ok(filter) => drop(FILTER.get().map(|known| known.reload(filter))),
-        Err(error) => tracing::error!(level, %error, "log.level is not taken"),
+        Err(error) => tracing::error!(level, %error, "invalid log.level; keeping the current level"),
     }
 }
 

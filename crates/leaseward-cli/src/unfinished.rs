@@ -31,7 +31,7 @@ impl Unfinished {
     /// Returns where something is made that gets this name.
     pub(crate) fn beside(place: &Path) -> Result<Self, Diagnostic> {
         let name = place.file_name().ok_or_else(|| {
-            Diagnostic::new("LW0104", format!("{} is no name of a file or a directory", place.display()))
+            Diagnostic::new("LW0104", format!("{} is not a valid file or directory name", place.display()))
         })?;
         Ok(Self::at(place.with_file_name(format!(".{}.{}.tmp", name.to_string_lossy(), std::process::id()))))
     }
@@ -86,5 +86,5 @@ pub(crate) fn private_dir() -> Result<PathBuf, Diagnostic> {
             Err(error) => return Err(Diagnostic::new("LW0104", format!("{}: {error}", path.display()))),
         }
     }
-    Err(Diagnostic::new("LW0600", format!("no directory can be made in {}", base.display())))
+    Err(Diagnostic::new("LW0600", format!("cannot create a temporary directory in {}", base.display())))
 }

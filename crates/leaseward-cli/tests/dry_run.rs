@@ -118,7 +118,7 @@ fn what_cannot_say_what_it_would_do_refuses_and_nothing_does_anything() {
         let words = ["--dry-run", "--timeout=5s"].into_iter().chain(line.iter().map(String::as_str));
         let output = fake.ended(&words.collect::<Vec<_>>());
         let said = stderr(&output);
-        assert_eq!(said.contains("cannot say what it would do"), is_refused, "{text}: {said}");
+        assert_eq!(said.contains("does not support --dry-run"), is_refused, "{text}: {said}");
         if is_refused {
             let code = if text.starts_with("run ") { 125 } else { 2 };
             assert_eq!(output.status.code(), Some(code), "{text}: {said}");

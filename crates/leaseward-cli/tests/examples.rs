@@ -64,7 +64,7 @@ const SHOWING: &[&str] =
 const ENDLESS: &[(&str, &str)] = &[
     ("leaseward dev", "leaseward dev: 3 voters and 3 machines"),
     ("leaseward dev --exit-after-demo", "leaseward dev: 3 voters and 3 machines"),
-    ("leaseward agent", "voter is open"),
+    ("leaseward agent", "voter started"),
     ("leaseward events -f --for server/pay-1", "pay-1"),
     ("leaseward lease ls batch/ -w", "LEASE"),
     ("leaseward config monitor app -w", "app v"),

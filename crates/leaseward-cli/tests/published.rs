@@ -108,7 +108,7 @@ fn whoever_sits_at_a_terminal_sees_what_changes_and_is_asked() {
     fs::create_dir_all(fake.home.path().join("tree")).expect("made");
     fs::write(fake.home.path().join("tree/a"), "a").expect("written");
     let said = typed(&fake, "config publish app --from tree", "n");
-    assert!(said.contains("A a") && said.contains("D old") && said.contains("Go on? [y/N]"), "{said}");
+    assert!(said.contains("A a") && said.contains("D old") && said.contains("Continue? [y/N]"), "{said}");
     assert_eq!(published(&fake), 0, "{said}");
     typed(&fake, "config publish app --from tree", "y");
     assert_eq!(published(&fake), 1);

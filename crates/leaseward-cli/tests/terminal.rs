@@ -88,7 +88,7 @@ fn what_was_written_in_an_editor_is_not_lost() {
         assert_eq!(asked.contains(&"POST /v1/configs/app/changes".to_owned()), is_read);
         assert_eq!(asked.last().map(String::as_str), Some("DELETE /v1/sessions/7"));
         let said = stderr(&output);
-        let kept = said.split("what you wrote is kept in ").nth(1).and_then(|rest| rest.lines().next());
+        let kept = said.split("your edits are saved in ").nth(1).and_then(|rest| rest.lines().next());
         assert_eq!(kept.is_some(), code != 0, "{said}");
         if let Some(kept) = kept {
             let draft = kept.replace("\\u{1b}", "\x1b");

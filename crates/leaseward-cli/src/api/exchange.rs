@@ -48,7 +48,7 @@ impl Api {
         let mut waiting = (first..first + count).map(|turn| turn % count);
         let mut asked = FuturesUnordered::new();
         let mut unsettled = Vec::new();
-        let mut last = Diagnostic::new("LW0501", "no address is known");
+        let mut last = Diagnostic::new("LW0501", "no API address is configured");
         // That one of them answered says more than that others did not.
         let mut declined = None;
         let mut sent = None;
@@ -108,8 +108,8 @@ impl Api {
         if !changes || unsettled.is_empty() {
             return Err(declined.filter(|_| last.code == "LW0501").unwrap_or(last));
         }
-        let why = format!("asked, and without an answer: {}; then: {}", unsettled.join(", "), last.what());
-        Err(unknown(path, format!("{method} {path}: it is not known whether it was done")).why(why))
+        let why = format!("no result from {}; last error: {}", unsettled.join(", "), last.what());
+        Err(unknown(path, format!("{method} {path}: outcome unknown; the change may have been applied")).why(why))
     }
 
     /// Asks one node.
@@ -121,12 +121,12 @@ impl Api {
         }
         let unanswered = |what: &str| {
             Diagnostic::new("LW0501", format!("{what} at {address}"))
-                .hint("leaseward context ls      see which clusters are known")
-                .hint("--addr host:port          name a node")
+                .hint("leaseward context ls      list the configured clusters")
+                .hint("--addr host:port          connect to a specific node")
         };
         let Ok(request) = self.signed(fill(http.request(method.clone(), format!("http://{host}{path}")))).build()
         else {
-            return Outcome::Absent(unanswered("nobody answers"));
+            return Outcome::Absent(unanswered("cannot connect to a node"));
         };
         let sent = body_bytes(&request);
         let is_late = async {
@@ -141,9 +141,9 @@ impl Api {
             response = http.execute(request) => match response {
                 Ok(response) => response,
                 Err(error) if error.is_connect() || error.is_builder() => {
-                    return Outcome::Absent(unanswered("nobody answers"));
+                    return Outcome::Absent(unanswered("cannot connect to a node"));
                 }
-                Err(_) => return Outcome::Silent(unanswered("no answer")),
+                Err(_) => return Outcome::Silent(unanswered("no response from the node")),
             },
             () = is_late => return Outcome::Silent(unanswered("timed out waiting for the node")),
         };
@@ -168,7 +168,7 @@ impl Api {
         }
         let mut why = problem(status, &bytes);
         if why.code == "LW0501" && *method == Method::GET {
-            why = why.hint("--consistency stale      what this node knew when it heard a leader last");
+            why = why.hint("--consistency stale      read this node's local state, which may be out of date");
         }
         match why.code.as_str() {
             // The disks of the others may have room.
@@ -210,8 +210,8 @@ fn unknown(path: &str, what: impl Into<String>) -> Diagnostic {
         _ => "status",
     };
     Diagnostic::new("LW0502", what)
-        .hint(format!("leaseward {shows}      look whether it was done, before you ask again"))
-        .hint("leaseward events --since 10m      what was done of late")
+        .hint(format!("leaseward {shows}      check whether the change was applied before retrying"))
+        .hint("leaseward events --since 10m      show recent changes")
 }
 
 /// Returns how long a node may be silent before the next one is asked, where so many come after it.

@@ -71,21 +71,21 @@ pub(crate) async fn run(settings: Settings, file: &Path) -> Result<(), Diagnosti
         };
         tokio::select! {
             opened = opening => {
-                let (agent, adopted) = opened.expect("it does not panic")?;
+                let (agent, adopted) = opened.expect("opening the agent does not panic")?;
                 tasks.spawn(book.keep(client));
                 let stop = stop.clone();
                 machine = Some(tokio::spawn(async move { agent.run(adopted, stop).await }));
             }
-            () = late => warn!("told to stop before the machine was open"),
+            () = late => warn!("shutdown requested before the agent finished starting"),
         }
     }
     told.cancelled().await;
-    info!("stopping; servers go on until their deadlines");
+    info!("shutting down; servers keep running until their lease deadlines");
     stop.cancel();
     if let Some(machine) = machine
         && timeout(AGENT_STOPS_WITHIN, machine).await.is_err()
     {
-        warn!("the machine's part does not come to its end; going on without it");
+        warn!("timed out waiting for the agent to stop; continuing shutdown");
     }
     if let Some(voter) = voter {
         voter.stop().await;
@@ -97,7 +97,7 @@ pub(crate) async fn run(settings: Settings, file: &Path) -> Result<(), Diagnosti
 async fn start_voter(settings: &Settings, tasks: &mut JoinSet<()>) -> Result<Arc<Voter>, Diagnostic> {
     let listener = tokio::net::TcpListener::bind(settings.node.listen).await.map_err(|error| {
         Diagnostic::new("LW0600", format!("cannot listen on {}: {error}", settings.node.listen))
-            .hint("another process may have the port; set node.listen")
+            .hint("the port may be in use; change node.listen")
     })?;
     let (replica, start) = settings.replica();
     let voter = Arc::new(Voter::start_keeping(replica, start, settings.storage.content_kept.0).await?);
@@ -106,13 +106,13 @@ async fn start_voter(settings: &Settings, tasks: &mut JoinSet<()>) -> Result<Arc
     }
     tasks.spawn(warn_of_open_access(voter.replica().clone()));
     let api = Api::new(voter.replica().clone(), Arc::new(crate::content::FromVoter(voter.content().clone())));
-    info!(api = %settings.node.listen, peers = %settings.peer_listen(), node = voter.replica().node(), "voter is open");
+    info!(api = %settings.node.listen, peers = %settings.peer_listen(), node = voter.replica().node(), "voter started");
     if let Some(path) = settings.socket() {
         serve_locally(&path, api.clone(), tasks);
     }
     tasks.spawn(async move {
         if let Err(error) = leaseward_http::serve(listener, api).await {
-            error!(%error, "the API stopped");
+            error!(%error, "API server failed");
         }
     });
     Ok(voter)
@@ -133,15 +133,15 @@ fn serve_locally(path: &Path, api: Api, tasks: &mut JoinSet<()>) {
     match bind(path) {
         Ok(Some(listener)) => {
             let own = rustix::process::geteuid().as_raw();
-            info!(socket = %path.display(), "the API is open on this machine");
+            info!(socket = %path.display(), "API listening on the local socket");
             tasks.spawn(async move {
                 if let Err(error) = leaseward_http::serve_local(listener, api, own).await {
-                    error!(%error, "the API on the local socket stopped");
+                    error!(%error, "API server on the local socket failed");
                 }
             });
         }
-        Ok(None) => warn!(socket = %path.display(), "another agent has the local socket; going on without it"),
-        Err(error) => warn!(socket = %path.display(), %error, "no local socket; going on without it"),
+        Ok(None) => warn!(socket = %path.display(), "local socket is in use by another agent; continuing without it"),
+        Err(error) => warn!(socket = %path.display(), %error, "cannot bind the local socket; continuing without it"),
     }
 }
 
@@ -203,21 +203,21 @@ async fn answer_load_balancers(
     let Some(address) = settings.machine.readiness else { return Ok(()) };
     let listener = tokio::net::TcpListener::bind(address).await.map_err(|error| {
         Diagnostic::new("LW0600", format!("cannot listen on {address}: {error}"))
-            .hint("another process may have the port; set machine.readiness")
+            .hint("the port may be in use; change machine.readiness")
     })?;
-    info!(%address, "load balancers may ask here");
+    info!(%address, "readiness endpoint listening");
     tasks.spawn(Arc::clone(&config.readiness).serve(listener));
     Ok(())
 }
 
 /// Reads the settings again at each SIGHUP: how much is logged counts at once, and of the rest it is said that it does not.
 async fn reload(mut known: Settings, file: PathBuf) {
-    let mut hangups = signal(SignalKind::hangup()).expect("signals can be listened to");
+    let mut hangups = signal(SignalKind::hangup()).expect("signal handlers can be installed");
     while hangups.recv().await.is_some() {
         let new = match Settings::read(&file) {
             Ok(new) => new,
             Err(why) => {
-                error!(file = %file.display(), %why, "the settings are not taken");
+                error!(file = %file.display(), %why, "cannot reload settings; keeping the current ones");
                 continue;
             }
         };
@@ -225,19 +225,19 @@ async fn reload(mut known: Settings, file: PathBuf) {
             telemetry::set_level(&new.log.level);
             known.log.level.clone_from(&new.log.level);
         }
-        info!(level = new.log.level, "the settings were read again");
+        info!(level = new.log.level, "settings reloaded");
         let unlike = known.sections_unlike(&new).join(", ");
         if !unlike.is_empty() {
-            warn!(changed = unlike, "these settings count when the agent is started again");
+            warn!(changed = unlike, "changed settings take effect only after an agent restart");
         }
     }
 }
 
 /// Returns once this process is told to stop, by a signal that comes from now on.
 pub(crate) fn stopped() -> impl Future<Output = ()> {
-    let mut term = signal(SignalKind::terminate()).expect("signals can be listened to");
-    let mut int = signal(SignalKind::interrupt()).expect("signals can be listened to");
-    let mut hangup = signal(SignalKind::hangup()).expect("signals can be listened to");
+    let mut term = signal(SignalKind::terminate()).expect("signal handlers can be installed");
+    let mut int = signal(SignalKind::interrupt()).expect("signal handlers can be installed");
+    let mut hangup = signal(SignalKind::hangup()).expect("signal handlers can be installed");
     async move {
         tokio::select! {
             _ = term.recv() => {}

@@ -24,8 +24,8 @@ use crate::unfinished::Unfinished;
 pub(crate) async fn create(api: &Api, output: &Output, file: &Path, force: bool) -> Result<(), Diagnostic> {
     let io = |error: std::io::Error| of_disk(&error, file);
     if !force && fs::symlink_metadata(file).is_ok() {
-        return Err(Diagnostic::new("LW0616", format!("{} is there already", file.display()))
-            .hint("--force      replace it, once the new one is whole"));
+        return Err(Diagnostic::new("LW0616", format!("{} already exists", file.display()))
+            .hint("--force      replace the file once the new backup is complete"));
     }
     if api.is_dry_run() {
         printer::line(&format!("would write a backup to {}", file.display()));
@@ -59,20 +59,28 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
         BackupCommand::Create { .. } => Ok(()),
         BackupCommand::Verify { file } => show(output, &check(file).await?),
         BackupCommand::Restore { file, to, wait, generation } => {
-            note!("reading {}; then waiting until no server of the old cluster can run any more", file.display());
+            note!(
+                "reading {}, then waiting until the old cluster's servers are certain to have stopped",
+                file.display()
+            );
             let restored = restore(file, to.clone(), wait, generation.map(Generation)).await.map_err(of_backup)?;
             show(output, &shown_restored(&restored, &to))?;
             let this = restored.generation.0;
             if generation.is_none() {
                 note!(
-                    "if the cluster was restored before from a backup in another directory: empty it again, \
-                     and name a --generation above that one's; this is {this}"
+                    "restored as generation {this}; if the cluster was previously restored from a backup in \
+                     another directory, empty the data directory and restore again with a --generation above \
+                     that restore's"
                 );
             }
             match &restored.mark {
-                Ok(mark) => note!("keep {} with the backups: the next restore goes on above it", mark.display()),
+                Ok(mark) => note!(
+                    "keep {} with the backups: the next restore uses it to pick a higher generation",
+                    mark.display()
+                ),
                 Err(why) => note!(
-                    "no mark is left beside the backup ({why}): give the next restore a --generation above {this}"
+                    "cannot write a generation marker next to the backup ({why}): give the next restore a \
+                     --generation above {this}"
                 ),
             }
             note!(
@@ -92,7 +100,7 @@ pub(crate) async fn recover(
     wait: Duration,
     generation: Option<u16>,
 ) -> Result<(), Diagnostic> {
-    note!("reading {}; then waiting until no server of the old cluster can run any more", from.display());
+    note!("reading {}, then waiting until the old cluster's servers are certain to have stopped", from.display());
     let recovered = backup::recover(from.to_owned(), to.to_owned(), wait, generation.map(Generation)).await;
     let recovered = recovered.map_err(|error| match error.code() {
         "LW0606" => Diagnostic::new("LW0606", error.to_string()).hint("stop the agent first"),
@@ -153,9 +161,9 @@ fn of_backup(error: BackupError) -> Diagnostic {
     let diagnostic = Diagnostic::new(error.code(), error.to_string());
     match error {
         BackupError::NotWhole(_) => diagnostic
-            .hint("leaseward backup create FILE      make another one, or take an older one if the cluster is lost"),
-        BackupError::Newer(_) => diagnostic.hint("use the release that wrote it, or a later one"),
-        BackupError::Directory { .. } => diagnostic.hint("--to DIR      name an empty directory"),
+            .hint("leaseward backup create FILE      create a new backup; if the cluster is lost, use an older one"),
+        BackupError::Newer(_) => diagnostic.hint("use the release that wrote the backup, or a later one"),
+        BackupError::Directory { .. } => diagnostic.hint("--to DIR      specify an empty directory"),
         BackupError::Io(_) | BackupError::Unfit(_) => diagnostic,
     }
 }

@@ -81,10 +81,10 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
         }
         ConfigCommand::Rollback { set, to, message } => {
             let route = Route::set(&set)?.then("rollback");
-            session.confirm(&format!("{set} goes back to what version {to} says, on every member."))?;
+            session.confirm(&format!("This rolls back {set} to the content of version {to} on every member."))?;
             let ask = Rollback { to, author: person(), message };
             let version: ConfigVersion = api.call(Method::POST, route, Some(&ask)).await?;
-            note!("✓ {set} v{} = v{to} (history is kept; nobody goes back in numbers)", version.version);
+            note!("✓ {set} v{} = v{to} (rolled back as a new version; history is kept)", version.version);
             printer::object(&session.output, &version, &version_columns())?;
             spread::everywhere(session, &set, version.version).await?;
         }
@@ -101,15 +101,15 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
             let route = Route::set(&set)?;
             let ignore = files::policy(session, &set).await?.ignore;
             session.confirm(&format!(
-                "{set} is forgotten; its files stay where they are, until another set is kept there."
+                "This deletes config set {set}. Its files stay on the members until another set uses the directory."
             ))?;
             let _: Value = api.call(Method::DELETE, route, None::<&()>).await?;
-            note!("✓ {set} is forgotten");
+            note!("✓ {set} deleted");
             if !ignore.is_empty() {
                 let paths = ignore.join(", ");
                 note!(
-                    "so is its `ignore` ({paths}): set that again before you publish it anew, or members on \
-                     which programs wrote there refuse it"
+                    "its `ignore` patterns ({paths}) were also deleted: set them again before republishing, \
+                     or members whose programs wrote to those paths will reject the version"
                 );
             }
         }

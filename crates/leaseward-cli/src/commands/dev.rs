@@ -34,7 +34,7 @@ pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
         None => (std::env::temp_dir().join(format!("leaseward-dev-{}", std::process::id())), false),
     };
     let nodes = arguments.nodes;
-    show!("leaseward dev: {nodes} voters and {nodes} machines, a process each; state in {}", dir.display());
+    show!("leaseward dev: {nodes} voters and {nodes} machines, one process each; state in {}", dir.display());
     let mut cluster = DevCluster::new(dir, nodes, arguments.port)?;
     let told = tokio::select! {
         told = tell(&mut cluster, &arguments, began) => told,
@@ -69,8 +69,8 @@ async fn tell(cluster: &mut DevCluster, arguments: &DevArguments, began: Instant
 
 /// Listens from now on, and returns what waits for an interrupt.
 fn interrupted() -> impl Future<Output = ()> {
-    let mut term = signal(SignalKind::terminate()).expect("signals can be listened to");
-    let mut int = signal(SignalKind::interrupt()).expect("signals can be listened to");
+    let mut term = signal(SignalKind::terminate()).expect("signal handlers can be installed");
+    let mut int = signal(SignalKind::interrupt()).expect("signal handlers can be installed");
     async move {
         tokio::select! {
             _ = term.recv() => {}

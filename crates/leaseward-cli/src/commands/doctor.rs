@@ -54,7 +54,7 @@ async fn checks(output: &Output, doctor: DoctorArguments) -> Result<u8, Diagnost
 }
 
 fn broken(why: impl Into<String>) -> Diagnostic {
-    Diagnostic::new("LW0340", "the attacks could not be carried out")
+    Diagnostic::new("LW0340", "cannot run the fence tests")
         .why(why)
-        .hint("leaseward doctor      see what this machine lacks")
+        .hint("leaseward doctor      check this machine's prerequisites")
 }

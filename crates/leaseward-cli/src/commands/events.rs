@@ -39,7 +39,7 @@ pub(crate) async fn run(session: &Session, arguments: EventsArguments) -> Result
                 let is_window_whole =
                     arguments.since.is_some() && kept.items.iter().any(|it| it.revision.0 > kept.compacted.0);
                 if !is_window_whole {
-                    note!("what happened is kept only from revision {} on", kept.compacted.0);
+                    note!("event history is kept only from revision {} on", kept.compacted.0);
                     is_whole = false;
                 }
                 after = kept.compacted.0;
@@ -68,7 +68,7 @@ pub(crate) async fn run(session: &Session, arguments: EventsArguments) -> Result
         }
         if !arguments.follow {
             if found.is_empty() && matches!(session.output, Output::Table | Output::Wide) {
-                note!("nothing happened{}", if is_whole { "" } else { " since" });
+                note!("no events{}", if is_whole { "" } else { " in the retained history" });
             }
             return show(session, &EventList { items: found, ..list });
         }

@@ -16,8 +16,8 @@ pub(crate) fn page(what: &str) -> Result<(), Diagnostic> {
             line(page.trim_end());
             Ok(())
         }
-        None => Err(Diagnostic::new("LW0404", format!("there is no page for {what}"))
-            .hint("codes look like LW0412; each error shows its own")
+        None => Err(Diagnostic::new("LW0404", format!("unknown error code {what}"))
+            .hint("error codes look like LW0412 and appear in every error message")
             .hint("objects look like server/pay-1, lease/batch/nightly, node/n1 or config/app")),
     }
 }
@@ -52,11 +52,11 @@ fn text(explained: &Explanation, wide: bool) -> Vec<String> {
         before = &fact.subject;
     }
     if wide && !explained.events.is_empty() {
-        lines.push("Lately".into());
+        lines.push("Recent events".into());
         lines.extend(explained.events.iter().map(|event| format!("  {}  {}", event.at, event.text)));
     }
     if !explained.hints.is_empty() {
-        lines.push("Do".into());
+        lines.push("Next steps".into());
         let longest = explained.hints.iter().map(|hint| hint.command.chars().count()).max().unwrap_or(0);
         lines.extend(explained.hints.iter().map(|hint| format!("  {:<longest$}   {}", hint.command, hint.why)));
     }

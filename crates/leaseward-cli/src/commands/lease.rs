@@ -92,7 +92,7 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
                     one,
                     &[column("SESSION", |one| field(one, "session")), column("ALIVE", |one| field(one, "alive"))],
                 ),
-                _ => Err(Diagnostic::new("LW0204", format!("session {id} is over"))),
+                _ => Err(Diagnostic::new("LW0204", format!("session {id} has expired or was closed"))),
             }
         }
         LeaseCommand::Release { name, token } => {
@@ -101,7 +101,7 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
             Ok(())
         }
         LeaseCommand::Revoke { name } => {
-            session.confirm(&format!("{name} is taken away from its holder."))?;
+            session.confirm(&format!("This revokes lease {name} from its holder."))?;
             let ask = Revoke { name: name.clone(), token: None };
             let _: Value = api.call(Method::POST, "/v1/leases:revoke", Some(&ask)).await?;
             note!("✓ {name} revoked");

@@ -59,28 +59,31 @@ pub(crate) async fn run(session: &Session, command: MachineCommand) -> Result<()
         MachineCommand::Quarantine(arguments) => cordon(session, arguments, true).await,
         MachineCommand::Drain(CordonArguments { name, message, lasting }) => {
             let ask = Cordon { reason: message, lasting: lasting.map(Into::into), quarantine: false };
-            let what = format!("Every server leaves {name}, one after the other. Clients of each see a break.");
+            let what = format!("This moves every server off {name}, one at a time. Each move interrupts service.");
             operation::ask_first(session, Route::machine(&name)?.then("drain"), Some(&ask), &what).await
         }
         MachineCommand::Resume { name } => {
             let _: Value = api.call(Method::POST, Route::machine(&name)?.then("resume"), None::<&()>).await?;
-            note!("✓ {name} takes servers again");
+            note!("✓ {name} accepts servers again");
             Ok(())
         }
         MachineCommand::ConfirmDead { name, confirm } => {
             let route = Route::machine(&name)?.then("confirm-dead");
-            let what = format!("If {name} is not off, its servers may run twice. Look at it, not at a monitor.");
+            let what = format!(
+                "If {name} is not powered off, its servers may run twice. Check the machine itself, not a \
+                 dashboard."
+            );
             let confirm = session.typed(&what, &name, confirm)?;
             let ask = ConfirmDead { confirm, by: crate::session::person() };
             let _: Value = api.call(Method::POST, route, Some(&ask)).await?;
-            note!("✓ {name} counts as dead: its servers may start elsewhere");
+            note!("✓ {name} is confirmed dead: its servers may start elsewhere");
             Ok(())
         }
         MachineCommand::Rm { name } => {
             let route = Route::machine(&name)?;
-            session.confirm(&format!("{name} is forgotten."))?;
+            session.confirm(&format!("This removes machine {name} from the cluster."))?;
             let _: Value = api.call(Method::DELETE, route, None::<&()>).await?;
-            note!("✓ {name} is forgotten");
+            note!("✓ {name} removed");
             Ok(())
         }
     }
@@ -91,8 +94,8 @@ async fn cordon(session: &Session, arguments: CordonArguments, quarantine: bool)
     let ask = Cordon { reason: message, lasting: lasting.map(Into::into), quarantine };
     let _: Value = session.api.call(Method::POST, Route::machine(&name)?.then("cordon"), Some(&ask)).await?;
     match quarantine {
-        true => note!("✓ {name} is in quarantine: nothing is placed on it while another machine can take it"),
-        false => note!("✓ {name} is cordoned: nothing new is placed on it"),
+        true => note!("✓ {name} is quarantined: it gets a new server only if no other machine can run it"),
+        false => note!("✓ {name} is cordoned: no new servers are placed on it"),
     }
     Ok(())
 }

@@ -33,9 +33,9 @@ pub(crate) fn man(path: &[String], dir: Option<&Path>) -> Result<(), Diagnostic>
     }
     let mut command = &root;
     for part in path {
-        command = command.find_subcommand(part).ok_or_else(|| {
-            Diagnostic::new("LW0404", format!("there is no command `{part}` here")).hint("leaseward help")
-        })?;
+        command = command
+            .find_subcommand(part)
+            .ok_or_else(|| Diagnostic::new("LW0404", format!("unknown command `{part}`")).hint("leaseward help"))?;
     }
     let page = page(command).map_err(failed)?;
     printer::bytes(&page);

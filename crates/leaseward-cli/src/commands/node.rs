@@ -46,7 +46,7 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
         Ok(())
     };
     match command {
-        NodeCommand::Recover { .. } => unreachable!("it runs without a session"),
+        NodeCommand::Recover { .. } => unreachable!("`node recover` is handled before a session is created"),
         NodeCommand::Ls => {
             session
                 .show(|| async {
@@ -63,16 +63,16 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
         NodeCommand::Promote { node } => {
             let id = id(api, &node).await?;
             let _: Value = api.call(Method::POST, node_route(id).then("promote"), None::<&()>).await?;
-            done(format!("{node} may vote, and does as soon as that makes an odd number of voters"))
+            done(format!("{node} is eligible to vote, and becomes a voter once that makes the voter count odd"))
         }
         NodeCommand::Demote { node } => {
-            session.confirm(&format!("{node} does not vote any more."))?;
+            session.confirm(&format!("This demotes {node} to a learner."))?;
             let id = id(api, &node).await?;
             let _: Value = api.call(Method::POST, node_route(id).then("demote"), None::<&()>).await?;
-            done(format!("{node} does not vote any more; so that their number is odd, another one may stand by now"))
+            done(format!("{node} no longer votes; another voter may become a standby to keep the voter count odd"))
         }
         NodeCommand::Rm { node } => {
-            session.confirm(&format!("{node} is removed from the cluster."))?;
+            session.confirm(&format!("This removes node {node} from the cluster."))?;
             let id = id(api, &node).await?;
             let _: Value = api.call(Method::DELETE, node_route(id), None::<&()>).await?;
             done(format!("{node} is no longer part of the cluster"))
@@ -83,7 +83,7 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
                 None => None,
             };
             let _: Value = api.call(Method::POST, "/v1/cluster/transfer-leader", Some(&Transfer { to })).await?;
-            done("another voter leads".into())
+            done("leadership transferred".into())
         }
         NodeCommand::Upgrade { finish: false } => {
             let mut nodes: NodeList = api.list("/v1/nodes").await?;
@@ -94,15 +94,16 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
                 NodeRole::Leader => 2,
             });
             note!(
-                "One node after the other, in this order, each up again before the next one; the leader after \
-                 `leaseward node transfer-leader`. Then `leaseward node upgrade --finish`."
+                "Upgrade one node at a time, in this order, and wait until each is up again. Run \
+                 `leaseward node transfer-leader` before upgrading the leader. Then run \
+                 `leaseward node upgrade --finish`."
             );
             printer::list(&session.output, &nodes, &columns())
         }
         NodeCommand::Upgrade { finish: true } => {
-            session.confirm("No node can go back to an older release afterwards.")?;
+            session.confirm("This finishes the upgrade. Nodes cannot be downgraded afterwards.")?;
             let _: Value = api.call(Method::POST, "/v1/cluster/finish-upgrade", None::<&()>).await?;
-            done("every node can read what this release brought".into())
+            done("upgrade finished: this release's features are enabled".into())
         }
     }
 }
@@ -111,7 +112,7 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
 async fn replace(session: &Session, node: &str, with: &str) -> Result<(), Diagnostic> {
     let api = &session.api;
     let ((old, _), (_, new)) = (ids(api, node).await?, ids(api, with).await?);
-    session.confirm(&format!("{with} takes the place of {node}, which is no longer part of the cluster then."))?;
+    session.confirm(&format!("This replaces {node} with {with} and removes {node} from the cluster."))?;
     let _: Value = api.call(Method::POST, node_route(old).then("replace"), Some(&ReplaceNode { with: new })).await?;
     let has_gone = async {
         loop {
@@ -127,7 +128,7 @@ async fn replace(session: &Session, node: &str, with: &str) -> Result<(), Diagno
     match timeout(within, has_gone).await {
         Ok(gone) => {
             gone?;
-            note!("✓ {with} has taken the place of {node}");
+            note!("✓ {with} has replaced {node}");
         }
         Err(_) if session.global.no_wait => {
             note!("✓ {with} will replace {node} once it has caught up; see `leaseward node ls`");

@@ -59,9 +59,9 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
             let operation: Operation = match session.api.get(Route::from("/v1/operations").then(id)).await {
                 // The ledger is everybody's, and goes no further back: that says nothing of what became of it.
                 Err(error) if error.code == "LW0404" && last.is_some() => {
-                    let why = "so much happened since that it is not remembered any more; it goes on";
+                    let why = "no longer in the event history, so its outcome is unknown; it was not cancelled";
                     return Err(Diagnostic::new("LW0207", format!("op/{id}: {why}"))
-                        .hint("leaseward status      see what is so"));
+                        .hint("leaseward status      show the current state"));
                 }
                 answer => answer?,
             };
@@ -70,7 +70,7 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
             }
             shown = operation.steps.len();
             for wait in &operation.waits {
-                let text = format!("{} waits: {}", wait.server, wait.why);
+                let text = format!("{} is waiting: {}", wait.server, wait.why);
                 if told.insert(text.clone()) {
                     note!("  {text}");
                 }
@@ -85,7 +85,7 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
         "LW0504" => {
             let hint = format!("leaseward wait op/{id} --timeout 10m      keep waiting; do not repeat the request");
             let keeps = last.iter().flat_map(|operation| &operation.waits);
-            let keeps: Vec<_> = keeps.map(|wait| format!("{} waits: {}", wait.server, wait.why)).collect();
+            let keeps: Vec<_> = keeps.map(|wait| format!("{} is waiting: {}", wait.server, wait.why)).collect();
             let status = if last.is_some() { "it was still running at the last check" } else { "its state is unknown" };
             let error = error.map_what(|what| format!("{what}; {status}")).hint_alone(hint);
             if keeps.is_empty() { error } else { error.why(keeps.join("\n        ")) }
@@ -100,9 +100,9 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
             Ok(())
         }
         OperationPhase::Superseded => Err(Diagnostic::new("LW0302", operation.sentence.clone())
-            .hint(format!("leaseward events --for {}      see what was asked for", operation.subject))),
+            .hint(format!("leaseward events --for {}      show the request that superseded it", operation.subject))),
         OperationPhase::Failed | OperationPhase::Running => Err(Diagnostic::new("LW0301", operation.sentence.clone())
-            .hint(format!("leaseward explain {}      see why", operation.subject))),
+            .hint(format!("leaseward explain {}      show the cause", operation.subject))),
     }
 }
 

@@ -50,12 +50,12 @@ fn show(session: &Session, policy: &Value) -> Result<(), Diagnostic> {
 
 /// Sets one key, keeping the kind of value that it has.
 fn set(policy: &mut Value, pair: &str) -> Result<(), Diagnostic> {
-    let bad = |what: String| Diagnostic::new("LW0104", what).hint("leaseward policy get      lists the keys");
+    let bad = |what: String| Diagnostic::new("LW0104", what).hint("leaseward policy get      list the keys");
     let (key, text) = pair.split_once('=').ok_or_else(|| bad(format!("`{pair}` is not KEY=VALUE")))?;
     let known = policy.get_mut(key).filter(|_| !matches!(key, "version" | "maintenance"));
-    let known = known.ok_or_else(|| bad(format!("there is no key `{key}` to set")))?;
+    let known = known.ok_or_else(|| bad(format!("unknown or read-only policy key `{key}`")))?;
     *known = match known {
-        Value::Number(_) => text.parse::<u64>().map_err(|_| bad(format!("`{key}` is a whole number")))?.into(),
+        Value::Number(_) => text.parse::<u64>().map_err(|_| bad(format!("`{key}` must be a whole number")))?.into(),
         Value::Array(_) => text.split(',').filter(|name| !name.is_empty()).collect::<Vec<_>>().into(),
         _ => text.into(),
     };
@@ -71,10 +71,12 @@ pub(crate) async fn maintenance(session: &Session, command: MaintenanceCommand) 
         MaintenanceCommand::Off => session.api.call(Method::DELETE, "/v1/maintenance", None::<&()>).await?,
     };
     match policy.maintenance {
-        None => note!("✓ the master moves and restarts servers again"),
+        None => note!("✓ maintenance mode is off: the leader moves and restarts servers again"),
         Some(pause) => {
-            let end = pause.until.map_or_else(|| "until it is ended".to_owned(), |until| format!("until {until}"));
-            note!("✓ nothing is moved or restarted {end}");
+            let end = pause
+                .until
+                .map_or_else(|| "until `leaseward maintenance off`".to_owned(), |until| format!("until {until}"));
+            note!("✓ maintenance mode is on: no automatic moves or restarts {end}");
         }
     }
     Ok(())

@@ -44,7 +44,7 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
     let budget = arguments.grace.unwrap_or(arguments.ttl / 4);
     if budget * 2 > arguments.ttl {
         return Err(own(Diagnostic::new("LW0104", "--grace must be at most half of --ttl")
-            .hint("the lease has to be renewed before its stop budget begins")));
+            .hint("lower --grace or raise --ttl: the lease must be renewed before the grace period begins")));
     }
     let request = Cluster::with_client(client)
         .lease(name.as_str())
@@ -76,7 +76,7 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
         Ok(None) | Err(Error::NotGranted) => return Err(not_acquired(name.as_str(), arguments.wait)),
         Err(error) => return Err(own(error.into())),
     };
-    note!("leaseward: got {name}, token {}", lease.token());
+    note!("leaseward: acquired {name}, token {}", lease.token());
     let order = guard_order(&lease, arguments.command);
     let guarded = match Guarded::spawn(order).await {
         Ok(guarded) => guarded,
@@ -100,7 +100,10 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
             Ok(ExitCode::from(code(certificate.exit)))
         }
         Outcome::Lost(why) => {
-            note!("leaseward: error LW0201 {why}; the command is stopped, before anybody else can get the lease");
+            note!(
+                "leaseward: error LW0201 {why}; the command was stopped before another client could acquire the \
+                 lease"
+            );
             Ok(ExitCode::from(LOST))
         }
     }
@@ -113,7 +116,7 @@ impl Signals {
     fn listen() -> Self {
         let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::quit(), SignalKind::hangup()];
         let heard = kinds.into_iter().filter(|kind| *kind != SignalKind::hangup() || !hangup_is_ignored());
-        Self(heard.map(|kind| (kind.as_raw_value(), signal(kind).expect("signals can be listened to"))).collect())
+        Self(heard.map(|kind| (kind.as_raw_value(), signal(kind).expect("signal handlers can be installed"))).collect())
     }
 
     /// Returns the next one. Cancel safe.
@@ -150,7 +153,7 @@ async fn guard(lease: &Lease, guarded: &Guarded, budget: Duration, signals: &mut
                         };
                     }
                     lost = lease.lost() => {
-                        note!("leaseward: {lost}: SIGTERM to the command now, SIGKILL in {budget:?} at the latest");
+                        note!("leaseward: {lost}: sending SIGTERM to the command, then SIGKILL within {budget:?}");
                         guarded.stop(budget.mul_f64(0.8)).await.ok();
                         (&mut ended).await.ok();
                         return Outcome::Lost(lost.to_string());
@@ -168,7 +171,7 @@ async fn guard(lease: &Lease, guarded: &Guarded, budget: Duration, signals: &mut
                             Ok(()) => not_extended = false,
                             // Once is no news: the command may have ended just now.
                             Err(error) if std::mem::replace(&mut not_extended, true) => {
-                                note!("leaseward: the deadline was not extended: {error}");
+                                note!("leaseward: cannot extend the command's deadline: {error}");
                             }
                             Err(_) => {}
                         }

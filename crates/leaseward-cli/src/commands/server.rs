@@ -74,38 +74,38 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
         ServerCommand::History { name } => history(session, &name).await,
         ServerCommand::Start { name } => operation::ask(session, to(&name, "start")?, NOTHING).await,
         ServerCommand::Stop { name } => {
-            let what = format!("{name} stops, and stays stopped until it is started.");
+            let what = format!("This stops {name} until you start it again.");
             operation::ask_first(session, to(&name, "stop")?, NOTHING, &what).await
         }
         ServerCommand::Restart { name } => {
-            let what = format!("{name} stops and starts again. Clients see a break.");
+            let what = format!("This restarts {name} and interrupts its service.");
             operation::ask_first(session, to(&name, "restart")?, NOTHING, &what).await
         }
         ServerCommand::Move { name, to: machine, no_rollback } => {
             let route = to(&name, "move")?.with("to", &machine).with("rollback", !no_rollback);
-            let what = format!("{name} stops where it is and starts on {machine}. Clients see a break.");
+            let what = format!("This moves {name} to {machine} and interrupts its service.");
             operation::ask_first(session, route, NOTHING, &what).await
         }
         ServerCommand::Failback { name } => {
-            let what = format!("{name} moves to the first of its candidates. Clients see a break.");
+            let what = format!("This moves {name} to its first candidate machine and interrupts its service.");
             operation::ask_first(session, to(&name, "failback")?, NOTHING, &what).await
         }
         ServerCommand::Pause { name, message, lasting } => {
             let ask = BeginPause { reason: message, lasting: lasting.map(Into::into) };
             let _: Value = api.call(Method::POST, to(&name, "pause")?, Some(&ask)).await?;
-            note!("✓ {name} is neither restarted nor moved");
+            note!("✓ {name} paused: automatic restarts and moves are off");
             Ok(())
         }
         ServerCommand::Resume { name } => {
             let _: Value = api.call(Method::POST, to(&name, "resume")?, NOTHING).await?;
-            note!("✓ {name} is restarted and moved again as it needs");
+            note!("✓ {name} resumed: automatic restarts and moves are on");
             Ok(())
         }
         ServerCommand::Rm { name } => {
             let route = Route::server(&name)?;
-            session.confirm(&format!("{name} is forgotten."))?;
+            session.confirm(&format!("This deletes server {name}."))?;
             let _: Value = api.call(Method::DELETE, route, None::<&()>).await?;
-            note!("✓ {name} is forgotten");
+            note!("✓ {name} deleted");
             Ok(())
         }
     }
@@ -136,8 +136,8 @@ fn logs_here(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
             Ok(())
         }
         Err(leaseward_node::Error::NotHere { .. }) => {
-            Err(Diagnostic::new("LW0404", format!("{name} printed nothing on {}", agent.machine))
-                .hint(format!("leaseward server logs {name}      asks the machine that has it")))
+            Err(Diagnostic::new("LW0404", format!("{name} has no logs on {}", agent.machine))
+                .hint(format!("leaseward server logs {name}      fetch the logs through the cluster")))
         }
         Err(error) => Err(Diagnostic::new(error.code(), error.to_string())),
     }
@@ -164,7 +164,7 @@ async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
         column("THEN", |change| change["new"].to_string()),
     ];
     if changed.is_empty() {
-        note!("{name} is as {} says", file.display());
+        note!("{name} matches {}", file.display());
         return Ok(());
     }
     printer::list(&session.output, &serde_json::json!({ "items": changed }), &columns)?;
@@ -190,7 +190,7 @@ async fn history(session: &Session, name: &str) -> Result<(), Diagnostic> {
 fn story(history: &History) -> Vec<String> {
     let mut lines = Vec::new();
     if history.items.is_empty() {
-        lines.push(format!("{} was not interrupted, as far as the ledger goes back", history.server));
+        lines.push(format!("{} has no outages in the retained event history", history.server));
     }
     for incident in &history.items {
         lines.push(format!("{}  {}", incident.began, incident.sentence));
@@ -234,7 +234,7 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<(), Diagno
         Err(error) => return Err(error),
     };
     if before.is_some() && stdin().is_terminal() {
-        session.confirm(&format!("What runs as {name} is not what the file says: it is restarted."))?;
+        session.confirm(&format!("Applying the changed spec restarts {name}."))?;
     }
     let route = Route::server(&name)?;
     let route = if force { route.with("force", true) } else { route };
@@ -272,7 +272,7 @@ fn read(text: &str, stem: &str, origin: &str) -> Result<(String, ServerFile), Di
         toml::from_str(text).map_err(|error| Diagnostic::new("LW0104", format!("{origin}: {}", error.message())))?;
     let name = match table.remove("name") {
         Some(toml::Value::String(name)) => name,
-        Some(_) => return Err(Diagnostic::new("LW0104", format!("{origin}: name must be a text"))),
+        Some(_) => return Err(Diagnostic::new("LW0104", format!("{origin}: `name` must be a string"))),
         None => stem.to_owned(),
     };
     let rest = toml::to_string(&table).map_err(|error| Diagnostic::new("LW0104", format!("{origin}: {error}")))?;

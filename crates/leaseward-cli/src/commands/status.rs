@@ -34,7 +34,7 @@ fn screen(session: &Session, status: &ClusterStatus) -> Result<(), Diagnostic> {
         Health::Degraded => "◐",
         Health::Down => "✖",
     };
-    let leader = status.leader.as_deref().unwrap_or("nobody");
+    let leader = status.leader.as_deref().unwrap_or("none");
     line(&format!("{sign} {}            leader {leader} · term {}", status.sentence, status.term));
     line("");
     let nodes: Vec<_> = status.voters.iter().chain(&status.learners).collect();

@@ -27,7 +27,7 @@ pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), 
                 column("TOKEN", |token| field(token, "name")),
                 column("ROLES", |token| field(token, "roles")),
                 column("UNTIL", |token| match token["over"].as_bool() {
-                    Some(true) => format!("over since {}", field(token, "until")),
+                    Some(true) => format!("expired {}", field(token, "until")),
                     _ => field(token, "until"),
                 }),
                 column("BY", |token| field(token, "by")),
@@ -36,7 +36,7 @@ pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), 
                 .show(|| async {
                     let tokens: Value = session.api.list("/v1/tokens").await?;
                     if tokens["on"] == false {
-                        note!("there is no token: everybody who reaches the API may ask everything");
+                        note!("no tokens exist: clients that can reach the API may have full access");
                     }
                     printer::list(&session.output, &tokens, &columns)
                 })
@@ -49,9 +49,9 @@ pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), 
             let is_last = tokens["items"].as_array().is_some_and(|all| all.iter().all(|token| token["name"] == *name));
             session.confirm(&match is_last {
                 true => {
-                    format!("{name} is the last token: without any, everybody who reaches the API may ask everything.")
+                    format!("{name} is the last token: without it, clients that can reach the API may get full access.")
                 }
-                false => format!("Whoever has the token {name} is not answered any more. Revoke it?"),
+                false => format!("This revokes token {name}. Requests that use it will be rejected."),
             })?;
             let ask = RevokeToken { by: person() };
             session.api.call::<Value>(Method::DELETE, route, Some(&ask)).await?;
@@ -96,16 +96,16 @@ async fn create(
                 return Err(error);
             }
             return Err(error.hint(format!(
-                "leaseward token ls      see whether {name} was made: it is in {}, and may be valid",
+                "leaseward token ls      check whether {name} was created: the token is in {} and may be valid",
                 path.display()
             )));
         }
     };
-    note!("✓ token {} may do as {}", made.name, made.roles.join(", "));
+    note!("✓ token {} created with roles: {}", made.name, made.roles.join(", "));
     match file {
-        Some(path) => note!("  it is in {}; use it with --token-file or LEASEWARD_TOKEN_FILE", path.display()),
+        Some(path) => note!("  saved to {}; use it with --token-file or LEASEWARD_TOKEN_FILE", path.display()),
         None => {
-            note!("  it is shown this once:");
+            note!("  save the token now; it cannot be shown again:");
             line(&token);
         }
     }

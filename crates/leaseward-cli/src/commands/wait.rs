@@ -18,7 +18,7 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
     if let Some(id) = condition.strip_prefix("op/") {
         let id = id.parse().map_err(|_| {
             Diagnostic::new("LW0104", format!("`{condition}` is not an operation"))
-                .hint("op/57, as --no-wait prints it")
+                .hint("use an operation ID as printed by --no-wait, such as op/57")
         })?;
         return operation::follow(session, id).await;
     }
@@ -99,10 +99,10 @@ async fn is_synced(session: &Session, name: &str, asked: Option<u64>) -> Result<
     };
     if let Some((version, why)) = was_taken_back(session, &set, asked).await? {
         let newest = set.version;
-        return Err(Diagnostic::new("LW0816", format!("{name} v{version} was taken back"))
+        return Err(Diagnostic::new("LW0816", format!("{name} v{version} was rolled back"))
             .why(why)
-            .hint(format!("leaseward config history {name}            what is live now, and why"))
-            .hint(format!("leaseward wait config/{name}=synced@{newest}      wait for what came back")));
+            .hint(format!("leaseward config history {name}            show the current version and its reason"))
+            .hint(format!("leaseward wait config/{name}=synced@{newest}      wait for the restored content")));
     }
     Ok(is_live(&members, asked))
 }
@@ -113,13 +113,13 @@ async fn with_reason(session: &Session, name: &str, late: Diagnostic) -> Diagnos
     let why = match asked.await {
         Ok(Some(set)) if set.members == 0 => "the set has no members".to_owned(),
         Ok(Some(set)) if set.pins.iter().any(|pin| pin.machine.is_none()) => {
-            format!("every member is pinned, so none is waited for: leaseward config unpin {name}")
+            format!("every member is pinned; to unpin them: leaseward config unpin {name}")
         }
         Ok(Some(set)) => format!("{} of its {} members are in sync with v{}", set.in_sync, set.members, set.version),
         Ok(None) => return late.why("the set does not exist"),
         Err(_) => return late,
     };
-    late.why(why).hint(format!("leaseward explain config/{name}      who is late, and why"))
+    late.why(why).hint(format!("leaseward explain config/{name}      show which members are behind, and why"))
 }
 
 /// Returns the version that will not be live any more although it is waited for, and why.
@@ -163,8 +163,8 @@ fn taken_back(set: &ConfigSet, versions: &[ConfigVersion], asked: Option<u64>) -
     // What somebody brought back by a version of his own is what is wanted now, unless another one is waited for.
     asked?;
     if let Some(over) = versions.iter().find(|known| known.parent < version && version < known.version) {
-        let what = if over.parent == 0 { "the set was made anew" } else { "the cluster was restored from a backup" };
-        return Some((version, format!("{what}, and v{} is not made of it", over.version)));
+        let what = if over.parent == 0 { "the set was recreated" } else { "the cluster was restored from a backup" };
+        return Some((version, format!("{what}, and v{} is not based on this version", over.version)));
     }
     let content = &versions.iter().find(|known| known.version == version)?.manifest;
     let older = |later: &&ConfigVersion| {
@@ -174,7 +174,7 @@ fn taken_back(set: &ConfigSet, versions: &[ConfigVersion], asked: Option<u64>) -
     let back = versions.iter().find(older)?;
     Some((
         version,
-        format!("{} published v{}, which is what was there before: {}", back.author, back.version, back.message),
+        format!("{} published v{}, which restores earlier content: {}", back.author, back.version, back.message),
     ))
 }
 

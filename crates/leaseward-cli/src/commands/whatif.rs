@@ -10,8 +10,11 @@ use crate::session::Session;
 pub(crate) async fn run(session: &Session, event: &[String]) -> Result<(), Diagnostic> {
     let words: Vec<_> = event.iter().map(String::as_str).collect();
     let ["machine", machines, "down"] = words[..] else {
-        return Err(Diagnostic::new("LW0104", format!("`{}` is not an event", words.join(" ")))
-            .hint("leaseward whatif machine m1 down"));
+        return Err(Diagnostic::new(
+            "LW0104",
+            format!("cannot predict `{}`: expected `machine NAME down`", words.join(" ")),
+        )
+        .hint("leaseward whatif machine m1 down"));
     };
     session
         .show(|| async {

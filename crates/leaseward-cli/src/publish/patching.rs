@@ -48,7 +48,7 @@ pub(super) async fn send_all(api: &Api, scanned: &Arc<Scanned>, parts: &[Part]) 
     let sent = parts.iter().map(async |part| send(api, scanned, part).await.map(|()| part));
     let mut sent = stream::iter(sent).buffer_unordered(BATCHES_AT_ONCE);
     while let Some(sent) = sent.next().await {
-        let Ok(part) = sent.inspect_err(|error| tracing::debug!(?error, "a patch was not taken")) else { break };
+        let Ok(part) = sent.inspect_err(|error| tracing::debug!(?error, "patch upload failed")) else { break };
         for digest in &part.new {
             left.remove(digest);
         }

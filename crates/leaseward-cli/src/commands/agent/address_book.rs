@@ -44,7 +44,9 @@ impl AddressBook {
             match &learned {
                 // One that has yet to join knows none.
                 Ok(nodes) if !nodes.is_empty() && *nodes != self.nodes => self.write(nodes).await,
-                Err(error) if was_heard => warn!(tried = ?client.addresses(), %error, "no node of the cluster answers"),
+                Err(error) if was_heard => {
+                    warn!(tried = ?client.addresses(), %error, "cannot reach any cluster node; retrying")
+                }
                 _ => {}
             }
             was_heard = learned.is_ok();
@@ -62,7 +64,7 @@ impl AddressBook {
         };
         match tokio::task::spawn_blocking(write).await {
             Ok(Ok(())) => self.nodes = nodes.to_vec(),
-            failed => debug!(path = %self.path.display(), ?failed, "the next agent will not know where the nodes are"),
+            failed => debug!(path = %self.path.display(), ?failed, "cannot save the node addresses"),
         }
     }
 }

@@ -49,8 +49,11 @@ fn is_listed(set: &str, version: u64, entry: &FileEntry, came: Digest) -> Result
     if entry.digest.as_deref() == Some(came.to_string().as_str()) {
         return Ok(());
     }
-    Err(Diagnostic::new("LW0802", format!("{}: what came is not what {set} v{version} holds", entry.path))
-        .hint("--addr host:port      ask another node"))
+    Err(Diagnostic::new(
+        "LW0802",
+        format!("{}: downloaded content does not match its digest in {set} v{version}", entry.path),
+    )
+    .hint("--addr host:port      try another node"))
 }
 
 /// Prints what a file says.
@@ -66,7 +69,7 @@ pub(super) async fn show(
     let look = |first: &[u8]| match key {
         None if is_sealed(first) => {
             let why = Diagnostic::new("LW0804", format!("{path} is encrypted"));
-            Err(why.hint("--key FILE      show it with the set's key"))
+            Err(why.hint("--key FILE      decrypt with the set's key"))
         }
         _ => Ok(()),
     };
@@ -133,7 +136,7 @@ impl<'a> Contents<'a> {
             return self.stream(entry, out, place).await;
         }
         let bytes = if is_ahead(entry) {
-            let none = || Diagnostic::new("LW0701", format!("{}: it did not come", entry.path));
+            let none = || Diagnostic::new("LW0701", format!("{}: file content was not received", entry.path));
             self.small.next().await.ok_or_else(none)??
         } else {
             let mut bytes = Vec::new();

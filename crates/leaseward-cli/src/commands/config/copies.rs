@@ -67,14 +67,14 @@ pub(super) async fn pull(
     match (to, tar) {
         (Some(to), _) => {
             into_directory(&listing, &to, contents).await?;
-            note!("✓ {set} v{version} in {}", to.display());
+            note!("✓ {set} v{version} written to {}", to.display());
         }
         (None, Some(tar)) => {
             into_tar(&listing, &tar, contents).await?;
-            note!("✓ {set} v{version} in {}", tar.display());
+            note!("✓ {set} v{version} written to {}", tar.display());
         }
         (None, None) => {
-            return Err(Diagnostic::new("LW0104", "nothing says where to").hint("--to DIR or --tar FILE"));
+            return Err(Diagnostic::new("LW0104", "no destination specified").hint("--to DIR or --tar FILE"));
         }
     }
     Ok(())
@@ -90,7 +90,7 @@ fn is_legal(listing: &ManifestListing) -> Result<(), Diagnostic> {
     };
     let listed = |entry: &FileEntry| ManifestEntry { path: entry.path.clone(), node: node(entry) };
     let tree = Manifest { entries: listing.entries.iter().map(listed).collect(), ..Manifest::default() };
-    let bad = |bad: BadPath| Diagnostic::new("LW0804", bad.to_string()).hint("--addr host:port      ask another node");
+    let bad = |bad: BadPath| Diagnostic::new("LW0804", bad.to_string()).hint("--addr host:port      try another node");
     tree.check().map_err(bad)
 }
 
@@ -269,9 +269,9 @@ pub(super) async fn verify(
     }
     match differences.len() {
         0 if !policy.ignore.is_empty() => {
-            note!("✓ {} is {set} v{version}; not compared: {}", dir.display(), policy.ignore.join(", "));
+            note!("✓ {} matches {set} v{version}; not compared: {}", dir.display(), policy.ignore.join(", "));
         }
-        0 => note!("✓ {} is {set} v{version}", dir.display()),
+        0 => note!("✓ {} matches {set} v{version}", dir.display()),
         count => note!("✖ {} differs from {set} v{version} in {count} paths", dir.display()),
     }
     Ok(u8::from(!differences.is_empty()))

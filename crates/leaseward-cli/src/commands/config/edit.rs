@@ -69,7 +69,7 @@ pub(super) async fn edit(
             done
         }
         Err(error) if error.code == "LW0202" => {
-            Err(error.hint(format!("leaseward lease get {lease}      see who edits this set now")))
+            Err(error.hint(format!("leaseward lease get {lease}      show who is editing this set")))
         }
         Err(error) => Err(error),
     };
@@ -89,7 +89,7 @@ pub(super) async fn edit(
 async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Diagnostic>>) -> Result<T, Diagnostic> {
     tokio::select! {
         done = work => done,
-        Ok(()) = ctrl_c() => Err(Diagnostic::new("LW0104", "interrupted; what was sent may be published").exit(130)),
+        Ok(()) = ctrl_c() => Err(Diagnostic::new("LW0104", "interrupted; the edit may already be published").exit(130)),
     }
 }
 
@@ -115,8 +115,8 @@ async fn now(session: &Session, set: &str, version: u64, path: &str) -> Result<B
         Some(entry) if entry.kind == FileKind::File => {
             Ok(Before { bytes: file(session, set, version, entry).await?, is_private })
         }
-        Some(_) => Err(Diagnostic::new("LW0104", format!("{path} of {set} v{version} is no file"))
-            .hint(format!("leaseward config get {set}      lists its files"))),
+        Some(_) => Err(Diagnostic::new("LW0104", format!("{path} in {set} v{version} is not a regular file"))
+            .hint(format!("leaseward config get {set}      list the set's files"))),
     }
 }
 
@@ -132,7 +132,7 @@ async fn edit_held(
     let read: ConfigSet = session.api.get(Route::set(set)?).await?;
     let mut before = now(session, set, read.version, path).await?;
     if is_sealed(&before.bytes) {
-        let none = || Diagnostic::new("LW0804", format!("{path} is encrypted, and {set} names no key any more"));
+        let none = || Diagnostic::new("LW0804", format!("{path} is encrypted, but the policy of {set} has no key"));
         before.bytes = contents::opened(Some(key.ok_or_else(none)?), path, before.bytes)?;
     }
     // It outlives a terminal that is closed: what was written there is nowhere else.
@@ -150,7 +150,7 @@ async fn edit_held(
         Err(error) => error.kind() != ErrorKind::NotFound,
     };
     match done {
-        Err(error) if is_written => Err(error.hint(format!("what you wrote is kept in {}", draft.display()))),
+        Err(error) if is_written => Err(error.hint(format!("your edits are saved in {}", draft.display()))),
         done => {
             // What cannot be removed is the system's to clean.
             std::fs::remove_dir_all(&dir).ok();
@@ -184,14 +184,16 @@ async fn edit_draft(
         return Ok(None);
     }
     let difference = match key {
-        Some(_) => format!("{path} is encrypted, and changes\n"),
-        None if before.is_private => format!("only its owner may read {path}, and it changes\n"),
+        Some(_) => format!("{path} changed (encrypted; diff hidden)\n"),
+        None if before.is_private => format!("{path} changed (readable only by its owner; diff hidden)\n"),
         None => text_diff(path, &before.bytes, &after),
     };
     say_if_halted(read);
     if shows_text(session) {
         let shown = printer::try_content(difference.as_bytes());
-        shown.map_err(|error| printer::unwritten(&error).why("nothing was published: nobody saw what changes"))?;
+        shown.map_err(|error| {
+            printer::unwritten(&error).why("nothing was published because the diff could not be shown")
+        })?;
     } else {
         note!("{difference}");
     }
@@ -204,7 +206,7 @@ async fn edit_draft(
     let set = &read.name;
     // The numbers of a set that is made anew may begin alike, so its parent tells nothing.
     if unless_interrupted(session.api.get::<ConfigSet>(Route::set(set)?)).await?.created != read.created {
-        return Err(Diagnostic::new("LW0404", format!("{set} was forgotten and made anew; nothing was published")));
+        return Err(Diagnostic::new("LW0404", format!("{set} was deleted and recreated; nothing was published")));
     }
     let fence = [("Leaseward-Fence", format!("{lease};{token}"))];
     let made = session.api.send(Method::POST, Route::set(set)?.then("changes"), Some(&ask), &fence);

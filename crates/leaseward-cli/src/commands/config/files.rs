@@ -117,7 +117,7 @@ pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> R
             let ask = AdoptFiles { machine, parent: if_version, author: person(), message, may_be_empty: false };
             adopt(session, &set, ask).await?
         }
-        (None, None, None) => return Err(Diagnostic::new("LW0104", "nothing says what to publish")),
+        (None, None, None) => return Err(Diagnostic::new("LW0104", "specify --from, --tar or --from-member")),
     };
     published(session, &set, &version).await
 }
@@ -132,7 +132,7 @@ async fn adopt(session: &Session, set: &str, mut ask: AdoptFiles) -> Result<Conf
     }
     let hint = format!("leaseward config publish {set} --from-member {} --if-version N", ask.machine);
     adopted.map_err(|error| match error.code == "LW0412" {
-        true => error.hint(format!("{hint}      what stands there takes the place of vN")),
+        true => error.hint(format!("{hint}      replace vN with the member's files")),
         false => error,
     })
 }
@@ -225,9 +225,7 @@ fn say_ignored(set: &str, tree: &Manifest, ignore: &Patterns) {
     let mut ignored = files(tree).filter(|path| ignore.ignores(path));
     if let Some(path) = ignored.next() {
         let all = ignored.count() + 1;
-        note!(
-            "{set}: {all} of them match `ignore`, first {path}: a member whose program has written its own keeps that"
-        );
+        note!("{set}: {all} files match `ignore`, first {path}: members keep any copies that their programs wrote");
     }
 }
 
@@ -243,8 +241,7 @@ async fn say_if_laid_open(session: &Session, set: &str, from: &Path, tree: &Mani
     {
         let (from, path) = (from.display(), &entry.path);
         note!(
-            "{set}: {from} has mode {mode:o}, and on members it gets 755: files like {path} may be read by \
-             everybody there"
+            "{set}: {from} has mode {mode:o} but gets 755 on members: files such as {path} may be world-readable there"
         );
     }
     Ok(())
@@ -265,8 +262,8 @@ async fn confirm_only_ignored(session: &Session, set: &str, ignore: &Patterns) -
     match entries.iter().filter(|entry| entry.kind != FileKind::Directory && !ignore.ignores(&entry.path)).count() {
         0 => Ok(()),
         lost => session.confirm(&format!(
-            "Every file in what is published matches `ignore`, and every member of {set} loses the {lost} \
-             others of v{version}."
+            "Every file to publish matches `ignore`: every member of {set} will lose the {lost} other files \
+             of v{version}."
         )),
     }
 }
@@ -275,7 +272,7 @@ async fn confirm_only_ignored(session: &Session, set: &str, ignore: &Patterns) -
 async fn confirm_empty(session: &Session, set: &str) -> Result<(), Diagnostic> {
     match replaced(session, set).await?.filter(|newest| newest.files > 0) {
         Some(newest) => session.confirm(&format!(
-            "There is no file in what is published, and every member of {set} loses the {} of v{}.",
+            "The new version has no files: every member of {set} will lose the {} files of v{}.",
             newest.files, newest.version
         )),
         None => Ok(()),
@@ -297,12 +294,12 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
                 (None, text) => text.map(String::into_bytes),
             };
             if bytes.is_none() && !remove && mode.is_none() {
-                return Err(Diagnostic::new("LW0104", format!("nothing says what becomes of {path}"))
+                return Err(Diagnostic::new("LW0104", format!("no change specified for {path}"))
                     .hint("--from FILE, --text TEXT, --mode MODE or --remove"));
             }
             vec![change_of(path, bytes, mode, remove)]
         }
-        (None, None) => return Err(Diagnostic::new("LW0104", "nothing says which file")),
+        (None, None) => return Err(Diagnostic::new("LW0104", "specify a file path or --batch")),
     };
     if let Some(key) = key_of(key)? {
         fits(&set, &policy(session, &set).await?, Some(&key))?;
@@ -336,7 +333,7 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
 /// Says that a change of single files takes along what somebody, or a refusal, has stopped.
 pub(super) fn say_if_halted(set: &ConfigSet) {
     if let Some(RolloutView { version, halted: Some(why), .. }) = &set.rollout {
-        note!("{}: v{version} stands still ({why}); what it changed goes round again with this version", set.name);
+        note!("{}: rollout of v{version} is halted ({why}); this version rolls out its changes again", set.name);
     }
 }
 
@@ -346,10 +343,10 @@ pub(super) fn small_enough(ask: &ChangeFiles) -> Result<(), Diagnostic> {
     if bytes <= BLOB_BYTES_MAX {
         return Ok(());
     }
-    let what = format!("the changes have {bytes} bytes as they are sent, and at most {BLOB_BYTES_MAX} go at once");
+    let what = format!("request too large: the encoded changes are {bytes} bytes; the limit is {BLOB_BYTES_MAX}");
     Err(Diagnostic::new("LW0110", what)
-        .why("bytes that are no text are sent as base64, a third longer")
-        .hint("leaseward config publish SET --from DIR      sends files in pieces, however large they are"))
+        .why("binary content is sent as base64, which adds a third to its size")
+        .hint("leaseward config publish SET --from DIR      upload large files in chunks"))
 }
 
 pub(super) fn change_of(path: String, bytes: Option<Vec<u8>>, mode: Option<String>, remove: bool) -> FileChange {
@@ -410,7 +407,10 @@ pub(super) async fn diff(session: &Session, set: &str, from: u64, to: Option<u64
                     if changed.in_private_directory
                         || [&changed.old, &changed.new].into_iter().flatten().any(is_private)
                     {
-                        line(&format!("  only its owner may read {}: changed", one_line(&changed.path)));
+                        line(&format!(
+                            "  {} changed (readable only by its owner; diff hidden)",
+                            one_line(&changed.path)
+                        ));
                         continue;
                     }
                     let [before, now] = [&changed.old, &changed.new]

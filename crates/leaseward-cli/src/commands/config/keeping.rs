@@ -16,7 +16,7 @@ use crate::route::Route;
 use crate::session::{Session, person};
 
 fn refused(what: impl Into<String>) -> Diagnostic {
-    Diagnostic::new("LW0104", what).hint("leaseward config policy SET      lists the keys")
+    Diagnostic::new("LW0104", what).hint("leaseward config policy SET      list the keys")
 }
 
 fn told(problem: Box<Problem>) -> Diagnostic {
@@ -68,8 +68,8 @@ pub(super) async fn policy(
     let policy = SetPolicy::from_toml(&text).map_err(told)?;
     if live.is_some_and(|before| skips_rollout(&before, &policy)) {
         let what = format!(
-            "This can change the files of {set}, and a policy has no rollout: all members follow it now, \
-             without canaries or a way back."
+            "This can change the files of {set}. Policy changes have no rollout: all members apply them \
+             immediately, without canaries or automatic rollback."
         );
         // Scripts are not asked.
         if stdin().is_terminal() && !session.global.yes { session.confirm(&what)? } else { note!("{what}") }
@@ -110,7 +110,7 @@ fn assign(table: &mut toml::Table, pair: &str) -> Result<(), Diagnostic> {
             return Ok(());
         }
         let inner = at.entry(part.to_owned()).or_insert_with(|| Value::Table(toml::Table::new()));
-        at = inner.as_table_mut().ok_or_else(|| refused(format!("`{part}` of `{key}` holds no other keys")))?;
+        at = inner.as_table_mut().ok_or_else(|| refused(format!("cannot set `{key}`: `{part}` is not a table")))?;
     }
     Ok(())
 }
@@ -128,7 +128,9 @@ pub(super) async fn rollout(session: &Session, set: &str, action: RolloutAction)
                         }
                         (None, Output::Table | Output::Wide) => {
                             let ConfigSet { version, in_sync, members, .. } = found;
-                            line(&format!("v{version} of {set} is for everybody: {in_sync} of {members} have it"));
+                            line(&format!(
+                                "{set} v{version} is released to all members: {in_sync} of {members} in sync"
+                            ));
                             Ok(())
                         }
                         (rollout, output) => {
@@ -145,20 +147,22 @@ pub(super) async fn rollout(session: &Session, set: &str, action: RolloutAction)
     };
     let route = Route::set(set)?.then("rollout");
     if action == SteerWord::Abort {
-        session.confirm(&format!("{set} goes back to what it was, on every member."))?;
+        session.confirm(&format!("This aborts the rollout and rolls back {set} on every member."))?;
     }
     let ask = SteerRollout { action, by: person() };
     let found: ConfigSet =
         session.api.call(Method::POST, route, Some(&ask)).await.map_err(|error| match error.code == "LW0206" {
-            true => Diagnostic::new("LW0206", format!("no rollout of {set} is under way, or another one by now"))
-                .hint(format!("leaseward config rollout {set}      shows it"))
-                .hint(format!("leaseward config history {set}      what `config rollback` can go back to")),
+            true => Diagnostic::new("LW0206", format!("{set} has no rollout in progress, or a newer one has started"))
+                .hint(format!("leaseward config rollout {set}      show the current rollout"))
+                .hint(format!("leaseward config history {set}      list versions for `config rollback`")),
             false => error,
         })?;
     match &found.rollout {
         Some(rollout) => note!("✓ {}", rollout_line(rollout)),
-        None if ask.action == SteerWord::Abort => note!("✓ {set} is what it was: v{} is for everybody", found.version),
-        None => note!("✓ {set} v{} is for everybody", found.version),
+        None if ask.action == SteerWord::Abort => {
+            note!("✓ {set} rolled back: v{} is released to all members", found.version)
+        }
+        None => note!("✓ {set} v{} is released to all members", found.version),
     }
     Ok(())
 }
@@ -173,8 +177,8 @@ pub(super) async fn pin(
     let who = machine.clone().unwrap_or_else(|| "every member".into());
     let ask = PinView { machine, version, by: person(), why };
     let _: ConfigSet = session.api.call(Method::POST, Route::set(set)?.then("pin"), Some(&ask)).await?;
-    let place = version.map_or("what it has".to_owned(), |version| format!("v{version}"));
-    note!("✓ {who} stays at {place} of {set}");
+    let place = version.map_or("its current files".to_owned(), |version| format!("v{version}"));
+    note!("✓ {set}: {who} is pinned to {place}");
     Ok(())
 }
 
@@ -184,13 +188,13 @@ pub(super) async fn unpin(session: &Session, set: &str, machine: Option<String>)
     let kept: Vec<Option<&str>> = found.pins.iter().map(|pin| pin.machine.as_deref()).collect();
     match machine {
         Some(machine) if kept.contains(&None) => {
-            note!("✓ {machine} is kept like every other member: leaseward config unpin {set}");
+            note!("✓ {machine} still follows the set-wide pin; to remove it: leaseward config unpin {set}");
         }
-        Some(machine) => note!("✓ {machine} goes on with {set}"),
-        None if kept.is_empty() => note!("✓ every member goes on with {set}"),
+        Some(machine) => note!("✓ {set}: {machine} is unpinned"),
+        None if kept.is_empty() => note!("✓ {set}: every member is unpinned"),
         None => {
             let kept: Vec<&str> = kept.into_iter().flatten().collect();
-            note!("✓ every member goes on with {set} but {}: unpin each with --machine", kept.join(", "));
+            note!("✓ {set}: every member is unpinned except {}: unpin each with --machine", kept.join(", "));
         }
     }
     Ok(())
@@ -204,9 +208,9 @@ pub(super) async fn sync(session: &Session, set: &str, machines: Vec<String>) ->
     let mut as_is =
         as_is.filter(|machine| machine.is_none_or(|it| ask.machines.is_empty() || ask.machines.contains(it)));
     match as_is.next() {
-        None => note!("✓ {who} looks at every file of {set}"),
+        None => note!("✓ resync of {set} requested on {who}"),
         Some(_) => {
-            note!("✓ {who} looks at every file of {set}, unless it is pinned as it is: nothing is touched there");
+            note!("✓ resync of {set} requested on {who}; members pinned with --as-is are left unchanged");
         }
     }
     Ok(())
@@ -217,7 +221,10 @@ pub(super) fn key(file: &Path, create: bool) -> Result<(), Diagnostic> {
     let key = key.map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
     line(&key.fingerprint());
     if create {
-        note!("✓ put {} on every member, for its agent alone, and name it in machine.keys", file.display());
+        note!(
+            "✓ key created; copy {} to every member, readable only by the agent, and add it to machine.keys",
+            file.display()
+        );
     }
     Ok(())
 }

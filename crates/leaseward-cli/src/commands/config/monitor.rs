@@ -96,12 +96,12 @@ fn program_columns() -> Vec<Column> {
 fn why(member: &Value) -> String {
     let says = says(member);
     let Some(pin) = member["pin"].as_object() else { return says };
-    let at = pin.get("version").and_then(Value::as_u64).map_or_else(|| "as it is".to_owned(), |at| format!("at v{at}"));
+    let at = pin.get("version").and_then(Value::as_u64).map_or_else(|| "as is".to_owned(), |at| format!("at v{at}"));
     let word = |key: &str| pin.get(key).and_then(Value::as_str).filter(|word| !word.is_empty());
     let by = word("by").map_or_else(String::new, |by| format!(" by {by}"));
     let why = word("why").map_or_else(String::new, |why| format!(": {why}"));
     let says = if says == "-" || says.is_empty() { String::new() } else { format!("; {says}") };
-    format!("kept {at}{by}{why}{says}")
+    format!("pinned {at}{by}{why}{says}")
 }
 
 fn says(member: &Value) -> String {
@@ -109,7 +109,7 @@ fn says(member: &Value) -> String {
         let word = |key: &str| running.get(key).and_then(Value::as_str).unwrap_or_default();
         let (what, lasting, timeout) = (word("what"), word("lasting"), word("timeout"));
         return format!(
-            "{what}ing v{} for {lasting} ({timeout} at most): {}",
+            "{what}ing v{} for {lasting} (timeout {timeout}): {}",
             field(member, "version"),
             word("command")
         );
@@ -135,17 +135,17 @@ fn sign(phase: &str) -> &'static str {
 }
 
 pub(super) fn rollout_line(rollout: &RolloutView) -> String {
-    let halted = rollout.halted.as_ref().map_or_else(String::new, |why| format!("; it stands still: {why}"));
+    let halted = rollout.halted.as_ref().map_or_else(String::new, |why| format!("; halted: {why}"));
     let lost = match &rollout.lost[..] {
         [] => String::new(),
-        lost => format!("; nobody follows {}, lost after the turn", lost.join(", ")),
+        lost => format!("; blocked by {}, disconnected after being given the version", lost.join(", ")),
     };
     let failed = match rollout.failed.len() {
         0 => String::new(),
-        failed => format!(", {failed} refused it"),
+        failed => format!(", {failed} rejected it"),
     };
     format!(
-        "v{} goes round: the turn of {} of {}{failed}{halted}{lost}",
+        "rollout of v{}: released to {} of {} members{failed}{halted}{lost}",
         rollout.version,
         rollout.released.len(),
         rollout.members

@@ -55,7 +55,7 @@ fn edits_lost(members: &[MemberSync]) -> Option<String> {
     let names: Vec<&str> = drifted.map(|member| member.machine.as_str()).collect();
     let more = if names.len() > NAMED_MAX { format!(" and {} more", names.len() - NAMED_MAX) } else { String::new() };
     let named = names[..names.len().min(NAMED_MAX)].join(", ");
-    (!names.is_empty()).then(|| format!("\nIt replaces what was changed by hand on {named}{more}"))
+    (!names.is_empty()).then(|| format!("\nThis overwrites local changes on {named}{more}"))
 }
 
 /// Returns the paths that differ, ascending, each with A, M or D as in `config diff`. Both lists ascend.
@@ -96,7 +96,7 @@ fn is_same(before: &FileEntry, after: &ManifestEntry) -> bool {
 fn told(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPolicy) -> String {
     let count = |kind: char| changes.iter().filter(|(found, _)| *found == kind).count();
     let mut text = match version {
-        0 => format!("{set} gets its first version: {} paths", changes.len()),
+        0 => format!("first version of {set}: {} paths", changes.len()),
         _ => format!(
             "{set} v{version} → v{}: {} changed, {} added, {} removed",
             version + 1,
@@ -114,20 +114,20 @@ fn told(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPolicy) -
     }
     let runs = |hook: &SetHookFile| hook.command.join(" ");
     if let Some(check) = &policy.check {
-        let _ = write!(text, "\nEach member checks it first: {}", runs(check));
+        let _ = write!(text, "\nCheck command on each member: {}", runs(check));
     }
     if let Some(reload) = &policy.reload {
-        let _ = write!(text, "\nEach member runs when it is live: {}", runs(reload));
+        let _ = write!(text, "\nReload command on each member: {}", runs(reload));
     }
     let rollout = &policy.rollout;
     let steps = [
-        (rollout.staged, "on every disk before anybody switches".to_owned()),
+        (rollout.staged, "staged on all members before switching".to_owned()),
         (rollout.canaries > 0, format!("canaries first: {}", rollout.canaries)),
-        (rollout.max_unavailable > 0, format!("at one time: {}", rollout.max_unavailable)),
+        (rollout.max_unavailable > 0, format!("members at a time: {}", rollout.max_unavailable)),
     ];
     let steps: Vec<_> = steps.into_iter().filter_map(|(is, step)| is.then_some(step)).collect();
     if !steps.is_empty() {
-        let _ = write!(text, "\nRollout: {}; it stops at failure {}", steps.join(", "), rollout.max_failed + 1);
+        let _ = write!(text, "\nRollout: {}; stops at failure {}", steps.join(", "), rollout.max_failed + 1);
     }
     text
 }

@@ -22,22 +22,21 @@ use crate::diagnostic::Diagnostic;
 use crate::route::Route;
 use crate::session::Session;
 
-const PULL_PLAIN: &str = "leaseward config pull SET --key FILE      gives them plain";
+const PULL_PLAIN: &str = "leaseward config pull SET --key FILE      download the files decrypted";
 
 /// Refuses what would stand readable on every voter, or what no member could open, before anything is sent.
 pub(super) fn fits(set: &str, policy: &SetPolicy, key: Option<&Key>) -> Result<(), Diagnostic> {
     let refuse = |why: String, hint: &str| Err(Diagnostic::new("LW0101", why).hint(hint.to_owned()));
     match (&policy.key, key.map(Key::fingerprint)) {
-        (Some(wanted), None) => refuse(
-            format!("config/{set} is encrypted with the key {wanted}"),
-            "--key FILE      publish it with that key",
-        ),
+        (Some(wanted), None) => {
+            refuse(format!("config/{set} is encrypted with the key {wanted}"), "--key FILE      publish with that key")
+        }
         (Some(wanted), Some(given)) if *wanted != given => refuse(
-            format!("config/{set} is encrypted with the key {wanted}, and this is {given}"),
-            "--key FILE      the other one",
+            format!("config/{set} is encrypted with the key {wanted}, but --key is {given}"),
+            "--key FILE      use the set's key",
         ),
         (None, Some(given)) => refuse(
-            format!("config/{set} is not encrypted: its members would have files that nobody can read"),
+            format!("config/{set} is not encrypted: its members would not decrypt files published with --key"),
             &format!(
                 "leaseward config policy {set} key='\"{given}\"'      then publish again: the set need not exist yet"
             ),
@@ -62,7 +61,7 @@ pub(super) async fn stays_whole(session: &Session, set: &str, key: &Key, changed
         return Ok(());
     }
     Err(Diagnostic::new("LW0101", format!("{} of {set} v{version} is encrypted with another key", entry.path))
-        .hint(format!("leaseward config pull {set} --to DIR --key OLD           then, with every file:"))
+        .hint(format!("leaseward config pull {set} --to DIR --key OLD           then re-encrypt all files:"))
         .hint(format!("leaseward config publish {set} --from DIR --key NEW")))
 }
 
@@ -93,8 +92,7 @@ pub(super) fn refuse_sealed(set: &str, from: &Path, tree: &Manifest) -> Result<(
     if files.peek().is_none() || !files.all(|entry| begins_sealed(&entry.path)) {
         return Ok(());
     }
-    let why =
-        format!("config/{set} names no key, and these files are encrypted: its members would have them as they are");
+    let why = format!("config/{set} has no key, but these files are encrypted: its members would not decrypt them");
     Err(Diagnostic::new("LW0101", why).hint(PULL_PLAIN))
 }
 
@@ -118,7 +116,7 @@ impl<'a> Sealing<'a> {
         for entry in std::fs::read_dir(from).map_err(failed(from))? {
             let entry = entry.map_err(failed(from))?;
             let name = entry.file_name().into_string().map_err(|name| {
-                Diagnostic::new("LW0804", format!("{}: its name is not UTF-8", name.to_string_lossy()))
+                Diagnostic::new("LW0804", format!("{}: file name is not UTF-8", name.to_string_lossy()))
             })?;
             let path = if above.is_empty() { name.clone() } else { format!("{above}/{name}") };
             let (here, there) = (entry.path(), to.join(&name));
@@ -129,7 +127,7 @@ impl<'a> Sealing<'a> {
                 symlink(std::fs::read_link(&here).map_err(failed(&here))?, &there).map_err(failed(&there))?;
             } else if !kind.is_file() {
                 // To read a pipe would be to wait for somebody who writes.
-                let why = format!("{path} cannot be in a config set: it is neither a file nor a directory nor a link");
+                let why = format!("{path} cannot be in a config set: it is not a regular file, directory or link");
                 return Err(Diagnostic::new("LW0804", why));
             } else {
                 let found = entry.metadata().map_err(failed(&here))?;
@@ -150,10 +148,10 @@ impl<'a> Sealing<'a> {
         if self.total <= RENDERED_BYTES_MAX {
             return Ok(());
         }
-        let what = format!("members open at most {RENDERED_BYTES_MAX} bytes of secrets of a set, and here are more");
+        let what = format!("encrypted files exceed the limit of {RENDERED_BYTES_MAX} bytes per set");
         Err(Diagnostic::new("LW0808", what)
-            .why("they are held in memory while they are opened")
-            .hint("publish what is no secret as a set of its own, without a key"))
+            .why("members decrypt the files in memory")
+            .hint("publish the files that are not secret as a separate set, without a key"))
     }
 }
 

@@ -86,11 +86,11 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
                 if let Some(rollout) = found.and_then(|found| found.rollout).filter(|going| !going.lost.is_empty()) {
                     late = late
                         .why(rollout_line(&rollout))
-                        .hint(format!("leaseward explain config/{set}      go on without who was lost, or go back"));
+                        .hint(format!("leaseward explain config/{set}      see how to skip lost members or roll back"));
                 }
                 return Err(late
-                    .hint(format!("leaseward config monitor {set}      see who is late"))
-                    .hint(format!("leaseward wait config/{set}=synced@{version} --timeout 10m      go on waiting")));
+                    .hint(format!("leaseward config monitor {set}      show which members are behind"))
+                    .hint(format!("leaseward wait config/{set}=synced@{version} --timeout 10m      keep waiting")));
             }
             done => {
                 done?;
@@ -117,7 +117,7 @@ async fn spread_of(
     let members = absent(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)?;
     let found = absent(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
     let (Some(members), Some(found)) = (members, found) else {
-        return Ok(Spread::TakenBack("the set was forgotten".into()));
+        return Ok(Spread::TakenBack("the set was deleted".into()));
     };
     if let Some((_, why)) = was_taken_back(session, &found, Some(version)).await? {
         return Ok(Spread::TakenBack(why));
@@ -181,25 +181,25 @@ fn end(set: &str, version: u64, spread: Spread) -> Result<(), Diagnostic> {
         Spread::Live { members, others } => {
             let others = match others {
                 0 => String::new(),
-                others => format!("; {others} that cannot be waited for get it when they can"),
+                others => format!("; did not wait for {others} disconnected, pinned or disabled"),
             };
             let members = match members {
-                0 => "no member has it yet".to_owned(),
+                0 => "not live on any member yet".to_owned(),
                 1 => "live on 1 member".to_owned(),
                 members => format!("live on {members} members"),
             };
             note!("✓ {set} v{version}: {members}{others}");
             Ok(())
         }
-        Spread::TakenBack(why) => Err(Diagnostic::new("LW0816", format!("{set} v{version} was taken back"))
+        Spread::TakenBack(why) => Err(Diagnostic::new("LW0816", format!("{set} v{version} was rolled back"))
             .why(why)
-            .hint(format!("leaseward config history {set}      what is live now, and why"))),
+            .hint(format!("leaseward config history {set}      show the current version and its reason"))),
         Spread::Halted { why, can_go_back } => {
-            let halted = Diagnostic::new("LW0817", format!("{set} v{version} stands still on its way"))
+            let halted = Diagnostic::new("LW0817", format!("rollout of {set} v{version} is halted"))
                 .why(why)
-                .hint(format!("leaseward config monitor {set}              see who has it"))
-                .hint(format!("leaseward config rollout {set} resume      go on; those that failed are passed over"));
-            let abort = format!("leaseward config rollout {set} abort       everybody goes back");
+                .hint(format!("leaseward config monitor {set}             show each member's status"))
+                .hint(format!("leaseward config rollout {set} resume      continue, skipping failed members"));
+            let abort = format!("leaseward config rollout {set} abort       roll back all members");
             Err(if can_go_back { halted.hint(abort) } else { halted })
         }
         Spread::Refused(who) => {
@@ -209,12 +209,13 @@ fn end(set: &str, version: u64, spread: Spread) -> Result<(), Diagnostic> {
             if count > REFUSALS_NAMED {
                 whys.push(format!("and {} more", count - REFUSALS_NAMED));
             }
-            let members = if count == 1 { "1 member refused it".into() } else { format!("{count} members refused it") };
-            Err(Diagnostic::new("LW0817", format!("{set} v{version} is published, and {members}"))
+            let members =
+                if count == 1 { "1 member rejected it".into() } else { format!("{count} members rejected it") };
+            Err(Diagnostic::new("LW0817", format!("{set} v{version} is published, but {members}"))
                 .why(whys.join("; "))
-                .hint(format!("leaseward config monitor {set}      see who has it"))
-                .hint(format!("leaseward config sync {set}         once the reason is mended: have them try again"))
-                .hint(format!("leaseward config history {set}      what to go back to")))
+                .hint(format!("leaseward config monitor {set}      show each member's status"))
+                .hint(format!("leaseward config sync {set}         retry after fixing the cause"))
+                .hint(format!("leaseward config history {set}      list versions to roll back to")))
         }
     }
 }
@@ -240,7 +241,7 @@ impl Told {
                 if self.phases.insert(member.machine.clone(), now) != Some(now) && is_told(member, now) {
                     let why = match now {
                         "rejected" => member.why.as_deref(),
-                        "drifted" => Some("this version replaces what was changed by hand there"),
+                        "drifted" => Some("this version overwrites its local changes"),
                         _ => None,
                     };
                     note!("  {}  {now}{}", member.machine, why.map_or_else(String::new, |why| format!(": {why}")));

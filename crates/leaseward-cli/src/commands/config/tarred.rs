@@ -62,7 +62,7 @@ pub(super) fn begin_file<'a, W: Write>(
 
 impl<W: Write> Write for FileInside<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let longer = || io::Error::other("a file of the version is longer than it was listed");
+        let longer = || io::Error::other("a downloaded file is larger than its size in the manifest");
         let written = self.archive.get_mut().write(bytes)?;
         self.left = self.left.checked_sub(written as u64).ok_or_else(longer)?;
         Ok(written)
@@ -77,7 +77,7 @@ impl<W: Write> FileInside<'_, W> {
     /// Ends it.
     pub(super) fn end(self) -> io::Result<()> {
         if self.left > 0 {
-            return Err(io::Error::other("a file of the version is shorter than it was listed"));
+            return Err(io::Error::other("a downloaded file is smaller than its size in the manifest"));
         }
         self.archive.get_mut().write_all(&[0; BLOCK_BYTES][..self.padding])
     }
@@ -131,16 +131,18 @@ fn damaged(tar: &Path, error: io::Error) -> Diagnostic {
     std::fs::File::open(tar).and_then(|file| file.take(BLOCK_BYTES as u64).read_to_end(&mut first)).ok();
     let packed = PACKED.iter().find(|(begin, _)| first.starts_with(begin));
     if packed.is_none() && first.len() == BLOCK_BYTES && is_label(tar::Header::from_byte_slice(&first)) {
-        let why = format!("{} begins with a volume label, which is not read", tar.display());
-        return Diagnostic::new("LW0804", why).hint("write it without --label");
+        let why = format!("{} begins with a volume label, which is not supported", tar.display());
+        return Diagnostic::new("LW0804", why).hint("recreate the archive without --label");
     }
     let (why, hint) = match packed {
         Some((_, by)) => {
             ("it is compressed".to_owned(), format!("{by} -dc FILE | leaseward config publish SET --tar -"))
         }
-        None => (error.to_string(), "write it again: a full disk or a broken pipe may have cut it off".to_owned()),
+        None => {
+            (error.to_string(), "recreate the archive: a full disk or a broken pipe may have truncated it".to_owned())
+        }
     };
-    Diagnostic::new("LW0804", format!("{} is no whole tar file: {why}", tar.display())).hint(hint)
+    Diagnostic::new("LW0804", format!("{} is not a valid tar file: {why}", tar.display())).hint(hint)
 }
 
 /// Returns whether it is what GNU tar writes for `--label`: it has no size, so the crate gets no further.
@@ -171,7 +173,7 @@ fn misread(tar: impl Read, seen: Vec<Named>) -> io::Result<Option<Diagnostic>> {
         } else {
             return;
         };
-        let hint = "tar --format=gnu      or, of bsdtar, --format=gnutar";
+        let hint = "recreate the archive with tar --format=gnu, or bsdtar --format=gnutar";
         refusal.get_or_insert_with(|| cannot_be(&named.path, why).hint(hint));
     })?;
     Ok(refusal)
@@ -254,22 +256,22 @@ fn look(tar: impl Read, seen: &mut Vec<Named>) -> io::Result<Result<(), Diagnost
             || kind.is_hard_link()
             || kind.is_pax_global_extensions();
         if !is_known {
-            return refuse("it is neither a file nor a directory nor a link");
+            return refuse("it is not a regular file, directory or link");
         }
         let is_special = entry.header().mode().is_ok_and(|mode| mode & 0o7000 != 0);
         if (is_regular(kind) || kind.is_dir()) && is_special {
             return refuse("it has a setuid, setgid or sticky bit");
         }
-        let Some(place) = unpacked(&path) else { return refuse("its path leads out of the tar file, or is not UTF-8") };
+        let Some(place) = unpacked(&path) else { return refuse("its path escapes the archive or is not UTF-8") };
         if place.matches('/').count() > DEPTH_MAX {
-            return refuse("it lies too deep");
+            return refuse("it is nested too deeply");
         }
         if place.match_indices('/').any(|(end, _)| files.contains(&place[..end])) {
-            return refuse("it stands below a link or a file");
+            return refuse("one of its parents is a link or a file");
         }
         let is_inside = |to: &[u8]| !to.starts_with(b"/") && unpacked(to).is_some_and(|to| files.contains(&to));
         if kind.is_hard_link() && !entry.link_name_bytes().is_some_and(|to| is_inside(&to)) {
-            return refuse("it is a hard link to something that the tar file does not have");
+            return refuse("it is a hard link to a file that is not in the archive");
         }
         if kind.is_pax_global_extensions() {
             continue;
@@ -277,7 +279,7 @@ fn look(tar: impl Read, seen: &mut Vec<Named>) -> io::Result<Result<(), Diagnost
         if !is_directory(&entry) {
             files.insert(place);
         } else if files.contains(&place) {
-            return refuse("it is a directory, and was a link or a file before");
+            return refuse("it is a directory, but an earlier entry with this path is a link or a file");
         }
         let (link, size) = (entry.link_name_bytes().map(Vec::from), (!kind.is_gnu_sparse()).then(|| entry.size()));
         seen.push(Named { path, link, size });
@@ -290,16 +292,18 @@ fn ends(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
     let mut zeros = 0;
     for byte in io::BufReader::new(tar).bytes() {
         if byte? != 0 {
-            let why = "it goes on after a block of zeros: it is damaged there, or several tar files in a row";
-            return Ok(Err(Diagnostic::new("LW0804", why).hint("write it again, as one")));
+            let why = "tar file has data after a zero block: it is corrupt, or several archives were concatenated";
+            return Ok(Err(Diagnostic::new("LW0804", why).hint("recreate it as a single archive")));
         }
         zeros += 1;
     }
     if zeros >= BLOCK_BYTES {
         return Ok(Ok(()));
     }
-    let why = "it ends early: what ends a tar file, two blocks of zeros, is not there";
-    Ok(Err(Diagnostic::new("LW0804", why).hint("write it again: a full disk or a broken pipe cut it off")))
+    let why = "tar file is truncated: the end-of-archive marker (two zero blocks) is missing";
+    Ok(Err(
+        Diagnostic::new("LW0804", why).hint("recreate the archive: a full disk or a broken pipe may have truncated it")
+    ))
 }
 
 /// Returns the extended attributes that any program may set, of all files of a tar file.

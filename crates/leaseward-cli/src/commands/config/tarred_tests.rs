@@ -149,7 +149,7 @@ fn what_is_no_whole_tar_file_is_told_apart() {
         error.to_string()
     };
     assert!(PACKED.iter().all(|(begin, _)| said(&[begin, &[8; 600][..]].concat()).contains("compressed")));
-    assert!(said(&[7; 700]).contains("no whole tar file"));
+    assert!(said(&[7; 700]).contains("not a valid tar file"));
 }
 
 #[test]

@@ -26,7 +26,7 @@ pub(super) struct Part {
 
 /// Reads `SET=DIR` or `SET@VERSION=DIR`.
 fn part(text: &str) -> Result<Part, Diagnostic> {
-    let bad = || Diagnostic::new("LW0104", format!("--also {text}: it must be SET=DIR or SET@VERSION=DIR"));
+    let bad = || Diagnostic::new("LW0104", format!("invalid --also {text}: expected SET=DIR or SET@VERSION=DIR"));
     let (set, from) = text.split_once('=').filter(|(set, from)| !set.is_empty() && !from.is_empty()).ok_or_else(bad)?;
     let (set, if_version) = match set.split_once('@') {
         Some((set, version)) => (set, Some(version.parse().map_err(|_| bad())?)),
@@ -43,13 +43,13 @@ pub(super) async fn publish(
     message: String,
 ) -> Result<(), Diagnostic> {
     if session.api.is_dry_run() {
-        return Err(Diagnostic::new("LW0104", "--dry-run is for one set at a time").hint("leave --also away"));
+        return Err(Diagnostic::new("LW0104", "--dry-run supports only one set at a time").hint("omit --also"));
     }
     let mut parts = vec![first];
     for text in also {
         let part = part(text)?;
         if parts.iter().any(|other| other.set == part.set) {
-            return Err(Diagnostic::new("LW0104", format!("--also {text}: {} is published already", part.set))
+            return Err(Diagnostic::new("LW0104", format!("--also {text}: set {} is specified twice", part.set))
                 .hint("name each set once"));
         }
         parts.push(part);

@@ -48,8 +48,8 @@ fn failed(what: impl std::fmt::Display, error: impl std::fmt::Display) -> Diagno
 fn ports(first: u16, count: u16) -> Result<Vec<u16>, Diagnostic> {
     let listen = |port: u16| {
         let taken = |error| {
-            failed(format!("port {port} of 127.0.0.1"), error)
-                .hint(format!("leaseward dev --port N      {count} free ones from N on, or any with 0"))
+            failed(format!("cannot listen on 127.0.0.1:{port}"), error)
+                .hint(format!("leaseward dev --port N      use {count} free ports starting at N; 0 picks any"))
         };
         TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(taken)
     };
@@ -58,7 +58,12 @@ fn ports(first: u16, count: u16) -> Result<Vec<u16>, Diagnostic> {
     let listeners: Vec<TcpListener> = wanted.map(listen).collect::<Result<_, _>>()?;
     listeners
         .iter()
-        .map(|listener| listener.local_addr().map(|address| address.port()).map_err(|error| failed("a port", error)))
+        .map(|listener| {
+            listener
+                .local_addr()
+                .map(|address| address.port())
+                .map_err(|error| failed("cannot find a free port", error))
+        })
         .collect()
 }
 
@@ -66,7 +71,7 @@ impl DevCluster {
     /// Writes the settings of every process.
     pub(super) fn new(dir: PathBuf, count: usize, first_port: u16) -> Result<Self, Diagnostic> {
         if count == 0 || count > 9 {
-            return Err(Diagnostic::new("LW0104", "--nodes takes 1 to 9"));
+            return Err(Diagnostic::new("LW0104", "--nodes must be between 1 and 9"));
         }
         let ports = ports(first_port, count as u16 * 2 + 1)?;
         fs::create_dir_all(dir.join("log")).map_err(|error| failed(dir.display(), error))?;
@@ -164,15 +169,15 @@ impl DevCluster {
         let Some((name, how)) = ended else { return Ok(()) };
         let log = self.dir.join("log").join(format!("{name}.log"));
         let said = fs::read_to_string(&log).unwrap_or_default();
-        let last = said.lines().last().unwrap_or("without a word");
-        Err(Diagnostic::new("LW0501", format!("{name} ended ({how})"))
+        let last = said.lines().last().unwrap_or("its log is empty");
+        Err(Diagnostic::new("LW0501", format!("{name} exited during startup ({how})"))
             .why(last)
-            .hint(format!("look into {}", log.display())))
+            .hint(format!("see {}", log.display())))
     }
 
     fn not_up(&self) -> Diagnostic {
         Diagnostic::new("LW0501", format!("timed out after {UP_WITHIN:?} waiting for the cluster to start"))
-            .hint(format!("look into {}", self.dir.join("log").display()))
+            .hint(format!("see {}", self.dir.join("log").display()))
     }
 
     /// Returns a client of the API.

@@ -32,7 +32,7 @@ pub(super) async fn tell(cluster: &mut DevCluster, began: Instant) -> Result<(),
         token(&server),
         began.elapsed().as_secs_f64()
     );
-    show!("  GET http://{address} says: {}", first_line(&get(address).await?));
+    show!("  GET http://{address} returns: {}", first_line(&get(address).await?));
 
     show!("\nThe demo now kills {home}. Watch the server come back:");
     let before = revision(&api).await?;
@@ -48,9 +48,9 @@ pub(super) async fn tell(cluster: &mut DevCluster, began: Instant) -> Result<(),
     let out_of_service = killed.elapsed();
     let new_home = server.machine.clone().unwrap_or_default();
     phases(&api, before, killed_at, &new_home).await?;
-    say(out_of_service, &new_home, "`hello` answers: 200 OK");
+    say(out_of_service, &new_home, "`hello` responds: 200 OK");
     show!(
-        "✓ out of service for {:.1} s. GET http://{address} now says: {}",
+        "✓ out of service for {:.1} s. GET http://{address} now returns: {}",
         out_of_service.as_secs_f64(),
         first_line(&page)
     );
@@ -72,7 +72,7 @@ async fn catch_up(cluster: &mut DevCluster, api: &Api, source: &Path, home: &str
         "✓ config set `demo` v{v2} published: on {} after {took} ms; {home} is behind (down) and will catch up",
         on.join(" and ")
     );
-    show!("  the page says: {}", last_line(&get(cluster.server_address()).await?));
+    show!("  the page shows: {}", last_line(&get(cluster.server_address()).await?));
     let back = Instant::now();
     cluster.start_machine(home)?;
     synced(api, v2, |members| {
@@ -100,10 +100,10 @@ async fn define_server(cluster: &DevCluster, api: &Api) -> Result<(), Diagnostic
     let text = format!(
         "command = {}\nconfig = [\"demo\"]\nstart_timeout = \"20s\"\nstop_grace = \"2s\"\n\
          [check]\ntype = \"http\"\nurl = \"http://{address}/healthz\"\ninterval = \"250ms\"\ntimeout = \"1s\"\nmisses = 3\n",
-        serde_json::to_string(&command).expect("texts can be written"),
+        serde_json::to_string(&command).expect("strings serialize to JSON"),
     );
     let spec = ServerFile::from_toml(&text)
-        .map_err(|problem| Diagnostic::new(&problem.code, format!("the demo's server: {}", problem.detail)))?;
+        .map_err(|problem| Diagnostic::new(&problem.code, format!("invalid demo server spec: {}", problem.detail)))?;
     api.call::<Server>(Method::PUT, "/v1/servers/hello", Some(&spec)).await.map(drop)
 }
 

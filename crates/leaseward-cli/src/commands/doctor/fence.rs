@@ -132,7 +132,7 @@ impl Watchdog {
     fn look(device: Option<&Path>) -> Self {
         let unknown = |fact| Self { measured: false, timeout_ms: None, would_earn: None, fact };
         let Some(device) = device else {
-            return unknown("no watchdog is named: --watchdog DEVICE, or machine.watchdog of --config".into());
+            return unknown("no watchdog configured: use --watchdog DEVICE, or --config with machine.watchdog".into());
         };
         match watchdog::look(device) {
             Err(error) => unknown(format!("{}: {error}", device.display())),
@@ -166,8 +166,8 @@ fn print(output: &Output, matrix: &Matrix) -> Result<(), Diagnostic> {
             }
             printer::line(&format!("Watchdog: {}.", matrix.watchdog.fact));
             let set = if matrix.level == "F3" { ", if its agent has `machine.network_fence = true`" } else { "" };
-            printer::line(&format!("This machine earns {}{set}.", matrix.level));
-            printer::line(&format!("Not the next level: {}.", matrix.why_not_next));
+            printer::line(&format!("This machine qualifies for fence level {}{set}.", matrix.level));
+            printer::line(&format!("Why not the next level: {}.", matrix.why_not_next));
         }
         Output::Name => matrix.cells.iter().for_each(|cell| printer::line(&cell.attack)),
         _ => printer::object(output, matrix, &[])?,
@@ -177,7 +177,7 @@ fn print(output: &Output, matrix: &Matrix) -> Result<(), Diagnostic> {
 
 /// Carries out every attack, on a thread of its own; an interruption calls it off and waits until all is cleaned up.
 async fn attacks(data: &Path, rows: Vec<Row>, budget: Option<Duration>) -> Result<Vec<Row>, Diagnostic> {
-    let exe = std::env::current_exe().map_err(|error| broken(format!("find this program: {error}")))?;
+    let exe = std::env::current_exe().map_err(|error| broken(format!("cannot locate this executable: {error}")))?;
     let corner = Corner::of(data)?;
     let (interrupted, mut interrupts) = mpsc::channel(1);
     let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
@@ -201,7 +201,9 @@ async fn attacks(data: &Path, rows: Vec<Row>, budget: Option<Duration>) -> Resul
             Some(()) = interrupts.recv() => { abandon.store(true, Ordering::Relaxed); continue }
         };
         return attacked.map_err(|error| broken(error.to_string()))?.map_err(|fault| match fault {
-            Fault::Abandoned => Diagnostic::new("LW0341", "interrupted; every process was ended").exit(INTERRUPTED),
+            Fault::Abandoned => {
+                Diagnostic::new("LW0341", "interrupted; all test processes were stopped").exit(INTERRUPTED)
+            }
             fault => broken(fault.to_string()),
         });
     }
@@ -222,11 +224,11 @@ fn plan(trials: usize, allowed: FenceLevel, suspends: bool) -> Vec<Row> {
     let mut rows: Vec<Row> = MATRIX.iter().map(row).collect();
     rows.push(match allowed {
         FenceLevel::F2 => row(&PACKETS),
-        lesser => left_out(PACKETS, format!("F3 is F2 and more, and this user gets {lesser}: run as root")),
+        lesser => left_out(PACKETS, format!("F3 requires F2, but this user only reaches {lesser}: run as root")),
     });
     rows.push(match (suspend::look(), suspends) {
         (Err(why), _) => left_out(SUSPENDED, why),
-        (Ok(_), false) => left_out(SUSPENDED, "it puts this machine to sleep: only with --suspend".into()),
+        (Ok(_), false) => left_out(SUSPENDED, "this test suspends the machine, so it requires --suspend".into()),
         // Once is enough to see what the clocks do, and takes several seconds.
         (Ok(_), true) => Row { trials: trials.min(ATTACK_SERVERS_MAX), ..row(&SUSPENDED) },
     });
@@ -270,9 +272,10 @@ impl Corner {
     fn of(data: &Path) -> Result<Self, Diagnostic> {
         let path = data.join(format!("leaseward-fence-{}", std::process::id()));
         let made = std::fs::create_dir_all(data).and_then(|()| std::fs::create_dir(&path));
-        made.map_err(|error| broken(format!("make {}: {error}", path.display())))?;
+        made.map_err(|error| broken(format!("cannot create {}: {error}", path.display())))?;
         // Shims and victims have another working directory.
-        let whole = path.canonicalize().map_err(|error| broken(format!("find {}: {error}", path.display())))?;
+        let whole =
+            path.canonicalize().map_err(|error| broken(format!("cannot resolve {}: {error}", path.display())))?;
         Ok(Self(whole))
     }
 }

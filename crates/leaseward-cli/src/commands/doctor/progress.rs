@@ -32,7 +32,7 @@ impl Progress {
         let progress = Self { planned, done: 0, begun: Instant::now(), is_terminal: stderr().is_terminal() };
         if progress.is_told() {
             let takes = words(TRIAL * u32::try_from(planned).unwrap_or(u32::MAX));
-            note!("{attacks} attacks, {trials} trials of each: about {takes}; Ctrl-C ends it and leaves nothing");
+            note!("{attacks} attacks, {trials} trials of each: about {takes}; Ctrl-C stops and cleans up");
         }
         progress
     }

@@ -53,9 +53,9 @@ pub(super) async fn run(arguments: RemoteAgent) -> Result<(), Diagnostic> {
     tokio::select! {
         why = carried => warn!(
             why = why.unwrap_or_else(|error| error.to_string()),
-            "the near side is gone; servers go on until their deadlines"
+            "lost the connection to `remote run`; servers keep running until their lease deadlines"
         ),
-        () = stopped() => info!("stopping; servers go on until their deadlines"),
+        () = stopped() => info!("shutting down; servers keep running until their lease deadlines"),
     }
     stop.cancel();
     tokio::time::timeout(END_WITHIN, running).await.ok();

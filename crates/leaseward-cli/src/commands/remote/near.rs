@@ -28,7 +28,7 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
     let settings = RemoteSettings::of(&arguments)?;
     let machines = settings.machines()?;
     if arguments.check {
-        crate::printer::line(&format!("{} machines, valid", machines.len()));
+        crate::printer::line(&format!("settings are valid: {} machines", machines.len()));
         return Ok(());
     }
     telemetry::init(&settings.log);
@@ -41,18 +41,18 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
         let stop = stop.clone();
         match machine {
             Managed::Carried(carried) => {
-                info!(machine = %carried.machine, destination = carried.ssh.destination, "managed by ssh");
+                info!(machine = %carried.machine, destination = carried.ssh.destination, "managing over SSH");
                 // The same client, so that voters that are learned are used; nothing else is asked through it.
                 tasks.spawn(carried.run(client.clone(), transport, stop));
             }
             Managed::Control(config) => {
-                info!(machine = %config.machine, destination = config.ssh.destination, "managed by a control script");
+                info!(machine = %config.machine, destination = config.ssh.destination, "managing by control script");
                 tasks.spawn(manage(*config, client.clone(), stop));
             }
         }
     }
     stopped().await;
-    info!("stopping; servers go on");
+    info!("shutting down without stopping servers");
     stop.cancel();
     learning.abort();
     tokio::time::timeout(END_WITHIN, async { while tasks.join_next().await.is_some() {} }).await.ok();
@@ -65,10 +65,10 @@ async fn manage(config: ControlConfig, client: Client, stop: CancellationToken) 
     loop {
         match control::run(config.clone(), client.another(), stop.clone()).await {
             Ok(()) => return,
-            Err(why) if told => debug!(%why, "still not managed"),
+            Err(why) if told => debug!(%why, "still cannot manage the machine"),
             Err(why) => {
                 told = true;
-                error!(machine = %config.machine, %why, "this machine is not managed here; trying again and again");
+                error!(machine = %config.machine, %why, "cannot manage the machine; retrying");
             }
         }
         tokio::select! {

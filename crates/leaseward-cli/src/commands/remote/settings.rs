@@ -103,8 +103,8 @@ impl RemoteSettings {
             return Self::parse(&text, path);
         }
         let (Some(machine), Some(destination)) = (&arguments.machine, &arguments.to) else {
-            return Err(Diagnostic::new("LW0104", "no machine is named")
-                .hint("name one with --machine and --to, or a file with --config"));
+            return Err(Diagnostic::new("LW0104", "no machine specified")
+                .hint("use --machine and --to, or a settings file with --config"));
         };
         let remote = Remote {
             machine: machine.clone(),
@@ -131,7 +131,7 @@ impl RemoteSettings {
         toml::from_str(text).map_err(|error: toml::de::Error| {
             let code = if error.message().starts_with("unknown field") { "LW0103" } else { "LW0104" };
             Diagnostic::new(code, format!("{}: {}", path.display(), error.message()))
-                .hint("docs/how-to/ssh.md shows every key")
+                .hint("see docs/how-to/ssh.md for the file format")
         })
     }
 
@@ -139,7 +139,7 @@ impl RemoteSettings {
     pub(super) fn machines(&self) -> Result<Vec<Managed>, Diagnostic> {
         let bad = |key: &str, why: String| Err(Diagnostic::new("LW0104", format!("{key}: {why}")));
         if self.join.is_empty() {
-            return bad("join", "no voter is named".into());
+            return bad("join", "at least one voter address is required".into());
         }
         let mut names = BTreeSet::new();
         let mut machines = Vec::new();
@@ -147,14 +147,14 @@ impl RemoteSettings {
             let machine = MachineName::new(remote.machine.clone())
                 .map_err(|error| Diagnostic::new("LW0101", format!("remote.machine: {error}")))?;
             if !names.insert(machine.clone()) {
-                return bad("remote.machine", format!("{machine} is named twice"));
+                return bad("remote.machine", format!("{machine} is listed twice"));
             }
             if remote.destination.is_empty() || remote.destination.starts_with('-') {
-                return bad("remote.destination", format!("{:?} is no destination", remote.destination));
+                return bad("remote.destination", format!("{:?} is not a valid SSH destination", remote.destination));
             }
             let ttl = remote.lease_ttl.0;
             if ttl < Duration::from_millis(leaseward_state::limits::TTL_MS_MIN * 2) {
-                let why = format!("remote.lease_ttl: {ttl:?} is below the floor of 400 ms");
+                let why = format!("remote.lease_ttl: {ttl:?} is below the minimum of 400 ms");
                 return Err(Diagnostic::new("LW0102", why));
             }
             let mut ssh = Ssh::new(remote.destination.clone());
