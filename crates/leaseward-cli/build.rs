@@ -1,4 +1,4 @@
-//! Makes a table of the pages of all error codes, so that `leaseward explain` needs no files.
+//! Embeds the error code pages in the binary, so that `leaseward explain` needs no files.
 
 use std::fmt::Write;
 use std::path::Path;

@@ -1,6 +1,7 @@
-//! The API from the client's side: what is asked, and how the answers are read. Which node is asked is in `exchange.rs`.
+//! HTTP API client: builds requests and decodes responses.
 //!
-//! Must stay true: everything that is sent may arrive twice: reads and blobs may, and every change has a key.
+//! Invariant: every request is safe to deliver twice. Reads and blob uploads are idempotent, and every change carries
+//! an idempotency key.
 
 mod exchange;
 
@@ -23,7 +24,7 @@ use crate::printer::Output;
 use crate::route::Route;
 use crate::target::Target;
 
-/// Names a change. It is the same at every node, so that what one of them made is not made again by the next.
+/// Idempotency key of a change. Every node is sent the same key, so a retry on another node does not apply it twice.
 #[derive(Debug)]
 pub(crate) struct Key(String);
 

@@ -1,4 +1,4 @@
-//! What can be typed. Every flag is also an environment variable; every command's help ends with examples.
+//! Command-line syntax. The doc comments here are the help text, and every command's help ends with examples.
 
 #[path = "args/backup.rs"]
 mod backup;

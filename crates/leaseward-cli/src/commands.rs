@@ -1,4 +1,4 @@
-//! The commands, one file each.
+//! Command implementations, one module per command.
 
 pub(crate) mod agent;
 pub(crate) mod backup;

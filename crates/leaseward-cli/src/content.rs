@@ -1,4 +1,4 @@
-//! Joins the API to the content of the voter.
+//! Adapts the voter's content store to the HTTP API's `Content` trait.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
-//! The server that `leaseward dev` runs: a page that says where it runs, under which token, and what its config set
-//! says. A process like any other; it knows nothing of the cluster but its environment.
+//! The demo server of `leaseward dev`: serves a page with its machine, fencing token and config content.
+//!
+//! It is an ordinary process that learns about the cluster only from its environment.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! What went wrong, the way every command says it: code, what, why, what to do.
+//! The error type of every command: a code, a message, a cause, hints and an exit code.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
-//! `--dry-run`: which commands can say what they would do.
+//! Decides which commands support `--dry-run`.
 //!
-//! Must stay true: with it nothing is done. What acts anywhere but through the API, where `api.rs` holds it back, either
-//! says itself what it would do or is refused here.
+//! Invariant: a dry run changes nothing. The API client intercepts changes to the cluster. A command with any other
+//! side effect either handles `--dry-run` itself or is rejected here.
 
 use crate::args::{
     BackupCommand, Command, ConfigCommand, ContextCommand, NodeCommand, RemoteAgent, RemoteCommand, RemoteRun,

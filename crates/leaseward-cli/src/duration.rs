@@ -1,4 +1,4 @@
-//! Durations as people write them: `250ms`, `3s`, `5m`, `2h`, `1d`.
+//! Parses durations such as `250ms`, `3s`, `5m`, `2h` and `1d`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Moments as people write them: so long ago (`10m`), or a time (`2026-11-21T14:02:00Z`).
+//! Parses points in time, given as an age (`10m`) or a timestamp (`2026-11-21T14:02:00Z`).
 
 use leaseward_http::model::Time;
 

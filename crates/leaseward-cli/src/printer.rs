@@ -1,9 +1,11 @@
-//! How every command prints: one table, or the API's own object.
+//! Prints command output, as a table or as the API's own object.
 //!
-//! Must stay true: data goes to stdout, everything else to stderr; JSON has the same names as the API; colour only on
-//! a terminal, and never alone. Nothing that somebody else wrote steers the terminal: messages and names are spelled out
-//! everywhere but in JSON and YAML, what files and servers say on a terminal only. Whoever cannot write what was asked for does not
-//! end well.
+//! Invariants:
+//! - Data goes to stdout, everything else to stderr. JSON uses the API's field names.
+//! - Colour is used only on a terminal, and never as the only signal.
+//! - Untrusted text cannot control the terminal. Messages and names are escaped in every format except JSON and YAML;
+//!   file content and server logs are escaped only on a terminal.
+//! - A command that cannot write its output exits with a non-zero code.
 
 use std::borrow::Cow;
 use std::fmt;

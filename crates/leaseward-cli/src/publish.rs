@@ -1,6 +1,6 @@
-//! Publishing a directory: what the asked node lacks is sent first, then one small entry names it.
+//! Publishes a directory: uploads the chunks that the node lacks, then commits one small entry that refers to them.
 //!
-//! Must stay true: memory for a few batches, whatever the size of the directory.
+//! Invariant: only a few batches are in memory at a time, regardless of the directory's size.
 
 mod patching;
 
@@ -56,8 +56,8 @@ impl Tree {
     }
 }
 
-/// A directory that was read, and what of it the cluster lacks.
-pub(crate) struct Prepared {
+/// A scanned directory and the chunks of it that the cluster lacks.
+pub(crate) struct PreparedPublish {
     set: String,
     scanned: Arc<Scanned>,
     /// How many pieces the cluster lacked.
@@ -91,7 +91,7 @@ async fn blocking<T: Send + 'static>(
         .map_err(|error| failed(&error))
 }
 
-impl Prepared {
+impl PreparedPublish {
     /// Asks what of a directory the cluster lacks. A node on another machine may be given the manifest for that.
     pub(crate) async fn of(api: &Api, set: &str, tree: Tree) -> Result<Self, Diagnostic> {
         let mut prepared = Self::unasked(set, tree);
@@ -358,7 +358,7 @@ mod tests {
 
         let api = Api::new(&Target { api: vec![address], token: None, timeout: Duration::from_secs(10) });
         let tree = Tree::of(dir.path(), false).await.expect("it is read");
-        let mut prepared = Prepared::of(&api, "web", tree).await.expect("it is asked about");
+        let mut prepared = PreparedPublish::of(&api, "web", tree).await.expect("it is asked about");
         let version = prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
         server.abort();
 
@@ -432,7 +432,7 @@ mod tests {
         std::fs::write(dir.path().join("a"), "a").expect("written");
         let api = Api::new(&Target { api: nodes, token: None, timeout: Duration::from_secs(10) });
         let tree = Tree::of(dir.path(), false).await.expect("it is read");
-        let mut prepared = Prepared::of(&api, "web", tree).await.expect("it is asked about");
+        let mut prepared = PreparedPublish::of(&api, "web", tree).await.expect("it is asked about");
         prepared.send(&api).await.expect("it is sent to the first one");
         let version = prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
         assert_eq!(version.version, 1);
@@ -449,7 +449,7 @@ mod tests {
         let api = Api::new(&Target { api: nodes, token: None, timeout: Duration::from_secs(10) });
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("a"), "edited").expect("written");
-        let mut prepared = Prepared::unasked("web", Tree::of(dir.path(), false).await.expect("it is read"));
+        let mut prepared = PreparedPublish::unasked("web", Tree::of(dir.path(), false).await.expect("it is read"));
         assert!(!prepared.offer(&api).await);
         // As if another node had asked for them, and was gone.
         let new = vec![digest_of(b"edited"), prepared.manifest()];

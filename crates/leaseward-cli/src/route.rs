@@ -1,8 +1,9 @@
-//! Paths of the API, made of what was typed.
+//! Builds API paths from user input.
 //!
-//! Must stay true: what was typed stays within its segment or its value, whatever stands in it, and a name that no object can
-//! have is refused before anybody is asked: `..` would lead to another object, and no escaping helps. So no text that was
-//! put together elsewhere is a path; only one that stands in the source is.
+//! Invariants:
+//! - Input is escaped, so it stays within its path segment or query value.
+//! - Invalid names are rejected before any request is sent: `..` would address another object even when escaped.
+//! - For these reasons only string literals convert implicitly to a route, never strings built at run time.
 
 use std::fmt::{Display, Write};
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! What every command of a person has at hand: the API, the output, the right to ask.
+//! Shared context of client commands: the API client, the output format, watching, waiting and confirmation prompts.
 
 use std::future::Future;
 use std::io::{IsTerminal, stdin, stdout};
@@ -21,14 +21,14 @@ const LOOKED_AT_EACH: Duration = Duration::from_secs(1);
 /// What the cluster does not answer now is asked again after this.
 const ASKED_AGAIN_AFTER: Duration = Duration::from_millis(300);
 
-/// Whether what is shown changes without an event.
+/// Whether watched output changes only with events, or also between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Moves {
+pub(crate) enum RefreshMode {
     WithEvents,
     ByItself,
 }
 
-/// What a command has at hand.
+/// The API client and global options of one command invocation.
 pub(crate) struct Session {
     pub(crate) api: Api,
     pub(crate) output: Output,
@@ -47,11 +47,11 @@ fn passes(error: &Diagnostic) -> bool {
     matches!(error.code.as_str(), "LW0501" | "LW0502" | "LW0503" | "LW0505")
 }
 
-/// What keeps a command that goes on until it is interrupted from its answer. It is said when it begins, not each time.
+/// Tracks transient errors in a command that runs until interrupted, so that each is printed once and not per retry.
 #[derive(Debug, Default)]
-pub(crate) struct Trouble(Option<String>);
+pub(crate) struct RetryState(Option<String>);
 
-impl Trouble {
+impl RetryState {
     /// Takes an answer; `None` if the question is to be asked again, after a while that is over then.
     pub(crate) async fn pass<T>(&mut self, answer: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
         match answer {
@@ -89,7 +89,7 @@ impl Session {
     {
         self.show_moving(|| {
             let shown = once();
-            async { shown.await.map(|()| Moves::WithEvents) }
+            async { shown.await.map(|()| RefreshMode::WithEvents) }
         })
         .await
     }
@@ -97,13 +97,13 @@ impl Session {
     /// As [`Self::show`], of something that may go on without an event: `once` says whether it does now.
     pub(crate) async fn show_moving<F>(&self, mut once: impl FnMut() -> F) -> Result<(), Diagnostic>
     where
-        F: Future<Output = Result<Moves, Diagnostic>>,
+        F: Future<Output = Result<RefreshMode, Diagnostic>>,
     {
         if !self.global.watch {
             return once().await.map(drop);
         }
         // It is needed most while the cluster does not answer.
-        let mut trouble = Trouble::default();
+        let mut trouble = RetryState::default();
         loop {
             let shown = async {
                 let after = self.revision().await?;
@@ -114,8 +114,8 @@ impl Session {
             };
             let Some((after, moves)) = trouble.pass(shown.await).await? else { continue };
             let again = match moves {
-                Moves::WithEvents => EVENTS_WITHIN,
-                Moves::ByItself => LOOKED_AT_EACH,
+                RefreshMode::WithEvents => EVENTS_WITHIN,
+                RefreshMode::ByItself => LOOKED_AT_EACH,
             };
             let changed = self.changed_within(after, again).await;
             trouble.pass(changed).await?;

@@ -1,7 +1,9 @@
-//! The settings file of a node: one TOML, every key with a default, unknown keys refused with a suggestion.
+//! A node's TOML settings file. Every key has a default, and unknown keys are rejected with a suggestion. Servers and
+//! config sets are cluster objects, not settings.
 //!
-//! Must stay true: `Settings::default()` runs; [`Settings::parse`] is the one gate, and its messages name the key and
-//! the fix. Servers and config sets are not here: they are objects of the cluster.
+//! Invariants:
+//! - `Settings::default()` is a working configuration.
+//! - All validation goes through [`Settings::parse`], whose errors name the key and the fix.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -28,33 +30,33 @@ pub(crate) struct Settings {
     pub(crate) storage: Storage,
 }
 
-/// The least that snapshots and the log behind them may be set to, in bytes: a snapshot for each entry serves nobody.
+/// Minimum of the snapshot and log retention thresholds, in bytes. Less could trigger a snapshot for every entry.
 const STORAGE_BYTES_MIN: u64 = 1 << 20;
 
-/// The least time that content which no version names yet must stay: a small publication on a slow disk.
+/// Minimum retention of unreferenced content: enough for a small publish on a slow disk.
 const CONTENT_KEPT_MIN: Duration = Duration::from_secs(30);
 
-/// Where a node that is told nothing else keeps its data. One agent of a machine can.
+/// Default data directory. Only one agent per machine can use it.
 const DATA: &str = "/var/lib/leaseward";
 
 /// This node.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Node {
-    /// What people call it. Default: the host's name.
+    /// Node name. Default: the host name.
     pub(crate) name: String,
-    /// `voter` stores the log; `witness` does, and runs no servers; `member` runs servers and keeps config sets only.
+    /// Whether the node is a `voter`, a `witness` or a `member`.
     pub(crate) role: Role,
-    /// The API.
+    /// Listen address of the HTTP API.
     pub(crate) listen: SocketAddr,
-    /// Peers and clients of the framed protocol. Default: the API's port plus one.
+    /// Listen address for peers and clients of the framed protocol. Default: the API's port plus one.
     pub(crate) peer_listen: Option<SocketAddr>,
-    /// Where others reach this node. Default: what it listens on.
+    /// Host at which other nodes reach this one. Default: the listen address.
     pub(crate) advertise: Option<String>,
-    /// The API for root and this user on this machine; empty: none. Default: `/run/leaseward/agent.sock` for root, if
-    /// `data` is the default too.
+    /// Unix socket that serves the API to root and the agent's user; empty disables it. Default:
+    /// `/run/leaseward/agent.sock` when running as root with the default `data`.
     pub(crate) socket: Option<PathBuf>,
-    /// Everything it stores.
+    /// Data directory.
     pub(crate) data: PathBuf,
 }
 
@@ -72,15 +74,15 @@ impl Default for Node {
     }
 }
 
-/// What a node is for.
+/// A node's role in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
-    /// It stores the log and votes, or stands by so that an odd number votes.
+    /// Stores the log and votes, or stands by to keep the voter count odd.
     Voter,
-    /// It stores the log and votes where voters are too few; it runs no servers.
+    /// Stores the log and votes when there are too few voters. Runs no servers.
     Witness,
-    /// It runs servers and keeps config sets.
+    /// Runs servers and syncs config sets.
     Member,
 }
 
@@ -88,25 +90,25 @@ pub(crate) enum Role {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Cluster {
-    /// Peer addresses of nodes to join. A voter without any begins a new cluster.
+    /// Peer addresses of nodes to join. If empty, a voter bootstraps a new cluster.
     pub(crate) join: Vec<String>,
-    /// Whether a voter takes the place of the one of its name, whose disk is gone.
+    /// Whether this voter replaces a node of the same name that lost its disk.
     pub(crate) replace: bool,
 }
 
-/// How patient everything is.
+/// Timeouts.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct TimingSettings {
     /// `default`, `fast` or `wan`.
     pub(crate) profile: Profile,
     /// Time to live of the machine's session.
-    pub(crate) lease_ttl: Text,
+    pub(crate) lease_ttl: DurationSetting,
 }
 
 impl Default for TimingSettings {
     fn default() -> Self {
-        Self { profile: Profile::Default, lease_ttl: Text(Duration::from_secs(3)) }
+        Self { profile: Profile::Default, lease_ttl: DurationSetting(Duration::from_secs(3)) }
     }
 }
 
@@ -122,39 +124,39 @@ pub(crate) enum Profile {
     Wan,
 }
 
-/// The machine, if servers and config sets belong on it.
+/// Settings for running servers and syncing config sets.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Machine {
     /// Whether this node runs servers and keeps config sets.
     pub(crate) enabled: bool,
-    /// Free words for placement.
+    /// Labels for server placement.
     pub(crate) labels: BTreeMap<String, String>,
-    /// The weight of the servers that it can run; any, if not given.
+    /// Total weight of the servers that the machine can run. Default: unlimited.
     pub(crate) capacity: Option<u32>,
-    /// Servers that it may start at the same time; 0: any.
+    /// Maximum number of concurrent server starts; 0 means unlimited.
     pub(crate) start_slots: Option<u32>,
-    /// Whether the kernel also stops the packets of addresses whose time is over (fence level F3).
+    /// Whether the kernel also drops packets of addresses whose lease has expired (fence level F3).
     pub(crate) network_fence: bool,
     /// A device that resets the machine when it is not petted (fence level F4).
     pub(crate) watchdog: Option<PathBuf>,
-    /// Its time-out.
-    pub(crate) watchdog_timeout: Text,
+    /// Timeout of the watchdog.
+    pub(crate) watchdog_timeout: DurationSetting,
     /// Interfaces of floating addresses by subnet.
     pub(crate) interfaces: BTreeMap<String, String>,
     /// Sockets and proofs of running servers; best on a tmpfs.
     pub(crate) run_dir: Option<PathBuf>,
-    /// Where config sets live.
+    /// Parent directory of config sets.
     pub(crate) config_dir: Option<PathBuf>,
-    /// Where single config sets live.
+    /// Directories for individual config sets, by set name.
     pub(crate) targets: BTreeMap<String, PathBuf>,
     /// Whether shims may use real-time priority.
     pub(crate) real_time: bool,
     /// Files with the keys of encrypted config sets that this machine may read.
     pub(crate) keys: Vec<PathBuf>,
-    /// Where load balancers ask whether they should send requests here: HAProxy's agent check, and `GET /readyz`.
+    /// Listen address for load balancer health checks: HAProxy's agent check and `GET /readyz`.
     pub(crate) readiness: Option<SocketAddr>,
-    /// Ports of this machine whose connections are waited for before it leaves its load balancer.
+    /// Local ports whose connections must drain when the machine leaves its load balancer.
     pub(crate) session_ports: Vec<u16>,
 }
 
@@ -167,7 +169,7 @@ impl Default for Machine {
             start_slots: None,
             network_fence: false,
             watchdog: None,
-            watchdog_timeout: Text(Duration::from_secs(10)),
+            watchdog_timeout: DurationSetting(Duration::from_secs(10)),
             interfaces: BTreeMap::new(),
             run_dir: None,
             config_dir: None,
@@ -196,7 +198,7 @@ pub(crate) struct Access {
     pub(crate) trust_local_users: Option<bool>,
 }
 
-/// What is said.
+/// Logging.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Log {
@@ -216,12 +218,12 @@ impl Default for Log {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Storage {
-    /// Log bytes after which a snapshot is made, and half of what the last one had if that is more.
+    /// Log bytes that trigger a snapshot. Half the size of the last snapshot applies instead if that is larger.
     pub(crate) snapshot_after_bytes: u64,
-    /// Log bytes kept behind a snapshot. Less: a voter that was away briefly needs the whole snapshot.
+    /// Log bytes retained before a snapshot, so that a briefly disconnected voter does not need the full snapshot.
     pub(crate) log_bytes_kept: u64,
-    /// Content that no version names stays for so long, in case that a publication still builds on it.
-    pub(crate) content_kept: Text,
+    /// How long unreferenced content is retained, because a publish in progress may need it.
+    pub(crate) content_kept: DurationSetting,
 }
 
 impl Default for Storage {
@@ -229,7 +231,7 @@ impl Default for Storage {
         Self {
             snapshot_after_bytes: leaseward_raft::limits::SNAPSHOT_AFTER_BYTES,
             log_bytes_kept: leaseward_raft::limits::LOG_BYTES_KEPT,
-            content_kept: Text(leaseward::limits::PROMISED_FOR),
+            content_kept: DurationSetting(leaseward::limits::PROMISED_FOR),
         }
     }
 }
@@ -246,12 +248,12 @@ pub(crate) enum Format {
     Json,
 }
 
-/// A duration as people write it.
+/// A duration that deserializes from a string such as `3s`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct Text(pub(crate) Duration);
+pub(crate) struct DurationSetting(pub(crate) Duration);
 
-impl TryFrom<String> for Text {
+impl TryFrom<String> for DurationSetting {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {

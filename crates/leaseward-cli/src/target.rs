@@ -1,7 +1,7 @@
-//! Which cluster a command means: flags, then the environment, then the context, then this machine (by the agent's
-//! socket first).
+//! Selects the cluster to connect to: from flags, then the environment, then the context, then the local agent (socket
+//! first).
 //!
-//! Must stay true: a context holds several addresses, so a dead node never blinds the command line.
+//! A context holds several addresses, so that commands keep working when a node is down.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileTypeExt;

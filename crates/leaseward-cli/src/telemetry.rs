@@ -1,4 +1,4 @@
-//! Log lines: text on a terminal, JSON otherwise, always on stderr.
+//! Sets up logging to stderr: by default text on a terminal, and JSON otherwise.
 
 use std::io::{IsTerminal, stderr};
 use std::sync::OnceLock;

@@ -1,7 +1,9 @@
-//! What is being made beside the place where it belongs, or only for a while.
+//! Temporary files and directories that are deleted unless renamed into place.
 //!
-//! Must stay true: under its own name it is whole, or it is not there. Under the other one nothing stays, whichever signal ends this
-//! program: it may be large, or hold secrets. Left out on purpose: a power cut, and a machine without a shell.
+//! Invariants:
+//! - Output appears under its final name only when complete.
+//! - The temporary path is deleted whichever signal kills this process, because it may be large or hold secrets. Power
+//!   loss and machines without a shell are deliberately not covered.
 
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
@@ -19,15 +21,15 @@ const SWEEP: &str =
 /// Names that are tried for a temporary directory: earlier processes had this one's number.
 const NAMES_TRIED: u32 = 1_000;
 
-/// A file or a directory that is gone unless it got its name.
+/// A file or directory that is deleted on drop or process exit, unless it has been renamed.
 #[derive(Debug)]
-pub(crate) struct Unfinished {
+pub(crate) struct TempPath {
     path: PathBuf,
     /// A process that outlives this one. A handler of signals would race with whoever still writes there, and never hear SIGKILL.
     sweeper: Option<Child>,
 }
 
-impl Unfinished {
+impl TempPath {
     /// Returns where something is made that gets this name.
     pub(crate) fn beside(place: &Path) -> Result<Self, Diagnostic> {
         let name = place.file_name().ok_or_else(|| {
@@ -62,7 +64,7 @@ impl Unfinished {
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for TempPath {
     fn drop(&mut self) {
         // After it got its name nothing is there. What cannot be removed is seen by its name.
         let removed = fs::remove_file(&self.path).or_else(|_| fs::remove_dir_all(&self.path));

@@ -1,4 +1,4 @@
-//! What commands make of a cluster that refuses, takes its time, or lies.
+//! Tests how commands handle errors, slow responses and malicious responses from the cluster.
 
 mod fake;
 

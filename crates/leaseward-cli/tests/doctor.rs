@@ -1,4 +1,4 @@
-//! `leaseward doctor` on this machine: as whoever runs the tests and, as root, also as an ordinary user.
+//! Tests `leaseward doctor` on this machine, as the current user and, when that is root, also as an unprivileged user.
 
 use std::fs;
 use std::io::Read;

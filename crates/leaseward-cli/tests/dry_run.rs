@@ -1,4 +1,4 @@
-//! `--dry-run` on every command: nothing is done, or it is refused.
+//! Tests that every command either changes nothing under `--dry-run` or rejects the flag.
 
 #[path = "../src/args.rs"]
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is looked at")]

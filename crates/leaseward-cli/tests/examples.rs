@@ -1,4 +1,4 @@
-//! Every command's help ends with two examples, and every example does what its help says.
+//! Tests that every command's help ends with two examples, and that each example works.
 
 #[path = "../src/args.rs"]
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is looked at")]

@@ -1,5 +1,5 @@
-//! What every command prints, in every form: golden files in `tests/golden`, with what differs from run to run taken
-//! out. `UPDATE_EXPECT=1` writes them anew.
+//! Compares each command's output, in every format, with golden files after redacting values that vary between runs.
+//! `UPDATE_EXPECT=1` regenerates the files.
 
 mod redact;
 mod stage;

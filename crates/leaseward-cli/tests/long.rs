@@ -1,4 +1,4 @@
-//! Lists and stories that do not fit into one answer.
+//! Tests paginated lists and compacted event history.
 
 mod fake;
 

@@ -1,4 +1,4 @@
-//! What is published is what was meant.
+//! Tests the safeguards of `config publish`: confirmation, input validation and waiting for members.
 
 mod fake;
 

@@ -1,4 +1,4 @@
-//! The agent as a process: its socket, found without an address and private to root and the agent's user; and its end.
+//! Tests the agent process: discovery and permissions of its local socket, shutdown, and the systemd unit.
 
 use std::fs;
 use std::net::TcpListener;

@@ -1,4 +1,4 @@
-//! What is printed: nobody may read it, and nobody who wrote a part of it may steer who does.
+//! Tests output handling: closed pipes, full disks, and control characters in untrusted text.
 
 mod fake;
 

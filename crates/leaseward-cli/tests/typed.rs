@@ -1,4 +1,4 @@
-//! What is typed means itself: names and paths with anything in them, and content that is what was named.
+//! Tests that names and paths with special characters address the right object, and that downloads are verified.
 
 mod fake;
 

@@ -1,9 +1,11 @@
-//! Asking one node after the other until one answers.
+//! Sends a request to one node after another until one responds.
 //!
-//! Must stay true: a node that is silent (its process is stopped, its packets are lost) costs about a second, however much
-//! patience there is for one that answers slowly, and less where there is little for all of them together; the next one is
-//! asked beside it. All of it is over by one deadline, unless much is on its way over a slow link. Whoever was sent a change and did not answer may have made it: what
-//! other nodes say afterwards is the outcome only if it says something of the change itself.
+//! Invariants:
+//! - An unresponsive node (stopped process, lost packets) costs about a second, however long the timeout is, and less
+//!   if the timeout is short. The next node is then tried in parallel.
+//! - All attempts share one deadline, which only a large transfer over a slow link may exceed.
+//! - A node that was sent a change and did not respond may have applied it. A later response from another node settles
+//!   the outcome only if it concerns the change itself.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,7 +28,7 @@ const LARGE_BYTES: usize = 64 << 10;
 /// Bytes a second that such a request is given time for, while its node says that it lives: four of them on a link of 500 kbit/s.
 const SENT_AT_LEAST: u64 = 16 << 10;
 
-/// How it went with one node.
+/// The result of one attempt on one node.
 enum Outcome {
     /// It answered.
     Said(Result<Vec<u8>, Diagnostic>),

@@ -1,4 +1,4 @@
-//! `leaseward backup …`.
+//! Arguments of `leaseward backup`.
 
 use std::path::PathBuf;
 use std::time::Duration;

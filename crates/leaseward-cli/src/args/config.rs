@@ -1,4 +1,4 @@
-//! `leaseward config …`: what is on every machine's disk.
+//! Arguments of `leaseward config`.
 
 use std::path::PathBuf;
 

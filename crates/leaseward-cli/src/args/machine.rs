@@ -1,4 +1,4 @@
-//! `leaseward machine …`, and how carefully the master acts.
+//! Arguments of `leaseward machine`, `leaseward maintenance` and `leaseward policy`.
 
 use std::time::Duration;
 

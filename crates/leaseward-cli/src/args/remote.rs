@@ -1,4 +1,4 @@
-//! `leaseward remote`: machines that are reached by ssh.
+//! Arguments of `leaseward remote`.
 
 use std::path::PathBuf;
 use std::time::Duration;

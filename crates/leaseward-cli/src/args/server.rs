@@ -1,4 +1,4 @@
-//! `leaseward server …`
+//! Arguments of `leaseward server`.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `leaseward token …`
+//! Arguments of `leaseward token`.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `leaseward agent`: the daemon. A voter, a machine, or both, as the settings say.
+//! `leaseward agent`: the daemon. Runs a voter, a machine agent or both, depending on the settings.
 
 mod address_book;
 

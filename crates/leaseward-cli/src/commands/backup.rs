@@ -1,7 +1,8 @@
-//! `leaseward backup …`: into a file, and out of it again.
+//! `leaseward backup` and `leaseward node recover`: create, verify and restore copies of the cluster's state.
 //!
-//! Must stay true: under its name a backup is whole and durable, or it is not there; nobody but its owner reads it, for
-//! config sets may hold secrets.
+//! Invariants:
+//! - A backup appears under its final name only when it is complete and durable.
+//! - Only its owner can read a backup, because config sets may hold secrets.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -18,7 +19,7 @@ use crate::api::Api;
 use crate::args::BackupCommand;
 use crate::diagnostic::Diagnostic;
 use crate::printer::{self, Output, note};
-use crate::unfinished::Unfinished;
+use crate::unfinished::TempPath;
 
 /// Writes a backup of the cluster.
 pub(crate) async fn create(api: &Api, output: &Output, file: &Path, force: bool) -> Result<(), Diagnostic> {
@@ -31,7 +32,7 @@ pub(crate) async fn create(api: &Api, output: &Output, file: &Path, force: bool)
         printer::line(&format!("would write a backup to {}", file.display()));
         return Ok(());
     }
-    let unfinished = Unfinished::beside(file)?;
+    let unfinished = TempPath::beside(file)?;
     let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(unfinished.path()).map_err(io)?;
     let mut bytes = 0;
     api.download("/v1/backup", &mut |piece| {

@@ -1,4 +1,4 @@
-//! `leaseward config …`
+//! `leaseward config`: dispatches the subcommands for config sets.
 
 mod contents;
 mod copies;

@@ -1,4 +1,4 @@
-//! `leaseward context …`: the clusters that this user knows.
+//! `leaseward context`: manages the user's saved cluster connections.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,8 @@
-//! `leaseward dev`: a cluster of processes on this machine, and a failover to look at.
+//! `leaseward dev`: runs a local multi-process cluster and a failover demo.
 //!
-//! Must stay true: everything is the real thing, started as an operator would start it; whatever way this process
-//! ends, nothing that it started lives on for longer than a lease.
+//! Invariants:
+//! - The cluster consists of real agents, started as an operator would start them.
+//! - However this process exits, nothing that it started outlives it by more than a lease TTL.
 
 /// Prints a line. Whoever reads it may have gone away; that must not keep us from cleaning up.
 macro_rules! show {

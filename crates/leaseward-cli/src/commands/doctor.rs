@@ -1,7 +1,9 @@
-//! `leaseward doctor`: whether this machine has what a server needs, and whether its fence holds under attack.
+//! `leaseward doctor`: checks that this machine can run servers, and that fencing holds under injected faults.
 //!
-//! Must stay true: no cluster is asked; nothing is left behind, no file and no process, also after an interruption. A
-//! watchdog is never opened: from then on it would count.
+//! Invariants:
+//! - No cluster is contacted.
+//! - No file or process is left behind, even after an interrupt.
+//! - The watchdog device is never opened, because opening it starts its countdown.
 
 mod fence;
 mod progress;

@@ -1,4 +1,4 @@
-//! `leaseward events`: what happened, as a time line.
+//! `leaseward events`: prints or follows the event history.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::args::EventsArguments;
 use crate::diagnostic::Diagnostic;
 use crate::printer::{self, Output, column, field, line, note};
 use crate::route::Route;
-use crate::session::{Session, Trouble};
+use crate::session::{RetryState, Session};
 
 /// How often in a row what is to come next may be gone before it is asked for.
 const TRIES: usize = 5;
@@ -20,7 +20,7 @@ pub(crate) async fn run(session: &Session, arguments: EventsArguments) -> Result
         Some(time) => route.with(key, time),
         None => route,
     });
-    let (mut first, mut behind, mut trouble) = (true, 0, arguments.follow.then(Trouble::default));
+    let (mut first, mut behind, mut trouble) = (true, 0, arguments.follow.then(RetryState::default));
     let (mut is_whole, mut found) = (true, Vec::new());
     loop {
         let wait = if first { Duration::ZERO } else { Duration::from_secs(30) };
@@ -76,7 +76,7 @@ pub(crate) async fn run(session: &Session, arguments: EventsArguments) -> Result
     }
 }
 
-async fn passed<T>(trouble: Option<&mut Trouble>, answer: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
+async fn passed<T>(trouble: Option<&mut RetryState>, answer: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
     match trouble {
         Some(trouble) => trouble.pass(answer).await,
         None => answer.map(Some),

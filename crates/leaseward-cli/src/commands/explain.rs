@@ -1,4 +1,4 @@
-//! `leaseward explain`: the page of an error code, without a network; or why something is as it is.
+//! `leaseward explain`: prints the built-in page of an error code, or the cluster's explanation of an object's state.
 
 use leaseward_http::model::Explanation;
 

@@ -1,4 +1,4 @@
-//! `leaseward lease …`
+//! `leaseward lease`: lists, acquires, renews, releases and revokes leases.
 
 use leaseward_http::model::{
     AcquireLease, Duration, KeepAlive, Lease, LeaseList, Renew, RenewOne, Renewed, RenewedOne, Revoke, Wide,

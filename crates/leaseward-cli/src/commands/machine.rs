@@ -1,4 +1,4 @@
-//! `leaseward machine …`
+//! `leaseward machine`: lists, cordons, drains and removes machines.
 
 use leaseward_http::model::{ConfirmDead, Cordon, Machine, MachineList};
 use reqwest::Method;

@@ -1,4 +1,5 @@
-//! `leaseward completion` and `leaseward man`: both made from the arguments, so that they never say something else.
+//! `leaseward completion` and `leaseward man`. Both are generated from the argument definitions, so they match the
+//! help.
 
 use std::fs;
 use std::path::Path;

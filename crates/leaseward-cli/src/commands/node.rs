@@ -1,4 +1,4 @@
-//! `leaseward node …`
+//! `leaseward node`: Raft membership, leadership transfer and upgrades.
 
 use std::time::Duration;
 

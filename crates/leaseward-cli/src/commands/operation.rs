@@ -1,4 +1,4 @@
-//! Operations from the client's side: ask, show each step as it happens, end as the operation ends.
+//! Starts a long-running operation, prints its steps as they happen, and returns its outcome.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! `leaseward policy …` and `leaseward maintenance …`
+//! `leaseward policy` and `leaseward maintenance`: cluster-wide failover settings.
 
 use leaseward_http::model::{BeginPause, Policy};
 use reqwest::Method;

@@ -1,4 +1,4 @@
-//! `leaseward remote`: machines that are reached by ssh.
+//! `leaseward remote`: manages machines over SSH.
 
 mod far;
 mod near;

@@ -1,7 +1,7 @@
-//! `leaseward run --lease NAME -- CMD`: a command that runs only while a lease is held.
+//! `leaseward run --lease NAME -- CMD`: runs a command only while a lease is held.
 //!
-//! Must stay true: the command's whole process tree is dead before anybody else can get the lease, also when this
-//! process is killed or stopped: the command runs under a shim whose kernel timer is set to the lease's end.
+//! Invariant: the command's entire process tree is dead before another client can acquire the lease, even if this
+//! process is killed or stopped. The command runs under a shim whose kernel timer fires at the lease deadline.
 
 use std::ffi::OsString;
 use std::future::poll_fn;

@@ -1,4 +1,4 @@
-//! `leaseward server …`
+//! `leaseward server`: defines, controls and inspects servers.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, stdin};

@@ -1,4 +1,4 @@
-//! `leaseward status`: the cluster on one screen.
+//! `leaseward status`: prints a summary of cluster health.
 
 use leaseward_http::model::{ClusterStatus, Health};
 

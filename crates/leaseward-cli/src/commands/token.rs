@@ -1,7 +1,8 @@
-//! `leaseward token …`: who may ask what.
+//! `leaseward token`: manages API access tokens.
 //!
-//! Must stay true: a secret is made here, goes to standard output or into a file for its owner alone, and the cluster is told
-//! its hash. The file with the only copy of one goes away only if the cluster never took its hash.
+//! Invariants:
+//! - The secret is generated locally and written to standard output or an owner-only file. The cluster gets its hash.
+//! - The file holds the only copy, so it is deleted only if the cluster definitely did not store the hash.
 
 use std::fs::OpenOptions;
 use std::io::Write;

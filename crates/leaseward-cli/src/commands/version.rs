@@ -1,4 +1,4 @@
-//! `leaseward version --check-cluster`: whether all nodes run what this program is.
+//! `leaseward version --check-cluster`: compares every node's version with this program's.
 
 use leaseward_http::model::NodeList;
 

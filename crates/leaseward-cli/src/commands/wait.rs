@@ -1,6 +1,7 @@
-//! `leaseward wait`: a barrier for scripts.
+//! `leaseward wait`: blocks a script until a condition is met.
 //!
-//! Must stay true: nobody is let through for content that was taken back; what can come true no more fails at once.
+//! Invariants: a wait never succeeds for a version that was rolled back, and a condition that can no longer be met
+//! fails immediately.
 
 use std::collections::BTreeSet;
 

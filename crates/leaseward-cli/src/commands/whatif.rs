@@ -1,4 +1,4 @@
-//! `leaseward whatif`, and what a dry run says: what would become of servers.
+//! `leaseward whatif` and dry-run output: prints the predicted effect on servers.
 
 use leaseward_http::model::Prediction;
 

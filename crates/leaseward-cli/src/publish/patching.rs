@@ -1,7 +1,9 @@
-//! Sending to a node on another machine: of the manifest and of edited files only what changed.
+//! Uploads the manifest and edited files as patches when the node is on another machine.
 //!
-//! Must stay true: it saves bytes and decides nothing. What fails here (a node of an earlier release, an old blob that is gone) is
-//! sent whole by the caller. Nothing of an earlier version need be on this machine.
+//! Invariants:
+//! - Patching only saves bandwidth. If it fails (a node of an older release, a deleted base blob), the caller uploads
+//!   the full blobs.
+//! - No earlier version has to exist on this machine.
 
 use std::sync::Arc;
 

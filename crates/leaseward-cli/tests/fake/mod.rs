@@ -1,4 +1,4 @@
-//! An API that answers as it is told, and notes what it was asked.
+//! A fake API server that returns scripted responses and records requests.
 
 #![allow(dead_code, reason = "each test uses its part")]
 

@@ -1,4 +1,4 @@
-//! Takes out of a command's output what differs from run to run: times, ports, numbers that count entries, hashes.
+//! Redacts output that varies between runs: times, ports, counters and hashes.
 
 use serde_json::{Map, Value};
 

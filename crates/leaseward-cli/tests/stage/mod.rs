@@ -1,4 +1,4 @@
-//! A throwaway cluster of `leaseward dev`, with something of everything in it.
+//! A temporary `leaseward dev` cluster with a sample server, lease and config set.
 
 #![allow(dead_code, reason = "each test uses its part")]
 

@@ -1,6 +1,6 @@
-//! Where the cluster's nodes were when the last agent here heard of them: those of `cluster.join` may have been replaced since.
+//! Persists the last known node addresses, because the nodes in `cluster.join` may have been replaced.
 //!
-//! Must stay true: the addresses of the settings come first, and who names others there is sent to no node that was known before.
+//! Invariants: configured addresses are tried first, and changing `cluster.join` discards the saved addresses.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,8 +1,10 @@
-//! What the files of a version say, as it comes from the cluster.
+//! Downloads the file contents of a config version.
 //!
-//! Must stay true: what is written out was listed, byte for byte, or the command fails; memory for the pieces of a file
-//! that are on their way, whatever its size. A secret is opened as a whole: no member takes one of more than
-//! [`RENDERED_BYTES_MAX`](leaseward_sync::limits::RENDERED_BYTES_MAX) bytes.
+//! Invariants:
+//! - Exported content matches the manifest byte for byte, or the command fails.
+//! - Memory use is bounded by the chunks in flight, regardless of file size. Encrypted files are the exception: they
+//!   are decrypted in one piece, and members accept none larger than
+//!   [`RENDERED_BYTES_MAX`](leaseward_sync::limits::RENDERED_BYTES_MAX) bytes.
 
 use std::io::{IsTerminal, Write, stdout};
 use std::path::{Path, PathBuf};

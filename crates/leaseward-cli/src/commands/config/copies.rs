@@ -1,8 +1,8 @@
-//! Copies of a version outside the cluster: a directory or a tar file that is made from it, or that it is made from.
+//! `leaseward config pull` and `verify`: export a version to a directory or tar file, or compare a directory with it.
 //!
-//! Must stay true: a copy has the extended attributes that the version keeps, or the command fails; nothing is written
-//! outside the directory that was named. What tar files say of attributes is in `tarred.rs`, where the bytes come from in
-//! `contents.rs`.
+//! Invariants:
+//! - An export has the version's extended attributes, or the command fails.
+//! - Nothing is written outside the destination directory.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -24,7 +24,7 @@ use super::tarred;
 use crate::diagnostic::Diagnostic;
 use crate::printer::{self, Output, line, note};
 use crate::session::Session;
-use crate::unfinished::Unfinished;
+use crate::unfinished::TempPath;
 
 pub(super) fn refused(error: leaseward_sync::Error) -> Diagnostic {
     Diagnostic::new(error.code(), error.to_string())
@@ -99,7 +99,7 @@ async fn into_directory(listing: &ManifestListing, to: &Path, contents: Contents
     match std::fs::read_dir(to).map(|mut there| there.next().is_none()) {
         Ok(false) => Err(Diagnostic::new("LW0104", format!("{} is not empty", to.display()))),
         Ok(true) => {
-            let unfinished = Unfinished::within(to);
+            let unfinished = TempPath::within(to);
             fill(listing, unfinished.path(), contents).await?;
             for entry in listing.entries.iter().filter(|entry| !entry.path.contains('/')) {
                 let place = to.join(&entry.path);
@@ -112,7 +112,7 @@ async fn into_directory(listing: &ManifestListing, to: &Path, contents: Contents
             if let Some(above) = to.parent() {
                 std::fs::create_dir_all(above).map_err(failed(above))?;
             }
-            let unfinished = Unfinished::beside(to)?;
+            let unfinished = TempPath::beside(to)?;
             fill(listing, unfinished.path(), contents).await?;
             set_modes(listing, unfinished.path())?;
             std::fs::rename(unfinished.path(), to).map_err(failed(to))
@@ -162,7 +162,7 @@ async fn into_tar(listing: &ManifestListing, to: &Path, contents: Contents<'_>) 
     if std::fs::metadata(&place).is_ok_and(|there| !there.is_file()) {
         return pack(listing, std::fs::File::create(&place).map_err(failed(&place))?, &place, contents).await;
     }
-    let unfinished = Unfinished::beside(&place)?;
+    let unfinished = TempPath::beside(&place)?;
     // It may hold secrets, and files for their owners alone.
     pack(listing, create_new(unfinished.path(), 0o600)?, unfinished.path(), contents).await?;
     std::fs::rename(unfinished.path(), &place).map_err(failed(to))

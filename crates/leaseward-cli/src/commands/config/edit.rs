@@ -1,6 +1,7 @@
-//! One file of a set in somebody's editor.
+//! `leaseward config edit`: edits one file of a set in the user's editor.
 //!
-//! Must stay true: it is edited under a lease, and published under that lease's token upon the version that was read, so no update is lost.
+//! Invariant: no update is lost. The edit runs under a lease, and the publish is conditional on that lease's fencing
+//! token and on the version that was read.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -95,7 +96,7 @@ async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Diagnostic>>
 
 /// A file before it is edited.
 #[derive(Default)]
-struct Before {
+struct OriginalFile {
     /// What it says; nothing if there is none.
     bytes: Vec<u8>,
     /// Only its owner may read it, by its own mode or by that of a directory above it.
@@ -103,17 +104,17 @@ struct Before {
 }
 
 /// Returns a file of a version.
-async fn now(session: &Session, set: &str, version: u64, path: &str) -> Result<Before, Diagnostic> {
+async fn now(session: &Session, set: &str, version: u64, path: &str) -> Result<OriginalFile, Diagnostic> {
     if version == 0 {
-        return Ok(Before::default());
+        return Ok(OriginalFile::default());
     }
     // That something does not exist may be said of the set, of the version or of the route too: the listing tells.
     let listing = listing(session, set, version).await?;
     let is_private = listing.entries.iter().any(|entry| Path::new(path).starts_with(&entry.path) && is_private(entry));
     match listing.entries.iter().find(|entry| entry.path == path) {
-        None => Ok(Before { bytes: Vec::new(), is_private }),
+        None => Ok(OriginalFile { bytes: Vec::new(), is_private }),
         Some(entry) if entry.kind == FileKind::File => {
-            Ok(Before { bytes: file(session, set, version, entry).await?, is_private })
+            Ok(OriginalFile { bytes: file(session, set, version, entry).await?, is_private })
         }
         Some(_) => Err(Diagnostic::new("LW0104", format!("{path} in {set} v{version} is not a regular file"))
             .hint(format!("leaseward config get {set}      list the set's files"))),
@@ -166,7 +167,7 @@ async fn edit_draft(
     (path, key): (&str, Option<&Key>),
     message: String,
     editor: &str,
-    (draft, before): (&Path, &Before),
+    (draft, before): (&Path, &OriginalFile),
     (lease, token): (&str, &str),
 ) -> Result<Option<ConfigVersion>, Diagnostic> {
     // Ctrl-C is for the editor alone: if that ends of it, the set is free at once.

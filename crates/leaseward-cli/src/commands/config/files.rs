@@ -1,4 +1,4 @@
-//! Files of a set: reading, publishing, changing and comparing them.
+//! `leaseward config get`, `publish`, `put` and `diff`: read, change and compare the files of a set.
 
 use std::cell::Cell;
 use std::io::{Read, stdin};
@@ -18,17 +18,17 @@ use serde_json::json;
 use similar::TextDiff;
 
 use super::contents::{file, key_of};
-use super::sealing::{Sealing, fits, refuse_sealed, seal_change, stays_whole};
+use super::sealing::{TreeEncryptor, fits, refuse_sealed, seal_change, stays_whole};
 use super::together::{self, Part};
 use super::{contents, plan, spread, tarred, version_columns};
 use crate::args::{PublishArguments, PutArguments};
 use crate::commands::wait::absent;
 use crate::diagnostic::Diagnostic;
 use crate::printer::{self, Output, column, field, line, note, one_line, wide};
-use crate::publish::{Prepared, Tree};
+use crate::publish::{PreparedPublish, Tree};
 use crate::route::Route;
 use crate::session::{Session, person};
-use crate::unfinished::Unfinished;
+use crate::unfinished::TempPath;
 
 /// So often somebody else may be faster before `put` gives up: each time one of those who publish has done so.
 const PUT_TRIES: usize = 50;
@@ -108,7 +108,7 @@ pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> R
         }
         (Some(from), _, _) => publish_dir(session, &set, &from, key, message, if_version).await?,
         (None, Some(tar), _) => {
-            let temp = Unfinished::temporary()?;
+            let temp = TempPath::temporary()?;
             let (unpacked, tar) = (temp.path().join("tree"), tarred::spooled(tar, temp.path())?);
             tarred::unpack(&tar, &unpacked, policy(session, &set).await?.xattrs)?;
             publish_dir(session, &set, &unpacked, key, message, if_version).await?
@@ -175,7 +175,7 @@ pub(super) async fn prepared(
     set: &str,
     from: &Path,
     key: Option<PathBuf>,
-) -> Result<(Prepared, Option<Unfinished>), Diagnostic> {
+) -> Result<(PreparedPublish, Option<TempPath>), Diagnostic> {
     let asked = policy(session, set);
     let (tree, sealed, policy) = match key_of(key)? {
         None => {
@@ -187,15 +187,15 @@ pub(super) async fn prepared(
             (tree, None, policy)
         }
         Some(key) => {
-            let temp = Unfinished::temporary()?;
+            let temp = TempPath::temporary()?;
             let policy = asked.await?;
             fits(set, &policy, Some(&key))?;
             let to = temp.path().join("tree");
-            Sealing::of(&key, &policy).directory(from, &to, "")?;
+            TreeEncryptor::of(&key, &policy).directory(from, &to, "")?;
             (Tree::of(&to, policy.xattrs).await?, Some(temp), policy)
         }
     };
-    let prepared = Prepared::of(&session.api, set, tree).await?;
+    let prepared = PreparedPublish::of(&session.api, set, tree).await?;
     if sealed.is_none() {
         refuse_sealed(set, from, prepared.tree())?;
         say_if_laid_open(session, set, from, prepared.tree()).await?;

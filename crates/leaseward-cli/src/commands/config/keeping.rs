@@ -1,4 +1,4 @@
-//! How a set is kept on its members: policy, pins, rollouts, keys.
+//! Commands that control how members apply a config set: policy, pins, rollouts, resyncs and keys.
 
 use std::io::{IsTerminal as _, stdin};
 use std::path::{Path, PathBuf};

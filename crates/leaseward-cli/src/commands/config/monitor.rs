@@ -1,7 +1,8 @@
-//! `leaseward config monitor`: how far each member is.
+//! `leaseward config monitor`: shows each member's sync status.
 //!
-//! Must stay true: what goes on without an event (bytes that come, a program that runs) is shown anew each second with
-//! `--watch`; lines for programs name a member when something about it is new, and not again.
+//! Invariants:
+//! - With `--watch`, progress that produces no event (a download, a running hook) is refreshed every second.
+//! - JSON lines output repeats a member only when its status has changed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -12,10 +13,10 @@ use serde_json::{Value, json};
 use crate::diagnostic::Diagnostic;
 use crate::printer::{self, Column, Output, column, field, note, wide};
 use crate::route::Route;
-use crate::session::{Moves, Session};
+use crate::session::{RefreshMode, Session};
 
 pub(super) async fn run(session: &Session, set: &str) -> Result<(), Diagnostic> {
-    let said = RefCell::new(Said::default());
+    let said = RefCell::new(PrintedStatuses::default());
     session
         .show_moving(|| async {
             let mut members: MemberSyncList = session.api.list(Route::set(set)?.then("members")).await?;
@@ -24,7 +25,7 @@ pub(super) async fn run(session: &Session, set: &str) -> Result<(), Diagnostic> 
                 members.items.retain(|member| said.borrow_mut().is_news(member));
             }
             show(session, set, &members)?;
-            Ok(if moves { Moves::ByItself } else { Moves::WithEvents })
+            Ok(if moves { RefreshMode::ByItself } else { RefreshMode::WithEvents })
         })
         .await
 }
@@ -49,11 +50,11 @@ fn goes_on(member: &MemberSync) -> bool {
     member.phase == SyncPhase::Fetching || member.running.is_some()
 }
 
-/// What was said of each member last.
+/// The status last printed for each member.
 #[derive(Default)]
-struct Said(BTreeMap<String, MemberSync>);
+struct PrintedStatuses(BTreeMap<String, MemberSync>);
 
-impl Said {
+impl PrintedStatuses {
     /// Returns whether anything is new about a member but how late it is.
     fn is_news(&mut self, member: &MemberSync) -> bool {
         let mut now = MemberSync { eta: None, ..member.clone() };
@@ -178,7 +179,7 @@ mod tests {
 
     #[test]
     fn what_is_new_is_said_once() {
-        let mut said = Said::default();
+        let mut said = PrintedStatuses::default();
         let fetches = |done, eta| member(json!({ "phase": "fetching", "done": done, "total": 9, "eta": eta }));
         for (member, is_news) in [
             (member(json!({})), true),

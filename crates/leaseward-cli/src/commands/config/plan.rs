@@ -1,6 +1,6 @@
-//! What a version would change, for a person who is about to publish it.
+//! Previews what a publish would change, and asks for confirmation.
 //!
-//! Must stay true: whoever has no terminal is not asked, and waits for none of this, unless it is what he asks for (a dry run).
+//! Invariant: without a terminal there is no prompt, and the preview is computed only for a dry run.
 
 use std::cmp::Ordering;
 use std::fmt::Write as _;

@@ -1,7 +1,8 @@
-//! Encrypting what is published, on the machine of whoever publishes it.
+//! Encrypts files on the publisher's machine, using `leaseward_sync::secret`.
 //!
-//! Must stay true: nothing plain of a set with a key leaves this machine, and nothing that no member could open; memory for
-//! one file. How a file is encrypted is in `leaseward_sync::secret`.
+//! Invariants:
+//! - No plaintext of an encrypted set leaves this machine, and neither does anything that members could not decrypt.
+//! - Only one file is in memory at a time.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -96,15 +97,15 @@ pub(super) fn refuse_sealed(set: &str, from: &Path, tree: &Manifest) -> Result<(
     Err(Diagnostic::new("LW0101", why).hint(PULL_PLAIN))
 }
 
-/// A directory that is being encrypted.
-pub(super) struct Sealing<'a> {
+/// Encrypts a directory tree and enforces the size limit for secrets.
+pub(super) struct TreeEncryptor<'a> {
     key: &'a Key,
     policy: &'a SetPolicy,
     /// Bytes so far.
     total: u64,
 }
 
-impl<'a> Sealing<'a> {
+impl<'a> TreeEncryptor<'a> {
     /// Begins with nothing.
     pub(super) fn of(key: &'a Key, policy: &'a SetPolicy) -> Self {
         Self { key, policy, total: 0 }

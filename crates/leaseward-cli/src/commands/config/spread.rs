@@ -1,7 +1,9 @@
-//! Waits until a version that was published is live on every member that can be waited for, and tells how far it is.
+//! Waits for members to apply a published version, and reports their progress.
 //!
-//! Must stay true: the version is committed and said to be so before anything is waited for; who is not connected, pinned or
-//! disabled is not waited for, and is counted; while members move on nobody loses patience.
+//! Invariants:
+//! - The version is committed, and reported as committed, before the wait begins.
+//! - Disconnected, pinned and disabled members are counted but not waited for.
+//! - The timeout restarts whenever a member makes progress.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -35,9 +37,9 @@ const LOOKED_AT_EACH: Duration = Duration::from_micros(500);
 /// The bounds of that, however few or many there are.
 const LOOKS_EACH: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
-/// How far a version is.
+/// How far a published version has rolled out.
 #[derive(Debug, PartialEq, Eq)]
-enum Spread {
+enum RolloutState {
     /// Some members do not have it yet.
     GoesOn,
     /// Whoever can be waited for has it.
@@ -58,7 +60,7 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
     if session.global.no_wait {
         return Ok(());
     }
-    let (told, spread) = (RefCell::new(Told::default()), RefCell::new(Spread::GoesOn));
+    let (told, spread) = (RefCell::new(ProgressReporter::default()), RefCell::new(RolloutState::GoesOn));
     let (moved, patience) = (Cell::new(Instant::now()), Cell::new(session.global.timeout));
     let next = Cell::new(Instant::now());
     let look = async || {
@@ -72,7 +74,7 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
             patience.set(session.global.timeout.saturating_add(time_to_sync(members)));
         });
         *spread.borrow_mut() = now.await?;
-        Ok(*spread.borrow() != Spread::GoesOn)
+        Ok(*spread.borrow() != RolloutState::GoesOn)
     };
     let what = format!("members to apply {set} v{version}; the version remains published");
     let mut left = patience.get();
@@ -112,24 +114,24 @@ async fn spread_of(
     set: &str,
     version: u64,
     tell: impl FnOnce(&[MemberSync], u64),
-) -> Result<Spread, Diagnostic> {
+) -> Result<RolloutState, Diagnostic> {
     // First the members: what they are said to have is looked at with what became of it since.
     let members = absent(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)?;
     let found = absent(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
     let (Some(members), Some(found)) = (members, found) else {
-        return Ok(Spread::TakenBack("the set was deleted".into()));
+        return Ok(RolloutState::TakenBack("the set was deleted".into()));
     };
     if let Some((_, why)) = was_taken_back(session, &found, Some(version)).await? {
-        return Ok(Spread::TakenBack(why));
+        return Ok(RolloutState::TakenBack(why));
     }
     tell(&members.items, found.version);
     Ok(spread(&members, &found, version))
 }
 
-fn spread(members: &MemberSyncList, set: &ConfigSet, version: u64) -> Spread {
+fn spread(members: &MemberSyncList, set: &ConfigSet, version: u64) -> RolloutState {
     let rollout = members.rollout.as_ref().filter(|rollout| rollout.version == version);
     if let Some(RolloutView { halted: Some(why), base, .. }) = rollout {
-        return Spread::Halted { why: why.clone(), can_go_back: *base != 0 };
+        return RolloutState::Halted { why: why.clone(), can_go_back: *base != 0 };
     }
     let (mut live, mut refused, mut others, mut late) = (0, Vec::new(), 0, 0);
     for member in &members.items {
@@ -147,9 +149,9 @@ fn spread(members: &MemberSyncList, set: &ConfigSet, version: u64) -> Spread {
     }
     // A rollout decides itself what becomes of those that refused.
     if late > 0 || (!refused.is_empty() && rollout.is_some()) {
-        return Spread::GoesOn;
+        return RolloutState::GoesOn;
     }
-    if refused.is_empty() { Spread::Live { members: live, others } } else { Spread::Refused(refused) }
+    if refused.is_empty() { RolloutState::Live { members: live, others } } else { RolloutState::Refused(refused) }
 }
 
 /// Whether a member has a version, or one that came after it. A set that was forgotten and made anew may begin its numbers anew (below
@@ -175,10 +177,10 @@ fn is_awaited(member: &MemberSync) -> bool {
     member.connected && !member.pinned && member.phase != SyncPhase::Disabled
 }
 
-fn end(set: &str, version: u64, spread: Spread) -> Result<(), Diagnostic> {
+fn end(set: &str, version: u64, spread: RolloutState) -> Result<(), Diagnostic> {
     match spread {
-        Spread::GoesOn => Ok(()),
-        Spread::Live { members, others } => {
+        RolloutState::GoesOn => Ok(()),
+        RolloutState::Live { members, others } => {
             let others = match others {
                 0 => String::new(),
                 others => format!("; did not wait for {others} disconnected, pinned or disabled"),
@@ -191,10 +193,10 @@ fn end(set: &str, version: u64, spread: Spread) -> Result<(), Diagnostic> {
             note!("✓ {set} v{version}: {members}{others}");
             Ok(())
         }
-        Spread::TakenBack(why) => Err(Diagnostic::new("LW0816", format!("{set} v{version} was rolled back"))
+        RolloutState::TakenBack(why) => Err(Diagnostic::new("LW0816", format!("{set} v{version} was rolled back"))
             .why(why)
             .hint(format!("leaseward config history {set}      show the current version and its reason"))),
-        Spread::Halted { why, can_go_back } => {
+        RolloutState::Halted { why, can_go_back } => {
             let halted = Diagnostic::new("LW0817", format!("rollout of {set} v{version} is halted"))
                 .why(why)
                 .hint(format!("leaseward config monitor {set}             show each member's status"))
@@ -202,7 +204,7 @@ fn end(set: &str, version: u64, spread: Spread) -> Result<(), Diagnostic> {
             let abort = format!("leaseward config rollout {set} abort       roll back all members");
             Err(if can_go_back { halted.hint(abort) } else { halted })
         }
-        Spread::Refused(who) => {
+        RolloutState::Refused(who) => {
             let count = who.len();
             let mut whys: Vec<_> =
                 who.into_iter().take(REFUSALS_NAMED).map(|(machine, why)| format!("{machine}: {why}")).collect();
@@ -220,9 +222,9 @@ fn end(set: &str, version: u64, spread: Spread) -> Result<(), Diagnostic> {
     }
 }
 
-/// What was told last.
+/// Prints member progress, skipping what it has already printed.
 #[derive(Default)]
-struct Told {
+struct ProgressReporter {
     phases: BTreeMap<String, &'static str>,
     counts: String,
     /// Whatever says that members are at work.
@@ -230,7 +232,7 @@ struct Told {
     moves: Option<Vec<(u64, Option<u64>)>>,
 }
 
-impl Told {
+impl ProgressReporter {
     /// Tells what is new, and returns whether anything moved.
     fn tell(&mut self, members: &[MemberSync], version: u64, newest: u64) -> bool {
         let awaited: Vec<&MemberSync> = members.iter().filter(|member| is_awaited(member)).collect();
@@ -280,7 +282,7 @@ mod tests {
 
     use super::*;
 
-    fn of(members: &[Value], set: Value, rollout: Option<Value>) -> Spread {
+    fn of(members: &[Value], set: Value, rollout: Option<Value>) -> RolloutState {
         let items: Vec<Value> = members
             .iter()
             .enumerate()
@@ -303,9 +305,9 @@ mod tests {
     fn it_is_live_once_whoever_can_be_waited_for_has_it() {
         let has = json!({ "applied": 2, "phase": "applied" });
         let late = json!({});
-        let live = |members, others| Spread::Live { members, others };
+        let live = |members, others| RolloutState::Live { members, others };
         assert_eq!(of(&[], json!({}), None), live(0, 0));
-        assert_eq!(of(&[has.clone(), late.clone()], json!({}), None), Spread::GoesOn);
+        assert_eq!(of(&[has.clone(), late.clone()], json!({}), None), RolloutState::GoesOn);
         for other in [json!({ "connected": false }), json!({ "pinned": true }), json!({ "phase": "disabled" })] {
             assert_eq!(of(&[has.clone(), other], json!({}), None), live(1, 1));
         }
@@ -314,7 +316,7 @@ mod tests {
         let newer = json!({ "applied": 3, "phase": "fetching" });
         assert_eq!(of(&[drifted, newer.clone()], json!({ "version": 3 }), None), live(2, 0));
         // What it has is of a set that was forgotten.
-        assert_eq!(of(&[has, newer], json!({}), None), Spread::GoesOn);
+        assert_eq!(of(&[has, newer], json!({}), None), RolloutState::GoesOn);
     }
 
     #[test]
@@ -333,23 +335,26 @@ mod tests {
         let has = json!({ "applied": 2, "phase": "applied" });
         let refused = json!({ "phase": "rejected", "version": 2, "why": "check exited 1" });
         let first = json!({ "applied": 2, "phase": "rejected", "version": 2, "why": "its reload failed" });
-        assert_eq!(of(&[first], json!({}), None), Spread::Refused(vec![("m0".into(), "its reload failed".into())]));
-        let why = || Spread::Refused(vec![("m1".into(), "check exited 1".into())]);
+        assert_eq!(
+            of(&[first], json!({}), None),
+            RolloutState::Refused(vec![("m0".into(), "its reload failed".into())])
+        );
+        let why = || RolloutState::Refused(vec![("m1".into(), "check exited 1".into())]);
         assert_eq!(of(&[has.clone(), refused.clone()], json!({}), None), why());
-        assert_eq!(of(&[has.clone(), refused.clone(), json!({})], json!({}), None), Spread::GoesOn);
+        assert_eq!(of(&[has.clone(), refused.clone(), json!({})], json!({}), None), RolloutState::GoesOn);
         // It refused what was before.
         let before = json!({ "phase": "rejected", "version": 1, "why": "check exited 1" });
-        assert_eq!(of(&[has.clone(), before], json!({}), None), Spread::GoesOn);
+        assert_eq!(of(&[has.clone(), before], json!({}), None), RolloutState::GoesOn);
         let rollout = |version: u64, halted: Option<&str>| {
             Some(json!({
                 "version": version, "base": 1, "released": [], "failed": [], "members": 2, "halted": halted,
                 "stepped": "2026-01-01T00:00:00Z",
             }))
         };
-        assert_eq!(of(&[has.clone(), refused.clone()], json!({}), rollout(2, None)), Spread::GoesOn);
+        assert_eq!(of(&[has.clone(), refused.clone()], json!({}), rollout(2, None)), RolloutState::GoesOn);
         assert_eq!(
             of(std::slice::from_ref(&has), json!({}), rollout(2, Some("m1 failed"))),
-            Spread::Halted { why: "m1 failed".into(), can_go_back: true }
+            RolloutState::Halted { why: "m1 failed".into(), can_go_back: true }
         );
         assert_eq!(of(&[has, refused], json!({}), rollout(3, Some("m1 failed"))), why());
     }

@@ -1,7 +1,9 @@
-//! Files out of tar files, and what the tar crate cannot put into them: extended attributes, and content that comes in pieces.
+//! Unpacks tar files, and writes what the tar crate cannot: extended attributes and streamed content.
 //!
-//! Must stay true: nothing is unpacked outside the directory that was named, and nothing of a tar file that was cut off; nothing
-//! under another name than tar lists. Attributes are what GNU tar makes with `--xattrs`, `SCHILY.xattr.*`, and only those that any program may set are taken.
+//! Invariants:
+//! - Nothing is unpacked outside the destination directory, or from a truncated archive.
+//! - Every entry is unpacked under the name that `tar` lists for it.
+//! - Attributes use the `SCHILY.xattr.*` format of GNU `tar --xattrs`. Only unprivileged (`user.`) ones are read.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,8 +43,8 @@ pub(super) fn append_xattrs(archive: &mut tar::Builder<impl Write>, xattrs: &Xat
     archive.append_pax_extensions(named.iter().map(|(keyword, value)| (keyword.as_str(), value.as_slice())))
 }
 
-/// The content of a file in a tar file, as it comes.
-pub(super) struct FileInside<'a, W: Write> {
+/// Streams one file's content into a tar archive.
+pub(super) struct EntryWriter<'a, W: Write> {
     archive: &'a mut tar::Builder<W>,
     left: u64,
     padding: usize,
@@ -54,13 +56,13 @@ pub(super) fn begin_file<'a, W: Write>(
     archive: &'a mut tar::Builder<W>,
     header: &mut tar::Header,
     path: &str,
-) -> io::Result<FileInside<'a, W>> {
+) -> io::Result<EntryWriter<'a, W>> {
     let left = header.size()?;
     archive.append_data(header, path, io::empty())?;
-    Ok(FileInside { archive, left, padding: left.next_multiple_of(BLOCK_BYTES as u64).abs_diff(left) as usize })
+    Ok(EntryWriter { archive, left, padding: left.next_multiple_of(BLOCK_BYTES as u64).abs_diff(left) as usize })
 }
 
-impl<W: Write> Write for FileInside<'_, W> {
+impl<W: Write> Write for EntryWriter<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let longer = || io::Error::other("a downloaded file is larger than its size in the manifest");
         let written = self.archive.get_mut().write(bytes)?;
@@ -73,7 +75,7 @@ impl<W: Write> Write for FileInside<'_, W> {
     }
 }
 
-impl<W: Write> FileInside<'_, W> {
+impl<W: Write> EntryWriter<'_, W> {
     /// Ends it.
     pub(super) fn end(self) -> io::Result<()> {
         if self.left > 0 {
@@ -162,7 +164,7 @@ fn cannot_be(path: &[u8], why: &str) -> Diagnostic {
 
 /// Returns the refusal of a file of whose extended header the crate would make something else than was meant: it takes that for lines of text,
 /// so a line break in a value ends a name, or begins another one. `seen` is what it made of them.
-fn misread(tar: impl Read, seen: Vec<Named>) -> io::Result<Option<Diagnostic>> {
+fn misread(tar: impl Read, seen: Vec<EntryMetadata>) -> io::Result<Option<Diagnostic>> {
     let (mut seen, mut refusal) = (seen.into_iter(), None);
     each_header(tar, |named, _, lines| {
         let why = if lines.iter().any(|(keyword, _)| keyword.starts_with(b"GNU.sparse.")) {
@@ -179,9 +181,9 @@ fn misread(tar: impl Read, seen: Vec<Named>) -> io::Result<Option<Diagnostic>> {
     Ok(refusal)
 }
 
-/// What an extended header may say of a path.
+/// The fields of an entry that an extended header can override.
 #[derive(Debug, PartialEq, Eq)]
-struct Named {
+struct EntryMetadata {
     path: Vec<u8>,
     link: Option<Vec<u8>>,
     /// None of a sparse file.
@@ -241,7 +243,7 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
 }
 
 /// Refuses what would be left out or made into something else: whoever publishes a tar file gets all of it, or nothing.
-fn look(tar: impl Read, seen: &mut Vec<Named>) -> io::Result<Result<(), Diagnostic>> {
+fn look(tar: impl Read, seen: &mut Vec<EntryMetadata>) -> io::Result<Result<(), Diagnostic>> {
     let mut archive = tar::Archive::new(tar);
     // Whatever came so far and is no directory.
     let mut files = BTreeSet::new();
@@ -282,7 +284,7 @@ fn look(tar: impl Read, seen: &mut Vec<Named>) -> io::Result<Result<(), Diagnost
             return refuse("it is a directory, but an earlier entry with this path is a link or a file");
         }
         let (link, size) = (entry.link_name_bytes().map(Vec::from), (!kind.is_gnu_sparse()).then(|| entry.size()));
-        seen.push(Named { path, link, size });
+        seen.push(EntryMetadata { path, link, size });
     }
     ends(archive.into_inner())
 }
@@ -324,7 +326,7 @@ type Lines = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Tells of each path of a tar file that [`look`] has passed, with the lines of its extended header. The crate's own reader of these ends a value
 /// at its first line break, and its raw entries lose their way in a sparse file of many pieces.
-fn each_header(mut tar: impl Read, mut tell: impl FnMut(Named, tar::EntryType, Lines)) -> io::Result<()> {
+fn each_header(mut tar: impl Read, mut tell: impl FnMut(EntryMetadata, tar::EntryType, Lines)) -> io::Result<()> {
     let (mut lines, mut long_path, mut long_link) = (Lines::new(), None, None);
     let mut header = tar::Header::new_old();
     loop {
@@ -354,7 +356,11 @@ fn each_header(mut tar: impl Read, mut tell: impl FnMut(Named, tar::EntryType, L
             let path = long_path.take().or_else(|| said(b"path")).unwrap_or_else(|| header.path_bytes().into_owned());
             let link =
                 long_link.take().or_else(|| said(b"linkpath")).or_else(|| header.link_name_bytes().map(Vec::from));
-            tell(Named { path, link, size: (!kind.is_gnu_sparse()).then_some(size) }, kind, std::mem::take(&mut lines));
+            tell(
+                EntryMetadata { path, link, size: (!kind.is_gnu_sparse()).then_some(size) },
+                kind,
+                std::mem::take(&mut lines),
+            );
         }
         let rest = size.checked_next_multiple_of(BLOCK_BYTES as u64).unwrap_or(size) - bytes.len() as u64;
         io::copy(&mut tar.by_ref().take(rest), &mut io::sink())?;

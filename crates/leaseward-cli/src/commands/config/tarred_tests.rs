@@ -1,4 +1,4 @@
-//! Tar files as tools write them, damaged ones, and hostile ones.
+//! Tests with tar files from real tools, corrupt ones and malicious ones.
 
 use super::*;
 

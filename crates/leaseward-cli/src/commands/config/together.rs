@@ -1,6 +1,6 @@
-//! Directories of several sets, published under one revision: all of them, or none.
+//! `leaseward config publish --also`: publishes several sets atomically, in one revision.
 //!
-//! Must stay true: what was asked for is asked for once, however often content has to be sent again.
+//! Invariant: the transaction is applied at most once, however often its content must be uploaded again.
 
 use std::path::PathBuf;
 
@@ -58,7 +58,7 @@ pub(super) async fn publish(
     for part in &parts {
         ready.push(prepared(session, &part.set, &part.from, key.clone()).await?);
     }
-    let publish = |(part, (prepared, _)): (&Part, &(crate::publish::Prepared, _))| Change::Publish {
+    let publish = |(part, (prepared, _)): (&Part, &(crate::publish::PreparedPublish, _))| Change::Publish {
         set: part.set.clone(),
         parent: part.if_version,
         manifest: prepared.manifest().to_string(),

@@ -1,4 +1,4 @@
-//! The processes of `leaseward dev`: settings files, agents, and their end.
+//! Configures, starts and stops the agent processes of `leaseward dev`.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};

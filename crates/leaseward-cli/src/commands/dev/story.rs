@@ -1,4 +1,4 @@
-//! The demo: a server runs, its machine dies, it comes back elsewhere, and the config catches up.
+//! The demo: starts a server, kills its machine, and shows the failover and the machine catching up on config.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::cluster::DevCluster;
 use super::program;
 use crate::api::Api;
 use crate::diagnostic::Diagnostic;
-use crate::publish::{Prepared, Tree};
+use crate::publish::{PreparedPublish, Tree};
 
 /// Each step of the story must come true within this.
 const STEP_WITHIN: Duration = Duration::from_secs(30);
@@ -112,7 +112,7 @@ async fn publish(api: &Api, source: &Path, greeting: &str) -> Result<u64, Diagno
     let failed = |error: std::io::Error| Diagnostic::new("LW0600", error.to_string());
     fs::create_dir_all(source).map_err(failed)?;
     fs::write(source.join("greeting.txt"), format!("{greeting}\n")).map_err(failed)?;
-    let mut prepared = Prepared::of(api, "demo", Tree::of(source, false).await?).await?;
+    let mut prepared = PreparedPublish::of(api, "demo", Tree::of(source, false).await?).await?;
     prepared.send(api).await?;
     Ok(prepared.commit(api, None, "dev".into(), greeting.to_owned()).await?.version)
 }

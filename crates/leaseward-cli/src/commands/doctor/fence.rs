@@ -1,7 +1,8 @@
-//! `leaseward doctor --fence`: every attack as often as asked, one round of each after the other, and what it earns.
+//! `leaseward doctor --fence`: runs the fence attacks and reports the fence level that the machine qualifies for.
 //!
-//! Must stay true: the cells grow together, so that whatever ends the attacks early leaves a result of each. What was
-//! not measured says so, with its reason.
+//! Invariants:
+//! - Attacks run round-robin, so a run that ends early has results for each of them.
+//! - Anything that was not measured is reported as such, with the reason.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,14 +34,14 @@ struct Matrix {
     level: String,
     why_not_next: String,
     cells: Vec<Cell>,
-    network_fence: Special,
-    suspend: Special,
+    network_fence: OptionalResult,
+    suspend: OptionalResult,
     watchdog: Watchdog,
 }
 
-/// What an attack has shown that not every machine allows.
+/// The result of an attack that not every machine supports.
 #[derive(Debug, Serialize)]
-struct Special {
+struct OptionalResult {
     measured: bool,
     /// Why it was not measured.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -98,7 +99,7 @@ pub(super) async fn run(output: &Output, doctor: DoctorArguments) -> Result<u8, 
     Ok(u8::from(fails))
 }
 
-impl Special {
+impl OptionalResult {
     /// Returns what a row has shown; there is none where no server can be fenced.
     fn of(row: Option<&Row>) -> Self {
         let left_out =
@@ -114,7 +115,7 @@ impl Special {
 
 impl Matrix {
     fn of(allowed: FenceLevel, rows: &[Row], device: Option<&Path>) -> Self {
-        let special = |attack: Attack| Special::of(rows.iter().find(|row| row.attack == attack));
+        let special = |attack: Attack| OptionalResult::of(rows.iter().find(|row| row.attack == attack));
         let (network_fence, suspend) = (special(PACKETS), special(SUSPENDED));
         let usual = rows.iter().filter(|row| row.attack != PACKETS && row.attack != SUSPENDED);
         let cells: Vec<Cell> = usual.filter_map(Row::cell).collect();
@@ -178,7 +179,7 @@ fn print(output: &Output, matrix: &Matrix) -> Result<(), Diagnostic> {
 /// Carries out every attack, on a thread of its own; an interruption calls it off and waits until all is cleaned up.
 async fn attacks(data: &Path, rows: Vec<Row>, budget: Option<Duration>) -> Result<Vec<Row>, Diagnostic> {
     let exe = std::env::current_exe().map_err(|error| broken(format!("cannot locate this executable: {error}")))?;
-    let corner = Corner::of(data)?;
+    let corner = ScratchDir::of(data)?;
     let (interrupted, mut interrupts) = mpsc::channel(1);
     let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
     for kind in kinds.into_iter().filter(|kind| *kind != SignalKind::hangup() || !hangup_is_ignored()) {
@@ -266,9 +267,9 @@ fn rounds(arena: &Arena, mut rows: Vec<Row>, until: Option<Instant>, abandon: &A
 }
 
 /// A directory for the attacks; removed when dropped.
-struct Corner(PathBuf);
+struct ScratchDir(PathBuf);
 
-impl Corner {
+impl ScratchDir {
     fn of(data: &Path) -> Result<Self, Diagnostic> {
         let path = data.join(format!("leaseward-fence-{}", std::process::id()));
         let made = std::fs::create_dir_all(data).and_then(|()| std::fs::create_dir(&path));
@@ -280,7 +281,7 @@ impl Corner {
     }
 }
 
-impl Drop for Corner {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         std::fs::remove_dir_all(&self.0).ok();
     }

@@ -1,4 +1,4 @@
-//! How far the attacks are, on standard error: one line that changes on a terminal, else a line now and then.
+//! Reports fence test progress on stderr: one updating line on a terminal, periodic lines otherwise.
 
 use std::io::{IsTerminal, Write, stderr};
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! The far end: an agent whose connections to the voters go through standard input and output.
+//! `leaseward remote agent`: an agent that reaches the voters through standard input and output.
 //!
-//! Must stay true: nothing but frames is written to standard output; the end of the stream is the end of this process,
-//! and of nothing else: its shims go on to their deadlines.
+//! Invariants:
+//! - Only protocol frames are written to standard output.
+//! - When the stream closes, only this process exits. Its shims keep running until their deadlines.
 
 use std::os::fd::AsFd;
 use std::time::Duration;

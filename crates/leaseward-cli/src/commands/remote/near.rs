@@ -1,4 +1,4 @@
-//! The near end: keeps machines in the cluster, until it is interrupted.
+//! `leaseward remote run`: keeps remote machines connected to the cluster until interrupted.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tracing::{debug, error, info};
 
 use crate::args::RemoteRun;
 use crate::commands::agent::stopped;
-use crate::commands::remote::settings::{Managed, RemoteSettings};
+use crate::commands::remote::settings::{ManagedMachine, RemoteSettings};
 use crate::diagnostic::Diagnostic;
 use crate::telemetry;
 
@@ -40,12 +40,12 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
     for machine in machines {
         let stop = stop.clone();
         match machine {
-            Managed::Carried(carried) => {
+            ManagedMachine::Carried(carried) => {
                 info!(machine = %carried.machine, destination = carried.ssh.destination, "managing over SSH");
                 // The same client, so that voters that are learned are used; nothing else is asked through it.
                 tasks.spawn(carried.run(client.clone(), transport, stop));
             }
-            Managed::Control(config) => {
+            ManagedMachine::Control(config) => {
                 info!(machine = %config.machine, destination = config.ssh.destination, "managing by control script");
                 tasks.spawn(manage(*config, client.clone(), stop));
             }

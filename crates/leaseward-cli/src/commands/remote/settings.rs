@@ -1,7 +1,6 @@
-//! The settings of `leaseward remote run`: one TOML, or flags for one machine.
+//! Settings of `leaseward remote run`, from a TOML file or, for one machine, from flags.
 //!
-//! Must stay true: unknown keys are refused; a destination can never be taken for an option of ssh; no machine is named
-//! twice.
+//! Invariants: unknown keys are rejected, ssh can never parse a destination as an option, and machine names are unique.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,7 +14,7 @@ use serde::Deserialize;
 
 use crate::args::RemoteRun;
 use crate::diagnostic::Diagnostic;
-use crate::settings::{Log, Text, Tls};
+use crate::settings::{DurationSetting, Log, Tls};
 
 /// What is run on a far machine that has our program.
 const COMMAND: &str = "leaseward remote agent";
@@ -55,10 +54,10 @@ pub(super) struct Remote {
     control: Option<String>,
     /// Time to live of the session, with a control script; else the far side's settings say it.
     #[serde(default = "ttl")]
-    lease_ttl: Text,
+    lease_ttl: DurationSetting,
     /// From one look at a server to the next, with a control script.
     #[serde(default = "poll")]
-    poll: Text,
+    poll: DurationSetting,
     /// Free words for placement, with a control script.
     #[serde(default)]
     labels: BTreeMap<String, String>,
@@ -77,17 +76,17 @@ fn command() -> String {
     COMMAND.to_owned()
 }
 
-fn ttl() -> Text {
-    Text(Duration::from_secs(3))
+fn ttl() -> DurationSetting {
+    DurationSetting(Duration::from_secs(3))
 }
 
-fn poll() -> Text {
-    Text(Duration::from_secs(1))
+fn poll() -> DurationSetting {
+    DurationSetting(Duration::from_secs(1))
 }
 
 /// One machine, ready to be managed.
 #[derive(Debug, Clone)]
-pub(super) enum Managed {
+pub(super) enum ManagedMachine {
     /// With our program on it.
     Carried(Carried),
     /// With a control script.
@@ -112,8 +111,8 @@ impl RemoteSettings {
             options: arguments.ssh_option.clone(),
             command: command(),
             control: arguments.control.clone(),
-            lease_ttl: Text(arguments.ttl),
-            poll: Text(arguments.poll),
+            lease_ttl: DurationSetting(arguments.ttl),
+            poll: DurationSetting(arguments.poll),
             labels: BTreeMap::new(),
             capacity: None,
             start_slots: 0,
@@ -136,7 +135,7 @@ impl RemoteSettings {
     }
 
     /// Returns the machines, if all of it makes sense.
-    pub(super) fn machines(&self) -> Result<Vec<Managed>, Diagnostic> {
+    pub(super) fn machines(&self) -> Result<Vec<ManagedMachine>, Diagnostic> {
         let bad = |key: &str, why: String| Err(Diagnostic::new("LW0104", format!("{key}: {why}")));
         if self.join.is_empty() {
             return bad("join", "at least one voter address is required".into());
@@ -160,8 +159,8 @@ impl RemoteSettings {
             let mut ssh = Ssh::new(remote.destination.clone());
             ssh.options.clone_from(&remote.options);
             machines.push(match &remote.control {
-                None => Managed::Carried(Carried { machine, ssh, command: remote.command.clone() }),
-                Some(control) => Managed::Control(Box::new(ControlConfig {
+                None => ManagedMachine::Carried(Carried { machine, ssh, command: remote.command.clone() }),
+                Some(control) => ManagedMachine::Control(Box::new(ControlConfig {
                     data: self.data.join(machine.as_str()),
                     machine,
                     ssh,
