@@ -153,7 +153,13 @@ fn the_fence_holds_against_every_attack_and_leaves_no_process() {
         assert!(dog["measured"] == false && dog["fact"].as_str().expect("text").contains("--watchdog"), "{said}");
         let why = said["suspend"]["left_out"].as_str().expect("nobody asked for it").to_owned();
         assert_eq!(said["suspend"]["measured"], false);
-        let reasons = ["no suspend", "nothing would wake", "cannot be written", "--suspend", "no server can be fenced"];
+        let reasons = [
+            "suspend is not supported",
+            "cannot set a wake alarm",
+            "cannot be written",
+            "--suspend",
+            "no server can be fenced",
+        ];
         assert!(reasons.iter().any(|reason| why.contains(reason)), "{why}");
         if !has_namespaces(stage) {
             println!("LEFT OUT: this user gets no namespaces here");
@@ -204,7 +210,7 @@ fn a_watchdog_is_looked_at_and_never_measured() {
         {
             let table = text(&stage.run(&line).stdout);
             let dog = table.lines().find(|line| line.starts_with("watchdog")).expect("a line").to_owned();
-            assert!(dog.contains("warn") && dog.contains("not measured") && dog.contains("no device"), "{table}");
+            assert!(dog.contains("warn") && dog.contains("not measured") && dog.contains("not a device"), "{table}");
         }
         assert_eq!(fs::read(&file).expect("there"), b"", "it was petted");
         let output = stage.run("doctor --watchdog /dev/null -o json");
