@@ -1,11 +1,16 @@
-//! A version as what changed since another one: the way small changes travel and are agreed on.
+//! Encodes a version as its difference from a base version. Small changes are committed and transferred this way.
 //!
-//! Must stay true: [`Delta::decode`] gives back exactly the manifest and the chunks that it was made from, or an error; no chunk is
-//! given under a name that is not its own; equal trees make equal deltas; no input makes it panic, or allocate beyond
-//! [`DELTA_PLAIN_BYTES_MAX`](crate::limits::DELTA_PLAIN_BYTES_MAX) twice.
-//! Behind a header stand the new manifest, which refers to the old one (`squeeze.rs`), and the chunks that only the new one names
-//! (`parts.rs`, or `whole.rs`). So it says what changed and nothing else; a rename costs its lines.
-//! Left out on purpose: chains of deltas, and likeness to files that stay.
+//! A delta has a header, the new manifest compressed against the old one, and the chunks that only the new version has.
+//! A rename therefore costs only its manifest lines.
+//!
+//! Invariants:
+//! - [`Delta::decode`] returns exactly the encoded manifest and chunks, or an error.
+//! - No chunk is returned under a wrong digest.
+//! - Equal trees produce equal deltas.
+//! - No input causes a panic, or allocates more than twice
+//!   [`DELTA_PLAIN_BYTES_MAX`](crate::limits::DELTA_PLAIN_BYTES_MAX).
+//!
+//! Deltas are not chained, and do not exploit similarity to unchanged files.
 
 mod anchors;
 pub(crate) mod pairing;
@@ -39,23 +44,23 @@ pub enum Form {
 }
 
 impl Form {
-    /// Returns the best one that every node reads at this feature level.
+    /// Returns the best form that every node can read at this feature level.
     #[must_use]
     pub fn at(feature_level: u32) -> Self {
         if feature_level >= DELTAS_IN_PARTS { Self::Parts } else { Self::Whole }
     }
 
-    /// As [`Form::at`], for a delta that need not fit an entry.
+    /// Like [`Form::at`], for a delta that is sent outside the log.
     #[must_use]
     pub fn beside_log_at(feature_level: u32) -> Self {
         if feature_level >= DELTAS_LEAVE_OUT { Self::SomeParts } else { Self::at(feature_level) }
     }
 }
 
-/// Gives the plain bytes of a chunk, to several threads.
+/// Reads the uncompressed bytes of a chunk. Called from several threads.
 pub type ReadChunk<'a> = dyn Fn(Chunk) -> Result<Vec<u8>> + Sync + 'a;
 
-/// Takes some chunks that a delta made: their names and their plain bytes.
+/// Receives a batch of decoded chunks with their digests.
 pub type KeepChunks<'a> = dyn FnMut(Vec<(Digest, Vec<u8>)>) -> Result<()> + 'a;
 
 /// Returns the chunks that `one` names and `other` does not, each once, in order of `one`.
@@ -153,7 +158,7 @@ fn read_exactly(read: &ReadChunk<'_>, chunk: Chunk) -> Result<Vec<u8>> {
     if bytes.len() == chunk.size as usize { Ok(bytes) } else { Err(bad("a chunk is not as long as its manifest says")) }
 }
 
-/// A delta that was read as far as its header.
+/// A delta with a validated header and checksum.
 #[derive(Debug, Clone, Copy)]
 pub struct Delta<'a> {
     form: Form,
@@ -197,13 +202,13 @@ impl<'a> Delta<'a> {
         Ok(Self { form, base: digest(8), next: digest(40), manifest_bytes, chunk_bytes, manifest, chunks })
     }
 
-    /// Returns the name of the manifest that it builds on.
+    /// Returns the digest of the base manifest.
     #[must_use]
     pub fn base(&self) -> Digest {
         self.base
     }
 
-    /// Returns the name of the manifest that comes of it.
+    /// Returns the digest of the resulting manifest.
     #[must_use]
     pub fn next(&self) -> Digest {
         self.next

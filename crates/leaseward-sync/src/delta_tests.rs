@@ -1,4 +1,4 @@
-//! Round trips over random trees and edits, hostile bytes, and sizes on a generated workload.
+//! Tests deltas: round trips of random edits, malformed input, and sizes on a generated workload.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,11 @@
-//! Open directories, and everything that is done below them.
+//! File system operations relative to an open directory.
 //!
-//! Must stay true: a path below a [`Dir`] is resolved by the kernel with `RESOLVE_BENEATH` and without symbolic links,
-//! so that nobody who swaps a directory for a link can lead us out; no call here follows the last part of a path. What is
-//! removed as a whole is of one mount: what is mounted below stays, and so does all that it stands in.
-//! Left out on purpose: paths above the first directory. Those the operator names, and they may hold links.
+//! Invariants:
+//! - The kernel resolves paths below a [`Dir`] with `RESOLVE_BENEATH` and without symbolic links, so swapping a
+//!   directory for a link cannot redirect an operation. No call follows a link in the last component.
+//! - Recursive removal stays on one mount. A nested mount and its parent directories are left in place.
+//!
+//! The path above the first directory is chosen by the operator and may contain links.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;

@@ -1,7 +1,7 @@
-//! What can go wrong with a config set on this machine, so that a caller can act on it.
+//! Typed errors for config sets and blobs. `Display` gives one line for an operator, including the path if there is
+//! one.
 //!
-//! Must stay true: after any of these errors the live tree is still the old version, whole.
-//! Left out on purpose: how to show them; `Display` is one line for an operator and names the path.
+//! Invariant: with the tree layout, a failed apply leaves the old version live and complete.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use leaseward_state::config::{BadPath, Digest};
 
 use crate::space::Space;
 
-/// The result of everything in this crate.
+/// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 fn room(free: u64, floor: u64) -> String {
@@ -19,15 +19,15 @@ fn room(free: u64, floor: u64) -> String {
     }
 }
 
-/// Why something could not be done with a config set or a blob.
+/// A failed operation on a config set or a blob.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The disk is full, or would fall below the free space that must stay. Nothing half-written was left.
+    /// The disk is full, or the write would use reserved space. No partial data remains.
     #[error("no space left for {}: {}", path.display(), room(*free, *floor))]
     DiskFull {
-        /// What was to be written.
+        /// The path being written.
         path: PathBuf,
-        /// Free bytes at that moment; 0 if the kernel said so.
+        /// Free bytes at the time; 0 if the kernel reported the error.
         free: u64,
         /// Bytes that must stay free.
         floor: u64,
@@ -35,17 +35,17 @@ pub enum Error {
     /// The store or the source does not hold this blob.
     #[error("blob {digest} is missing")]
     BlobMissing {
-        /// Its name.
+        /// The blob's digest.
         digest: Digest,
     },
-    /// Bytes do not match their name. They were not used.
+    /// The bytes do not match their digest and were discarded.
     #[error("{} does not hold the content {digest}: {why}", path.display())]
     BlobCorrupt {
         /// The damaged file, or where the bytes came from.
         path: PathBuf,
-        /// What it should be.
+        /// The expected digest.
         digest: Digest,
-        /// What was found instead.
+        /// The check that failed.
         why: &'static str,
     },
     /// The new version does not fit next to the old one. Nothing was written.
@@ -53,9 +53,9 @@ pub enum Error {
     NotEnoughSpace {
         /// A directory of the file system that is too small.
         path: PathBuf,
-        /// What the new version takes.
+        /// Space that the new version needs.
         need: Space,
-        /// What may be taken, after the reserve.
+        /// Space available, excluding the reserve.
         free: Space,
     },
     /// A path, mode or kind of file that may not be in a config set, or a path that leads out of it.
@@ -66,13 +66,12 @@ pub enum Error {
         /// The rule it breaks.
         why: String,
     },
-    /// Something that the set asks for, or that it needs on this machine, cannot be used as it is: a template, a key, an owner, a
-    /// pattern.
+    /// A template, key or pattern cannot be used.
     #[error("{what}: {why}")]
     Unusable {
-        /// The path in the set, or what was given, and as what.
+        /// The path in the set, or a description of the input.
         what: String,
-        /// What is wrong with it.
+        /// The cause.
         why: String,
     },
     /// The target directory holds files that Leaseward did not put there.
@@ -92,7 +91,7 @@ pub enum Error {
         /// The other set.
         by: String,
     },
-    /// A directory above the target was replaced, mounted over or unmounted, and the set's files stand where it was.
+    /// A parent of the target was replaced, mounted over or unmounted. The set's files are still at the old location.
     #[error(
         "{} no longer leads to the set's files, as a directory above it was replaced, mounted over or unmounted: undo that, or have `leaseward config sync` take the new place",
         path.display()
@@ -101,16 +100,16 @@ pub enum Error {
         /// The target.
         path: PathBuf,
     },
-    /// What a program wrote into the set's directory would stay behind in the old tree. Nothing was switched.
+    /// An ignored path cannot be preserved in the new tree. The switch did not happen.
     #[error(
         "{} is ignored, and the agent's user may not take it along to a new version: give it to that user, move it out of the set, or use layout=files",
         path.display()
     )]
     NotCarried {
-        /// The file, or a directory that cannot be looked into.
+        /// The file, or an unreadable directory.
         path: PathBuf,
     },
-    /// A program wrote this while the set ignored it, and that policy was forgotten. Nothing was switched.
+    /// A file would be lost because the policy that ignored it was lost. The switch did not happen.
     #[error(
         "{} would be lost, as a restore or `config rm` may have forgotten that `ignore` had {patterns}: set that again, or move the file away",
         path.display()
@@ -118,7 +117,7 @@ pub enum Error {
     Unignored {
         /// The first such file.
         path: PathBuf,
-        /// The patterns that are gone.
+        /// The lost `ignore` patterns.
         patterns: String,
     },
     /// Something is mounted inside the set's directory. Nothing was moved, replaced or removed there.
@@ -127,49 +126,49 @@ pub enum Error {
         path.display()
     )]
     OtherFileSystem {
-        /// Where it is mounted, or what lies on it.
+        /// The mount point, or a path below it.
         path: PathBuf,
     },
     /// These bytes are not a manifest.
     #[error("not a manifest: line {line}: {why}")]
     BadManifest {
-        /// The line, from 1; 0 if it concerns the whole.
+        /// The line number, from 1; 0 for the manifest as a whole.
         line: usize,
-        /// What is wrong with it.
+        /// The cause.
         why: String,
     },
-    /// These bytes do not make the version that they should. They were not used.
+    /// A delta or patch is malformed or does not produce the expected content.
     #[error("the delta cannot be used: {why}")]
     BadDelta {
-        /// What is wrong with it.
+        /// The cause.
         why: String,
     },
-    /// The set's check refused the version on this machine. The old one is live.
+    /// The check hook rejected the version on this machine. The old version is still live.
     #[error("its check refused it: {why}")]
     CheckFailed {
-        /// What the check said.
+        /// The failure, with the end of the hook's output.
         why: String,
     },
-    /// The version was live and its reload failed; the old one is live again, if there was one.
+    /// The reload hook failed. The member rolls back to the previous version, if there is one.
     #[error("its reload failed: {why}")]
     ReloadFailed {
-        /// What the reload said.
+        /// The failure, with the end of the hook's output.
         why: String,
-        /// Whether the version is live all the same, as it was before: files were put right, and are to be loaded.
+        /// Whether the version stays live because the reload followed a repair of that same version.
         stays: bool,
     },
-    /// The version has extended attributes, and the file system keeps none.
+    /// The version has extended attributes, but the file system does not support them.
     #[error("{}: its file system keeps no extended attributes, and the version has some", path.display())]
     NoXattrs {
         /// The file that should have had them.
         path: PathBuf,
     },
-    /// Its files are to belong to somebody whom the machine does not know, or not yet.
+    /// The `owner` setting is invalid, or names a user or group that this machine does not know yet.
     #[error("`{owner}` as the owner: {why}")]
     NoOwner {
-        /// Who.
+        /// The owner as written in the policy.
         owner: String,
-        /// What the machine says.
+        /// The cause.
         why: String,
     },
     /// A file changed while it was read or linked. Trying again may succeed.
@@ -178,30 +177,30 @@ pub enum Error {
         /// The file.
         path: PathBuf,
     },
-    /// Something is larger than its bound.
+    /// A limit was exceeded.
     #[error("{what} is {size}, the limit is {limit}")]
     TooLarge {
-        /// What it is, with its unit.
+        /// The measured quantity, with its unit.
         what: &'static str,
-        /// Its size.
+        /// The actual value.
         size: u64,
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
-    /// Another process works on this set.
+    /// Another process has this set open.
     #[error("another process holds {}", path.display())]
     Busy {
         /// The lock file.
         path: PathBuf,
     },
-    /// The operating system refused.
+    /// A system call failed.
     #[error("{doing} {}: {source}", path.display())]
     Io {
-        /// The verb.
+        /// The operation, as a verb that follows "cannot".
         doing: &'static str,
         /// The file.
         path: PathBuf,
-        /// Its answer.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// A test killed the work at this point.
@@ -211,7 +210,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the stable code of this error for answers and manuals.
+    /// Returns the stable error code.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -240,7 +239,7 @@ impl Error {
         }
     }
 
-    /// Returns whether the same call may succeed later without anybody changing the version.
+    /// Returns whether a retry with the same version may succeed.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {

@@ -1,4 +1,4 @@
-//! Runs a test again as a process of its own that may not have many files open: the limit is for all threads of one.
+//! Reruns a test in a child process with a low limit on open files, because the limit applies to a whole process.
 
 use std::process::Command;
 

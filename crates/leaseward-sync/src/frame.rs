@@ -1,7 +1,9 @@
-//! The form of a blob on disk and on the wire: a small header and the bytes, compressed when that helps.
+//! The disk and wire format of a blob: a short header and the payload, compressed if that saves space.
 //!
-//! Must stay true: [`unpack`] returns bytes only if they hash to the name they were asked for, and never allocates
-//! more than the length bound for a hostile frame. Stored form: it grows by a new version number only.
+//! Invariants:
+//! - [`unpack`] returns bytes only if they match the requested digest.
+//! - A malicious frame cannot cause an allocation above the blob size limit.
+//! - A format change requires a new version number.
 
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
@@ -31,7 +33,7 @@ pub const JOINED_BYTES_MORE: usize = 36 + HEADER;
 static PACKERS: Spare<Compressor<'static>> = Spare(Mutex::new(Vec::new()));
 static UNPACKERS: Spare<Decompressor<'static>> = Spare(Mutex::new(Vec::new()));
 
-/// Contexts that are used again: to make one costs more than to compress a small file with it.
+/// A pool of zstd contexts. Creating one costs more than compressing a small file.
 struct Spare<T>(Mutex<Vec<T>>);
 
 impl<T> Spare<T> {
@@ -80,7 +82,7 @@ pub fn pack(plain: &[u8]) -> Result<Vec<u8>> {
     Ok(frame)
 }
 
-/// As [`pack`], without a try to compress: for whoever is waited for, and sends to this machine only.
+/// Like [`pack`], but defers compression. Used to reduce latency when the receiver is on the same machine.
 ///
 /// # Errors
 /// As [`pack`].
@@ -117,7 +119,7 @@ fn seal(frame: &mut [u8], method: u8, plain_bytes: usize) {
     frame[12..HEADER].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Returns whether a frame is as it was made, by its checksum. It may still hold another blob than its name says.
+/// Validates a frame's header and checksum, but not its digest.
 ///
 /// # Errors
 /// [`Error::BlobCorrupt`] for anything that is not a frame.

@@ -1,14 +1,17 @@
-//! Replacing single files where they stand, for directories that are shared with other files and for programs that
-//! cannot follow a switch of directories.
+//! The files layout: replaces individual files in place.
 //!
-//! Must stay true: whole new files are staged and a journal of what will be done is durable before the first file is
-//! replaced; after a death the journal is played to its end (`play.rs`), so the set is the old or the new version once it is
-//! opened again. Where that cannot be done, because the disk refuses a step, neither is live until some version is wholly there:
-//! nothing staged is touched while a journal stands that would look for it, and what it may have put is known as ours (`halves.rs`).
-//! Nothing is replaced or removed that is not ours (`plan.rs`), and nothing that was touched since it was looked
-//! at: the version is staged anew then. What was changed by hand is put aside before a version has its way (`stood.rs`). What
-//! only its owner may read, as secrets are, is copied into no other file. Readers may see old and new files side by side for
-//! the moment that the renames take: that is what [`crate::Applier`] is better at.
+//! This suits directories shared with unmanaged files, and programs that cannot follow a directory exchange. Unlike
+//! with [`crate::Applier`], readers may briefly see a mix of old and new files.
+//!
+//! Invariants:
+//! - All new files and a journal are durable before the first file is replaced. Opening the set after a crash replays
+//!   the journal, which leaves the old or the new version.
+//! - If a step fails, no version is live until one is completely installed. Staged files stay untouched while a journal
+//!   refers to them, and files that the journal may have installed count as managed.
+//! - Unmanaged files are never replaced or removed.
+//! - If a file changed after it was examined, the version is staged again.
+//! - Drifted files are backed up before a version replaces them.
+//! - Owner-only files, such as secrets, are never copied to another file.
 
 mod halves;
 mod journal;
@@ -95,7 +98,7 @@ struct Ready {
     left: BTreeSet<String>,
 }
 
-/// Chunks that are held in memory for the way back, and their bytes together.
+/// Chunks held in memory for a rollback, and their total size.
 #[derive(Debug, Default)]
 struct Back {
     chunks: DigestMap<Vec<u8>>,
@@ -103,7 +106,7 @@ struct Back {
 }
 
 impl InPlace {
-    /// Opens a set and finishes what a death interrupted.
+    /// Opens a set and completes an interrupted switch.
     ///
     /// # Errors
     /// [`Error::Busy`] if another process has it open, [`Error::Io`], [`Error::DiskFull`].
@@ -152,14 +155,13 @@ impl InPlace {
         Ok(this)
     }
 
-    /// Returns it with another reserve: the free bytes that an apply must leave.
+    /// Sets the number of bytes that an apply must leave free.
     #[must_use]
     pub fn with_reserve(self, bytes: u64) -> Self {
         Self { reserve: bytes, ..self }
     }
 
-    /// Says which paths programs write themselves, and whom everything belongs to. Holds from the next apply on; what
-    /// is staged for another owner is forgotten.
+    /// Sets the ignored paths and the owners for later applies. Changing the owners discards the staged version.
     pub fn keep(&mut self, ignore: Patterns, owners: impl Into<Owners>) {
         let owners = owners.into();
         self.ignore = ignore;
@@ -171,7 +173,7 @@ impl InPlace {
         }
     }
 
-    /// Returns the version that is live: none after a switch that was begun and could not be ended.
+    /// Returns the live version, or `None` after an incomplete switch.
     #[must_use]
     pub fn live(&self) -> Option<Live> {
         let whole = self.live.as_ref().filter(|_| self.halves.is_empty());
@@ -227,7 +229,7 @@ impl InPlace {
         whole.flat_map(|path| ends(path).into_iter().map(|end| path[..end].to_owned())).collect()
     }
 
-    /// Forgets what was staged.
+    /// Discards the staged version.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -326,8 +328,8 @@ impl InPlace {
         Ok(needs)
     }
 
-    /// Puts every new file of `manifest` on the disk beside its place, whole and durable, and replaces nothing. What it
-    /// will replace is kept in `cache`, for the way back.
+    /// Writes the new files of `manifest` durably to the staging directory without replacing anything. Saves the
+    /// content to be replaced in `cache` for a rollback.
     ///
     /// # Errors
     /// As [`InPlace::needs`]; [`Error::BlobCorrupt`]; [`Error::DiskFull`]; what `source` returns.
@@ -373,7 +375,7 @@ impl InPlace {
         self.ready.as_ref().map(|ready| ready.version)
     }
 
-    /// Puts what was staged in its places.
+    /// Moves the staged files into place.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`]: before the journal stands the old version is whole; after it no version is live,
@@ -455,7 +457,7 @@ impl InPlace {
         Ok(())
     }
 
-    /// Forgets what is in memory for the way back: the version that is live stays.
+    /// Drops the rollback data held in memory, once the live version is final.
     pub fn finish(&mut self) {
         self.back = Back::default();
     }

@@ -1,4 +1,4 @@
-//! Stories of replacing files where they stand, among files of others.
+//! Tests the files layout in directories shared with unmanaged files.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,6 +1,6 @@
-//! The calls of the kernel and of libc that nobody wraps: all of this crate's `unsafe`.
+//! Kernel and libc calls that have no safe wrapper. This module holds all of the crate's `unsafe` code.
 //!
-//! Must stay true: each function here is safe to call with any arguments.
+//! Invariant: every function is safe to call with any arguments.
 
 #![expect(unsafe_code, reason = "file handles, the allocator and tokio's descriptors have no safe wrapper")]
 

@@ -1,10 +1,18 @@
-//! This machine's copy of each config set: fetch, verify, switch, report. And the content store of the voters.
+//! Config sync for Leaseward: the voters' content store, and each member's copy of its config sets.
 //!
-//! Must stay true: a program that opens a set's directory once sees one version only; a kill or a power cut at any
-//! moment leaves the old or the new version whole; no byte reaches a disk or a peer that does not match its name;
-//! nothing is ever written outside the target directory.
-//! Left out on purpose: who decided which version is wanted, how bytes travel between machines, and reload
-//! hooks.
+//! A publisher turns a directory into a manifest and chunks with [`scan`]. Voters keep them in a [`BlobStore`]. A
+//! [`member::Member`] fetches and verifies the wanted version, installs it as a whole tree ([`Applier`]) or file by
+//! file ([`InPlace`]), runs the set's hooks and reports its status. [`rollout`] plans the order in which members get a
+//! version.
+//!
+//! Invariants:
+//! - With the tree layout, a program that opens a set's directory once sees exactly one version.
+//! - After a crash or power loss, the old or the new version is complete. The files layout gets there by replaying its
+//!   journal.
+//! - Content that does not match its digest is never stored or passed on.
+//! - A version cannot write outside its target directory.
+//!
+//! Other crates decide which version is wanted and carry bytes between machines.
 
 mod apply;
 pub mod delta;
@@ -61,13 +69,13 @@ pub use xattr::{copy_xattrs, write_xattrs};
 
 use leaseward_state::config::Digest;
 
-/// Returns the name of the manifest of an empty tree: what a set's first version builds on.
+/// Returns the digest of the empty manifest, which is the base of a set's first version.
 #[must_use]
 pub fn empty_tree() -> Digest {
     Spelled::default().name()
 }
 
-/// Returns the name of `bytes` in the content store: their blake3 hash.
+/// Returns the blake3 digest that identifies `bytes` in the content store.
 #[must_use]
 pub fn digest_of(bytes: &[u8]) -> Digest {
     Digest(*blake3::hash(bytes).as_bytes())

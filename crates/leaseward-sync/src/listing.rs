@@ -1,7 +1,9 @@
-//! Everything that stands below a directory, looked at by several threads: who publishes waits for this.
+//! Lists a directory tree with several threads, to reduce publish latency.
 //!
-//! Must stay true: the same tree gives the same list and the same error, whichever thread was faster; as a walk, it follows
-//! no link and goes no deeper than a tree may be. Bounded: so many paths, threads, and one open directory for each of them.
+//! Invariants:
+//! - The same tree gives the same list or error, regardless of thread timing.
+//! - Links are not followed.
+//! - Depth, paths and threads are bounded, and each thread has one directory open.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
@@ -12,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::limits::{DEPTH_MAX, ENTRIES_MAX};
 use crate::parallel::THREADS;
 
-/// A path and how it looks. These are sorted, so they are small.
+/// A path and its metadata, boxed to keep sorting cheap.
 type Found = (String, Box<Stat>);
 
 /// What is left to be looked at, and what was found.

@@ -1,4 +1,4 @@
-//! Trees that are looked at by several threads, compared with one that walks.
+//! Compares parallel listing with a sequential walk.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;

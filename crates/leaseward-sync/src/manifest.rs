@@ -1,7 +1,9 @@
-//! The stored text form of a manifest: one line for each path, so that a person can read and compare two versions.
+//! The text format of a manifest: one line per path, so that versions are easy to read and compare.
 //!
-//! Must stay true: equal trees have equal bytes, [`decode`] accepts only what [`encode`] writes, and no input makes
-//! it panic or allocate beyond its own length. Stored form: golden bytes in the tests hold us to it.
+//! Invariants:
+//! - Equal trees encode to equal bytes, and [`decode`] accepts only what [`encode`] writes.
+//! - No input causes a panic, and allocation is bounded by the input's length.
+//! - Golden tests pin the format.
 //!
 //! ```text
 //! leaseward manifest 1
@@ -135,7 +137,7 @@ pub fn decode(bytes: &[u8]) -> Result<Manifest> {
     decode_beside(bytes, Known::default()).map(|(manifest, _)| manifest)
 }
 
-/// The entries of a manifest with the bytes of their lines, from the one on that may come next in another one.
+/// A cursor over an already decoded manifest, used to skip parsing identical lines in another one.
 #[derive(Default)]
 pub(crate) struct Known<'a> {
     entries: &'a [ManifestEntry],
@@ -372,7 +374,7 @@ fn follow(links: &BTreeMap<&str, &str>, path: &str, target: &str) -> Result<(), 
     Ok(())
 }
 
-/// Returns whether this machine would put `manifest` on its disk.
+/// Validates that `manifest` can be installed.
 ///
 /// # Errors
 /// [`Error::IllegalTree`] for an illegal path, mode, depth or chunk list; [`Error::TooLarge`] above the limits.

@@ -1,4 +1,4 @@
-//! The text form of a manifest: golden bytes, hostile bytes.
+//! Tests the manifest format with golden bytes and malformed input.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,12 @@
-//! What is mounted inside the directories of a set.
+//! Detects mounts inside a set's directories.
 //!
-//! Must stay true: a tree in which another file system is mounted is not moved, as the mount would move with it, away from the
-//! programs that use it and to where trees are removed. Looking touches nothing that is mounted.
-//! Left out on purpose: other mount namespaces, where the kernel takes mounts off what is renamed or removed; and a mount that
-//! is made between the look and the move, which is seen by the next look.
+//! Invariants:
+//! - A tree that contains a mount is never moved. The mount would move with it, away from its users and to a path that
+//!   is later deleted.
+//! - Detection does not access the mounted file system.
+//!
+//! Other mount namespaces are not examined; there the kernel detaches mounts from renamed or removed paths. A mount
+//! created between the check and the move is found by the next check.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;

@@ -1,4 +1,4 @@
-//! Whom the files of a set belong to, by name.
+//! Parses a set's `owner` policy and resolves user and group names.
 
 use leaseward_state::limits::IGNORES_MAX;
 use nix::unistd::{Group, User};
@@ -6,16 +6,16 @@ use nix::unistd::{Group, User};
 use crate::error::{Error, Result};
 use crate::patterns::Patterns;
 
-/// Whom a file or directory belongs to.
+/// The owner of a file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Owner {
-    /// The user's number.
+    /// The user ID.
     pub user: u32,
-    /// The group's number.
+    /// The group ID.
     pub group: u32,
 }
 
-/// Whom the files of a set belong to, by their paths. By default nobody is named: they are whoever's the agent is.
+/// The owners of a set's files, by path. By default, files belong to the agent's user.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Owners {
     all: Option<Owner>,
@@ -31,8 +31,9 @@ impl From<Option<Owner>> for Owners {
 }
 
 impl Owners {
-    /// Returns whether a text names owners, whoever they are: `www-data`, `root:adm`, or `root, keys=root:ssl-cert, *.db=app`. The
-    /// first has everything; after it come patterns of paths that belong to somebody else, with all below them.
+    /// Validates the syntax of an `owner` setting without resolving names: `www-data`, `root:adm`, or `root,
+    /// keys=root:ssl-cert, *.db=app`. The first owner is the default. Each pattern overrides it for matching paths and
+    /// everything below them.
     ///
     /// # Errors
     /// [`Error::NoOwner`], [`Error::Unusable`] with the reason.
@@ -57,7 +58,7 @@ impl Owners {
         Ok(owners)
     }
 
-    /// Returns whom a path is to belong to; `None`: whoever has it.
+    /// Returns the required owner of a path, or `None` if the policy sets none.
     #[must_use]
     pub fn of(&self, path: &str) -> Option<Owner> {
         // Whoever has the set's own directory may put anything in the place of what is there.

@@ -1,6 +1,8 @@
-//! Slows down what is undone again each time: a program may write a file of its set whenever it loads it.
+//! Backoff for an action that keeps being undone, such as repairing a file that a program rewrites on every reload.
 //!
-//! Must stay true: what lasts is done at once the next time; what never lasts is tried ever more seldom, and not given up.
+//! Invariants:
+//! - After an action has held, the next one runs immediately.
+//! - An action that never holds is retried at growing intervals, but never abandoned.
 
 use std::time::Duration;
 
@@ -8,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::limits::{LASTS_FROM, UNDONE_AT_ONCE};
 
-/// How long what is done again and again lasts.
+/// The backoff state of a repeated action.
 #[derive(Debug, Default)]
 pub struct Pace {
     /// When it was done last, and whether it was found undone since.
@@ -17,12 +19,12 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Notes that it is done.
+    /// Records that the action was performed.
     pub fn done(&mut self) {
         self.last = Some((Instant::now(), false));
     }
 
-    /// Notes that it is found undone. Returns for how long it is left so, if it is: `longest` at most.
+    /// Records that the action was undone. Returns the remaining delay, if any, up to `longest`.
     pub fn undone(&mut self, longest: Duration) -> Option<Duration> {
         let (last, is_counted) = self.last.as_mut()?;
         let since = last.elapsed();
@@ -34,7 +36,7 @@ impl Pace {
         pause.checked_sub(since).filter(|left| !left.is_zero())
     }
 
-    /// Returns how often in a row it did not last.
+    /// Returns how many consecutive times the action was quickly undone.
     #[must_use]
     pub fn times(&self) -> u32 {
         self.undone

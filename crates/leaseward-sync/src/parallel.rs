@@ -1,6 +1,8 @@
-//! The same work on many things by a few threads, where a publisher waits for it.
+//! A parallel map over a few threads, for work that delays a publish.
 //!
-//! Must stay true: results stand in the order of the things, whichever thread was faster; after a failure nothing more is begun.
+//! Invariants:
+//! - Results are in input order, regardless of thread timing.
+//! - No new item starts after a failure.
 
 use std::convert::Infallible;
 use std::panic::resume_unwind;

@@ -1,10 +1,16 @@
-//! What changed, from a publisher that does not have the version before: rsync's algorithm, between it and one voter.
+//! The rsync algorithm between one voter and a publisher that lacks the previous version.
 //!
-//! The voter says which blobs it lacks and which ones they replace ([`parts`]). For each part it gives checksums of the blocks of
-//! the old blobs ([`Outline::signature`]), and is sent what is in none of these blocks ([`Outline::patch`]).
-//! Must stay true: the checksums are a hint and prove nothing. What a patch makes is named by its own hash, so a block that was taken
-//! for another one makes a blob that no manifest names. No input makes it panic, or allocate more than some times [`BLOB_BYTES_MAX`].
-//! Left out on purpose: likeness between files of different paths. Whoever has both versions makes a delta (`delta.rs`).
+//! The voter lists the blobs that it lacks and those that they replace ([`parts`]). For each part it returns block
+//! checksums of the old blobs ([`Outline::signature`]). The publisher sends the bytes that match no block
+//! ([`Outline::patch`]).
+//!
+//! Invariants:
+//! - Checksums are only hints. Output is stored under its own hash, so a collision produces a blob that no manifest
+//!   references.
+//! - No input causes a panic, or allocates more than a small multiple of [`BLOB_BYTES_MAX`].
+//!
+//! Patches do not exploit similarity between different paths. A node that has both versions uses a
+//! [delta](crate::delta) instead.
 
 use std::io::Read as _;
 
@@ -79,7 +85,7 @@ impl Part {
     }
 }
 
-/// What a patch is about. It asks for a signature, and stands before the patch.
+/// The inputs and output sizes of a patch. Sent as the signature request and as the patch's header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outline {
     /// The blobs that it refers to, as one run of bytes.

@@ -1,4 +1,4 @@
-//! A publisher and a voter in memory: what arrives, what it costs, and hostile bytes.
+//! Tests patches between an in-memory publisher and voter: correctness, size and malformed input.
 
 use super::*;
 use crate::delta::tests::{Blobs, Dice, Files, edited_all_over, noise, tree};

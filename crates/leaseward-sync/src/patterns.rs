@@ -1,7 +1,8 @@
-//! Paths that programs write themselves inside a set's directory.
+//! Glob patterns for paths in a set, such as the ignored paths that programs write themselves.
 //!
-//! Must stay true: `*` and `?` stay within one part of a path, `**` does not; a directory that matches is ignored with
-//! all below it.
+//! Invariants:
+//! - `*` and `?` match within one path component; `**` matches across components.
+//! - A matching directory includes everything below it.
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 use leaseward_state::config::{Manifest, ManifestNode};

@@ -1,10 +1,10 @@
-//! Whether the path of a set still leads to its files.
+//! Checks whether a set's target path still resolves to its files.
 //!
-//! Must stay true: files that are only hidden are never taken for gone; whoever mounted something over them may take it away again.
+//! Invariant: hidden files are never treated as deleted, because a mount over them may be temporary.
 
 use std::path::{Path, PathBuf};
 
-/// Where the path of an open set leads: a directory above it may have been replaced, mounted over or unmounted.
+/// Where an open set's path resolves. A parent directory may have been replaced, mounted over or unmounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Leads {
     /// To what is open.

@@ -1,10 +1,12 @@
-//! A set's own programs: the check before a version is live, the reload after.
+//! Runs a set's hooks: the check before a version is live, and the reload afterwards.
 //!
-//! Must stay true: a program that runs out of time is killed with its process group before anybody hears of it; what it
-//! said last stands in the reason, unless the set is encrypted. A check sees the new version at the set's own path, though nobody else does yet: it
-//! runs in a mount namespace of its own, where that path is the new tree. Where that is not permitted it must name the
-//! new tree as `{tree}`, or it would check the old one. What it writes goes nowhere (`shield.rs`): files that stay are the live ones.
-//! One whose agent died is ended by the next agent (`left.rs`).
+//! Invariants:
+//! - A hook that times out is killed with its process group before the failure is reported.
+//! - The error includes the end of the hook's output, unless the set is encrypted.
+//! - A check runs in a private mount namespace, where the set's path shows the new tree. Without that privilege the
+//!   command must use `{tree}`, or it would check the old version.
+//! - In that namespace an overlay discards the check's writes, because unchanged files share inodes with the live tree.
+//! - If the agent crashes, the next agent kills the orphaned hook.
 
 mod left;
 mod shield;
@@ -193,7 +195,7 @@ fn wait(mut child: Child, within: Duration, is_awaited: &dyn Fn() -> bool, note:
     }
 }
 
-/// The end of what a program says, read by a thread of its own for as long as anybody has the pipe.
+/// The end of a hook's output. A thread collects it until the pipe closes.
 struct Said {
     tail: Arc<Mutex<Vec<u8>>>,
     /// Nothing is sent: it ends with the pipe.

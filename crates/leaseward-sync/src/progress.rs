@@ -1,4 +1,4 @@
-//! How far long work is, for whoever reports it meanwhile. Nothing is decided by it.
+//! Byte counters for progress reports. No decision depends on them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

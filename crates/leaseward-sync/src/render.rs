@@ -1,9 +1,10 @@
-//! From what was published to what one member should have: layers for its labels, files filled in, secrets opened.
+//! Derives a member's tree from a published version: applies overlays, decrypts secrets and renders templates.
 //!
-//! Must stay true: equal inputs give equal trees, so every member can say which tree it has; a secret is plain in the target only, for
-//! its owner alone.
-//! Left out on purpose: where keys come from (`secret.rs` reads them), what a template may say (`template.rs`), and which sets ask for
-//! any of this.
+//! Invariants:
+//! - Equal inputs give equal trees, so every member can identify the tree that it has.
+//! - Decrypted secrets exist only in the installed tree, readable only by their owner.
+//!
+//! Keys are handled by [`crate::secret`] and the template language by [`crate::template`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::template::{Facts, Filling};
 /// The ending of a file that is filled in.
 const TEMPLATE: &str = ".tmpl";
 
-/// What one member should have.
+/// The tree rendered for one member.
 #[derive(Debug, Default)]
 pub(crate) struct Rendered {
     pub(crate) manifest: Manifest,
@@ -29,7 +30,7 @@ pub(crate) struct Rendered {
     pub(crate) made: DigestMap<Arc<Vec<u8>>>,
 }
 
-/// What was published with the layers for one member laid over the rest.
+/// A published manifest with one member's overlays applied.
 #[derive(Debug, Default)]
 pub(crate) struct Laid {
     pub(crate) manifest: Manifest,

@@ -1,4 +1,4 @@
-//! What members make of what was published.
+//! Tests overlays, templates and decryption.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,12 +1,16 @@
-//! Whose turn it is to get a new version: pure.
+//! The pure rollout planner, which decides which members get a version next.
 //!
-//! Must stay true: equal inputs give equal steps; a member whose agent is not connected is waited for by nobody and
-//! counted as unavailable, but nobody follows one of the first (canaries, or the first batch where there are none) that was lost
-//! after its turn; nothing goes on before the members whose turn it was have the version and the time to prove
-//! itself has passed; more failures than permitted stop it, or take everybody back where there is a version to go back to, before anything else. Going back is stopped by nobody
-//! who fails. Of sets that take machines out of their
-//! load balancers only one does so at a time, but for machines that are out already.
-//! Left out on purpose: who asks (the leader's loop), and what a member should have meanwhile (the state).
+//! Invariants:
+//! - Equal inputs give equal steps.
+//! - A disconnected member counts as unavailable and is not waited for. The exception is a canary (or, without
+//!   canaries, a member of the first batch) that disconnects after its release: it blocks the rollout.
+//! - A rollout waits for released members to apply the version and for the bake time to pass.
+//! - Too many failures take precedence over other steps. They halt the rollout, or roll it back if there is a base
+//!   version.
+//! - Failures never stop a rollback.
+//! - Only one set drains machines at a time, except for machines that are already out.
+//!
+//! The leader calls the planner. The state machine determines which version each member should have meanwhile.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,16 +24,16 @@ use leaseward_state::state::{ConfigSet, State};
 
 use crate::limits::REASON_CHARS;
 
-/// What is to be done for a rollout now.
+/// The next action for a rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// This step.
+    /// Take this step.
     Step(RolloutStep),
-    /// Nothing until something changes, or this much longer.
+    /// Wait for a state change, or for this duration if one is given.
     Wait(Option<Duration>),
 }
 
-/// How far a member is with the version that goes round.
+/// A member's progress with the version being rolled out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Far {
     /// Not there yet.
@@ -40,8 +44,8 @@ enum Far {
     Failed,
 }
 
-/// Returns whether every connected member whose turn it was has the version, or failed: then its time to prove itself
-/// runs.
+/// Returns whether every connected, released member has applied or rejected the version. The bake time runs while this
+/// holds.
 #[must_use]
 pub fn is_quiet(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout) -> bool {
     let mut members = Members::of(state, name, set, rollout);
@@ -351,8 +355,8 @@ fn far(sync: Option<&MemberSync>, version: u64) -> Far {
     }
 }
 
-/// Returns the members whose turn it was and who are not there yet, for those who ask why nothing goes on; without any, those who are
-/// out of their load balancers for another set.
+/// Returns the released members that the rollout is waiting for or, if there are none, the machines drained for another
+/// set.
 #[must_use]
 pub fn waits_for(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout) -> BTreeSet<MachineName> {
     let members = Members::of(state, name, set, rollout);

@@ -1,4 +1,4 @@
-//! Rollouts for which machines leave their load balancers: how many are out, also on the way back and between two versions.
+//! Tests how many machines a rollout drains at once, including during rollbacks and overlapping versions.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! The first version of a set goes round like any other, and there is no way back from it.
+//! Tests that a set's first version rolls out like any other but cannot be rolled back.
 
 use leaseward_state::ServerName;
 use leaseward_state::command::Assign;

@@ -1,4 +1,4 @@
-//! A pin takes members out of a rollout, and proves nothing of its version.
+//! Tests that pinned members are excluded from a rollout and do not count as validating its version.
 
 use super::*;
 

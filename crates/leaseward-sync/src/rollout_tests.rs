@@ -1,4 +1,4 @@
-//! Rollouts as a leader sees them: every step it takes is applied, and members do as they are told.
+//! Tests the rollout planner by applying each step to the state, with members that follow it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

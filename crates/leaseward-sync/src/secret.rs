@@ -1,9 +1,13 @@
-//! Sets whose files only their members can read: each file is encrypted by who publishes and opened on the member's disk.
+//! Encrypted sets: the publisher encrypts each file, and only members with the key can decrypt it.
 //!
-//! Must stay true: equal files under one key and path have equal ciphertexts, so that what did not change is not sent
-//! again; no nonce is used for two plain texts, since it is made from the text; a file that was moved, cut, or made with
-//! another key is refused. Keys are never written anywhere, and shown by their fingerprints only.
-//! The names of files, their number and their sizes are not hidden. Stored form: it grows by a new magic number only.
+//! Invariants:
+//! - The same key, path and content give the same ciphertext, so unchanged files are not sent again.
+//! - The nonce is derived from the plaintext, so it is never reused for different content.
+//! - A file that was moved, truncated or encrypted with another key is rejected.
+//! - Keys are written only to their key files, and displayed only as fingerprints.
+//! - A format change requires a new magic number.
+//!
+//! File names, counts and sizes are not hidden.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -75,15 +79,14 @@ impl Key {
         digest.map(|digest| Self(digest.0)).ok_or_else(|| unusable("it holds none"))
     }
 
-    /// Returns what the key is called. Nothing of the key can be learned from it.
+    /// Returns the key's fingerprint, which reveals nothing about the key.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         let hash = blake3::derive_key("leaseward 1 fingerprint of a set's key", &self.0);
         hash[..8].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Returns a file as it is published. Its memory becomes that of what is returned, if it has room for
-    /// [`MORE_BYTES`] more.
+    /// Encrypts a file. Reuses the buffer if it has [`MORE_BYTES`] of spare capacity.
     ///
     /// # Errors
     /// [`Error::TooLarge`] for more than the cipher takes, which no file of a set has.
@@ -102,7 +105,7 @@ impl Key {
         Ok(bytes)
     }
 
-    /// Returns the plain file, in the memory of the encrypted one.
+    /// Decrypts a file, reusing the buffer.
     ///
     /// # Errors
     /// [`Error::Unusable`] for what this key did not seal at this path.

@@ -1,8 +1,9 @@
-//! What a publisher has read before, so that it reads only what changed since.
+//! The publisher's stat cache, which avoids rereading unchanged files.
 //!
-//! Must stay true: a file is not read again only if its inode looks as it did then, and had been left alone for longer than
-//! any tick of a file system's clock: an edit moves ctime, and nobody can put that back. Whoever loses this file, or whose
-//! file is damaged, reads everything.
+//! Invariants:
+//! - A file is skipped only if its inode metadata matches and was older than any file system clock tick when recorded.
+//!   An edit advances ctime, which cannot be set back.
+//! - If the cache is missing or corrupt, every file is read.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use crate::apply::{Record, Stamp};
 use crate::error::{Result, at};
 use crate::limits::SEEN_FILES_MAX;
 
-/// What was read of one directory.
+/// The cached scan of one directory.
 #[derive(Debug, Default)]
 pub(crate) struct Seen(Option<Record>);
 

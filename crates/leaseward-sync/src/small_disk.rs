@@ -1,4 +1,4 @@
-//! A file system that is full, really, for tests: a small tmpfs. Needs root; without it a story is left out and says so.
+//! A small tmpfs for tests that need a full disk. Without root, those tests are skipped with a message.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
-//! How much room a file system has, and whether something fits.
+//! Free space checks.
 //!
-//! Must stay true: a file system that does not count inodes (btrfs) never fails for lack of them here.
+//! Invariant: a file system that does not count inodes, such as btrfs, never fails the inode check.
 
 use std::fmt;
 use std::os::fd::AsFd;
@@ -10,7 +10,7 @@ use crate::dir::Dir;
 use crate::error::{self, Error, Result};
 use crate::limits::{RESERVE_ONE_IN, SYNC_ALL_BYTES_MAX};
 
-/// Room on a file system.
+/// An amount of file system space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Space {
     /// Bytes, whole blocks.

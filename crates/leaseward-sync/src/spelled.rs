@@ -1,6 +1,8 @@
-//! A manifest together with its stored form and its name: whoever has one of them need not make the others.
+//! A manifest together with its encoding and digest, so that neither has to be recomputed.
 //!
-//! Must stay true: the three are of one another; what is read beside another manifest is what it would be if read alone.
+//! Invariants:
+//! - The manifest, encoding and digest always match.
+//! - Decoding with the help of another manifest gives the same result as decoding alone.
 
 use std::ops::Deref;
 
@@ -10,7 +12,7 @@ use crate::error::Result;
 use crate::manifest::Known;
 use crate::{digest_of, manifest};
 
-/// A manifest that is kept in its stored form, too. Reads as the manifest.
+/// A manifest with its encoded bytes and their digest. Dereferences to the manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Spelled {
     tree: Manifest,
@@ -21,14 +23,14 @@ pub struct Spelled {
 }
 
 impl Spelled {
-    /// Spells a manifest.
+    /// Encodes and hashes a manifest.
     #[must_use]
     pub fn new(tree: Manifest) -> Self {
         let (text, ends) = manifest::encode_lines(&tree);
         Self { tree, name: digest_of(&text), text, ends }
     }
 
-    /// Reads a stored form.
+    /// Decodes and hashes an encoded manifest.
     ///
     /// # Errors
     /// As [`manifest::decode`].
@@ -37,7 +39,8 @@ impl Spelled {
         Self::read_named(text, name, None)
     }
 
-    /// As [`Spelled::read`], for bytes that were found to bear this name, and quicker where most is as in `other`.
+    /// Like [`Spelled::read`], for bytes already verified against the digest `name`. Lines shared with `other` are not
+    /// parsed again.
     ///
     /// # Errors
     /// As [`manifest::decode`].
@@ -48,13 +51,13 @@ impl Spelled {
         Ok(Self { tree, name, text, ends })
     }
 
-    /// Returns the stored form: the blob that a version names.
+    /// Returns the encoded bytes: the blob that a version refers to.
     #[must_use]
     pub fn text(&self) -> &[u8] {
         &self.text
     }
 
-    /// Returns the name of the stored form.
+    /// Returns the digest of the encoded bytes.
     #[must_use]
     pub fn name(&self) -> Digest {
         self.name

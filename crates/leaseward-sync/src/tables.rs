@@ -1,18 +1,18 @@
-//! Tables by digest. Whoever plans, makes or reads a version looks up thousands of them.
+//! Fast hash tables keyed by digest. Processing a version takes thousands of lookups.
 //!
-//! Must stay true: nothing that is planned, stored or sent depends on the order in which a table is walked.
+//! Invariant: nothing that is planned, stored or sent depends on iteration order.
 
 use std::collections::{HashMap, HashSet};
 
 use foldhash::fast::RandomState;
 use leaseward_state::config::Digest;
 
-/// What belongs to each of some digests. A digest is a hash already, so a quick mixing is enough; it is seeded, as manifests
-/// come from strangers.
+/// A map keyed by digest. Digests are already hashes, so a fast hasher suffices. It is seeded because manifests are
+/// untrusted.
 pub type DigestMap<T> = HashMap<Digest, T, RandomState>;
 
-/// Some digests.
+/// A set of digests.
 pub type DigestSet = HashSet<Digest, RandomState>;
 
-/// Some inodes.
+/// A set of inode numbers.
 pub(crate) type InodeSet = HashSet<u64, RandomState>;

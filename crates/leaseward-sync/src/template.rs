@@ -1,8 +1,10 @@
-//! Filling in a template with what a member is.
+//! Renders templates with a member's name and labels.
 //!
-//! Must stay true: a name that a template does not know is a failure and never an empty word; a refusal quotes nothing of a secret.
-//! Left out on purpose: which files are templates (`render.rs`). The engine bounds a template's steps alone: its memory, depth and time
-//! are bounded by a process of its own (`template/filler.rs`).
+//! Invariants:
+//! - An undefined variable is an error, never an empty string.
+//! - Errors never quote a secret.
+//!
+//! The engine limits only the number of steps. A separate process ([`Filler`]) limits memory, stack and CPU time.
 
 mod filler;
 
@@ -16,7 +18,7 @@ pub use filler::{Filler, WORD, main};
 
 use crate::limits::{OUTPUT_BYTES_MAX, TEMPLATE_STEPS_MAX};
 
-/// What a member is, as far as its config depends on it.
+/// The properties of a member that overlays and templates can use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Facts {
     /// The machine's name.

@@ -1,9 +1,13 @@
-//! Reading a directory as a config set: the publisher's side.
+//! Scans a directory into a manifest and chunks for publishing.
 //!
-//! Must stay true: nothing outside the directory is read, whatever links stand in it; what cannot be rebuilt on every
-//! member (devices, sockets, setuid bits, links that lead out) is refused with its path; a file that changes between
-//! [`scan`] and [`Scanned::read`] is an error or as it was, and never a wrong chunk. Memory: one chunk for each thread, the list of
-//! paths, and of what a publisher reads a few megabytes.
+//! Invariants:
+//! - Nothing outside the directory is read, whatever links it contains.
+//! - Entries that members cannot reproduce (devices, sockets, setuid bits, links out of the tree) are rejected with
+//!   their path.
+//! - If a file changes between [`scan`] and [`Scanned::read`], the result is the original chunk or an error, never a
+//!   wrong chunk.
+//!
+//! Memory use is one chunk per thread, the path list and a few megabytes of cached content.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsStr;
@@ -45,7 +49,7 @@ pub struct Scanned {
     owners: usize,
 }
 
-/// Chunks that were read, as far as there is room: so many bytes are left.
+/// Chunks cached during a scan, with the remaining capacity in bytes.
 #[derive(Debug, Default)]
 struct Kept(Mutex<(usize, DigestMap<Vec<u8>>)>);
 

@@ -1,4 +1,4 @@
-//! What a publisher may and may not publish.
+//! Tests which directory contents a scan accepts and rejects.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};

@@ -1,7 +1,10 @@
-//! Having a file system written to its disk while more comes, so that there is less to wait for in the end.
+//! Starts writeback while a tree is still being written, to shorten the final sync.
 //!
-//! Must stay true: this makes nothing durable, and hides no error from who waits in the end: the kernel tells some of them once.
-//! On a thread of its own: the kernel holds up whoever asks for it while the disk is busy.
+//! It runs on its own thread, because the kernel blocks the caller while the disk is busy.
+//!
+//! Invariants:
+//! - Writeback does not establish durability.
+//! - Its errors are passed on to the final sync, because the kernel reports some errors only once.
 
 use std::thread::JoinHandle;
 

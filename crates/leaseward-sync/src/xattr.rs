@@ -1,9 +1,11 @@
-//! Extended attributes of files, where a set keeps them: those that any program may set (`user.*`).
+//! Reads and writes the `user.*` extended attributes of files, for sets that preserve them.
 //!
-//! Must stay true: they are set on a fresh inode only, before it has its name, and never on one that another version
-//! shares; a file system that does not keep them is an error and no silence.
-//! Left out on purpose: attributes of the system (`security.*`, `trusted.*`, lists of access rights), which belong to the
-//! machine; those of directories and links.
+//! Invariants:
+//! - Attributes are set only on a new inode before it is live, never on one shared with another version.
+//! - Writing them to a file system without support is an error.
+//!
+//! System attributes (`security.*`, `trusted.*`, ACLs) belong to the machine and are not synced. Nor are attributes of
+//! directories and links.
 
 use std::fs::File;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Stories of extended attributes on real directories. What a file system without them says cannot be had here: see
+//! Tests extended attributes on real directories. For file systems without support, see
 //! `write_refuses_where_none_are_kept`.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! A real process that applies versions without pause is killed with SIGKILL, again and again.
+//! Repeatedly sends SIGKILL to a process that applies versions continuously.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;

@@ -1,10 +1,10 @@
-//! A machine that applies versions without pause loses its power, again and again: what it said to be live is, whole, or what
-//! came after it is.
+//! Simulates repeated power loss during applies. The version last reported live, or a later one, must survive intact.
 //!
-//! The set is on a file system of its own, in a file. At some instant the process is stopped, and that file is copied: what the
-//! kernel still held in memory is lost. `LEASEWARD_POWER_CUTS=200` for a slow run.
-//! Must stay true: nothing writes while the file is copied. Whoever is stopped in the middle of a sync ends it first, and the
-//! kernel begins to write by itself later than any round lasts.
+//! The set is on its own file system in an image file. The test stops the process and copies the image, which loses
+//! whatever the kernel had not written. Set `LEASEWARD_POWER_CUTS=200` for a long run.
+//!
+//! Invariant: nothing writes to the image during the copy. A process stopped in a sync completes the sync first, and
+//! each round ends before the kernel starts periodic writeback.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 

@@ -1,9 +1,10 @@
-//! The next tree, begun before anybody wants one: a copy of the live tree made of links, so that an apply costs what changes
-//! and not what stays.
+//! Prelinks the next tree as a hard-linked copy of the live one, so that an apply only pays for changed files.
 //!
-//! Must stay true: it stands where the next tree is built, so a death leaves nothing that is not cleaned up anyway. A file of
-//! it is kept only if it is the very inode that the plan would link there; everything else is made as without it. It is
-//! durable when it is complete, so what an apply leaves alone need not be synced again.
+//! Invariants:
+//! - The copy is at the staging path, so normal recovery removes it after a crash.
+//! - A prelinked file is kept only if it is the inode that the plan would link there. Everything else is built as
+//!   usual.
+//! - A complete copy is durable, so an apply need not sync the entries that it leaves unchanged.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use crate::dir::{CHANGEABLE, Dir, Parents};
 use crate::error::Error;
 use crate::error::Result;
 
-/// A tree of links next to the live one.
+/// A hard-linked copy of the live tree at the staging path.
 #[derive(Debug)]
 pub(crate) struct Ahead {
     /// The live tree that it is a copy of.
@@ -33,7 +34,7 @@ pub(crate) struct Ahead {
     stamps: Vec<Stamp>,
 }
 
-/// What of a tree that was begun stays.
+/// The entries of a prelinked tree that the new version keeps.
 #[derive(Debug, Default)]
 pub(crate) struct Kept {
     /// For each entry of the new manifest: whether it stands there already.

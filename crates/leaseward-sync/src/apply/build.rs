@@ -1,7 +1,10 @@
-//! Building a tree next to the live one: links for what is proven equal, fresh inodes for everything else.
+//! Builds a tree next to the live one: hard links for verified unchanged files, new inodes for the rest.
 //!
-//! Must stay true: the live tree is only read; every byte written was hashed; a file's mode and attributes are set on a
-//! fresh inode and never on a shared one; nothing is created outside the new root, whoever swaps directories meanwhile.
+//! Invariants:
+//! - The live tree is only read.
+//! - Every byte written has been hashed.
+//! - Modes and attributes are set only on new inodes, never on shared ones.
+//! - Nothing is created outside the new root, even if another process swaps directories during the build.
 
 use std::io::Write as _;
 use std::ops::Deref;
@@ -30,12 +33,12 @@ use crate::{Spelled, xattr};
 /// Where chunks come from that no file on this disk has.
 pub(crate) type Source<'a> = dyn FnMut(Digest) -> Result<Given> + 'a;
 
-/// The plain bytes of a chunk.
+/// The uncompressed bytes of a chunk.
 #[derive(Debug)]
 pub(crate) enum Given {
-    /// They were verified.
+    /// Verified against the digest.
     Proven(Arc<Vec<u8>>),
-    /// Somebody says so.
+    /// Not known to be verified.
     Claimed(Vec<u8>),
 }
 
@@ -50,10 +53,10 @@ impl Deref for Given {
     }
 }
 
-/// What one build did.
+/// Statistics of one apply.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// Files that were reused as they stand.
+    /// Files reused unchanged.
     pub linked: u64,
     /// Files that were written.
     pub written: u64,

@@ -1,13 +1,17 @@
-//! Taking along what programs write themselves when a new tree takes the place of the old one.
+//! Preserves ignored files, which programs write themselves, when a new tree replaces the old one.
 //!
-//! Must stay true: ignored paths are taken along, but for those that the new version names and no program has changed; they keep their inodes, so a
-//! program that has one open goes on writing to the same file. What a program did to its paths in the old tree after they
-//! were taken along (put another file there, removed one, made one) is done in the new tree as well, unless the program
-//! has been at the same path there since: its later word stands, and is not even replaced for a moment that it could miss.
-//! What the file system will not link (protected files of other users, a file with too many names) is moved once the switch is
-//! durable. Where modes forbid that, too, the version is refused beforehand; what fails all the same is said and stays in the old tree.
-//! Left out on purpose: a death between the exchange and the end of this; a program's first write, in the moment of the exchange, where the new
-//! version brings another file. Then the old tree, which is kept, has it.
+//! Invariants:
+//! - Every ignored path is preserved, unless the new version contains it and no program has changed it.
+//! - Files keep their inodes, so open descriptors still write to the live file.
+//! - If a program replaces, removes or creates a path in the old tree after it was linked, the change is repeated in
+//!   the new tree. A later change to the same path in the new tree wins.
+//! - A file that cannot be linked (another user's protected file, or too many links) is moved once the switch is
+//!   durable. If permissions also forbid that, the version is rejected before the switch. Any remaining failure is
+//!   logged, and the file stays in the old tree.
+//!
+//! Two cases are not covered: a crash between the exchange and the last pass, and a program's first write, at the
+//! moment of the exchange, to a path that the new version changes. The retained previous tree has the data in both
+//! cases.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -27,7 +31,7 @@ use crate::error::{Error, Result};
 use crate::limits::{CARRY_PASSES_MAX, CARRY_SWAPS_MAX};
 use crate::patterns::Patterns;
 
-/// What the new tree got when a path was taken along: of a file, the one that the old tree had.
+/// The inode that the new tree got for a preserved path. For a file, this is the old tree's inode.
 #[derive(Debug, Clone, Copy)]
 struct Taken {
     to: Inode,
@@ -45,7 +49,7 @@ pub(super) struct Trees<'a> {
 /// A path with its last part: names that are not UTF-8 may look alike as paths.
 type Key = (String, OsString);
 
-/// Which paths were taken along, and which ones the file system would not link.
+/// The ignored paths that were preserved, and those that the file system refused to link.
 #[derive(Debug, Default)]
 pub(super) struct Carried {
     taken: BTreeMap<Key, Taken>,
@@ -54,7 +58,7 @@ pub(super) struct Carried {
     relinked: Vec<(Stamp, Stamp)>,
 }
 
-/// What could not be taken along, with whose it and its directory were, and their modes.
+/// A path that could not be preserved, with the owners and modes of the path and its directory.
 #[derive(Debug)]
 pub(super) struct Stuck {
     path: PathBuf,

@@ -1,8 +1,11 @@
-//! The next tree as the program finds it that checks it: with what programs write themselves, as it is once the tree is live.
+//! Adds ignored files to the staged tree, so that the check hook sees the tree as it will be when live.
 //!
-//! Must stay true: the check gets copies, so that nothing that it writes reaches a program that runs. When it is over, the tree is what
-//! was published again, durably: what programs write is taken along at the switch, as it is then, and they go on writing until that.
-//! Left out on purpose: sockets, and what is large; a check reads certificates, and no caches.
+//! Invariants:
+//! - The check gets copies, so its writes cannot reach a running program.
+//! - Afterwards the tree is durably restored to the published content. Programs keep writing until the switch, which
+//!   preserves their files as they are then.
+//!
+//! Sockets and large content are not copied: a check reads certificates, not caches.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::{OsStr, OsString};

@@ -1,4 +1,4 @@
-//! What a set's directory comes to after a death, for simulations: the decision itself, without a disk.
+//! Exposes the crash recovery decision to simulations, without a disk.
 
 use leaseward_state::config::Digest;
 
@@ -14,7 +14,7 @@ pub struct Tree {
     pub root: u64,
 }
 
-/// What the state file says.
+/// The content of the state file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Noted {
     /// The next tree stands somewhere; only where the live one belongs it is whole for certain.
@@ -27,7 +27,7 @@ pub struct Noted {
     pub next: Option<Tree>,
 }
 
-/// What is to be made of it.
+/// The result of recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verdict {
     /// The live tree.

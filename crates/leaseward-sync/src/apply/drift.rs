@@ -1,10 +1,13 @@
-//! Comparing a directory with what should be in it.
+//! Detects drift by comparing a directory with its manifest.
 //!
-//! Must stay true: a file whose inode looks exactly as it did when its content was proven is the same; every other one
-//! is read and hashed. Without stamps every file is. Ignored paths are no difference. Whatever somebody puts there is a
-//! difference, and keeps nobody from seeing the others.
-//! Extended attributes are read at each look where the version has them: a stamp does not vouch for them.
-//! Left out on purpose: owners where the set names none, as a manifest does not hold them.
+//! Invariants:
+//! - A file whose inode metadata matches its stamp is unchanged. Every other file is hashed; without stamps, all files
+//!   are.
+//! - Ignored paths are never drift.
+//! - An unexpected entry of any kind is drift, and does not hide other drift.
+//! - If the version has extended attributes, every scan reads them, because stamps do not cover them.
+//!
+//! Owners are compared only if the policy sets them, because manifests do not record owners.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -29,9 +32,9 @@ pub struct Drift {
     pub path: String,
     /// What is different.
     pub kind: DriftKind,
-    /// The user whose file it is now; `None` if it is gone.
+    /// The current owner's user ID; `None` if the path is missing.
     pub owner: Option<u32>,
-    /// When it was changed last, in milliseconds of wall-clock time; `None` if it is gone.
+    /// The time of the last change, in Unix milliseconds; `None` if the path is missing.
     pub at: Option<u64>,
 }
 
@@ -49,22 +52,22 @@ impl Drift {
 /// How a path differs from its version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DriftKind {
-    /// It is gone.
+    /// The path does not exist.
     Missing,
-    /// It is not of the version.
+    /// The path is not in the version.
     Extra,
-    /// Its content, link target or kind is another.
+    /// The content, link target or file type differs.
     Content,
-    /// Its permission bits are others.
+    /// The permission bits differ.
     Mode,
-    /// It belongs to another user or group than the set says.
+    /// The user or group differs from the policy.
     Owner,
-    /// Its extended attributes are others.
+    /// The extended attributes differ.
     Xattr,
 }
 
 impl DriftKind {
-    /// Returns it as people read it.
+    /// Returns the word used in drift reports.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {

@@ -1,6 +1,6 @@
-//! A set that was kept as single files, or is from now on: what is live stays known.
+//! Converts a set between the tree and files layouts without losing track of the live version.
 //!
-//! Must stay true: a directory in which others have files, too, is never taken for a tree of ours.
+//! Invariant: a directory that also holds unmanaged files is never adopted as a managed tree.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! One process for each set.
+//! The file lock that limits each set to one process.
 //!
-//! Must stay true: the lock ends with the process, and with the applier at once. The second needs an explicit unlock:
-//! a child that this process is just starting holds copies of its files until it runs its own program.
+//! Invariant: the lock is released when the process exits, and immediately when the applier is dropped. The latter
+//! needs an explicit unlock, because a forked child holds copies of the descriptors until it calls `exec`.
 
 use std::fs::File;
 use std::path::Path;

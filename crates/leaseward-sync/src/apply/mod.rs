@@ -1,12 +1,17 @@
-//! Putting a version on this machine's disk in one step.
+//! The tree layout: installs a version by exchanging two directories atomically.
 //!
-//! Must stay true: the live path holds the old or the new version, whole, at every moment and after every death; a
-//! version is durable before it is live; whatever cannot be proven to be ours is left alone.
-//! The order: plan, check space, build next to the live tree with its record, sync, look at it meanwhile or again, `Staged`, exchange,
-//! put the older kept tree aside, keep the old tree, sync the parent. Then the version is live. What is left can wait:
-//! `Idle`, removing the tree put aside, stamps, and beginning the next tree.
-//! What programs write themselves (ignored paths) is carried from the old tree to the new one.
-//! Left out on purpose: switching single files in place (`inplace.rs`), hooks, and which version is wanted.
+//! Invariants:
+//! - The live path holds the complete old or new version at all times, including after a crash.
+//! - A version is durable before it is live.
+//! - Anything that is not provably managed by Leaseward is left alone.
+//!
+//! An apply plans, checks free space, builds the tree and its record next to the live tree, and syncs them. It verifies
+//! the tree during the sync or after it. With the state `Staged`, it exchanges the trees, moves the older retained tree
+//! aside, retains the replaced tree and syncs the parent. The version is then live. Ignored paths are preserved across
+//! the exchange.
+//!
+//! The rest is deferred: writing `Idle`, removing the older tree, recording stamps and prelinking the next tree. The
+//! caller chooses the version and runs hooks. [`crate::InPlace`] implements the files layout.
 
 mod ahead;
 mod build;
@@ -60,30 +65,30 @@ use crate::space::Space;
 use crate::writeback::Writeback;
 use crate::{BlobStore, Scanned, Spelled, digest_of};
 
-/// Where one set lives on this machine.
+/// The directories of one set on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetDirs {
     /// The live tree: a real directory, which programs read. Its parent must exist, and is where trees are built.
     pub target: PathBuf,
-    /// Where Leaseward keeps what it knows about the tree. Must not lie inside the target.
+    /// Leaseward's records for the set. Must not be inside the target.
     pub state_dir: PathBuf,
 }
 
-/// The version that is live.
+/// Identifies an installed version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Live {
-    /// Its number.
+    /// The version number.
     pub version: u64,
-    /// The name of its encoded manifest.
+    /// The digest of the encoded manifest.
     pub manifest: Digest,
 }
 
-/// What a version takes on this machine.
+/// The chunks and disk space needed to install a version.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Needs {
-    /// Chunks that stand in no tree on this disk, by ascending digest.
+    /// Chunks that are in no local tree, sorted by digest.
     pub fetch: Vec<Chunk>,
-    /// What the new tree takes on the disk, next to the old one.
+    /// Space for the new tree, in addition to the old one.
     pub space: Space,
 }
 
@@ -120,7 +125,7 @@ pub struct Applier {
     _lock: Lock,
 }
 
-/// A tree that stands next to the live one, whole and durable.
+/// A complete, durable tree next to the live one.
 #[derive(Debug)]
 struct Ready {
     wanted: Live,
@@ -158,7 +163,7 @@ fn above(target: &Path) -> &Path {
 }
 
 impl Applier {
-    /// Opens a set, finishes or cleans up what a death interrupted, and finds out which version is live.
+    /// Opens a set, recovers from an interrupted apply and determines the live version.
     ///
     /// # Errors
     /// [`Error::Busy`] if another process has it open, [`Error::TargetNotOurs`] if the target is not a directory,
@@ -206,14 +211,13 @@ impl Applier {
         Ok(applier)
     }
 
-    /// Returns the applier with another reserve: the free bytes that an apply must leave.
+    /// Sets the number of bytes that an apply must leave free.
     #[must_use]
     pub fn with_reserve(self, bytes: u64) -> Self {
         Self { reserve: bytes, ..self }
     }
 
-    /// Says which paths programs write themselves, and whom everything belongs to. Holds from
-    /// the next apply on; what is staged for another owner is forgotten.
+    /// Sets the ignored paths and the owners for later applies. Changing the owners discards the staged version.
     pub fn keep(&mut self, ignore: Patterns, owners: impl Into<Owners>) {
         let owners = owners.into();
         self.ignore = ignore;
@@ -238,7 +242,7 @@ impl Applier {
         self.slots.state().live.map(|tree| Live { version: tree.version, manifest: tree.manifest })
     }
 
-    /// Returns the version that was live before and is kept for a quick way back, if there is one.
+    /// Returns the previous version, if its tree is retained for a fast rollback.
     #[must_use]
     pub fn previous(&self) -> Option<Live> {
         self.slots.state().previous.map(|tree| Live { version: tree.version, manifest: tree.manifest })
@@ -292,8 +296,8 @@ impl Applier {
         self.rebuild(version, manifest, source)
     }
 
-    /// As [`Applier::apply`], even if that version is live: what somebody changed by hand is put right. What stood there
-    /// is kept as the previous tree.
+    /// Like [`Applier::apply`], but also rebuilds a version that is already live, which repairs drift. The replaced
+    /// tree is retained as the previous tree.
     ///
     /// # Errors
     /// As [`Applier::apply`].
@@ -316,8 +320,8 @@ impl Applier {
         Ok(done)
     }
 
-    /// Puts `manifest` on the disk next to the live tree, whole and durable, and switches nothing. Does nothing if it
-    /// stands there already. What is staged is forgotten when the set is opened again, or another version is staged.
+    /// Writes `manifest` durably next to the live tree without switching. Does nothing if it is already staged.
+    /// Reopening the set or staging another version discards it.
     ///
     /// # Errors
     /// As [`Applier::apply`].
@@ -346,13 +350,13 @@ impl Applier {
         self.cleaned_up(outcome)
     }
 
-    /// Returns the version that stands next to the live one, and where.
+    /// Returns the staged version and its path.
     #[must_use]
     pub fn staged(&self) -> Option<(Live, PathBuf)> {
         self.ready.as_ref().map(|ready| (ready.wanted, self.parent.path().join(&self.names.next)))
     }
 
-    /// Makes what was staged live, in one step, and durably. [`Applier::finish`] does what can wait.
+    /// Makes the staged version live, atomically and durably. Call [`Applier::finish`] for the deferred cleanup.
     ///
     /// # Errors
     /// As [`Applier::apply`]; [`Error::Changed`] if nothing is staged, or if somebody changed a file that stays. Then another
@@ -363,7 +367,7 @@ impl Applier {
         self.cleaned_up(outcome)
     }
 
-    /// Forgets what was staged.
+    /// Discards the staged version.
     ///
     /// # Errors
     /// [`Error::Io`].

@@ -1,8 +1,11 @@
-//! What must be written, linked and fetched to turn the trees on this disk into another version.
+//! Plans which files to write, link and fetch to build a version from the local trees.
 //!
-//! Must stay true: [`plan`] is pure and plans alike for equal inputs; a file is linked only if its content, mode and
-//! attributes are proven equal, and at most once, so that no two paths of a tree share an inode.
-//! Left out on purpose: reflinks. They would keep the previous version from in-place edits; on ext4 there are none.
+//! Invariants:
+//! - [`plan`] is pure and deterministic.
+//! - A file is linked only if its content, mode and attributes are verified to match.
+//! - A file is linked at most once, so no two paths of a tree share an inode.
+//!
+//! Reflinks would protect the previous version from in-place edits. They are not used because ext4 lacks them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -37,7 +40,7 @@ pub(crate) enum Action {
     Write,
 }
 
-/// A tree on the disk that may lend files.
+/// A local tree whose files can be reused.
 #[derive(Debug)]
 pub(crate) struct Lender {
     pub(crate) root: Dir,
@@ -259,15 +262,15 @@ fn count(manifest: &Manifest, plan: &mut Plan) {
     }
 }
 
-/// The proven files of all lenders that hold something of what is wanted.
+/// An index of the verified local files that hold wanted content.
 struct Shelf<'a> {
     lenders: &'a [Lender],
     /// With their inodes: the previous tree shares most of them with the live one.
     contents: HashMap<Look<'a>, Vec<(Origin, u64)>>,
 }
 
-/// What two files must have in common to be one inode: content, mode, owner and attributes. Where attributes are left alone,
-/// nobody knows which ones a file has, so it is not lent to a version that keeps them.
+/// What two files must have in common to share an inode: content, mode, owner and attributes. A file with unmanaged
+/// attributes is not reused for a version that manages them, because its attributes are unknown.
 type Look<'a> = (Digest, u32, Option<Owner>, Option<&'a Xattrs>);
 
 impl<'a> Shelf<'a> {

@@ -1,4 +1,4 @@
-//! Plans for trees that need no disk: who lends what, and to whom.
+//! Tests which existing files the planner reuses, without building trees.
 
 use std::fmt::Write as _;
 

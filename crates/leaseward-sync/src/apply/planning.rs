@@ -1,7 +1,8 @@
-//! What an applier needs to know before it writes: which trees may lend files, what a version takes, and whether it fits.
+//! Prepares an apply: finds reusable trees, works out what the version needs and checks free space.
 //!
-//! Must stay true: nothing is written here; a target that is somebody else's, or has something mounted in it, is refused before
-//! anything else.
+//! Invariants:
+//! - No part of the new version is written here. The previous tree may be deleted to free space.
+//! - An unmanaged target, or one that contains a mount, is rejected first.
 
 use std::ffi::OsStr;
 
@@ -20,7 +21,7 @@ use crate::patterns::Patterns;
 use crate::tables::DigestSet;
 use crate::{mounts, space};
 
-/// A plan for a manifest.
+/// A plan that is cached until its manifest is staged.
 #[derive(Debug)]
 pub(super) struct Planned {
     manifest: Digest,

@@ -1,9 +1,10 @@
-//! What Leaseward put on the disk: a manifest, and for each file how its inode looked when it was complete.
+//! The record of an installed tree: its manifest, and a stamp of each file's inode metadata.
 //!
-//! Must stay true: an inode that looks as its stamp says has the content that the manifest says. An edit in place
-//! moves ctime, and nobody can put that back; so another ctime means "hash it", not "it changed".
-//! A stamp is kept only after the file system's clock has passed it, so that a later edit cannot look the same. Until then
-//! a record has none, and whoever wants to know reads the file.
+//! Invariants:
+//! - An inode that matches its stamp has the content in the manifest. An in-place edit advances ctime, which cannot be
+//!   set back. A different ctime means that the file must be hashed, not that it changed.
+//! - A stamp is kept only after the file system's clock has passed it, so a later edit cannot produce the same stamp.
+//!   Until then the file must be read.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -26,7 +27,7 @@ use crate::owner::Owners;
 const MAGIC: [u8; 8] = *b"LWREC\0\0\x01";
 const STAMP: usize = 6 * 8;
 
-/// How an inode looked. All zero for what is not a regular file.
+/// Inode metadata used to detect changes. All zero except for regular files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Stamp {
     pub(crate) inode: u64,
@@ -162,7 +163,7 @@ fn decode_stamp(bytes: &[u8]) -> Stamp {
     Stamp { inode: word(0), size: word(1), mtime: time(2), ctime: time(4) }
 }
 
-/// How a tree should look just before it becomes live, however long ago it was built.
+/// The metadata that a staged tree must still have just before it becomes live.
 #[derive(Debug, Default)]
 pub(crate) struct Expected {
     /// How each file looked when its content, mode and attributes were known. Nothing of ours moves it any more, so any other
@@ -174,7 +175,7 @@ pub(crate) struct Expected {
     pub(crate) look: Option<Look>,
 }
 
-/// What [`check_tree`] found, and when it began.
+/// The result and start time of a successful [`check_tree`].
 #[derive(Debug)]
 pub(crate) struct Look {
     began: Instant,

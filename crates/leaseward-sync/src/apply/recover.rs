@@ -1,8 +1,10 @@
-//! What to make of the disk after a death at any moment.
+//! Crash recovery for the tree layout.
 //!
-//! Must stay true: [`decide`] is pure; the live tree is never touched, only trees with our own suffixes are moved or
-//! removed; running it again after a death in the middle of it gives the same answer. What a switch leaves to be done after
-//! it ([`Applier::finish`]) is work that a recovery would do as well.
+//! Invariants:
+//! - [`decide`] is pure.
+//! - The live tree is never modified. Only trees with Leaseward's suffixes are moved or removed.
+//! - Recovery gives the same result if it is interrupted and run again.
+//! - Recovery also covers the cleanup that a switch defers to [`Applier::finish`].
 
 use super::Applier;
 use super::planning::equal;
@@ -11,7 +13,7 @@ use super::slot::{Phase, RootId, Standing, State, root_id};
 use super::step::Step;
 use crate::error::{Error, Result};
 
-/// Which root directories stand at the three paths.
+/// The root directories found at the live, next and previous paths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Found {
     pub(crate) live: Option<RootId>,

@@ -1,8 +1,11 @@
-//! What the disk should look like, in a file that can be written when the disk is full.
+//! The state file, which identifies a set's trees and can be updated on a full disk.
 //!
-//! Must stay true: the file is allocated once, has two slots, and a write touches only the older one; so a torn write
-//! leaves the state before it. The checksum decides. Stored form: golden bytes in the tests hold us to it.
-//! Left out on purpose: manifests and stamps; they are in the records next to it.
+//! Invariants:
+//! - The file is allocated once and has two checksummed slots. A write changes only the older slot, so a torn write
+//!   leaves the previous state.
+//! - Golden tests pin the format.
+//!
+//! Manifests and stamps are stored separately, in tree records.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -32,7 +35,7 @@ pub(crate) struct RootId {
     pub(crate) born: (i64, i64),
 }
 
-/// A tree that stands on the disk, or is about to.
+/// The identity of a tree that is on disk or being built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Standing {
     pub(crate) version: u64,

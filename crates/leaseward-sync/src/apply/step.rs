@@ -1,6 +1,4 @@
-//! The points of an apply between which a machine may die. Tests die at each of them.
-//!
-//! Must stay true: outside of tests this does nothing.
+//! Crash injection points for an apply. Tests simulate a crash at each one; other builds inject nothing.
 
 use crate::error::Result;
 

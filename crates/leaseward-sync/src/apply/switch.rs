@@ -1,10 +1,13 @@
-//! The switch to a tree that is ready, and what it leaves to be done afterwards.
+//! Switches to the staged tree and does the deferred cleanup.
 //!
-//! Must stay true: when the switch returns, the new tree is live and durable; what is left is work that a recovery would do
-//! as well, and costs time only. A stamp of the live tree survives the removal of the links that it shared with an older
-//! one only if nobody else touched the file: one that looked otherwise just before loses its stamp, and is read.
-//! A touch within the few microseconds between our own look and our own unlink that also puts mtime back is not seen by a
-//! scan; the full look reads every file.
+//! Invariants:
+//! - When the switch succeeds, the new tree is live and durable. Recovery covers the deferred work, so skipping it only
+//!   costs time.
+//! - Unlinking an older tree changes the ctime of shared files. Their stamps are refreshed only if they matched just
+//!   before the unlink. Otherwise the file loses its stamp and is read again.
+//!
+//! A scan misses an edit that falls in the microseconds between that `stat` and the unlink and also restores mtime.
+//! Full verification finds it, because it reads every file.
 
 use std::sync::Arc;
 
@@ -121,8 +124,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Does what the last switch left to be done: removes the tree that was kept until then, begins the next one, and proves
-    /// the live one, so that the next look and the next apply need not read it. Does nothing if nothing is left.
+    /// Does the work deferred by the last switch, if any: removes the oldest tree, prelinks the next one, and records
+    /// stamps so that later scans and applies need not read the live files.
     ///
     /// # Errors
     /// [`crate::Error::Io`], [`crate::Error::DiskFull`]; then opening the set again does it, or the next apply.

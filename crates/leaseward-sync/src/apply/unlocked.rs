@@ -1,7 +1,9 @@
-//! Directories whose owner may not change them, open to him for a moment while something is put into them or taken out.
+//! Temporarily makes a directory writable for its owner, to add or remove an entry.
 //!
-//! Must stay true: each has its mode again as soon as that is done. To root it makes no difference; an agent of an ordinary user could
-//! not take along what a program has in such a directory, and no new version would ever be live.
+//! Root does not need this. An unprivileged agent could otherwise not preserve ignored files in a read-only directory,
+//! and no new version would become live.
+//!
+//! Invariant: the mode is restored as soon as the operation ends.
 
 use std::io::ErrorKind;
 

@@ -1,6 +1,6 @@
-//! Whether the live tree still is its version: by a look at each inode, or by reading every file.
+//! Checks the live tree for drift, either trusting recorded stamps or reading every file.
 //!
-//! Must stay true: nothing on the disk is changed. `drift.rs` compares; here it is decided what of earlier proofs is believed.
+//! Invariant: verification changes nothing on disk.
 
 use std::sync::Arc;
 

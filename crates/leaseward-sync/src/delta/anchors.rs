@@ -1,9 +1,13 @@
-//! Where two versions of a large file are at the same place, told by the sizes of their chunks alone.
+//! Aligns two versions of a large file using only their chunk sizes.
 //!
-//! Content decides where a chunk ends, so most edits move no cut, and one that replaces bytes leaves the size as it was. Two sizes in a
-//! row are some 30 bits: where they stand once in each version, the cut between them is an *anchor*.
-//! Must stay true: each chunk is in one stretch, in its order.
-//! Left out on purpose: what has moved past an anchor, and is too short or too much edited to hold one itself. It is sent again.
+//! Chunk boundaries depend on content, so most edits move no boundary, and overwriting bytes keeps the size. Two
+//! consecutive sizes carry about 30 bits. If a pair occurs exactly once in each version, the boundary between the two
+//! chunks is an *anchor*.
+//!
+//! Invariant: each chunk belongs to exactly one stretch, in its original order.
+//!
+//! Content that moved past an anchor is sent again if it is too short or too heavily edited to contain an anchor
+//! itself.
 
 use foldhash::HashMap;
 use leaseward_state::config::Chunk;

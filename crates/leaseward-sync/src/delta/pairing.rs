@@ -1,7 +1,10 @@
-//! Which old chunks the new ones are likely to be made of, and which of them go into one part. Nothing is read for that.
+//! Pairs new chunks with the old chunks that they probably derive from, and groups the pairs into parts. Reads no
+//! content.
 //!
-//! Must stay true: each chunk that only the new version names is in one pair; no part has more than [`DELTA_PLAIN_BYTES_MAX`]. A wrong
-//! guess costs bytes, and nothing else.
+//! Invariants:
+//! - Each chunk that only the new version has is in exactly one pair.
+//! - No part exceeds [`DELTA_PLAIN_BYTES_MAX`].
+//! - A wrong guess only makes the delta larger.
 
 use leaseward_state::config::{Chunk, Manifest};
 

@@ -1,9 +1,12 @@
-//! [`Form::Parts`] and [`Form::SomeParts`]: new chunks as splices of old ones, a few at a time.
+//! [`Form::Parts`] and [`Form::SomeParts`]: encodes new chunks as splices of old ones, a few at a time.
 //!
-//! Must stay true: one part is in memory at a time; a chunk is named by its own hash, and it is the manifest that proves in the end that
-//! these were the right ones. Stored form: golden bytes in the tests hold us to it.
-//! What a chunk shares at both ends with the one that it replaces is neither compressed nor sent. Nor is its name: the frame of the
-//! manifest refers to the names of what the parts made, which stand behind the old manifest.
+//! The prefix and suffix that a chunk shares with its predecessor are neither compressed nor sent. Its digest is not
+//! sent either: the new manifest is compressed against the old one followed by the digests of the decoded chunks.
+//!
+//! Invariants:
+//! - The decoder holds one part in memory at a time.
+//! - Each chunk is stored under its own hash. The manifest, verified last, proves that the chunks were the right ones.
+//! - Golden tests pin the format.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};

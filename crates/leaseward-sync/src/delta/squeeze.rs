@@ -1,6 +1,8 @@
-//! Bytes as one frame of zstd that refers to other bytes, which both sides have.
+//! Compresses bytes into one zstd frame against a prefix that both sides have.
 //!
-//! Must stay true: what does not fit is given up as soon as that is known; no frame makes more than its reader expects.
+//! Invariants:
+//! - Compression stops as soon as the output exceeds its limit.
+//! - No frame expands beyond the size that the reader expects.
 
 use std::io::Write;
 

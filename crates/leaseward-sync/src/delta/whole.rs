@@ -1,7 +1,8 @@
-//! [`Form::Whole`]: the chunks that only the new manifest names as one frame, which refers to those that only the old
-//! one names; each in the order of its manifest.
+//! [`Form::Whole`]: all added chunks as one frame, compressed against all removed chunks, each in manifest order.
 //!
-//! Must stay true: earlier releases read and write the same. All of it is in memory at one time, [`DELTA_PLAIN_BYTES_MAX`] at most.
+//! Invariants:
+//! - The format is the one that earlier releases read and write.
+//! - All chunks are in memory at once, up to [`DELTA_PLAIN_BYTES_MAX`].
 
 use leaseward_state::config::Chunk;
 

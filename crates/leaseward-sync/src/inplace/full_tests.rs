@@ -1,4 +1,4 @@
-//! Files that are replaced where they stand, on a disk that is full.
+//! Tests the files layout on a full disk.
 
 use super::tests::{Place, published};
 use super::*;

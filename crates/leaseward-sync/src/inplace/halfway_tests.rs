@@ -1,4 +1,4 @@
-//! Stories of switches that end halfway: refused by the disk, cut off by a death or by the power.
+//! Tests in-place switches interrupted by a disk error, a crash or power loss.
 
 use std::fs;
 

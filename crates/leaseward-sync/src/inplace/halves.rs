@@ -1,8 +1,9 @@
-//! Switches that were begun and could not be ended: a step was refused by the disk, or a staged file was not there any more.
+//! Tracks interrupted in-place switches ("halves"), in which a step failed or a staged file was missing.
 //!
-//! Must stay true: while a journal stands nothing staged is touched, for whoever opens the set next plays it with what is
-//! staged; before something else is staged the journal is a half, durably, and is played by nobody. Halves are forgotten once
-//! a version is wholly there.
+//! Invariants:
+//! - Staged files stay untouched while a journal exists, because the next open replays the journal with them.
+//! - Before anything else is staged, the journal is durably converted to a half, which is never replayed.
+//! - Halves are deleted once a version is completely installed.
 
 use super::journal::{Begun, journal, read_journal, write_durably};
 use super::{InPlace, JOURNAL, STAGE};

@@ -1,7 +1,8 @@
-//! What a switch of single files will do, as it is written down before the first step; and which version is live.
+//! The formats of the in-place journal and the live version record.
 //!
-//! Must stay true: what was written is read by later programs; a file that is torn, or a line that cannot be read, counts as
-//! none.
+//! Invariants:
+//! - Later releases can read both.
+//! - A torn or unparsable file is treated as absent.
 
 use std::collections::BTreeSet;
 
@@ -69,7 +70,7 @@ pub(super) fn journal(begun: &Begun) -> Vec<u8> {
     bytes
 }
 
-/// A switch as it was written down before its first step.
+/// The plan of a switch, recorded before its first step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Begun {
     pub(super) version: u64,

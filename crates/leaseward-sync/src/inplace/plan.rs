@@ -1,8 +1,11 @@
-//! What a version takes: which of its paths are to be made anew, which of the old ones go, and all of it staged.
+//! Plans and stages an in-place switch: the paths to create, replace and remove.
 //!
-//! Must stay true: what is replaced or removed is ours, which is what the live version has at the path, or one whose switch was not
-//! ended, or what somebody made of that by hand; what of it would be nowhere else then is put aside first, or left alone; new files are whole and durable before the journal is written; what lies in the way of a file
-//! goes before it comes. Whatever is mounted where a file is to be put or removed is found before the journal is written.
+//! Invariants:
+//! - Only managed paths are replaced or removed: those of the live version or an interrupted switch, even if they have
+//!   drifted. Content that exists nowhere else is backed up first, or left alone.
+//! - New files are complete and durable before the journal is written.
+//! - Entries that obstruct a new file are removed before it is installed.
+//! - Mounts at affected paths are detected before the journal is written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;

@@ -1,9 +1,12 @@
-//! The steps of a switch, taken one after the other; also by whoever opens the set after a death, from the first one on.
+//! Executes the steps of an in-place switch. Crash recovery replays them from the start.
 //!
-//! Must stay true: each step may be taken twice; at the end every name and every mode is durable; a staged file that is not
-//! there counts as put only where its content stands; a journal that is read from the disk is played only with files that are
-//! staged for it. Directories that their owner may not write to are his to write to while
-//! this lasts.
+//! Invariants:
+//! - Every step is idempotent.
+//! - At the end, all directory entries and modes are durable.
+//! - A missing staged file counts as installed only if its content is at the destination.
+//! - A journal read from disk is replayed only with files that were staged for it.
+//!
+//! Read-only directories are writable for their owner during the switch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +21,7 @@ use crate::error::{Error, Result, at};
 use crate::limits::SYNC_EACH_MAX;
 use crate::owner::Owners;
 
-/// A switch that is under way.
+/// An in-place switch in progress.
 pub(super) struct Play<'a> {
     root: &'a Dir,
     manifest: &'a Manifest,

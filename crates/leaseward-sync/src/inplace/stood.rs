@@ -1,9 +1,10 @@
-//! How everything stood in a directory when single files were staged beside it, and whether it still does. What somebody
-//! changed by hand in a set is put aside before a version takes its place.
+//! Records file metadata at staging to detect changes before the switch, and backs up drifted files.
 //!
-//! Must stay true: a file that was touched between the look and now does not look the same, however well that is hidden;
-//! what only its owner may read, as secrets are, is put into no other file.
-//! Left out on purpose: what others have in the same directories, and paths that programs write themselves and no version replaces.
+//! Invariants:
+//! - Any change to a file after the baseline was taken is detected.
+//! - Owner-only files, such as secrets, are never copied to another file.
+//!
+//! Unmanaged files are not tracked. Nor are ignored paths that the version does not replace.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use crate::dir::{Dir, Kind, Parents, hash_file, is_shut, kind};
 use crate::error::{Error, Result, at};
 use crate::limits::{FOUND_BYTES_MAX, FOUND_EARLIER_MAX};
 
-/// What stands at a path; `None`: nothing does.
+/// The metadata of a path, or `None` if it does not exist.
 type Look = Option<Stands>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +31,7 @@ struct Stands {
     digest: Option<Digest>,
 }
 
-/// How some paths stood.
+/// The metadata of a set's paths at staging.
 #[derive(Debug, Default)]
 pub(super) struct Stood(BTreeMap<String, Look>);
 
@@ -89,7 +90,7 @@ fn look(parents: &mut Parents<'_>, path: &str, reads: impl Fn(&Stamp) -> bool) -
     Ok(Some(Stands { kind, mode: stat.st_mode & 0o7777, owner: (stat.st_uid, stat.st_gid), stamp, digest }))
 }
 
-/// What somebody changed by hand where a version has its way, each with whether the set had it for its owner alone.
+/// Drifted files that a version replaces or removes, each with whether the set had it as owner-only.
 #[derive(Debug, Default)]
 pub(super) struct ByHand {
     /// The version has something else there.

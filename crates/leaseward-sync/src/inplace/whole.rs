@@ -1,8 +1,9 @@
-//! A version of single files as a whole tree, for those who want to see it before it is live; and a set that was kept as whole
-//! trees, or is from now on.
+//! Presents a staged in-place version as a complete tree for the check hook, and converts sets between layouts.
 //!
-//! Must stay true: nothing here replaces or removes a file of the set, and nothing that a check writes reaches what programs write themselves; what was known to be live is
-//! known under the other layout, too, so that files which somebody changed by hand meanwhile are drift and not somebody else's.
+//! Invariants:
+//! - No file of the set is replaced or removed here.
+//! - A check's writes never reach ignored files.
+//! - The live version stays known after a layout change, so locally edited files count as drift and not as unmanaged.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,11 +1,13 @@
-//! Blobs that came for a version and stand in no tree yet: in memory as long as there is room, in files beyond.
+//! Caches fetched blobs until they are installed: in memory up to a limit, then in files.
 //!
-//! Must stay true: what is here was verified, and what is read from a file is verified again; what all sets of a machine hold
-//! in memory together is bounded, and nothing is held for a version that nobody wants any more. Nothing here need survive:
-//! what a death takes is fetched again.
-//! Files that are made to be removed a moment later are what costs most of a first version: some file systems look at each
-//! inode that was freed within the last minute before they give a new one (ext4 without a journal: 2,000 files took
-//! seconds where they take 30 ms).
+//! Memory is preferred because short-lived files can dominate the cost of a first version. Some file systems, such as
+//! ext4 without a journal, examine every recently freed inode before they allocate a new one.
+//!
+//! Invariants:
+//! - Blobs are verified on entry, and again when read from a file.
+//! - All sets of a machine share one memory limit.
+//! - Nothing is held for a version that is no longer wanted.
+//! - The cache need not be durable: blobs lost in a crash are fetched again.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -21,7 +23,7 @@ use crate::limits::{HELD_BYTES_MAX, RELEASED_BYTES_MIN};
 use crate::tables::DigestMap;
 use crate::{BlobStore, digest_of, frame, kernel, manifest};
 
-/// The memory that the caches of a machine's sets may hold together.
+/// The memory budget shared by the caches of all sets.
 #[derive(Debug, Default)]
 pub(crate) struct Room(AtomicUsize);
 

@@ -1,4 +1,4 @@
-//! A set on this disk, whichever way it is kept: as whole trees, or file by file.
+//! One interface to an installed set, for both the tree and the files layout.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

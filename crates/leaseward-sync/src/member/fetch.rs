@@ -1,9 +1,11 @@
-//! Getting a version onto this machine: as what changed since the live one, or else the blobs that are not here.
+//! Fetches a version as a delta from the live one, or else as the missing blobs.
 //!
-//! Must stay true: what is kept was asked for, or made by a delta that was, and is verified; what came stays when the rest fails, so the next attempt
-//! fetches only what is left; whoever gives something else is asked last, and an attempt ends though he goes on.
-//! Bounded: so many questions at one time, each for so many bytes; a delta within its own limits; and what waits here for its tree never takes
-//! the room of that: what does not fit is fetched when the tree needs it.
+//! Invariants:
+//! - Only verified blobs that were requested, or decoded from a requested delta, are kept.
+//! - Fetched blobs survive a failed attempt, so a retry fetches only the rest.
+//! - A voter that returns wrong data is tried last, and cannot prolong an attempt indefinitely.
+//! - Concurrent requests, request sizes and deltas are bounded.
+//! - Cached blobs never use space that the tree needs. Blobs that do not fit are fetched during the build.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -87,8 +89,8 @@ pub(crate) struct Fetch {
     pub(crate) progress: Arc<Progress>,
 }
 
-/// What the blobs of one fetch pass on their way to the cache: what comes after it was closed is not kept, though threads may
-/// still be at work for a fetch that was given up.
+/// Guards the cache writes of one fetch. Once closed, it rejects writes from threads still working on a cancelled
+/// fetch.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Door(Arc<RwLock<Closed>>);
 

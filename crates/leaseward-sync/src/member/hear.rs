@@ -1,7 +1,9 @@
-//! Hearing of changes by hand soon, through inotify.
+//! Watches a set with inotify to detect drift early.
 //!
-//! Must stay true: it is a hint and never the proof: stores through mmap and through other hard links are not heard, and
-//! events may be lost. The scan finds those. A program that writes its own files all the time is no reason to look.
+//! Invariants:
+//! - Events are only hints. Writes through mmap or other hard links raise none, and events may be lost. The periodic
+//!   scan finds those changes.
+//! - Writes to ignored paths do not trigger a scan.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -19,7 +21,7 @@ use crate::kernel::register;
 use crate::limits::{WATCH_SETTLES, WATCHES_MAX};
 use crate::patterns::Patterns;
 
-/// Which paths below a set's target are the set's, so that a change of them is heeded.
+/// Selects the paths below a target whose changes are relevant.
 #[derive(Debug)]
 pub(crate) enum Heeded {
     /// All but what programs write themselves: whatever else is there does not belong there.
@@ -37,7 +39,7 @@ impl Heeded {
     }
 }
 
-/// What of a set is watched.
+/// The directories and paths to watch for a set.
 #[derive(Debug)]
 pub(crate) struct Watched {
     pub(crate) target: PathBuf,

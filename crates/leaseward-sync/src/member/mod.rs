@@ -1,8 +1,13 @@
-//! The member's loop: what is live on this machine becomes what is wanted.
+//! The member's reconciliation loop, which makes the wanted version of each set live on this machine.
 //!
-//! Must stay true: it compares wanted with live and never counts on having seen every change; it goes to the wanted
-//! version and to no other; a set that nobody wants anything of is left alone; it reports changes only.
-//! One task owns each set. Left out on purpose: who decides what is wanted, and how a machine leaves its load balancer.
+//! Invariants:
+//! - The loop compares wanted with live state and never relies on seeing every change.
+//! - It moves directly to the wanted version.
+//! - A set with no wanted state is left alone.
+//! - Only status changes are reported.
+//! - One task owns each set.
+//!
+//! The caller supplies the wanted state, the content ([`Source`]) and load balancer control ([`Gate`]).
 
 mod cache;
 mod disk;
@@ -53,34 +58,34 @@ pub struct WantedVersion {
     pub manifest: Digest,
 }
 
-/// What this machine should have of a set.
+/// The desired state of a set on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WantedSet {
-    /// What should be live; `None`: what is there, untouched.
+    /// The version to make live; `None` leaves the directory untouched.
     pub live: Option<WantedVersion>,
-    /// What should be ready on the disk besides, checked and not live.
+    /// A version to stage and check without making it live.
     pub staged: Option<WantedVersion>,
-    /// Raised when an operator asks for everything to be looked at and tried anew.
+    /// Incremented when an operator requests full verification and a retry.
     pub attempt: u64,
-    /// How often the cluster was restored from a backup: what the policy had gained since is forgotten then.
+    /// How many times the cluster was restored. A restore loses policy changes made after the backup.
     pub restores: u64,
-    /// How the set is kept.
+    /// The set's policy.
     pub spec: Arc<SetSpec>,
 }
 
-/// What this machine should have. A set that is not in it is left as it is.
+/// The desired state of all sets. Sets that are absent are left alone.
 pub type Wanted = BTreeMap<SetName, WantedSet>;
 
-/// How far a set is on this machine. Sent when it changes.
+/// The status of a set on this machine, sent when it changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     /// The set.
     pub set: SetName,
     /// The version that is live; 0 if none.
     pub applied: u64,
-    /// What is being done.
+    /// The current sync state.
     pub state: SyncState,
-    /// What that goes by.
+    /// The attempt and render inputs that the state refers to.
     pub terms: Terms,
 }
 
@@ -101,39 +106,38 @@ pub struct FetchError {
     pub digest: Digest,
     /// Why, for the operator.
     pub why: String,
-    /// Whether most of those who were asked answered. If not, it may be no more than a broken link or a restart.
+    /// Whether most of the contacted voters responded. If not, the cause may be just a network fault or a restart.
     pub is_answered: bool,
 }
 
-/// A fetch under way. Dropping it gives it up.
+/// A pending blob fetch. Drop it to cancel.
 pub type Fetching<'a> = Pin<Box<dyn Future<Output = Result<Blob, FetchError>> + Send + 'a>>;
 
-/// What was given, and by whom.
+/// Fetched data and the voter that supplied it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GivenBy<T> {
-    /// Who gave it, as [`Source::refuse`] knows him.
+    /// The supplier, as passed to [`Source::refuse`].
     pub who: String,
-    /// What he gave; nobody has looked at it yet.
+    /// The data, not yet verified.
     pub given: T,
 }
 
-/// Several blobs under way. Dropping it gives them up.
+/// A pending fetch of several blobs. Drop it to cancel.
 pub type FetchingMany<'a> = Pin<Box<dyn Future<Output = Result<GivenBy<Vec<(Digest, Blob)>>, FetchError>> + Send + 'a>>;
 
-/// A delta under way. Dropping it gives it up.
+/// A pending delta fetch. Drop it to cancel.
 pub type FetchingDelta<'a> = Pin<Box<dyn Future<Output = Option<GivenBy<SharedBytes>>> + Send + 'a>>;
 
-/// The wait for what comes anyway.
+/// A wait for blobs that are already in transit to this machine.
 pub type Waiting<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-/// Where blobs come from: any voter, nearest first. Everything must end in bounded time and be cancel safe, since a newer
-/// version ends it.
+/// Supplies blobs from any voter, nearest first. Every method must finish in bounded time and be cancel safe, because a
+/// newer version cancels the fetch.
 pub trait Source: Send + Sync + 'static {
     /// Fetches a blob.
     fn fetch(&self, digest: Digest) -> Fetching<'_>;
 
-    /// Fetches some of these blobs, one at least. Questions with different `turn`s go to different voters where that is
-    /// no longer way.
+    /// Fetches at least one of these blobs. Different values of `turn` spread requests over equally near voters.
     fn fetch_many<'a>(&'a self, digests: &'a [Digest], turn: usize) -> FetchingMany<'a> {
         let _ = turn;
         Box::pin(async move {
@@ -151,47 +155,48 @@ pub trait Source: Send + Sync + 'static {
         false
     }
 
-    /// Waits for those of these blobs that come to this machine anyway, and tells `came` of them as they do. Cancel safe.
+    /// Waits for those blobs that are already in transit to this machine, and calls `came` as they arrive. Cancel safe.
     fn wait_here<'a>(&'a self, digests: Vec<Digest>, came: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
         let _ = (digests, came);
         Box::pin(async {})
     }
 
-    /// Returns a blob that this machine holds, if it still does; nobody has looked at it yet. Blocks on the disk.
+    /// Returns a local blob, unverified, if it still exists. Blocks on the disk.
     fn read_here(&self, digest: Digest) -> Option<Blob> {
         let _ = digest;
         None
     }
 
-    /// Hears that what somebody gave is not what he was asked for: he is asked last for some time.
+    /// Reports that `who` returned wrong data, so that it is tried last for a while.
     fn refuse(&self, who: &str, why: &str) {
         let _ = (who, why);
     }
 
-    /// Returns what makes the manifest `next` and its chunks out of `base`, if somebody knows.
+    /// Fetches a delta from the manifest `base` to `next`, if one is available.
     fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> FetchingDelta<'a> {
         let _ = (set, base, next);
         Box::pin(async { None })
     }
 }
 
-/// What takes this machine out of its load balancer and puts it back.
+/// Takes this machine out of its load balancer and puts it back.
 pub trait Gate: Send + Sync + 'static {
-    /// Notes that a set has no version here. Returns true if the machine served before it was given the set, and so goes on, or comes
-    /// back, until it is asked to leave; otherwise it is out from now on.
+    /// Records that a set has no version here. Returns true if the machine was serving before it got the set; it then
+    /// stays in service, or returns, until asked to leave. Otherwise the machine is out of service.
     fn lacks(&self, set: &SetName) -> bool;
 
-    /// Notes whether programs have had a version of a set here, for whoever asks about that set alone: whether it drains or not.
+    /// Records whether programs have had a version of the set, for per-set readiness checks, whether or not the set
+    /// drains.
     fn has_version(&self, set: &SetName, has: bool) {
         let _ = (set, has);
     }
 
-    /// Notes whether somebody took a set's directory away, for whoever asks about that set alone.
+    /// Records whether the set's directory is missing, for per-set readiness checks.
     fn is_gone(&self, set: &SetName, is: bool) {
         let _ = (set, is);
     }
 
-    /// Waits until the machine may leave for a set: `most` machines are out at a time, one if that is 0. Cancel safe.
+    /// Waits for a drain slot. At most `most` machines are out at once, or one if `most` is 0. Cancel safe.
     fn turn<'a>(&'a self, set: &'a SetName, most: u32) -> Turning<'a> {
         let _ = (set, most);
         Box::pin(async { None })
@@ -204,19 +209,19 @@ pub trait Gate: Send + Sync + 'static {
     fn come_back(&self, set: &SetName);
 }
 
-/// A machine's turn to be out of its load balancer. The next one has it once this is dropped.
+/// A drain slot: permission to be out of the load balancer. Dropping it frees the slot for the next machine.
 pub trait Turn: Send + Sync {
-    /// Returns when another machine may have it, as this one was not heard. Cancel safe.
+    /// Completes when the slot may have passed to another machine because this one was unreachable. Cancel safe.
     fn lost(&self) -> Leaving<'_>;
 }
 
-/// A machine that waits for its turn; it gets none if it needs none.
+/// A wait for a drain slot. Yields `None` if no slot is needed.
 pub type Turning<'a> = Pin<Box<dyn Future<Output = Option<Arc<dyn Turn>>> + Send + 'a>>;
 
-/// A machine that leaves its load balancer.
+/// A wait for a drain to finish, or for a drain slot to be lost.
 pub type Leaving<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-/// No load balancer.
+/// The gate for a machine without a load balancer.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Ungated;
 
@@ -232,18 +237,19 @@ impl Gate for Ungated {
     fn come_back(&self, _: &SetName) {}
 }
 
-/// How this machine keeps its sets.
+/// Settings of a member.
 #[derive(Debug, Clone)]
 pub struct MemberConfig {
-    /// What its config depends on.
+    /// The machine's name and labels, for overlays and templates.
     pub facts: Facts,
-    /// The keys that it holds.
+    /// Keys for encrypted sets.
     pub keys: Keys,
-    /// What fills in templates. `None`: this process does, and a template can take all its memory, or end it.
+    /// The program that renders templates. With `None` they are rendered in this process, where a template can exhaust
+    /// memory or cause an abort.
     pub filler: Option<Filler>,
     /// Sets live at `<config_dir>/<set>`. Made if it is not there.
     pub config_dir: PathBuf,
-    /// What Leaseward knows about its trees, and chunks of versions that are not complete.
+    /// The directory for tree records and partly fetched versions.
     pub state_dir: PathBuf,
     /// Sets that live elsewhere. No target may lie inside another one.
     pub targets: BTreeMap<SetName, PathBuf>,
@@ -254,7 +260,7 @@ pub struct MemberConfig {
 }
 
 impl MemberConfig {
-    /// Returns the usual settings for these directories.
+    /// Returns the default settings for these directories.
     #[must_use]
     pub fn new(config_dir: impl Into<PathBuf>, state_dir: impl Into<PathBuf>) -> Self {
         Self {
@@ -276,8 +282,8 @@ impl MemberConfig {
         SetDirs { target, state_dir: self.state_dir.join(SETS).join(set.as_str()) }
     }
 
-    /// Returns the file that says so, if what was opened with a key may stand in a set's directory, also of a set that was forgotten since or had
-    /// another name. Blocks on the disk.
+    /// Returns the marker file if the set's directory may contain decrypted secrets, including those of a removed set
+    /// or a set of another name. Blocks on the disk.
     #[must_use]
     pub fn note_of_secrets(&self, set: &SetName) -> Option<PathBuf> {
         secrets::noted(&self.dirs(set))
@@ -290,7 +296,8 @@ pub fn had_sets(state_dir: &Path) -> bool {
     inside(&state_dir.join(SETS)).any(|set| live_at(&set).is_some())
 }
 
-/// Returns the sets in whose reload the last agent died while its machine was out of its load balancers: programs may have half of it.
+/// Returns the sets whose reload was interrupted by an agent crash while the machine was drained. Their programs may be
+/// partly reloaded.
 #[must_use]
 pub fn cut_short(state_dir: &Path) -> BTreeSet<SetName> {
     let sets = inside(&state_dir.join(SETS)).filter(|set| Due::at(set.clone()).was_cut_short());

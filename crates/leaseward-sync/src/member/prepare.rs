@@ -1,6 +1,8 @@
-//! Getting a version ready on this machine: fetched, made this member's own, written beside the live one, and checked.
+//! Prepares a version: fetches it, renders it for this member, stages it and runs the check hook.
 //!
-//! Must stay true: nothing is live before its check has passed; what is made for this member alone is in no store.
+//! Invariants:
+//! - No version becomes live before its check passes.
+//! - Rendered and decrypted output is not written to a blob store.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,7 +28,7 @@ use crate::secret::Keys;
 use crate::tables::DigestMap;
 use crate::template::{Facts, Filler, Filling};
 
-/// A version as this member should have it.
+/// A version that has been fetched and rendered for this member.
 #[derive(Debug, Clone)]
 pub(crate) struct Prepared {
     /// Its number, and the name of the manifest as this member has it.
@@ -41,7 +43,7 @@ pub(crate) struct Prepared {
     pub(crate) relies_on_here: bool,
 }
 
-/// What this machine holds beside what was fetched.
+/// Reads blobs from this machine's voter.
 #[derive(Clone)]
 struct Here(Arc<dyn Source>);
 

@@ -1,4 +1,4 @@
-//! What runs for a set on this machine, for whoever asks why it is not there yet.
+//! Tracks a set's running hook and write progress for status reports.
 
 use std::sync::Arc;
 

@@ -1,7 +1,9 @@
-//! That opened secrets may stand in a set's directory: noted before any does, forgotten when a whole plain tree has taken their place.
+//! A marker that a set's directory may contain decrypted secrets.
 //!
-//! Must stay true: the note outlives the set. Files stay when a set is forgotten, and neither the next one of its name nor another one that
-//! is given their directory knows of their key.
+//! The marker is written before any secret, and removed once a complete unencrypted tree has replaced them.
+//!
+//! Invariant: the marker outlives the set. Files remain after a set is removed, and a later set with the same name or
+//! directory does not know that they were encrypted.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;

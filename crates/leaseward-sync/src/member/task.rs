@@ -1,11 +1,11 @@
-//! One set on this machine: from what is live to what is wanted, and what somebody changed by hand meanwhile.
+//! The task that reconciles one set: it installs the wanted version and handles drift.
 //!
-//! Must stay true: a switch that has begun is waited for; a fetch or a check is given up as soon as something else is wanted.
-//! After a failure it waits and tries again, longer each time and never longer than the limit. A version that can never
-//! be applied, or that its reload refused, is not tried again until an operator asks or something else is wanted.
-//! A version whose reload fails is taken back at once.
-//! `switching.rs` makes it live and has it loaded, `telling.rs` says what runs meanwhile, `upkeep.rs` does what is left to do about
-//! what is live, and `staying.rs` while another version is refused.
+//! Invariants:
+//! - A switch that has started always runs to its end. A fetch or check is cancelled when the wanted state changes.
+//! - Failures are retried with capped exponential backoff.
+//! - A version that can never be applied, or whose reload failed, is retried only on an operator's request or when the
+//!   wanted state changes.
+//! - A failed reload causes an immediate rollback.
 
 mod due;
 mod leaving;
@@ -95,7 +95,7 @@ struct Refused {
     why: String,
 }
 
-/// What the task knows.
+/// The task's mutable state.
 #[derive(Default)]
 pub(crate) struct Now {
     opened: Option<Opened>,

@@ -1,7 +1,9 @@
-//! Who changes a set by hand: the program and its user, as the kernel names them while it happens (fanotify).
+//! Attributes drift to a program and its user with fanotify.
 //!
-//! Must stay true: this is for people and decides nothing. A program that has ended before it is looked up stays unknown, and so does
-//! this process itself. It takes CAP_SYS_ADMIN, and a file system that knows its directories by handles; without them nobody is named.
+//! Invariant: attribution is informational and affects no decision.
+//!
+//! A process that exits before it is looked up stays unknown, and the agent's own changes are skipped. Attribution
+//! needs `CAP_SYS_ADMIN` and a file system with file handles; without them, reports name no author.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -25,7 +27,7 @@ use super::hear::Watched;
 use crate::kernel::{handle_of, register};
 use crate::limits::{USERS_NAMED_WITHIN, WATCHES_MAX, WITNESS_RESTS, WITNESSED_MAX, WITNESSES_MAX};
 
-/// Whoever changed something.
+/// The process that changed a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Doer {
     pid: i32,
@@ -64,7 +66,7 @@ pub(crate) async fn names(doers: impl Iterator<Item = &Doer>) -> HashMap<u32, St
     timeout(USERS_NAMED_WITHIN, looking).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-/// Who was seen last at which path of a set.
+/// The last known author of each changed path.
 #[derive(Debug, Default)]
 pub(crate) struct Seen(Mutex<HashMap<String, Doer>>);
 
@@ -95,7 +97,7 @@ impl Seen {
     }
 }
 
-/// Notes who changes a set, until it is dropped.
+/// Records the authors of changes until dropped.
 #[derive(Debug)]
 pub(crate) struct Witness(AbortHandle);
 
@@ -174,7 +176,7 @@ fn join(directory: &str, name: &[u8]) -> String {
     }
 }
 
-/// The right to one of the groups that the kernel gives to all processes of a user.
+/// Permission to use one of the fanotify groups that a user's processes share.
 struct Seat;
 
 static SEATS_TAKEN: AtomicUsize = AtomicUsize::new(0);
@@ -192,7 +194,7 @@ impl Drop for Seat {
     }
 }
 
-/// What the kernel tells us by. To close it takes the kernel a while.
+/// An open fanotify group. Closing it is slow.
 struct Ear(Option<(AsyncFd<OwnedFd>, Seat)>);
 
 impl Ear {
@@ -224,7 +226,7 @@ impl Drop for Ear {
     }
 }
 
-/// One event: somebody did something to a name in a directory.
+/// A fanotify event: a process changed an entry in a directory.
 #[derive(Debug, PartialEq, Eq)]
 struct Told<'a> {
     /// The directory's handle.

@@ -1,7 +1,8 @@
-//! A program that outlived the agent that ran it: who it is, noted while it runs, and its end.
+//! Records the running hook's process, so that the next agent can kill it after a crash.
 //!
-//! Must stay true: only the very process that was noted is ended, with its process group; another one that got its number since
-//! is not. Whoever ends one has the set's lock: no living agent waits for it.
+//! Invariants:
+//! - Only the recorded process and its group are killed, never a process that reused the PID.
+//! - The caller holds the set's lock, so no running agent is waiting for the hook.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ const NAME: &str = "program";
 /// By this the very first moments of a program are found, in which its agent may die before it has noted who it is.
 const RUN: &str = "LEASEWARD_RUN";
 
-/// The note of a program that runs; it goes away with this.
+/// The file that identifies a running hook. Removed on drop.
 #[derive(Debug)]
 pub(super) struct Note {
     path: PathBuf,

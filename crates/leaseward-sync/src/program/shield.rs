@@ -1,7 +1,9 @@
-//! A directory that a program may write to as it likes, and nothing of it stays.
+//! Mounts an overlay that discards a check hook's writes.
 //!
-//! Must stay true: called in a mount namespace that the program has for itself; nobody else sees what is mounted here. What is written
-//! is held in memory, so much at most. Nothing is mounted below the directory: it would not be seen.
+//! Invariants:
+//! - The caller is in the hook's private mount namespace, so other processes do not see the overlay.
+//! - Writes go to a tmpfs of limited size.
+//! - The directory contains no mounts, which the overlay would hide.
 
 use std::fs::{File, Permissions, create_dir};
 use std::io;

@@ -1,7 +1,8 @@
-//! Frames on their way into packs.
+//! Writes a batch of frames into packs.
 //!
-//! Must stay true: a pack that nobody took leaves nothing behind, under none of its names; so much stays free on the file
-//! system as the writer was told.
+//! Invariants:
+//! - An abandoned pack leaves no file behind, under any of its names.
+//! - The requested amount of disk space stays free.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::limits::{FLOOR_LOOK_EACH, PACK_BYTES_MAX};
 use crate::space;
 
-/// A pack that is whole and loose.
+/// A pack that is completely written but not yet synced.
 pub(super) struct Written {
     pub(super) number: u32,
     pub(super) pack: (Table, u64),

@@ -1,6 +1,8 @@
-//! Room is given back: what is left of packs is put together.
+//! Reclaims space by copying the remaining blobs of sparse or small packs into new packs.
 //!
-//! Must stay true: a copy is durable before the one that it replaces goes; so much is moved at one time as there is room for.
+//! Invariants:
+//! - A copy is durable before the original is removed.
+//! - Each round copies no more than the free space allows.
 
 use std::sync::PoisonError;
 

@@ -1,8 +1,12 @@
-//! Whether a manifest says the truth of the blobs that it names: anybody may write one.
+//! Validates an untrusted manifest against the stored blobs, at the cost of one header read per changed chunk.
 //!
-//! Must stay true: no chunk is taken for another size than it has, for quotas and members' disks go by that; no file bears the name of another
-//! one of its version or of the one before, for members would keep that. It costs a header for each chunk that is new at its path.
-//! Left out on purpose: the name of a new file of several chunks. All of it would have to be read; members that write it do, and refuse it.
+//! Invariants:
+//! - Chunk sizes are correct, because quotas and members' space checks rely on them.
+//! - No file claims the digest of a different file in this or the previous version, because members would reuse that
+//!   file.
+//!
+//! The digest of a new multi-chunk file is not verified here, since that requires reading all of it. Members verify it
+//! while writing, and reject a mismatch.
 
 use std::os::unix::fs::FileExt as _;
 

@@ -1,7 +1,8 @@
-//! Where each blob of a store is: in memory, 44 bytes and some for each.
+//! The in-memory index of blob locations, at 44 bytes plus overhead per blob.
 //!
-//! Must stay true: a pack is known as long as something of it is needed, and not longer; nobody takes the place of a copy
-//! that they did not look at.
+//! Invariants:
+//! - A pack is indexed exactly as long as it holds a needed blob.
+//! - A writer replaces a blob's location only if it is still the location that the writer observed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -21,7 +22,7 @@ pub(super) struct Place {
     pub(super) length: u32,
 }
 
-/// How far a pack is on its way to the disk.
+/// A pack's progress towards durability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
     /// Whole, under a name that a new start forgets.

@@ -1,16 +1,17 @@
-//! The content store: blobs by the hash of the bytes they hold, many to a file, as they came
-//! or compressed before they are durable.
+//! The content-addressed blob store.
 //!
-//! Must stay true: a digest that [`BlobStore::contains`] affirms is durable, unless the store is a cache; bytes are
-//! verified on every write, and on every read (in their stored form by their checksum, where whoever gave them has looked at
-//! the name, or whoever gets them will); bad ones are never served; a crash leaves no half-written blob under a digest's name. One process owns a store
-//! at a time.
-//! What is written at one time is one pack (`pack.rs`), and memory knows where each blob is (`index.rs`). `settle.rs` makes packs durable,
-//! `compact.rs` gives room back, `fits.rs` compares a manifest with them. A loose pack is here
-//! and not yet durable: it waits for [`BlobStore::settle`], which syncs once for all of them, under a name that a new start
-//! removes. A blob that is removed takes no room once the rest of its pack is moved ([`BlobStore::compact`]); until then a
-//! new start brings it back.
-//! Left out on purpose: which blobs are still needed (the caller removes), deltas.
+//! Blobs written together form one pack file, and an in-memory index locates them. A new pack is *loose*: readable, but
+//! deleted on restart. [`BlobStore::settle`] compresses loose packs if needed and makes them all durable together. A
+//! removed blob occupies space, and reappears on restart, until [`BlobStore::compact`] rewrites its pack.
+//!
+//! Invariants:
+//! - A blob for which [`BlobStore::contains`] returns true is durable, unless the store is a cache.
+//! - Every write and read is verified, and corrupt data is never served. The frame checksum suffices if the sender has
+//!   verified the digest or the receiver will.
+//! - A crash never exposes a partly written blob.
+//! - One process owns a store at a time.
+//!
+//! The caller handles deltas and decides which blobs to remove.
 
 mod batch;
 mod compact;
@@ -62,8 +63,8 @@ pub struct BlobStore {
 }
 
 impl BlobStore {
-    /// Opens the store at `dir` and makes it if it is not there. A pack that is damaged where its table is, is set aside, and
-    /// said in the log: its blobs are missing.
+    /// Opens or creates the store at `dir`. A pack with a corrupt table is logged and set aside, and its blobs count as
+    /// missing.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`].
@@ -132,7 +133,7 @@ impl BlobStore {
         })
     }
 
-    /// Returns the store with another floor: the bytes that writing must leave free on the file system.
+    /// Sets the number of bytes that writes must leave free.
     #[must_use]
     pub fn with_floor(self, bytes: u64) -> Self {
         Self { floor: bytes, ..self }
@@ -221,8 +222,7 @@ impl BlobStore {
         self.write(frames.iter().map(verified), self.floor)
     }
 
-    /// As [`BlobStore::put_loose`], for frames whose content somebody else has verified: what may have happened to them
-    /// since is seen by their checksum.
+    /// Like [`BlobStore::put_loose`], for frames whose digests were already verified. Only checksums are checked.
     ///
     /// # Errors
     /// As [`BlobStore::put`], for the first frame that is damaged.
@@ -230,7 +230,7 @@ impl BlobStore {
         self.write(frames.iter().map(checked), self.floor)
     }
 
-    /// As [`BlobStore::put_loose`], for plain bytes that are known to bear these names. Not looked at again.
+    /// Like [`BlobStore::put_loose`], for uncompressed bytes whose digests the caller has verified.
     ///
     /// # Errors
     /// As [`BlobStore::put`].
@@ -286,7 +286,7 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Returns how many times something was lost that nobody removed, since the store was opened.
+    /// Returns how many times data was found missing or corrupt since the store was opened.
     #[must_use]
     pub fn losses(&self) -> u64 {
         self.index().losses
@@ -301,8 +301,8 @@ impl BlobStore {
         self.judged(digest, place, read.and_then(|(path, bytes)| frame::unpack(digest, &bytes, &path)))
     }
 
-    /// Returns a blob in its wire form, verified by its checksum: whoever gets it looks whether it bears its name. Compressed
-    /// if that helps, however it came.
+    /// Returns a blob's frame, compressed if that saves space. Only the checksum is verified; the receiver must verify
+    /// the digest.
     ///
     /// # Errors
     /// As [`BlobStore::get`].
@@ -354,7 +354,7 @@ impl BlobStore {
         all
     }
 
-    /// Removes the packs that were set aside. For whoever found that nothing is missed that they may have held.
+    /// Removes the corrupt packs that were set aside. Call this once no needed blob is missing.
     ///
     /// # Errors
     /// [`Error::Io`].

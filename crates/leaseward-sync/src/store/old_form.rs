@@ -1,7 +1,8 @@
-//! A store as it was before packs: one file for each blob, `ab/cdef…`. Its blobs are taken over when it is opened.
+//! Migrates a legacy store with one file per blob (`ab/cdef…`) to packs when it is opened.
 //!
-//! Must stay true: a file is removed once its blob is durable in a pack, or is damaged. A full disk stops nobody: the rest is
-//! taken over by another start.
+//! Invariants:
+//! - A file is removed only if its blob is durable in a pack, or corrupt.
+//! - A full disk does not prevent startup. Migration resumes at the next start.
 
 use leaseward_state::config::Digest;
 use tracing::warn;

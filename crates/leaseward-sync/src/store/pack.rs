@@ -1,7 +1,9 @@
-//! The form of a pack on disk: frames one after another, then a table of their names and lengths.
+//! The pack file format: consecutive frames, followed by a table of their digests and lengths.
 //!
-//! Must stay true: a table is believed only if its checksum is right and it accounts for every byte of the file; a frame has
-//! a checksum of its own. Stored form: it grows by a new magic only.
+//! Invariants:
+//! - A table is valid only if its checksum matches and it accounts for every byte of the file.
+//! - Each frame has its own checksum.
+//! - A format change requires a new magic number.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};

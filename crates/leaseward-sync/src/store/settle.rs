@@ -1,7 +1,8 @@
-//! From loose to durable: synced, named, and the names synced.
+//! Makes loose packs durable: syncs them, renames them and syncs the directory.
 //!
-//! Must stay true: what is durable was synced without a failure, and so was its name; a sync that failed is not tried again on the same
-//! file, as the kernel tells of what it lost once.
+//! Invariants:
+//! - A pack is durable only if both syncs succeeded.
+//! - A failed sync is never retried on the same file, because the kernel reports a lost write only once.
 
 use std::fs::File;
 use std::sync::PoisonError;

@@ -1,9 +1,12 @@
-//! The process that fills in the templates of one version, and the member's end of it.
+//! The child process that renders a version's templates, and the member's client for it.
 //!
-//! Must stay true: whatever a template does to memory, stack or processor, it ends this process and not the agent; secrets go through
-//! pipes only, and into no core file; it ends as soon as nobody waits for it, also when the agent dies. A death that no template caused
-//! is an error that is tried again.
-//! Left out on purpose: versions of the format. Both ends are the same program.
+//! Invariants:
+//! - A template that exhausts memory, stack or CPU time kills the child, not the agent.
+//! - Secrets pass only through pipes and never reach a core file.
+//! - The child exits as soon as its result is no longer awaited, including when the agent dies.
+//! - An exit that no template caused is a retryable error.
+//!
+//! The pipe protocol is unversioned because both ends are the same binary.
 
 use std::ffi::OsString;
 use std::io::{self, BufReader, PipeReader, PipeWriter, Read, Write};
@@ -23,12 +26,12 @@ pub const WORD: &str = "fill-in";
 /// The exit code of a filler whose engine panicked.
 const PANICKED: u8 = 101;
 
-/// A program that runs [`main`] of this very build.
+/// The template renderer: a program that runs [`main`] from the same build.
 #[derive(Debug, Clone)]
 pub struct Filler {
     /// The program.
     pub exe: PathBuf,
-    /// What makes it do so.
+    /// The arguments that make the program run [`main`].
     pub arguments: Vec<OsString>,
 }
 
@@ -46,7 +49,7 @@ impl Filler {
     }
 }
 
-/// A filler that ends when the other end of a pipe is closed. It has that in the place of its standard error, so it can write nothing there.
+/// A renderer that exits when its lifeline pipe closes. The pipe replaces its standard error, so it cannot write there.
 pub(crate) struct Tied {
     filler: Filler,
     lifeline: PipeReader,

@@ -1,4 +1,4 @@
-//! What somebody does to a set's directory by hand, however odd: it is shown, hides nothing else, and is put right.
+//! Tests that drift of any kind is reported, hides no other drift and is repaired.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;

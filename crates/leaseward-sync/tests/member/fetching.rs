@@ -1,4 +1,4 @@
-//! A source that fails, is slow or lies, and what is kept meanwhile of what came.
+//! Tests fetching and caching with a source that fails, is slow or returns wrong data.
 
 use std::fs;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! Paths that programs write themselves, where a version has something, too.
+//! Tests ignored paths that overlap with a version's paths.
 
 use std::sync::Arc;
 

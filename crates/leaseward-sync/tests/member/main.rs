@@ -1,4 +1,4 @@
-//! The member's loop with real directories and a source that can be made to misbehave.
+//! Tests the member loop with real directories and a source with fault injection.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 

@@ -1,4 +1,4 @@
-//! What becomes of a set's directory itself, and of those above it.
+//! Tests changes to a set's directory itself and to its parents.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};

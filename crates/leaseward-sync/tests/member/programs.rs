@@ -1,4 +1,4 @@
-//! What a switch is to the programs of a machine: checks, reloads, load balancers.
+//! Tests check hooks, reload hooks and draining.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! A member with a source in memory that can be made to misbehave, and what it reports.
+//! The test fixture: a member, its reports, and an in-memory source with fault injection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

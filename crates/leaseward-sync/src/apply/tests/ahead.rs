@@ -1,4 +1,4 @@
-//! The next tree that is begun ahead: it saves work, and changes nothing of what comes out.
+//! Tests that prelinking saves work without changing the result.
 
 use std::sync::Mutex;
 

@@ -1,4 +1,4 @@
-//! Stories of what programs write themselves, at the worst moment of a switch.
+//! Tests writes to ignored files that race with a switch.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

@@ -1,4 +1,4 @@
-//! Death at every step of an apply, and at every step of the recovery from it.
+//! Injects a crash at every step of an apply and of the recovery from it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

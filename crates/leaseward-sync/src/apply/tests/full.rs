@@ -1,4 +1,4 @@
-//! A file system that is full, really: a small tmpfs. Needs root; without it the story is left out and says so.
+//! Tests applies on a full tmpfs. Without root, the tests are skipped with a message.
 
 use super::*;
 use crate::small_disk::SmallDisk;

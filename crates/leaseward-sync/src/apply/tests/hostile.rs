@@ -1,4 +1,4 @@
-//! Manifests, sources and neighbours that mean harm.
+//! Tests applies against malicious manifests, sources and local processes.
 
 use leaseward_state::config::{ManifestEntry, ManifestNode};
 

@@ -1,4 +1,4 @@
-//! Stories of applying versions on real directories.
+//! Tests the tree layout on real directories.
 
 mod ahead;
 mod carried;

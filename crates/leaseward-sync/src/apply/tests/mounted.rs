@@ -1,4 +1,4 @@
-//! Stories of file systems that are mounted inside a set's directory, or in a tree beside it.
+//! Tests mounts inside a set's directory and its sibling trees.
 
 use super::*;
 use crate::mounts::testing::Mount;

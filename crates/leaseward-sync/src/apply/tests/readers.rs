@@ -1,4 +1,4 @@
-//! What a program sees that opens the directory once while versions flip.
+//! Tests that a reader that opens the directory once sees one version during switches.
 
 use std::io::Read as _;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

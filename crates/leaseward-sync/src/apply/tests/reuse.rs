@@ -1,4 +1,4 @@
-//! What is linked, what is written anew, and what is fetched.
+//! Tests which files are linked, rewritten and fetched.
 
 use super::*;
 

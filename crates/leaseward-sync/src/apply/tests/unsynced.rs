@@ -1,4 +1,4 @@
-//! Syncs of directories and of the file system that fail, each of them once.
+//! Injects a failure into each directory sync and file system sync.
 
 use super::*;
 use crate::dir::failing;

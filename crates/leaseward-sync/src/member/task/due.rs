@@ -1,8 +1,12 @@
-//! That a reload is due: noted before a version is live, forgotten when its reload is done.
+//! The pending reload marker, written before a version becomes live and removed after its reload.
 //!
-//! Must stay true: a death between the two leaves the note, so that no program goes on with its old config on a machine that
-//! is said to have the new one. A reload may be done twice; it is never left out. The note says which version was loaded
-//! before: that is the way back, and no other one is; it stands there whole, whenever it is written anew. Stored form: empty (nobody said it), or its number and manifest.
+//! Invariants:
+//! - A crash in between leaves the marker, so no program keeps its old config on a machine that reports the new
+//!   version. A reload may run twice but is never skipped.
+//! - The marker names the previously loaded version, which is the only rollback target.
+//! - The marker is replaced atomically.
+//!
+//! The file holds the version number and manifest digest, or is empty if no version was recorded.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,9 @@
-//! The machine's place in its load balancer: when a set takes it out, and when it comes back.
+//! Decides when a set takes the machine out of its load balancer and when the machine returns.
 //!
-//! Must stay true: a machine that has never had a version is of no use yet, unless it served before it was given the set; one that is of
-//! use is taken out for no longer than a version needs, and only in its turn; so it is for a repair, and for a reload that is done again.
+//! Invariants:
+//! - A machine that never had a version is not ready, unless it was serving before it got the set.
+//! - A serving machine leaves only with a drain slot, and only for as long as the version requires. This also holds for
+//!   repairs and repeated reloads.
 
 use std::time::Duration;
 

@@ -1,7 +1,9 @@
-//! Taking a set's directory, and holding it open while its path leads there.
+//! Claims a set's directory and keeps it open while the target path resolves to it.
 //!
-//! Must stay true: nothing is switched or put right where the path no longer leads; a live tree that it no longer leads to is given up
-//! only when an operator asks, for whoever mounted something may take it away again; a file system that hangs holds no thread of the runtime.
+//! Invariants:
+//! - No switch or repair happens in a directory that the path no longer resolves to.
+//! - Such a tree is abandoned only on an operator's request, because a mount that hides it may be temporary.
+//! - A hung file system blocks no async worker thread.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,6 +1,6 @@
-//! Getting a version ready beside the live one: fetched, built and checked.
+//! Fetches, builds and checks a version next to the live one.
 //!
-//! Must stay true: it ends as soon as something else is wanted, and nothing that was on its way is kept after that.
+//! Invariant: staging is cancelled when the wanted state changes, and data that arrives later is discarded.
 
 use std::sync::Arc;
 

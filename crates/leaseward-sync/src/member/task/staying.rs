@@ -1,8 +1,10 @@
-//! What stays live while another version is refused here is looked after all the same.
+//! Handles drift in the live version while another version is rejected.
 //!
-//! Must stay true: what is refused is not tried again for that, and goes on being what is said; a version that no program ever
-//! loaded is not loaded for it, unless an agent died while it was;
-//! nothing of a secret is said; what stands there of a set that was forgotten is nobody's.
+//! Invariants:
+//! - This never retries the rejected version, and the rejection remains the reported status.
+//! - A version that was never loaded is not reloaded here, unless an agent crashed during its reload.
+//! - Nothing about a secret's content is disclosed.
+//! - Files left by a removed set are not maintained.
 
 use std::sync::PoisonError;
 
@@ -18,7 +20,7 @@ use crate::limits::REPAIR_PAUSE_MAX;
 use crate::member::fetch::{Failure, blocking};
 use crate::member::{WantedSet, WantedVersion};
 
-/// What is known of it.
+/// The current rejection, and the condition of the version that stays live.
 #[derive(Debug, Default)]
 pub(super) struct Stays {
     /// The version that is refused, and why.

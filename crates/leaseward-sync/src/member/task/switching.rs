@@ -1,7 +1,9 @@
-//! What is staged becomes live and is loaded; or it is taken back.
+//! Makes the staged version live, runs the reload hook and rolls back if it fails.
 //!
-//! Must stay true: a version whose reload fails does not stay live, unless it is the one that was loaded before; a reload that
-//! somebody died in is done again. The way back leads to what was live before, never to an older one.
+//! Invariants:
+//! - A version whose reload fails is rolled back, unless it is the previously loaded version.
+//! - A reload interrupted by a crash runs again.
+//! - A rollback goes to the previously live version, never to an older one.
 
 use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Duration;

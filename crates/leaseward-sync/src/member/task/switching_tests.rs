@@ -1,4 +1,4 @@
-//! Stories of switches that could not be ended, and of where the way back leads then.
+//! Tests the rollback target after an incomplete switch.
 
 use std::fs;
 

@@ -1,6 +1,9 @@
-//! What the monitor hears of a set: how far it is, why it is refused, and which program of it runs.
+//! Reports a set's progress, rejections and running hook.
 //!
-//! Must stay true: only what is new is said; a program that ends soon is not spoken of; who cannot reach anybody refuses nothing.
+//! Invariants:
+//! - Only changes are reported.
+//! - Hooks that finish quickly are not reported.
+//! - A member that cannot reach the voters does not reject the version.
 
 use leaseward_state::config::SyncState;
 use tokio::time::{Instant, interval_at, sleep};

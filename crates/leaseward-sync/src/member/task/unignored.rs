@@ -1,8 +1,10 @@
-//! What programs wrote under an `ignore` that nobody took away: a restore and `config rm` forget a set's policy.
+//! Protects ignored files when a restore or `config rm` loses the policy that ignored them.
 //!
-//! Must stay true: a pattern is noted on the disk before any version is live under it, and the note outlives the set; no version and no
-//! repair removes or replaces a program's file for a pattern that was forgotten. Only a pattern that leaves the policy of one and the same
-//! set counts as taken away. One that was forgotten spares files until it is set again, or none of them is left.
+//! Invariants:
+//! - A pattern is recorded on disk before any version is live under it, and the record outlives the set.
+//! - No version or repair removes or replaces a program's file because a pattern was lost.
+//! - A pattern counts as deliberately removed only if it leaves the policy of the same incarnation of the set.
+//! - A lost pattern protects its files until it is set again or none of them remains.
 
 use std::ffi::OsStr;
 use std::io::ErrorKind;
@@ -26,7 +28,7 @@ use crate::patterns::Patterns;
 /// A file in the set's state, with a zero byte after each word: the life, `+` and each pattern, `-` and each one that was forgotten.
 const NAME: &str = "ignored";
 
-/// What a member remembers of `ignore`.
+/// The member's record of current and lost `ignore` patterns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Noted {
     /// Tells a set from one that was restored or made anew. An operator's request to look again changes it, too: in doubt files are spared.

@@ -1,7 +1,8 @@
-//! What there is to do about a version that is live: what its switch left, what somebody changed by hand, what the cache
-//! keeps for nothing.
+//! Maintains the live version: cleanup after a switch, drift handling and cache eviction.
 //!
-//! Must stay true: nothing here makes another version live; what fails here costs time later, and nothing else.
+//! Invariants:
+//! - Nothing here makes a different version live.
+//! - A failed cleanup only costs time later.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! What is damaged, gone or never was right: detected, named, mended, and never served.
+//! Tests that corrupt, missing and invalid blobs are detected, reported, replaced and never served.
 
 use super::*;
 

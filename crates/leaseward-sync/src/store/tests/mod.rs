@@ -1,4 +1,4 @@
-//! The content store: what is kept, found, listed and taken over. `damage.rs`, `settling.rs` and `moving.rs` have the rest.
+//! Tests storing, reading, listing and migrating blobs.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

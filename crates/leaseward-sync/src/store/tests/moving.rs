@@ -1,4 +1,4 @@
-//! Room that comes back: what is left of worn packs is put together, and nothing is lost by that.
+//! Tests that compaction reclaims space without losing blobs.
 
 use super::*;
 use crate::limits::{MOVED_BYTES_MAX, PACKS_SMALL_MAX};

@@ -1,4 +1,4 @@
-//! On the way to the disk: nobody counts on what a power cut could still take.
+//! Tests that a blob counts as durable only once it would survive power loss.
 
 use std::collections::BTreeSet;
 
