@@ -61,7 +61,7 @@ async fn perform(addresses: &Addresses, words: &[&str]) -> Result<String, Addres
             let end = |text: &str| text.parse::<SocketAddr>().expect("a socket address");
             addresses.set_connections(&name(server), ends.chunks(2).map(|pair| (end(pair[0]), end(pair[1]))).collect());
         }
-        other => panic!("the lab does not know {other:?}"),
+        other => panic!("unknown lab command {other:?}"),
     }
     Ok(String::new())
 }

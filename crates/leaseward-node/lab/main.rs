@@ -29,7 +29,7 @@ fn main() -> ExitCode {
         ("address", [dir, interfaces @ ..]) => address::converse(dir, interfaces),
         ("echo", [ip, port]) => address::echo(ip, port),
         ("level", []) => println!("{}", leaseward_node::fence::level(true)),
-        other => panic!("the lab does not know {other:?}"),
+        other => panic!("unknown lab command {other:?}"),
     }
     ExitCode::SUCCESS
 }

@@ -97,7 +97,7 @@ impl Addresses {
         let subnet = |(text, interface): (&String, &String)| {
             let subnet = Subnet::parse(text, interface);
             if subnet.is_none() {
-                tracing::warn!(subnet = text, interface, "not a subnet");
+                tracing::warn!(subnet = text, interface, "ignoring an invalid subnet in machine.interfaces");
             }
             subnet
         };
@@ -244,13 +244,13 @@ impl Addresses {
         if record.network_fence
             && let Err(error) = nft::close(ip).await
         {
-            tracing::warn!(%ip, %error, "the network fence could not be closed");
+            tracing::warn!(%ip, %error, "failed to block the address in the network fence");
         }
         let was_here = remove_and_prove(ip).await?;
         if record.network_fence
             && let Err(error) = nft::forget(ip).await
         {
-            tracing::warn!(%ip, %error, "the network fence could not be forgotten");
+            tracing::warn!(%ip, %error, "failed to remove the address from the network fence");
         }
         self.inner.records.remove(ip)?;
         tracing::info!(%ip, %server, token = %record.token, "address released");
@@ -303,7 +303,7 @@ impl Addresses {
 
 impl Inner {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no holder of this lock panics")
+        self.state.lock().expect("lock is not poisoned")
     }
 
     /// Returns the connections to be woken when `ip` has moved here.
@@ -342,7 +342,7 @@ async fn remove_and_prove(ip: IpAddr) -> Result<bool, AddressError> {
         if Links::read()?.with_alone(ip).is_empty() {
             return Ok(!before.is_empty());
         }
-        Err(io::Error::other("it is still there"))
+        Err(io::Error::other("the address is still assigned after its removal"))
     };
     blocking(remove).await.map_err(failed(format!("remove {ip}")))
 }

@@ -121,7 +121,7 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
         ["agent", dir, count, ttl_ms, first_ms, kind, shim_arguments @ ..] => {
             agent::main(dir, count, (ttl_ms, first_ms), kind, shim_arguments)
         }
-        other => Err(format!("there is no role {other:?}")),
+        other => Err(format!("unknown attack role {other:?}")),
     };
     match played {
         Ok(()) => ExitCode::SUCCESS,

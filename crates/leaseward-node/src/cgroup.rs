@@ -50,7 +50,7 @@ pub(crate) fn limit(server: &str, limits: &ResourceLimits) -> Result<Option<Path
     let needed: Vec<&str> = settings.iter().map(|(controller, ..)| *controller).collect();
     let parent = parent(&needed)?;
     let path = parent.join(format!("leaseward-server-{server}"));
-    make(&path).map_err(|e| format!("make the cgroup {}: {e}", path.display()))?;
+    make(&path).map_err(|e| format!("create the cgroup {}: {e}", path.display()))?;
     for (_, file, value) in settings {
         let file = path.join(file);
         fs::write(&file, &value).map_err(|e| format!("write `{value}` to {}: {e}", file.display()))?;
@@ -79,12 +79,12 @@ pub(crate) fn make_for_hook() -> Result<PathBuf, String> {
     static MADE: AtomicU32 = AtomicU32::new(0);
     let n = MADE.fetch_add(1, Ordering::Relaxed);
     let path = here()?.1.join(format!("{HOOK}{}-{n}", std::process::id()));
-    make(&path).map_err(|e| format!("make the cgroup {}: {e}", path.display()))?;
+    make(&path).map_err(|e| format!("create the cgroup {}: {e}", path.display()))?;
     if path.join("cgroup.kill").exists() {
         return Ok(path);
     }
     let _ = fs::remove_dir(&path);
-    Err("this kernel kills no cgroup".to_owned())
+    Err("the kernel does not support cgroup.kill".to_owned())
 }
 
 /// Removes the cgroups of hooks whose agents are gone, where what they left running has ended, too.
@@ -122,7 +122,7 @@ fn here() -> Result<(PathBuf, PathBuf), String> {
     let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("read {path}: {e}"));
     let root = mounted(&read("/proc/self/mounts")?).ok_or("no cgroup v2 hierarchy is mounted")?;
     let cgroups = read("/proc/self/cgroup")?;
-    let own = own(&cgroups).ok_or("this process is in no cgroup v2")?;
+    let own = own(&cgroups).ok_or("this process is not in a v2 cgroup")?;
     let own = root.join(own.trim_start_matches('/'));
     Ok((root, own))
 }

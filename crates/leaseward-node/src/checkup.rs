@@ -70,7 +70,7 @@ pub fn look(data: &Path, watchdog: Option<&Path>) -> Vec<Finding> {
     let (network, dog) = (network_fence(), watchdog_at(watchdog));
     let level = most(privileges.level(), &network, watchdog.map(|_| &dog));
     found.extend([network, dog]);
-    found.push(ok("fence", format!("this user earns {level} at most; --fence tries up to F3")));
+    found.push(ok("fence", format!("this user can reach {level} at most; --fence measures up to F3")));
     found
 }
 
@@ -90,10 +90,17 @@ fn clocks() -> Finding {
     })();
     match looked {
         Ok((before, after)) if after.0 > before.0 && after.1 > before.1 => {
-            ok(NAME, "BOOTTIME and MONOTONIC_RAW run, BOOTTIME has timers")
+            ok(NAME, "BOOTTIME and MONOTONIC_RAW advance; BOOTTIME supports timers")
         }
-        Ok(_) => bad(NAME, State::Failed, "a clock stands still", "do not run servers here: no deadline would pass"),
-        Err(errno) => bad(NAME, State::Failed, errno.desc(), "use Linux 5.15 or later, without a filter on timers"),
+        Ok(_) => bad(
+            NAME,
+            State::Failed,
+            "a clock does not advance",
+            "do not run servers here: deadlines would never expire",
+        ),
+        Err(errno) => {
+            bad(NAME, State::Failed, errno.desc(), "use Linux 5.15 or later, and allow the timer system calls")
+        }
     }
 }
 
@@ -119,10 +126,10 @@ fn disk(data: &Path) -> Vec<Finding> {
         Ok(corner) => corner,
         Err(error) => {
             let fact = format!("{}: {error}", data.display());
-            return vec![bad("data", State::Failed, fact, "name a directory that this user may write: --data DIR")];
+            return vec![bad("data", State::Failed, fact, "pass a writable directory with --data DIR")];
         }
     };
-    vec![ok("data", format!("{} can be written", data.display())), sync(&corner.0), space(data), exchange(&corner.0)]
+    vec![ok("data", format!("{} is writable", data.display())), sync(&corner.0), space(data), exchange(&corner.0)]
 }
 
 fn sync(corner: &Path) -> Finding {
@@ -141,14 +148,14 @@ fn sync(corner: &Path) -> Finding {
     };
     let times = match measure() {
         Ok(times) => times,
-        Err(error) => return bad(NAME, State::Failed, error.to_string(), "mend the disk, or use another"),
+        Err(error) => return bad(NAME, State::Failed, error.to_string(), "repair or replace the disk"),
     };
     let at = |part: usize| times[(times.len() * part / 100).min(times.len() - 1)];
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     let (median, p99) = (at(50), at(99));
     let fact = format!("median {:.2} ms, p99 {:.2} ms of {} writes of 4 KiB", ms(median), ms(p99), times.len());
     if p99 > CHECK_SYNC_SLOW {
-        let advice = "every commit waits for it: use a faster disk, or one that others do not use";
+        let advice = "every commit waits for fdatasync: use a faster or dedicated disk";
         return bad(NAME, State::Warning, fact, advice);
     }
     ok(NAME, fact)
@@ -158,13 +165,13 @@ fn space(data: &Path) -> Finding {
     const NAME: &str = "space";
     let free = match rustix::fs::statvfs(data) {
         Ok(found) if found.f_files > 0 && found.f_favail == 0 => {
-            return bad(NAME, State::Failed, "no inode is free".to_owned(), "remove files: no new one can be made");
+            return bad(NAME, State::Failed, "no free inodes".to_owned(), "delete files to free inodes");
         }
         Ok(found) => found.f_bavail.saturating_mul(found.f_frsize),
-        Err(errno) => return bad(NAME, State::Failed, errno.to_string(), "mend the disk, or use another"),
+        Err(errno) => return bad(NAME, State::Failed, errno.to_string(), "repair or replace the disk"),
     };
     let fact = format!("{} MiB free", free >> 20);
-    let advice = "make room: a voter whose disk is full ends";
+    let advice = "free disk space: a voter cannot write its log to a full disk";
     match free {
         free if free < CHECK_SPACE_MIN => bad(NAME, State::Failed, fact, advice),
         free if free < CHECK_SPACE_LOW => bad(NAME, State::Warning, fact, advice),
@@ -180,12 +187,12 @@ fn exchange(corner: &Path) -> Finding {
         Ok(())
     });
     match done {
-        Ok(()) => ok(NAME, "RENAME_EXCHANGE works here"),
+        Ok(()) => ok(NAME, "RENAME_EXCHANGE is supported"),
         Err(error) => bad(
             NAME,
             State::Failed,
             format!("RENAME_EXCHANGE: {error}"),
-            "keep config sets on ext4, xfs, btrfs or tmpfs: they switch by one exchange",
+            "store config sets on ext4, xfs, btrfs or tmpfs: switching versions needs an atomic exchange",
         ),
     }
 }
@@ -193,15 +200,15 @@ fn exchange(corner: &Path) -> Finding {
 fn namespaces(privileges: Privileges) -> Finding {
     const NAME: &str = "namespaces";
     match privileges.level() {
-        _ if privileges.by_privilege => ok(NAME, "PID namespace by privilege"),
+        _ if privileges.by_privilege => ok(NAME, "privileged PID namespace"),
         FenceLevel::F0 => bad(
             NAME,
             State::Failed,
-            "this user gets no PID namespace",
+            "this user cannot create a PID namespace",
             "run as root, or allow user namespaces: sysctl user.max_user_namespaces, \
              kernel.unprivileged_userns_clone, kernel.apparmor_restrict_unprivileged_userns",
         ),
-        _ => bad(NAME, State::Warning, "PID namespace in a user namespace", "run as root for a fence of F2"),
+        _ => bad(NAME, State::Warning, "PID namespace in a user namespace", "run as root for fence level F2"),
     }
 }
 
@@ -210,7 +217,7 @@ fn real_time(privileges: Privileges) -> Finding {
         return ok("SCHED_FIFO", "allowed");
     }
     let advice = "run as root or with CAP_SYS_NICE, outside a cgroup that limits real-time";
-    bad("SCHED_FIFO", State::Warning, "refused: a busy machine may end servers late", advice)
+    bad("SCHED_FIFO", State::Warning, "denied: under CPU load, servers may be killed late", advice)
 }
 
 fn memory(privileges: Privileges) -> Finding {
@@ -218,30 +225,30 @@ fn memory(privileges: Privileges) -> Finding {
         return ok("mlock", "allowed");
     }
     let advice = "run as root or with CAP_IPC_LOCK";
-    bad("mlock", State::Warning, "refused: a machine short of memory may end servers late", advice)
+    bad("mlock", State::Warning, "denied: under memory pressure, servers may be killed late", advice)
 }
 
 fn cgroup() -> Finding {
     match Cgroup::make() {
         Ok(_made) => ok("cgroup", "v2, writable"),
-        Err(why) => bad("cgroup", State::Warning, why, "run as root, or let systemd delegate: Delegate=yes"),
+        Err(why) => bad("cgroup", State::Warning, why, "run as root, or set Delegate=yes in the systemd unit"),
     }
 }
 
 fn network_fence() -> Finding {
     const NAME: &str = "network fence";
     match attack::wires::try_fence() {
-        Ok(()) => ok(NAME, "nft sets it up in a namespace of its own; --fence measures it"),
-        Err(why) => bad(NAME, State::Warning, why, "run as root and install nftables for a fence of F3"),
+        Ok(()) => ok(NAME, "nft accepted the rules in a test namespace; --fence measures them"),
+        Err(why) => bad(NAME, State::Warning, why, "run as root and install nftables for fence level F3"),
     }
 }
 
 fn watchdog_at(device: Option<&Path>) -> Finding {
     const NAME: &str = "watchdog";
     let Some(device) = device else {
-        return ok(NAME, "not measured: none is named (--watchdog DEVICE, or machine.watchdog of --config)");
+        return ok(NAME, "not measured: no device given (--watchdog DEVICE, or machine.watchdog in --config)");
     };
-    let advice = "load a driver, let this user write to it, and let no other program have it; see LW0343";
+    let advice = "load a watchdog driver and give this user exclusive write access to the device; see LW0343";
     match watchdog::look(device) {
         Ok(seen) if seen.is_taken || !seen.is_device => {
             bad(NAME, State::Warning, watchdog_words(device, &seen), advice)
@@ -256,16 +263,14 @@ fn watchdog_at(device: Option<&Path>) -> Finding {
 pub fn watchdog_words(device: &Path, seen: &Seen) -> String {
     let device = device.display();
     if !seen.is_device {
-        return format!("{device} is a file that can be opened, and no device: it resets nothing, so not measured");
+        return format!("{device} is a file, not a device, and cannot reset the machine; not measured");
     }
     let name = if seen.identity.is_empty() { String::new() } else { format!(" ({})", seen.identity) };
     if seen.is_taken {
-        return format!("{device}{name} counts already: another program has it");
+        return format!("{device}{name} is already armed: in use by another program");
     }
-    let timeout = seen.timeout.map_or("its time-out is not told".to_owned(), |time| format!("time-out {time:?}"));
-    format!(
-        "{device}{name} may be opened, {timeout}; not measured: once opened it counts, and might reset this machine"
-    )
+    let timeout = seen.timeout.map_or("timeout unknown".to_owned(), |time| format!("timeout {time:?}"));
+    format!("{device}{name} is writable, {timeout}; not measured: opening arms it, which could reset this machine")
 }
 
 /// Returns what this user may earn, by what was found beside its privileges.
@@ -282,10 +287,10 @@ fn open_files() -> Finding {
     const NAME: &str = "open files";
     let (soft, hard) = match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok(limits) => limits,
-        Err(errno) => return bad(NAME, State::Warning, errno.desc(), "look at `ulimit -n`"),
+        Err(errno) => return bad(NAME, State::Warning, errno.desc(), "check `ulimit -n`"),
     };
     let fact = if hard == soft { format!("at most {soft}") } else { format!("at most {soft}, up to {hard} if raised") };
-    let advice = "raise it: LimitNOFILE=65536 in the unit, or `ulimit -n 65536`";
+    let advice = "raise the limit: LimitNOFILE=65536 in the unit, or `ulimit -n 65536`";
     match soft {
         soft if soft < CHECK_FILES_MIN => bad(NAME, State::Failed, fact, advice),
         soft if soft < CHECK_FILES_LOW => bad(NAME, State::Warning, fact, advice),
@@ -338,8 +343,8 @@ mod tests {
         }
         assert!(watchdog_at(None).fact.starts_with("not measured"));
         let device = |is_taken| Seen { is_device: true, timeout: None, identity: "Dog".into(), is_taken };
-        assert!(watchdog_words(&file, &device(false)).contains("(Dog) may be opened"));
-        assert!(watchdog_words(&file, &device(true)).contains("another program has it"));
+        assert!(watchdog_words(&file, &device(false)).contains("(Dog) is writable"));
+        assert!(watchdog_words(&file, &device(true)).contains("in use by another program"));
     }
 
     #[test]

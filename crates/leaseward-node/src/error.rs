@@ -25,7 +25,7 @@ pub enum Error {
     },
     /// This machine has said, or was about to say, that nothing under this token runs here any more. Nothing of it does. Never
     /// retry it.
-    #[error("nothing of `{server}` is started here under token {token} any more: its end was told, or about to be")]
+    #[error("cannot start `{server}`: token {token} is retired on this machine because its instance has ended")]
     Retired {
         /// The server.
         server: String,
@@ -33,7 +33,7 @@ pub enum Error {
         token: FencingToken,
     },
     /// A copy under another token is not proven dead here. Stop it first.
-    #[error("`{server}` still lives here under token {token}")]
+    #[error("`{server}` is still running on this machine under token {token}")]
     OtherTokenLives {
         /// The server.
         server: String,
@@ -41,7 +41,7 @@ pub enum Error {
         token: FencingToken,
     },
     /// A copy under another token is dead, and what surrounded it cannot be taken down. That is tried again and again.
-    #[error("`{server}` cannot be started: its run under token {token} is over, and cannot be cleaned up: {why}")]
+    #[error("cannot start `{server}`: the previous instance (token {token}) exited but cannot be cleaned up: {why}")]
     Remains {
         /// The server.
         server: String,
@@ -51,7 +51,7 @@ pub enum Error {
         why: String,
     },
     /// No copy under this token is known here.
-    #[error("`{server}` does not run here under this token")]
+    #[error("`{server}` is not running on this machine under this token")]
     NotHere {
         /// The server.
         server: String,
@@ -92,13 +92,13 @@ pub enum Error {
     },
     /// The shim did not acknowledge in time. Count what was asked as possibly done where that is the dangerous side,
     /// and as not done where that is.
-    #[error("the shim of `{server}` does not answer")]
+    #[error("request to the shim of `{server}` timed out or could not be delivered")]
     Unacked {
         /// The server.
         server: String,
     },
     /// The shim refused the request.
-    #[error("the shim of `{server}` refused: {why}")]
+    #[error("the shim of `{server}` refused the request: {why}")]
     Refused {
         /// The server.
         server: String,
@@ -106,7 +106,7 @@ pub enum Error {
         why: String,
     },
     /// The order cannot be carried out as it is written. Never retry it unchanged.
-    #[error("the order for `{server}` is wrong: {why}")]
+    #[error("invalid start request for `{server}`: {why}")]
     BadOrder {
         /// The server.
         server: String,
@@ -120,7 +120,7 @@ pub enum Error {
         path: PathBuf,
     },
     /// The machine failed us.
-    #[error("{doing} {}: {source}", path.display())]
+    #[error("cannot {doing} {}: {source}", path.display())]
     Io {
         /// What was being done, as a verb.
         doing: &'static str,
@@ -130,7 +130,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The supervisor's runtime is shutting down.
-    #[error("the supervisor is gone")]
+    #[error("the supervisor has shut down")]
     Closed,
 }
 

@@ -71,7 +71,7 @@ impl Guarded {
             return Err(Error::DeadlinePassed { server, deadline: order.deadline });
         }
         let boot_id = boot_id().map_err(io_error("read", "/proc/sys/kernel/random/boot_id"))?;
-        let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(io_error("lend", "/dev/stdin"))?;
+        let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(io_error("duplicate", "/dev/stdin"))?;
         let lent = Lent { command: order.command, environment: order.environment, stdin };
         let program = Program { exe: order.shim_exe, arguments: order.shim_arguments };
         let order = Order {

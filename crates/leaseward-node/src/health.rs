@@ -50,12 +50,15 @@ impl Patient {
                 if age < self.start_timeout {
                     return Verdict::Same;
                 }
-                Verdict::Hung(format!("not ready within {} ms: {why}", self.start_timeout.as_millis()))
+                Verdict::Hung(format!(
+                    "timed out after {} ms waiting for the server to become ready: {why}",
+                    self.start_timeout.as_millis()
+                ))
             }
             Err(why) => {
                 self.misses += 1;
                 match self.misses {
-                    n if n >= self.misses_max => Verdict::Hung(format!("{n} bad checks in a row: {why}")),
+                    n if n >= self.misses_max => Verdict::Hung(format!("{n} consecutive health checks failed: {why}")),
                     1 => Verdict::Ailing(why),
                     _ => Verdict::Same,
                 }
@@ -80,7 +83,7 @@ pub(crate) async fn watch(
     loop {
         let limit = Duration::from_millis(check.timeout_ms.max(1));
         let look = timeout(limit, probe::look(&check.probe, &scene)).await;
-        let look = look.unwrap_or_else(|_| Err(format!("no answer within {} ms", limit.as_millis())));
+        let look = look.unwrap_or_else(|_| Err(format!("health check timed out after {} ms", limit.as_millis())));
         let verdict = patient.saw(look.clone(), began.elapsed());
         if !told(look, verdict).await {
             return;

@@ -89,12 +89,12 @@ impl fmt::Display for HookOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Done => "done",
-            Self::Transient => "failed, may be tried again",
+            Self::Transient => "retryable failure",
             Self::WrongHere => "cannot succeed on this machine",
             Self::WrongEverywhere => "cannot succeed anywhere",
-            Self::NeedsFence => "needs a fence",
-            Self::Unknown => "its outcome is unknown",
-            Self::TryLater => "asks to be tried later",
+            Self::NeedsFence => "fencing required",
+            Self::Unknown => "outcome unknown",
+            Self::TryLater => "retry later",
         })
     }
 }
@@ -110,7 +110,7 @@ struct Beginning(PathBuf);
 
 impl Beginning {
     fn of(record: &Path) -> Option<Self> {
-        let mut beginning = BEGINNING.lock().expect("no holder of this lock panics");
+        let mut beginning = BEGINNING.lock().expect("lock is not poisoned");
         let count = beginning.entry(record.to_owned()).or_default();
         (*count < BEGINNING_MAX).then(|| {
             *count += 1;
@@ -121,7 +121,7 @@ impl Beginning {
 
 impl Drop for Beginning {
     fn drop(&mut self) {
-        let mut beginning = BEGINNING.lock().expect("no holder of this lock panics");
+        let mut beginning = BEGINNING.lock().expect("lock is not poisoned");
         if let Some(count) = beginning.get_mut(&self.0) {
             *count -= 1;
             if *count == 0 {
@@ -216,10 +216,10 @@ impl Program {
         }
         let mut time = Time::of(self.timeout, until);
         if time.is_over() {
-            return fail(HookOutcome::cut_short(self.step), "there is no time left for it".to_owned());
+            return fail(HookOutcome::cut_short(self.step), "timed out before starting".to_owned());
         }
         let Some(beginning) = Beginning::of(&self.record) else {
-            let why = format!("an earlier one waits for its file, or for {}", self.directory);
+            let why = format!("not started: earlier hooks are blocked on their executable or on {}", self.directory);
             return fail(HookOutcome::cut_short(self.step), why);
         };
         // On the way down a full disk is no reason to stay: what it cannot be told of, nobody misses while we live.
@@ -242,16 +242,16 @@ impl Program {
                 tree.fell();
                 return fail(HookOutcome::Transient, format!("write {}: {error}", self.record.display()));
             }
-            warn!(record = %self.record.display(), %error, "a hook runs that the next agent would not find");
+            warn!(record = %self.record.display(), %error, "cannot record the hook; a restarted agent may miss it");
         }
         if let Some(program) = &self.guard {
             match log.try_clone().and_then(|log| Guard::post(program, &tree, time.end(), log.into())) {
                 Ok(guard) => time.guard = Some(guard),
-                Err(error) if goes_on => warn!(step = self.step.name(), %error, "a hook runs without a guard"),
+                Err(error) if goes_on => warn!(step = self.step.name(), %error, "hook runs without a timeout guard"),
                 Err(error) => {
                     tree.fell();
                     let _ = std::fs::remove_file(&self.record);
-                    return fail(HookOutcome::Transient, format!("start its guard: {error}"));
+                    return fail(HookOutcome::Transient, format!("start the hook's timeout guard: {error}"));
                 }
             }
         }
@@ -284,7 +284,7 @@ impl Program {
         if let Some(child) = &mut child {
             tree.leader = child.id().and_then(|pid| ProcessId::of(pid).ok());
             if let Err(error) = files::write(&self.record, &tree) {
-                warn!(record = %self.record.display(), %error, "a hook runs that the next agent would not find");
+                warn!(record = %self.record.display(), %error, "cannot record the hook; a restarted agent may miss it");
             }
             if let Some(guard) = &mut time.guard {
                 guard.knows(&tree);
@@ -317,7 +317,7 @@ impl Program {
                         let _ = child.wait().await;
                         Err(time.verdict().to_owned())
                     }
-                    None => Err(format!("could not begin in time: does {} answer?", self.directory)),
+                    None => Err(format!("timed out while starting; check that {} is accessible", self.directory)),
                 }
             }
         };

@@ -89,7 +89,7 @@ impl Waiting {
     }
 
     fn start(program: &Program, fill: impl FnOnce(&mut Command)) -> Result<Self, String> {
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(|e| format!("make a socket: {e}"))?;
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(|e| format!("create a socket: {e}"))?;
         let mut command = Command::new(&program.exe);
         command.args(&program.arguments).arg(COMMAND_FOLLOWS).stdin(Stdio::from(OwnedFd::from(theirs)));
         fill(&mut command);
@@ -112,10 +112,10 @@ impl Waiting {
         let greeted = sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&word)], &lend, MsgFlags::MSG_NOSIGNAL, None);
         let begun = match greeted {
             Ok(_) => {
-                let late = || Err(Unlaunched::Failed("it took too long".to_owned()));
+                let late = || Err(Unlaunched::Failed("timed out waiting for the shim".to_owned()));
                 timeout(LAUNCH_WAIT, begin(socket, order)).await.unwrap_or_else(|_| late())
             }
-            Err(error) => Err(Unlaunched::Gone(format!("greet the shim: {error}"))),
+            Err(error) => Err(Unlaunched::Gone(format!("send the handshake to the shim: {error}"))),
         };
         match begun {
             Ok(running) => {
@@ -171,13 +171,16 @@ pub(crate) async fn command(program: &Program, order: &Order, lent: &Lent) -> Re
 async fn begin(ours: std::os::unix::net::UnixStream, order: &Order) -> Result<Running, Unlaunched> {
     let failed = |what: &str, error: std::io::Error| Unlaunched::Failed(format!("{what}: {error}"));
     let stream = ours.set_nonblocking(true).and_then(|()| UnixStream::from_std(ours));
-    let mut lines = Lines::new(stream.map_err(|error| failed("use the socket", error))?);
-    lines.write(order).await.map_err(|error| Unlaunched::Gone(format!("send the order: {error}")))?;
+    let mut lines = Lines::new(stream.map_err(|error| failed("set up the shim socket", error))?);
+    lines
+        .write(order)
+        .await
+        .map_err(|error| Unlaunched::Gone(format!("send the start request to the shim: {error}")))?;
     match lines.read().await {
         Ok(Reply::Started(status)) => Running::take(status, lines).map_err(Unlaunched::Failed),
         Ok(Reply::Failed { why }) => Err(Unlaunched::Failed(why)),
-        Ok(other) => Err(Unlaunched::Failed(format!("the shim answered {other:?}"))),
-        Err(error) => Err(Unlaunched::Gone(format!("the shim ended before its server began: {error}"))),
+        Ok(other) => Err(Unlaunched::Failed(format!("unexpected response from the shim: {other:?}"))),
+        Err(error) => Err(Unlaunched::Gone(format!("the shim exited before starting the server: {error}"))),
     }
 }
 
@@ -230,14 +233,14 @@ pub(crate) async fn find(files: &Files, boot_id: &str) -> Result<Running, String
     let look = async {
         let stream = UnixStream::connect(files.socket()).await.map_err(|e| format!("connect: {e}"))?;
         let mut lines = Lines::new(stream);
-        lines.write(&Request::Status).await.map_err(|e| format!("ask: {e}"))?;
+        lines.write(&Request::Status).await.map_err(|e| format!("request the shim's status: {e}"))?;
         match lines.read().await {
             Ok(Reply::Status(status)) if status.boot_id == boot_id => Running::take(status, lines),
-            Ok(other) => Err(format!("the shim answered {other:?}")),
-            Err(error) => Err(format!("read its status: {error}")),
+            Ok(other) => Err(format!("unexpected response from the shim: {other:?}")),
+            Err(error) => Err(format!("read the shim's status: {error}")),
         }
     };
-    timeout(ADOPT_WAIT, look).await.unwrap_or_else(|_| Err("it does not answer".to_owned()))
+    timeout(ADOPT_WAIT, look).await.unwrap_or_else(|_| Err("timed out waiting for the shim's status".to_owned()))
 }
 
 /// Waits until init is over, then for the shim's last word, or its end: afterwards it touches nothing of the server's.

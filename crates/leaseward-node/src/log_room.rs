@@ -23,7 +23,7 @@ pub(crate) async fn keep(dir: PathBuf) {
         sleep(LOG_LOOK_EACH).await;
         let dir = dir.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || trim_all(&dir)).await {
-            warn!(%error, "a log that grows too long cannot be cut");
+            warn!(%error, "failed to trim the server logs");
         }
     }
 }

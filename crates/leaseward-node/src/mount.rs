@@ -200,8 +200,8 @@ pub(crate) fn let_unmounts_spread(table: &[Mounted], point: &Path) {
     }
     let none = None::<&str>;
     match nix::mount::mount(none, &around.point, none, MsFlags::MS_SHARED, none) {
-        Ok(()) => info!(at = %around.point.display(), "made shared, so that unmounts reach every server's namespace"),
-        Err(errno) => warn!(at = %around.point.display(), why = errno.desc(), "cannot be made shared"),
+        Ok(()) => info!(at = %around.point.display(), "made the mount shared, so unmounts propagate to servers"),
+        Err(errno) => warn!(at = %around.point.display(), why = errno.desc(), "cannot make the mount shared"),
     }
 }
 

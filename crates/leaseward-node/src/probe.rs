@@ -55,7 +55,7 @@ impl Scene {
             return Ok(*known);
         }
         let user = nix::unistd::User::from_name(name)?;
-        let user = user.ok_or_else(|| io::Error::other(format!("there is no user `{name}`")))?;
+        let user = user.ok_or_else(|| io::Error::other(format!("user `{name}` does not exist")))?;
         let user = (user.uid != nix::unistd::geteuid()).then(|| (user.uid.as_raw(), user.gid.as_raw()));
         Ok(*self.identity.get_or_init(|| user))
     }
@@ -115,7 +115,7 @@ async fn get(url: &str) -> Result<(), String> {
     match status(&line) {
         Some(200..=399) => Ok(()),
         Some(other) => Err(format!("HTTP status {other}")),
-        None => Err("the answer is not HTTP".to_owned()),
+        None => Err("the response is not HTTP".to_owned()),
     }
 }
 
@@ -137,7 +137,7 @@ impl Drop for Group {
 async fn run(command: &[String], scene: &Scene) -> Result<(), String> {
     let program = command.first().ok_or("the command is empty")?.clone();
     let Ok(turn) = Arc::clone(&scene.beginning).try_acquire_owned() else {
-        return Err(format!("{program}: an earlier ones wait for its file, or for {}", scene.directory));
+        return Err(format!("{program}: earlier checks are blocked on the executable or on {}", scene.directory));
     };
     let (arguments, scene) = (command[1..].to_vec(), scene.clone());
     let name = program.clone();

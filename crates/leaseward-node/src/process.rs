@@ -25,7 +25,7 @@ impl ProcessId {
     /// Returns the identity of the process that has this number now.
     pub(crate) fn of(pid: u32) -> io::Result<Self> {
         let text = stat(pid)?;
-        let started = started(&text).ok_or_else(|| io::Error::other("/proc/<pid>/stat is not understood"))?;
+        let started = started(&text).ok_or_else(|| io::Error::other("cannot parse /proc/<pid>/stat"))?;
         Ok(Self { pid, started })
     }
 

@@ -67,7 +67,7 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
 fn run(arguments: Vec<OsString>) -> Result<(), String> {
     let threads = std::fs::read_dir("/proc/self/task").map_err(|e| format!("count threads: {e}"))?.count();
     if threads != 1 {
-        return Err(format!("must be the only thread of its process, but there are {threads}"));
+        return Err(format!("the process must be single-threaded, but has {threads} threads"));
     }
     kernel::close_inherited();
     kernel::default_signals();
@@ -108,7 +108,8 @@ fn parse(arguments: Vec<OsString>) -> Result<(bool, Vec<CString>), String> {
         }
         return Err(format!("unknown argument {}", argument.display()));
     }
-    let command = arguments.map(|a| CString::new(a.into_vec()).map_err(|_| "an argument holds a NUL".to_owned()));
+    let command =
+        arguments.map(|a| CString::new(a.into_vec()).map_err(|_| "an argument contains a NUL byte".to_owned()));
     Ok((kernel_timer, command.collect::<Result<_, _>>()?))
 }
 
@@ -122,7 +123,7 @@ pub(super) struct Channel {
 impl Channel {
     /// Takes the socket off standard input and puts what the starter sent, or nothing, in its place.
     fn open() -> Result<Self, String> {
-        let by_hand = |e| format!("started by an agent only: standard input is no socket ({e})");
+        let by_hand = |e| format!("must be started by an agent: standard input is not a socket ({e})");
         let socket = io::stdin().as_fd().try_clone_to_owned().map_err(|e| e.to_string())?;
         let mut first = [0];
         let mut space = nix::cmsg_space!([std::os::fd::RawFd; 1]);
@@ -136,7 +137,7 @@ impl Channel {
             }
         }
         if first[0] == Lends::Log as u8 {
-            let log = stdin.take().ok_or("it was lent nothing")?;
+            let log = stdin.take().ok_or("the agent sent no log file descriptor")?;
             nix::unistd::dup2_stderr(log).map_err(|e| e.to_string())?;
         }
         match &stdin {
@@ -148,21 +149,21 @@ impl Channel {
 
     /// Reads the order: one line. Blocks until it is whole; nothing runs yet.
     fn order(&mut self) -> Result<Order, String> {
-        let stream = self.stream.as_mut().ok_or("there is no connection")?;
+        let stream = self.stream.as_mut().ok_or("not connected to an agent")?;
         let mut line = Vec::new();
         let mut some = [0; 4096];
         while line.last() != Some(&b'\n') {
             match stream.read(&mut some) {
-                Ok(0) => return Err("the order ends before its end".to_owned()),
+                Ok(0) => return Err("the start request is truncated".to_owned()),
                 Ok(n) => line.extend_from_slice(&some[..n]),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(format!("read the order: {error}")),
+                Err(error) => return Err(format!("read the start request: {error}")),
             }
             if line.len() > ORDER_BYTES_MAX {
-                return Err("the order is too long".to_owned());
+                return Err("the start request is too long".to_owned());
             }
         }
-        serde_json::from_slice(&line).map_err(|e| format!("read the order: {e}"))
+        serde_json::from_slice(&line).map_err(|e| format!("parse the start request: {e}"))
     }
 
     /// Returns whether whoever started us is gone.

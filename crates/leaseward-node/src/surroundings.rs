@@ -144,7 +144,7 @@ impl Surroundings {
     pub(crate) async fn down(&self) -> Result<(), Failure> {
         let Some(mut record) = self.record()? else { return Ok(()) };
         let lock = files::lock(&self.files.lock()).map_err(|error| {
-            let why = format!("its shim still holds {}: {error}", self.files.lock().display());
+            let why = format!("the server's shim still holds {}: {error}", self.files.lock().display());
             Failure::of(HookStep::PostStop, HookOutcome::Transient, why)
         })?;
         // One that an agent left running when it was killed.
@@ -196,7 +196,7 @@ impl Surroundings {
     fn lower(&self, record: &mut Record, reached: Reached) {
         record.reached = reached;
         if let Err(why) = self.write(record) {
-            warn!(server = self.order.server, why, "it is taken down without a note of how far that is");
+            warn!(server = self.order.server, why, "failed to record teardown progress; continuing");
         }
     }
 
@@ -312,23 +312,23 @@ pub(crate) fn is_surrounded(spec: &ServerSpec) -> bool {
 pub(crate) fn check(spec: &ServerSpec) -> Result<(), String> {
     for (step, hook) in &spec.hooks {
         if hook.argv().first().is_none_or(String::is_empty) {
-            return Err(format!("the command of its hook {} is empty", step.name()));
+            return Err(format!("the command of hook {} is empty", step.name()));
         }
     }
     let absolute = |path: &str| path.starts_with('/') && path.len() > 1;
     for mount in &spec.mounts {
         if !absolute(&mount.at) || mount.device.is_empty() {
-            return Err(format!("its mount `{}` at `{}` needs a device and an absolute path", mount.device, mount.at));
+            return Err(format!("mount `{}` at `{}` needs a device and an absolute path", mount.device, mount.at));
         }
     }
     if spec.state_file.as_deref().is_some_and(|path| !absolute(path)) {
-        return Err("its state file needs an absolute path".to_owned());
+        return Err("`state_file` must be an absolute path".to_owned());
     }
     let hooks = spec.hooks.values().flat_map(|hook| &hook.command);
     let mounts = spec.mounts.iter().flat_map(|mount| [&mount.device, &mount.at, &mount.fs_type]);
     let options = spec.mounts.iter().flat_map(|mount| &mount.options);
     if hooks.chain(mounts).chain(options).chain(&spec.state_file).any(|text| text.contains('\0')) {
-        return Err("a text holds a NUL".to_owned());
+        return Err("the server spec contains a NUL byte".to_owned());
     }
     Ok(())
 }

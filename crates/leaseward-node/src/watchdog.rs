@@ -68,7 +68,7 @@ pub fn look(path: &Path) -> io::Result<Seen> {
     let tells = |what: &str| std::fs::read_to_string(about.join(what)).map(|text| text.trim().to_owned());
     let is_watchdog = (major, minor) == (10, 130) || tells("identity").is_ok() || tells("timeout").is_ok();
     if !is_watchdog {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the kernel knows no watchdog of this number"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the device is not a watchdog"));
     }
     let timeout = tells("timeout").ok().and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
     let is_taken = tells("state").is_ok_and(|state| state == "active");
@@ -90,7 +90,7 @@ fn attribute(device: &Path, name: &str) -> Option<String> {
 
 fn driver_weakness(options: u32, nowayout: Option<&str>) -> Option<&'static str> {
     (options & MAGIC_CLOSE == 0 && nowayout != Some("1"))
-        .then_some("its driver stops when the agent is killed: load it with nowayout=1, and use /dev/watchdogN")
+        .then_some("the driver disarms when the agent is killed: load it with nowayout=1, and use /dev/watchdogN")
 }
 
 /// Returns the timeout in force: the one that was set, or else the driver's own.
@@ -103,7 +103,7 @@ fn effective_timeout(device: &mut File, mut seconds: c_int, was_counting: bool) 
     if !was_counting {
         device.write_all(SLEEP)?;
     }
-    Err(io::Error::new(io::ErrorKind::InvalidInput, "its timeout can be neither set nor read"))
+    Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot set or read the watchdog timeout"))
 }
 
 impl Watchdog {
@@ -116,11 +116,11 @@ impl Watchdog {
         let was_counting = may_be_counting(path);
         let mut device = OpenOptions::new().append(true).open(path)?;
         let mut seconds = c_int::try_from(timeout.as_secs().max(1)).unwrap_or(c_int::MAX);
-        let mut weakness = Some("it is not a device, so it resets nothing");
+        let mut weakness = Some("the path is not a device, so it cannot reset the machine");
         let kind = device.metadata()?.file_type();
         if kind.is_char_device() || kind.is_block_device() {
             let options = kernel::watchdog_options(&device).map_err(|errno| {
-                io::Error::new(io::ErrorKind::InvalidInput, format!("it is not a watchdog: {errno}"))
+                io::Error::new(io::ErrorKind::InvalidInput, format!("the device is not a watchdog: {errno}"))
             })?;
             weakness = driver_weakness(options, attribute(path, "nowayout").as_deref());
             seconds = effective_timeout(&mut device, seconds, was_counting)?;

@@ -226,7 +226,10 @@ fn an_address_goes_by_itself_and_its_successor_waits_for_that() {
     let claimed = BootInstant::now();
     a.signal(Signal::KILL);
     for ip in [V4, V6] {
-        assert!(b.ask(&format!("claim pay-1 {ip} - 60000 0")).starts_with("LW0350 "), "it is still there");
+        assert!(
+            b.ask(&format!("claim pay-1 {ip} - 60000 0")).starts_with("LW0350 "),
+            "the address is still assigned after its removal"
+        );
     }
     for ip in [V4, V6] {
         b.must(&format!("claim pay-1 {ip} - 60000 4000"));

@@ -215,7 +215,7 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
     let (supervisor, _, mut events) = supervise(&stage).await;
     let error = supervisor.start(order(spec.clone())).await.unwrap_err();
     let Error::Hook { outcome: HookOutcome::Transient, why, .. } = &error else { panic!("{error:?}") };
-    assert!(why.contains("took too long"), "{why}");
+    assert!(why.contains("timed out"), "{why}");
     let all: Vec<u32> = lines(&pids).iter().map(|pid| pid.parse().unwrap()).collect();
     assert_eq!(all.len(), 3, "{all:?}");
     assert!(all.iter().all(|pid| !lives(*pid)), "{all:?}");
@@ -299,7 +299,7 @@ async fn what_a_failed_hook_means_decides_what_follows() {
         "0: started",
         "0: ready",
         "0: exit 1, again in 0",
-        "1: pre_start asks to be tried later",
+        "1: pre_start retry later",
         "1: exit 127, again in 1000",
         "2: pre_start cannot succeed anywhere",
         "2: exit 127",

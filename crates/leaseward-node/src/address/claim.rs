@@ -180,7 +180,7 @@ impl Addresses {
             self.inner.records.remove(ip)
         };
         if let Err(error) = undone.await {
-            tracing::warn!(%ip, %error, "a failed claim could not be undone");
+            tracing::warn!(%ip, %error, "failed to roll back an address claim");
         }
         self.let_go(ip);
     }
@@ -209,7 +209,7 @@ async fn lend(loans: &[Loan], fenced: &[IpAddr], until: BootInstant) -> Result<(
         }
         let round = loans.clone();
         let lent = blocking(move || hand_over_all(&round, left)).await;
-        lent.map_err(failed(format!("give {} its lifetime", names(&loans))))?;
+        lent.map_err(failed(format!("set the lifetime of {}", names(&loans))))?;
         let taken = BootInstant::now().saturating_since(asked);
         if taken <= allowance {
             break;

@@ -10,7 +10,7 @@ use super::frame::Mac;
 #[non_exhaustive]
 pub enum AddressError {
     /// Somebody holds it. It was not claimed; with this machine's own MAC it is here, but not ours.
-    #[error("{ip} is held by {mac} on {interface}, so it was not claimed")]
+    #[error("cannot claim {ip}: the address is held by {mac} on {interface}")]
     Conflict {
         /// The address.
         ip: IpAddr,
@@ -28,13 +28,13 @@ pub enum AddressError {
         why: String,
     },
     /// The kernel wants `CAP_NET_ADMIN` and `CAP_NET_RAW`.
-    #[error("not allowed to {doing}: it needs CAP_NET_ADMIN and CAP_NET_RAW")]
+    #[error("not allowed to {doing}: the agent needs CAP_NET_ADMIN and CAP_NET_RAW")]
     NotAllowed {
         /// What was refused, as a verb.
         doing: String,
     },
     /// The machine failed us.
-    #[error("{doing}: {source}")]
+    #[error("cannot {doing}: {source}")]
     Io {
         /// What was being done, as a verb.
         doing: String,
@@ -42,22 +42,22 @@ pub enum AddressError {
         source: io::Error,
     },
     /// A network fence was asked for, and there is no `nft`.
-    #[error("a network fence needs the program nft, and there is none in /usr/sbin, /sbin and /usr/bin")]
+    #[error("cannot set the network fence: nft not found in /usr/sbin, /sbin or /usr/bin; install nftables")]
     NoNft,
     /// `nft` did not take the fence.
-    #[error("nft refused: {why}")]
+    #[error("nft failed: {why}")]
     Nft {
         /// Its words.
         why: String,
     },
     /// The time was over, or the server was released, before the address was in place. It is not.
-    #[error("the time of {ip} was over before it was in place")]
+    #[error("cannot assign {ip}: the server's deadline passed, or its addresses were released")]
     Late {
         /// The address.
         ip: IpAddr,
     },
     /// The text is no address that a server can have. Never retry it.
-    #[error("`{ip}` is not an address that a server can have")]
+    #[error("`{ip}` is not a valid unicast IP address")]
     NotAnAddress {
         /// The text.
         ip: String,

@@ -99,7 +99,7 @@ fn advertisement(own: Mac, ip: Ipv6Addr) -> Vec<u8> {
 fn neighbour(own: Mac, to: Mac, source: Ipv6Addr, destination: Ipv6Addr, mut message: Vec<u8>) -> Vec<u8> {
     // Neighbours refuse what a router may have passed on: the hop limit must be whole.
     const HOPS: u8 = 255;
-    let length = u16::try_from(message.len()).expect("a message of neighbour discovery is short");
+    let length = u16::try_from(message.len()).expect("a neighbour discovery message is shorter than 64 KiB");
     let sum = checksum(&[&pseudo_header(source, destination, ICMPV6, length), &message]);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
     let mut frame = ethernet(to, own, IPV6);

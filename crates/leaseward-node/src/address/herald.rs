@@ -25,7 +25,7 @@ impl Gate {
     }
 
     pub(super) fn open_until(&self, until: BootInstant) {
-        *self.0.lock().expect("no holder of this lock panics") = until;
+        *self.0.lock().expect("lock is not poisoned") = until;
     }
 
     /// Closes it. What was being sent has been sent when this returns.
@@ -35,7 +35,7 @@ impl Gate {
 
     /// Runs `send` if the time is not over; nobody closes the gate meanwhile.
     fn pass(&self, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let until = self.0.lock().expect("no holder of this lock panics");
+        let until = self.0.lock().expect("lock is not poisoned");
         if BootInstant::now() < *until { send() } else { Ok(()) }
     }
 }
@@ -72,7 +72,7 @@ async fn tell(owner: &Weak<Inner>, ip: IpAddr, gate: &Arc<Gate>, wake: bool) {
         Ok(())
     };
     if let Err(error) = blocking(move || gate.pass(tell)).await {
-        tracing::warn!(%ip, %error, "an address could not be announced");
+        tracing::warn!(%ip, %error, "failed to announce the address");
     }
 }
 

@@ -90,10 +90,12 @@ impl Links {
             longest(&subnets, ip)
         });
         let Some(name) = name else {
-            let why = "none of this machine's has a subnet that contains it, so name one".to_owned();
+            let why = "no local subnet contains the address; set `interface` or `machine.interfaces`".to_owned();
             return Err(AddressError::NoInterface { ip, why });
         };
-        self.links.get(&name).ok_or(AddressError::NoInterface { ip, why: format!("there is no {name} here") })
+        self.links
+            .get(&name)
+            .ok_or(AddressError::NoInterface { ip, why: format!("{name} does not exist on this machine") })
     }
 }
 

@@ -86,7 +86,7 @@ fn verdict(answer: &[u8]) -> io::Result<()> {
     match (kind.map(i32::from), errno) {
         (Some(libc::NLMSG_ERROR), Some(0)) => Ok(()),
         (Some(libc::NLMSG_ERROR), Some(errno)) => Err(Errno::from_raw(-errno).into()),
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the kernel's answer is no acknowledgement")),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected netlink response")),
     }
 }
 

@@ -126,7 +126,7 @@ async fn run(batch: &str) -> Result<(), AddressError> {
         child.wait_with_output().await
     };
     let Ok(output) = timeout(NFT_WAIT, talk).await else {
-        return Err(AddressError::Nft { why: format!("it did not end within {NFT_WAIT:?}") });
+        return Err(AddressError::Nft { why: format!("timed out after {NFT_WAIT:?}") });
     };
     let output = output.map_err(failed("run nft"))?;
     if output.status.success() {

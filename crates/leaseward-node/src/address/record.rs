@@ -63,7 +63,7 @@ impl Records {
             }
             match files::read::<Record>(&path) {
                 Ok(record) => records.push(record),
-                Err(error) => tracing::warn!(path = %path.display(), %error, "a recorded address is unreadable"),
+                Err(error) => tracing::warn!(path = %path.display(), %error, "cannot read an address record"),
             }
         }
         records.sort_by_key(|record| record.ip);
@@ -72,7 +72,7 @@ impl Records {
 
     pub(super) fn remove(&self, ip: IpAddr) -> Result<(), AddressError> {
         match fs::remove_file(self.path(ip)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("forget an address")(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("delete an address record")(error)),
             _ => Ok(()),
         }
     }
@@ -83,10 +83,10 @@ impl Records {
         let error = match files::read::<Record>(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Ok(record) if record.server != *server => return Ok(()),
-            Ok(_) => io::Error::other("it is still claimed"),
+            Ok(_) => io::Error::other("the address is still claimed"),
             Err(error) => error,
         };
-        Err(failed(format!("confirm the release of {ip} by {}", path.display()))(error))
+        Err(failed(format!("confirm the release of {ip} (record {})", path.display()))(error))
     }
 
     fn path(&self, ip: IpAddr) -> PathBuf {

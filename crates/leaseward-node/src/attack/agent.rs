@@ -35,13 +35,13 @@ pub(super) fn main(
     shim_arguments: &[&str],
 ) -> Result<(), String> {
     // Whoever started it may die too; then the deadlines end the rest.
-    prctl::set_pdeathsig(Some(Signal::SIGKILL)).map_err(|e| format!("die with the parent: {e}"))?;
+    prctl::set_pdeathsig(Some(Signal::SIGKILL)).map_err(|e| format!("set the parent-death signal: {e}"))?;
     let number = |text: &str| text.parse::<u32>().map_err(|e| format!("{text}: {e}"));
     let time = |text: &str| number(text).map(|ms| Duration::from_millis(ms.max(5).into()));
     let (count, ttl) = (number(count)?, time(ttl_ms)?);
     let first = ttl.max(time(first_ms)?);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    runtime.map_err(|e| format!("start: {e}"))?.block_on(host(
+    runtime.map_err(|e| format!("start the runtime: {e}"))?.block_on(host(
         Path::new(dir),
         count,
         (ttl, first),
@@ -57,7 +57,7 @@ async fn host(
     kind: &str,
     shim_arguments: &[&str],
 ) -> Result<(), String> {
-    let me = std::env::current_exe().map_err(|e| format!("find this program: {e}"))?;
+    let me = std::env::current_exe().map_err(|e| format!("locate the current executable: {e}"))?;
     let program = me.to_str().ok_or("the path of this program is not UTF-8")?;
     let config = NodeConfig {
         run_dir: dir.join("run"),

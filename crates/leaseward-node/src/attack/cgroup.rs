@@ -24,13 +24,17 @@ impl Cgroup {
         let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("read {path}: {e}"));
         let root = mounted(&read("/proc/self/mounts")?).ok_or("no cgroup v2 hierarchy is mounted")?;
         let cgroups = read("/proc/self/cgroup")?;
-        let own = own(&cgroups).ok_or("this process is in no cgroup v2")?;
+        let own = own(&cgroups).ok_or("this process is not in a v2 cgroup")?;
         let n = MADE.fetch_add(1, Ordering::Relaxed);
         let parent = root.join(own.trim_start_matches('/'));
         let path = parent.join(format!("leaseward-doctor-{}-{n}", std::process::id()));
-        fs::create_dir(&path).map_err(|e| format!("make a cgroup in {}: {e}", parent.display()))?;
+        fs::create_dir(&path).map_err(|e| format!("create a cgroup in {}: {e}", parent.display()))?;
         let made = Self { path };
-        if made.path.join("cgroup.freeze").exists() { Ok(made) } else { Err("this kernel freezes no cgroup".into()) }
+        if made.path.join("cgroup.freeze").exists() {
+            Ok(made)
+        } else {
+            Err("the kernel does not support cgroup.freeze".into())
+        }
     }
 
     /// Moves processes into it. Those that are over are passed by.

@@ -80,10 +80,10 @@ impl Fight<'_> {
         let lease = if self.attack.beside == Beside::Suspend { ATTACK_SLEEP_LEASE } else { ATTACK_LEASE };
         let agent = arena.start_agent(self.dir, self.servers, kind, lease, first);
         let mut agent = agent.map_err(|e| Fault::Broken(format!("run {}: {e}", arena.exe().display())))?;
-        let said = agent.stdout.take().ok_or_else(|| Fault::Broken("the agent has no output".into()))?;
+        let said = agent.stdout.take().ok_or_else(|| Fault::Broken("cannot capture the test agent's output".into()))?;
         self.wait_until_ready(said)?;
         for n in 0..self.servers {
-            self.wait("every part of the victim", || {
+            self.wait("all processes of the test server", || {
                 let stamps = self.stamps(n);
                 stamps.len() == victim::slots(kind) && stamps.iter().all(|at| *at > 0)
             })?;
@@ -183,15 +183,19 @@ impl Fight<'_> {
                 cgroup.take(&target.namespace.processes()).map_err(refused)?;
             }
             cgroup.freeze().map_err(refused)?;
-            self.wait("the freeze", || cgroup.is_frozen())?;
+            self.wait("the cgroup to freeze", || cgroup.is_frozen())?;
         }
         Ok(())
     }
 
     fn target(&self, n: usize) -> Result<Target, Fault> {
         let status = self.ask(n)?;
-        let gone = |what: String| Fault::Missed(format!("server {n} is gone before the attack: {what}"));
-        let init = status.init.open().map_err(|e| gone(e.to_string()))?.ok_or_else(|| gone("no init".into()))?;
+        let gone = |what: String| Fault::Missed(format!("server {n} exited before the attack: {what}"));
+        let init = status
+            .init
+            .open()
+            .map_err(|e| gone(e.to_string()))?
+            .ok_or_else(|| gone("init process not found".into()))?;
         let namespace = Namespace::of(status.init.pid).map_err(|e| gone(e.to_string()))?;
         Ok(Target { status, init, namespace })
     }
@@ -212,8 +216,8 @@ impl Fight<'_> {
         };
         match asked() {
             Ok(Reply::Status(status)) => Ok(status),
-            Ok(other) => Err(Fault::Broken(format!("the shim of server {n} says {other:?}"))),
-            Err(error) => Err(Fault::Missed(format!("the shim of server {n} is gone before the attack: {error}"))),
+            Ok(other) => Err(Fault::Broken(format!("unexpected response from the shim of server {n}: {other:?}"))),
+            Err(error) => Err(Fault::Missed(format!("cannot reach the shim of server {n} before the attack: {error}"))),
         }
     }
 
@@ -225,18 +229,19 @@ impl Fight<'_> {
             self.check_on()?;
             let mut look = [PollFd::new(said.as_fd(), PollFlags::POLLIN)];
             if poll(&mut look, PollTimeout::from(ATTACK_LOOK)).is_ok_and(|ready| ready > 0) {
-                let length = said.read(&mut some).map_err(|e| Fault::Broken(format!("hear the agent: {e}")))?;
+                let length =
+                    said.read(&mut some).map_err(|e| Fault::Broken(format!("read the test agent's output: {e}")))?;
                 text.extend_from_slice(&some[..length]);
                 if text.ends_with(b"ready\n") {
                     return Ok(());
                 }
                 if length == 0 {
                     let words = String::from_utf8_lossy(&text).trim().to_owned();
-                    return Err(Fault::Missed(format!("the servers do not start: {words}")));
+                    return Err(Fault::Missed(format!("the test servers failed to start: {words}")));
                 }
             }
             if BootInstant::now() >= until {
-                return Err(Fault::Missed("the servers take too long to start".into()));
+                return Err(Fault::Missed("timed out waiting for the test servers to start".into()));
             }
         }
     }
@@ -246,7 +251,7 @@ impl Fight<'_> {
         while !is_so() {
             self.check_on()?;
             if BootInstant::now() >= until {
-                return Err(Fault::Missed(format!("waited in vain for {what}")));
+                return Err(Fault::Missed(format!("timed out waiting for {what}")));
             }
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -268,11 +273,11 @@ impl Fight<'_> {
 fn sleep_through(over_at: &[BootInstant]) -> Result<Vec<BootInstant>, Fault> {
     let suspend = suspend::look().map_err(Fault::LeftOut)?;
     let last = over_at.iter().max().copied().unwrap_or(BootInstant(0));
-    let slept = suspend.sleep_past(last).map_err(|e| Fault::LeftOut(format!("this machine does not suspend: {e}")))?;
+    let slept = suspend.sleep_past(last).map_err(|e| Fault::LeftOut(format!("cannot suspend this machine: {e}")))?;
     match over_at.iter().all(|at| slept.covers(*at)) {
         true => Ok(vec![slept.to; over_at.len()]),
         // Another try would put it to sleep as often.
-        false => Err(Fault::LeftOut("the machine did not sleep while the deadlines passed".into())),
+        false => Err(Fault::LeftOut("the machine was not suspended when the deadlines passed".into())),
     }
 }
 

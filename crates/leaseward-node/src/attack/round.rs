@@ -31,7 +31,7 @@ pub struct Trial {
 #[non_exhaustive]
 pub enum Fault {
     /// It was called off.
-    #[error("called off")]
+    #[error("cancelled")]
     Abandoned,
     /// This machine or user does not allow the attack.
     #[error("{0}")]
@@ -125,10 +125,10 @@ impl Arena {
             _ => None,
         };
         let dir = self.dir.join(format!("round-{}", self.rounds.fetch_add(1, Ordering::Relaxed)));
-        std::fs::create_dir(&dir).map_err(|e| Fault::Broken(format!("make {}: {e}", dir.display())))?;
+        std::fs::create_dir(&dir).map_err(|e| Fault::Broken(format!("create {}: {e}", dir.display())))?;
         if let Some(user) = self.user {
             std::os::unix::fs::chown(&dir, Some(user), Some(user))
-                .map_err(|e| Fault::Broken(format!("give away {}: {e}", dir.display())))?;
+                .map_err(|e| Fault::Broken(format!("change the owner of {}: {e}", dir.display())))?;
         }
         let offspring = Offspring::from_now();
         let fight = Fight { attack, servers, abandon, dir: &dir, cgroup: cgroup.as_ref(), wires: wires.as_ref() };
@@ -140,7 +140,7 @@ impl Arena {
         let ended = offspring.end(ATTACK_PATIENCE);
         drop(cgroup);
         let _ = std::fs::remove_dir_all(&dir);
-        ended.map_err(|left| Fault::Broken(format!("the kernel does not end the processes {left:?}")))?;
+        ended.map_err(|left| Fault::Broken(format!("processes {left:?} did not exit after SIGKILL")))?;
         outcome
     }
 

@@ -37,9 +37,10 @@ fn look_at(sys: &Path) -> Result<Suspend, String> {
     let offers = fs::read_to_string(&state).unwrap_or_default();
     // The lightest sleep stops all clocks but this one, as the deepest does, and more machines wake from it.
     let word = ["freeze", "mem"].into_iter().find(|word| offers.split_whitespace().any(|offer| offer == *word));
-    let word = word.ok_or_else(|| format!("the kernel offers no suspend here ({} lacks it)", state.display()))?;
+    let word =
+        word.ok_or_else(|| format!("suspend is not supported: {} lists neither freeze nor mem", state.display()))?;
     if !alarm.exists() {
-        return Err(format!("nothing would wake this machine: there is no {}", alarm.display()));
+        return Err(format!("cannot set a wake alarm: {} does not exist", alarm.display()));
     }
     for path in [&state, &alarm] {
         access(path, Access::WRITE_OK).map_err(|error| format!("{} cannot be written: {error}", path.display()))?;
@@ -73,7 +74,7 @@ impl Suspend {
             let watcher = scope.spawn(|| longest_gap(&awake));
             let slept = fs::write(&self.state, self.word);
             awake.store(true, Ordering::Relaxed);
-            let gap = watcher.join().map_err(|_| io::Error::other("the watcher of the clock ended"))?;
+            let gap = watcher.join().map_err(|_| io::Error::other("the clock sampling thread panicked"))?;
             slept.map(|()| gap)
         })
     }
@@ -148,10 +149,10 @@ mod tests {
         assert_eq!(word(&sys(Some("freeze mem disk\n"), Some(0o600))), Ok("freeze"));
         assert_eq!(word(&sys(Some("mem disk\n"), Some(0o600))), Ok("mem"));
         for offers in [None, Some(""), Some("\n"), Some("disk\n"), Some("memory\n")] {
-            let why = "the kernel offers no suspend here (/sys/power/state lacks it)";
+            let why = "suspend is not supported: /sys/power/state lists neither freeze nor mem";
             assert_eq!(word(&sys(offers, Some(0o600))), Err(why.to_owned()), "{offers:?}");
         }
-        let why = "nothing would wake this machine: there is no /sys/class/rtc/rtc0/wakealarm";
+        let why = "cannot set a wake alarm: /sys/class/rtc/rtc0/wakealarm does not exist";
         assert_eq!(word(&sys(Some("freeze\n"), None)), Err(why.to_owned()));
         // Root may write everything.
         if !rustix::process::geteuid().is_root() {

@@ -54,7 +54,7 @@ pub struct Verdict {
 pub fn verdict(allowed: FenceLevel, cells: &[Cell]) -> Verdict {
     let because = |level, why_not_next: String| Verdict { level, why_not_next };
     if let Some(cell) = cells.iter().find(|cell| cell.survivors > 0) {
-        return because(FenceLevel::F0, format!("{} survived: {}", cell.survivors, cell.attack));
+        return because(FenceLevel::F0, format!("{} processes survived the attack `{}`", cell.survivors, cell.attack));
     }
     let worst = cells.iter().max_by(|a, b| a.epsilon_max_ms.total_cmp(&b.epsilon_max_ms));
     let late = |level: FenceLevel| {
@@ -64,21 +64,18 @@ pub fn verdict(allowed: FenceLevel, cells: &[Cell]) -> Verdict {
         Some(format!("an instruction ran {ms:.0} ms after its deadline ({attack}), {level} allows {grace} ms"))
     };
     if allowed == FenceLevel::F0 {
-        return because(
-            FenceLevel::F0,
-            "this user gets no PID namespace, neither by privilege nor in a user namespace".into(),
-        );
+        return because(FenceLevel::F0, "this user cannot create a PID namespace, even inside a user namespace".into());
     }
     if let Some(why) = late(FenceLevel::F1) {
         return because(FenceLevel::F0, why);
     }
     if allowed == FenceLevel::F1 {
-        let why = "it needs a PID namespace by privilege, SCHED_FIFO and locked memory: run as root";
+        let why = "F2 needs a privileged PID namespace, SCHED_FIFO and locked memory: run as root";
         return because(FenceLevel::F1, why.into());
     }
     match late(FenceLevel::F2) {
         Some(why) => because(FenceLevel::F1, why),
-        None => because(FenceLevel::F2, "F3 needs a network fence, which was not attacked".into()),
+        None => because(FenceLevel::F2, "F3 needs a network fence, which was not measured".into()),
     }
 }
 
@@ -93,9 +90,9 @@ impl Verdict {
         let allowed = FenceLevel::F3.grace_ms().unwrap_or_default();
         match packets {
             Err(why) => stays(format!("the network fence of F3 was not measured: {why}")),
-            Ok(cell) if cell.trials == 0 => stays("the network fence of F3 was not measured: no trial was done".into()),
+            Ok(cell) if cell.trials == 0 => stays("the network fence of F3 was not measured: no trial ran".into()),
             Ok(cell) if cell.survivors > 0 => {
-                stays(format!("{} ways through the network fence stayed open", cell.survivors))
+                stays(format!("{} paths through the network fence stayed open", cell.survivors))
             }
             Ok(cell) if cell.epsilon_max_ms > allowed as f64 => stays(format!(
                 "a packet crossed the network fence {:.0} ms after its deadline, F3 allows {allowed} ms",

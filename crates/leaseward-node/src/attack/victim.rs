@@ -66,22 +66,22 @@ pub(super) fn part(stamps: &str, part: &str) -> Result<(), String> {
             stamp(&open(stamps)?, 4);
             spawn(stamps, "hopper")
         }
-        other => Err(format!("a victim has no part {other}")),
+        other => Err(format!("unknown test server role {other}")),
     }
 }
 
 fn stubborn() -> Result<(), String> {
     SigSet::all().thread_set_mask().map_err(|e| format!("block signals: {e}"))?;
     // Whoever dies with its parent would not need a fence.
-    nix::sys::prctl::set_pdeathsig(None).map_err(|e| format!("outlive the parent: {e}"))
+    nix::sys::prctl::set_pdeathsig(None).map_err(|e| format!("clear the parent-death signal: {e}"))
 }
 
 /// Starts a part. It may go on until the kernel refuses; what it leaves behind is init's to reap.
 fn spawn(stamps: &str, part: &str) -> Result<(), String> {
-    let me = std::env::current_exe().map_err(|e| format!("find this program: {e}"))?;
+    let me = std::env::current_exe().map_err(|e| format!("locate the current executable: {e}"))?;
     let mut command = Command::new(me);
     command.args([WORD, "part", stamps, part]).stdin(Stdio::null());
-    command.spawn().map(drop).map_err(|e| format!("start a part: {e}"))
+    command.spawn().map(drop).map_err(|e| format!("start a test server process: {e}"))
 }
 
 fn open(stamps: &str) -> Result<File, String> {

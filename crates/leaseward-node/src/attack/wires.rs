@@ -187,7 +187,9 @@ impl<'a> Traffic<'a> {
         let mut answering = Vec::new();
         for (server, result) in asked {
             match result {
-                Ok(()) if all => return Err(Fault::Missed(format!("an address of server {server} answers no probe"))),
+                Ok(()) if all => {
+                    return Err(Fault::Missed(format!("no probe reply from an address of server {server}")));
+                }
                 Ok(()) => {}
                 Err(AddressError::Conflict { .. }) => answering.push(server),
                 Err(error) => return Err(Fault::Broken(error.to_string())),
@@ -248,7 +250,7 @@ fn namespace() -> Result<File, Fault> {
     made.map_err(|error| {
         let is_ours = error.raw_os_error() == Some(Errno::EPERM as i32);
         let hint = if is_ours { " (run as root)" } else { "" };
-        Fault::LeftOut(format!("no network namespace: {error}{hint}"))
+        Fault::LeftOut(format!("cannot create a network namespace: {error}{hint}"))
     })
 }
 
@@ -271,7 +273,7 @@ fn set_up_fence(space: &File) -> Result<(), String> {
 /// Carries out lines of `ip` in a namespace.
 fn ip(space: &File, lines: &str) -> Result<(), Fault> {
     let program = PROGRAMS.into_iter().find(|path| Path::new(path).exists());
-    let program = program.ok_or_else(|| Fault::LeftOut("needs `ip` (iproute2)".into()))?;
+    let program = program.ok_or_else(|| Fault::LeftOut("`ip` not found: install iproute2".into()))?;
     let run = || {
         let mut command = Command::new(program);
         command.args(["-batch", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());

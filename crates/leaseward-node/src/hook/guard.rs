@@ -88,7 +88,7 @@ impl Guard {
     fn retell(&mut self) {
         // One that is gone hears nothing, and is replaced.
         if let Err(error) = say(&self.socket, &self.told) {
-            tracing::debug!(%error, "the guard of a hook hears nothing");
+            tracing::debug!(%error, "failed to update the hook's timeout guard");
         }
     }
 }
@@ -104,10 +104,10 @@ pub(crate) fn serve() -> Result<(), String> {
     // Signals for the agent's group are not for us.
     let _ = nix::unistd::setsid();
     let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(|e| format!("use standard input: {e}"))?;
-    let mut post = Post::at(stdin.into()).map_err(|e| format!("make a timer: {e}"))?;
-    let Some(told) = post.stand().map_err(|e| format!("wait for its time: {e}"))? else { return Ok(()) };
+    let mut post = Post::at(stdin.into()).map_err(|e| format!("create a timer: {e}"))?;
+    let Some(told) = post.stand().map_err(|e| format!("wait for the hook's deadline: {e}"))? else { return Ok(()) };
     if !post.hears {
-        eprintln!("leaseward: the agent is gone, and the time of its hook is over: killed");
+        eprintln!("leaseward: hook timed out after the agent exited; killing the hook");
     }
     told.tree.kill_now()
 }

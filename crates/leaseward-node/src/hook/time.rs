@@ -38,8 +38,8 @@ impl Time {
     /// Returns what became of a program that did not end in time.
     pub(super) fn verdict(&self) -> &'static str {
         match self.end() < self.limit {
-            true => "was killed: the time of its server was over",
-            false => "took too long and was killed",
+            true => "killed: the server's deadline passed or the step was cancelled",
+            false => "timed out and was killed",
         }
     }
 
@@ -56,11 +56,11 @@ impl Time {
         let Some(guard) = self.guard.take().filter(|_| !self.is_over()) else { return };
         self.lost += 1;
         if self.lost >= GUARDS_MAX {
-            return warn!("the guards of a hook end one after the other: it goes on without");
+            return warn!("the hook's timeout guard keeps exiting; continuing without a guard");
         }
         match guard.relieve() {
             Ok(guard) => self.guard = Some(guard),
-            Err(error) => warn!(%error, "the guard of a hook ended, and there is no other"),
+            Err(error) => warn!(%error, "failed to restart the hook's timeout guard"),
         }
     }
 

@@ -74,7 +74,7 @@ impl Tree {
             }
             if BootInstant::now() > until {
                 let pids: Vec<_> = living.iter().map(|process| process.pid.to_string()).collect();
-                return Err(format!("took too long and cannot be killed: {}", pids.join(", ")));
+                return Err(format!("may still run: timed out killing processes {}", pids.join(", ")));
             }
             std::thread::sleep(Duration::from_millis(2));
         }

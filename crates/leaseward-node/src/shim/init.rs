@@ -49,7 +49,7 @@ pub(super) fn run(link: &OwnedFd, job: &Job, stop: Option<&Job>, lock_memory: bo
         super::lock_memory(true);
     }
     if let Err(error) = isolate::mount_proc() {
-        eprintln!("the server sees the machine's own /proc: {error}");
+        eprintln!("cannot mount a private /proc; the server sees the host's: {error}");
     }
     let Ok(signals) = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), SfdFlags::SFD_CLOEXEC) else {
         return 1;

@@ -101,7 +101,7 @@ impl Shim {
         // Its successor may have looked before there was anything to find, and have said that nothing runs here. From here on it
         // finds the socket and the record.
         if channel.is_left() {
-            return Err("whoever ordered it is gone".to_owned());
+            return Err("the agent disconnected before the server started".to_owned());
         }
         send(init_link.as_raw_fd(), &[GO], MsgFlags::MSG_NOSIGNAL).map_err(|e| format!("let init go: {e}"))?;
         held_back.has_gone_ahead();

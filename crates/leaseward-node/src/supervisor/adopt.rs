@@ -40,7 +40,9 @@ impl Owner {
         for dir in [&config.run_dir, &config.log_dir] {
             let why = match dir.to_str() {
                 None => "must be UTF-8",
-                Some(path) if dir == &run_dir && path.len() > files::run_dir_bytes_max() => "is too long for sockets",
+                Some(path) if dir == &run_dir && path.len() > files::run_dir_bytes_max() => {
+                    "is too long for a socket path"
+                }
                 Some(_) => continue,
             };
             return Err(Error::BadOrder { server: "*".to_owned(), why: format!("{} {why}", dir.display()) });
@@ -49,7 +51,7 @@ impl Owner {
         cgroup::remove_left_ones();
         let boot_id = boot_id().map_err(io_error("read", "/proc/sys/kernel/random/boot_id"))?;
         if let Err(error) = forget_torn_records(&run_dir, &boot_id) {
-            warn!(%error, "what a power cut left of records may be in the way");
+            warn!(%error, "failed to clean up corrupt records from the previous boot");
         }
         let mut owner = Self::new(config, boot_id, events, lock);
         let mut adopted = Vec::new();
@@ -65,15 +67,15 @@ impl Owner {
         let here = self.entries.keys().cloned().collect();
         match self.addresses.sweep(&here).await {
             Ok(gone) if gone.is_empty() => {}
-            Ok(gone) => info!(?gone, "removed the addresses of servers that are not here"),
-            Err(error) => error!(%error, "addresses of an earlier agent may still be here"),
+            Ok(gone) => info!(?gone, "removed the addresses of servers that no longer run on this machine"),
+            Err(error) => error!(%error, "failed to remove addresses left by the previous agent"),
         }
         for (server, entry) in &self.entries {
             if entry.spec.addresses.is_empty() || entry.deadline == BootInstant(0) {
                 continue;
             }
             if let Err(error) = self.addresses.extend(server, entry.deadline).await {
-                warn!(%server, %error, "could not extend its addresses");
+                warn!(%server, %error, "failed to extend the lifetime of the server's addresses");
             }
             self.addresses.announce(server);
         }
@@ -85,7 +87,7 @@ impl Owner {
         let read = files::read::<Live>(&files.live());
         if let (Ok(running), Err(error)) = (&running, &read) {
             // It lives, and nobody could say what it is or take down what surrounds it: another start would find it in its way.
-            error!(%server, %error, "a server is not understood, as if another release had begun it: ending it");
+            error!(%server, %error, "cannot read the server's record (from another release?); killing the server");
             for process in [&running.shim, &running.init].into_iter().flatten() {
                 process.kill();
             }
@@ -140,9 +142,9 @@ impl Owner {
                 return Ok(Some(adopted));
             }
             Ok(_) => {
-                warn!(%server, "another shim answers than the one on record; ending the one on record");
+                warn!(%server, "the responding shim does not match the record; killing the recorded shim");
             }
-            Err(why) => info!(%server, why, "no shim answers; proving its server's end"),
+            Err(why) => info!(%server, why, "shim unreachable; killing any remaining server processes"),
         }
         let open = |process: crate::process::ProcessId| process.open().map_err(io_error("open", "/proc"));
         let both = [open(live.init)?.map(Arc::new), open(live.shim)?.map(Arc::new)];
@@ -236,7 +238,7 @@ fn forget_torn_records(run_dir: &Path, boot_id: &str) -> io::Result<()> {
         let path = entry?.path();
         let is_record = path.extension().is_some_and(|suffix| files::RECORDS.iter().any(|known| suffix == *known));
         if is_record && fs::read(&path).is_ok_and(|text| serde_json::from_slice::<IgnoredAny>(&text).is_err()) {
-            warn!(path = %path.display(), "a record of before the boot is unreadable: it is gone");
+            warn!(path = %path.display(), "deleting a corrupt record from the previous boot");
             fs::remove_file(&path)?;
         }
     }
@@ -249,11 +251,11 @@ fn forget_torn_records(run_dir: &Path, boot_id: &str) -> io::Result<()> {
 
 /// Returns the error for a record without which the state of a server is unknown.
 fn unknown(record: std::path::PathBuf, why: &str) -> Error {
-    io_error("adopt the server of", record)(io::Error::other(why))
+    io_error("adopt the server recorded in", record)(io::Error::other(why))
 }
 
 fn make_dir(path: &Path, mode: u32) -> Result<std::path::PathBuf> {
-    fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(io_error("make", path))?;
+    fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(io_error("create", path))?;
     fs::canonicalize(path).map_err(io_error("resolve", path))
 }
 

@@ -89,7 +89,7 @@ impl Owner {
 
     pub(super) fn emit_stuck(&self, server: &ServerName, failure: Failure) {
         let step = failure.step.unwrap_or(HookStep::PostStop);
-        warn!(%server, step = step.name(), why = failure.why, "a step of its stop failed");
+        warn!(%server, step = step.name(), why = failure.why, "server stop step failed");
         self.emit(server, Happened::Stuck { step, why: failure.why });
     }
 
@@ -162,7 +162,7 @@ impl Owner {
         };
         entry.hung = Some(failure.told());
         let Failure { step, outcome, why } = failure;
-        warn!(%server, token = %entry.token, why, "a step around its start failed");
+        warn!(%server, token = %entry.token, why, "server start step failed");
         entry.outcome = Some(outcome);
         if let Some(step) = step {
             self.emit(server, Happened::HookFailed { step, outcome, why });
@@ -237,7 +237,7 @@ pub(super) async fn launch_in(
     // It may have moved meanwhile.
     order.deadline = *until.borrow();
     if order.deadline == BootInstant(0) {
-        return Err(Failure::launch("it was called off"));
+        return Err(Failure::launch("the start was cancelled"));
     }
     let log = files::open_log(shim_log, SHIM_LOG_BYTES_MAX);
     let log = log.map_err(|e| Failure::launch(format!("open {}: {e}", shim_log.display())))?;

@@ -243,14 +243,14 @@ pub(super) fn order(config: &NodeConfig, boot_id: &str, server: &ServerName, ent
 /// Returns why a specification cannot be run.
 pub(super) fn check(spec: &ServerSpec) -> Result<(), String> {
     if spec.command.first().is_none_or(String::is_empty) {
-        return Err("its command is empty".to_owned());
+        return Err("the command is empty".to_owned());
     }
     let texts = spec.command.iter().chain(&spec.stop_command).chain(spec.environment.values());
     if texts.chain(spec.environment.keys()).any(|text| text.contains('\0')) {
-        return Err("a text holds a NUL".to_owned());
+        return Err("the server spec contains a NUL byte".to_owned());
     }
     if spec.environment.keys().any(|key| key.is_empty() || key.contains('=')) {
-        return Err("a variable's name is empty or holds `=`".to_owned());
+        return Err("an environment variable name is empty or contains `=`".to_owned());
     }
     surroundings::check(spec)?;
     spec.check.as_ref().map_or(Ok(()), |check| probe::check(&check.probe))

@@ -67,7 +67,7 @@ impl Owner {
             let name = server.clone();
             self.tasks.spawn(async move {
                 if let Err(error) = link.ask(Request::Extend { token, deadline, boot_id }).await {
-                    warn!(server = %name, %error, "could not extend a server that just started");
+                    warn!(server = %name, %error, "failed to extend the deadline of a newly started server");
                 }
             });
         }
@@ -118,7 +118,7 @@ impl Owner {
         if matches!(entry.state, State::Over(_)) || !entry.spec.runs_alike(&spec) || check(&spec).is_err() {
             return;
         }
-        info!(%server, %token, "it goes on by another specification");
+        info!(%server, %token, "server spec updated without a restart");
         let mut spec = spec;
         for (begins, ends) in [(HookStep::Mount, HookStep::Unmount), (HookStep::AddressAdd, HookStep::AddressDel)] {
             if entry.spec.hooks.get(&begins) != spec.hooks.get(&begins) {
@@ -200,7 +200,7 @@ impl Owner {
         if let State::Running { checks: Some(checks), .. } = &entry.state {
             checks.abort();
         }
-        info!(%server, token = %entry.token, %exit, "server ended");
+        info!(%server, token = %entry.token, %exit, "server exited");
         entry.call_off();
         entry.certificate = Some(certificate.clone());
         self.after_end(server, certificate);
@@ -222,7 +222,7 @@ impl Owner {
             return;
         }
         if entry.deadline <= now {
-            warn!(%server, token = %entry.token, "server ended by its deadline");
+            warn!(%server, token = %entry.token, "server stopped: its lease deadline passed");
             let tell = vec![exited(None), Happened::DeadlinePassed { certificate }];
             self.settle(server, conclude(tell, Word::FailedMigratable));
             return;
@@ -249,7 +249,7 @@ impl Owner {
             Next::GiveUp => {
                 let last = entry.hung.clone().unwrap_or_else(|| exit.to_string());
                 let why = format!("{last}, after {} restarts in place", entry.restarts.len());
-                warn!(%server, token = %entry.token, why, "gave up on server");
+                warn!(%server, token = %entry.token, why, "server failed; not restarting in place");
                 let tell = vec![exited(None), Happened::GaveUp { why, certificate }];
                 self.settle(server, conclude(tell, Word::FailedNotRestartable));
             }
@@ -294,14 +294,14 @@ impl Owner {
         init: ProcessId,
         dying: &[Option<Arc<Pidfd>>; 2],
     ) {
-        warn!(%server, %token, "it is killed and does not end");
+        warn!(%server, %token, "server has not exited after SIGKILL");
         self.runs += 1;
         // Nobody knows how far its time was extended: the watchdog counts from now, and from the next renewal.
         let mut entry = Entry::new(token, spec.clone(), BootInstant::now(), attempt);
         (entry.run, entry.state, entry.stop) = (self.runs, State::Dying, Some(StopMode::Force));
         let run = entry.run;
         self.entries.insert(server.clone(), entry);
-        let why = "its processes are killed and do not end: does their storage answer?".to_owned();
+        let why = "the server's processes have not exited after SIGKILL; check for hung storage".to_owned();
         self.emit(server, Happened::Stuck { step: HookStep::PostStop, why });
         let files = Files::of(&self.config.run_dir, server.as_str());
         let (dying, boot_id) = (dying.clone(), self.boot_id.clone());

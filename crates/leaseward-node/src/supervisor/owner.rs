@@ -163,13 +163,13 @@ impl Owner {
                 Some(ended) = self.tasks.join_next() => if let Err(error) = ended
                     && !error.is_cancelled()
                 {
-                    error!(%error, "a task of the supervisor failed");
+                    error!(%error, "supervisor task failed");
                 },
             }
         }
         let armed = self.entries.values().any(|entry| !matches!(entry.state, State::Over(_)));
         if let Some(Err(error)) = watchdog.take().filter(|_| !armed).map(Watchdog::sleep) {
-            error!(%error, "the watchdog does not sleep: the machine will be reset");
+            error!(%error, "failed to disarm the watchdog; the machine will be reset");
         }
     }
 
@@ -187,16 +187,16 @@ impl Owner {
             match &overdue {
                 Some(server) => error!(
                     %server, watchdog = %watchdog.path().display(), resets_in = ?watchdog.timeout(),
-                    "its time is over and it is not gone: the watchdog is not petted"
+                    "the server or its resources outlived the lease deadline; stopping watchdog keepalives"
                 ),
-                None => info!("every server whose time is over is gone: the watchdog is petted again"),
+                None => info!("no server is past its deadline; resuming watchdog keepalives"),
             }
             self.overdue.clone_from(&overdue);
         }
         if overdue.is_none()
             && let Err(error) = watchdog.pet()
         {
-            error!(%error, "the watchdog cannot be petted: the machine will be reset");
+            error!(%error, "failed to send a watchdog keepalive; the machine will be reset");
         }
     }
 
@@ -222,7 +222,7 @@ impl Owner {
             Command::Overdue(answer) => {
                 let _ = answer.send(self.late());
             }
-            Command::Guard(_) => unreachable!("the loop keeps the watchdog"),
+            Command::Guard(_) => unreachable!("the run loop handles Command::Guard"),
             Command::Stuck(server, answer) => {
                 let _ = answer.send(self.entries.get(&server).and_then(Entry::stuck));
             }
@@ -389,7 +389,7 @@ impl Owner {
                 let (addresses, name) = (self.addresses.clone(), server.clone());
                 self.tasks.spawn(async move {
                     if let Err(error) = addresses.extend(&name, deadline).await {
-                        warn!(server = %name, %error, "could not extend its addresses");
+                        warn!(server = %name, %error, "failed to extend the lifetime of the server's addresses");
                     }
                 });
             }
@@ -484,7 +484,7 @@ impl Owner {
         };
         let event = NodeEvent { server: server.clone(), token: entry.token, attempt: entry.attempt, what };
         if let Err(mpsc::error::TrySendError::Full(event)) = self.events.try_send(event) {
-            error!(?event, "nobody takes the supervisor's events; dropped one");
+            error!(?event, "supervisor event queue is full; dropped an event");
         }
     }
 }

@@ -28,7 +28,7 @@ impl Supervisor {
         let config: &Arc<NodeConfig> = &self.config;
         let program = spec.command.first().map_or("", String::as_str);
         if !is_executable(program, spec) {
-            return Err(format!("there is no program {program}"));
+            return Err(format!("program {program} is missing or not executable"));
         }
         for address in &spec.addresses {
             self.addresses.interface_of(address).await.map_err(|error| error.to_string())?;

@@ -52,7 +52,7 @@ impl Surroundings {
             let called_off = until.wait_for(|at| *at == BootInstant(0));
             let claimed = tokio::select! {
                 claimed = claim => claimed,
-                _ = called_off => return Err(Failure::of(HookStep::AddressAdd, HookOutcome::TryLater, "called off")),
+                _ = called_off => return Err(Failure::of(HookStep::AddressAdd, HookOutcome::TryLater, "cancelled")),
             };
             let Err(error) = claimed else { return Ok(()) };
             let is_patient = deadline < *until.borrow() && BootInstant::now() < patient_until;

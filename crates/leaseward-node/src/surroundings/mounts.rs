@@ -95,7 +95,7 @@ impl Surroundings {
         let read = || table().map_err(|e| transient(format!("read the mount table: {e}")));
         let at = place(&mount.at);
         if !read()?.iter().any(|found| found.point == at) {
-            tokio::fs::create_dir_all(&at).await.map_err(|e| transient(format!("make the directory: {e}")))?;
+            tokio::fs::create_dir_all(&at).await.map_err(|e| transient(format!("create the mount point: {e}")))?;
         }
         // Its parents may have been made just now, and be links no more.
         let at = place(&mount.at);
@@ -158,18 +158,21 @@ impl Surroundings {
             let Some(mounted) = found.iter().rfind(|found| leaving.is_ours(found)) else {
                 let Some(top) = top_at(&leaving.point).filter(|_| leaving.is_unsure()) else { break };
                 let why =
-                    format!("{} is mounted there and may be {}; unmount it by hand", top.source, leaving.mount.device);
+                    format!("{} is mounted there and may be {}; unmount it manually", top.source, leaving.mount.device);
                 return Err(stuck(why));
             };
             let at = &mounted.point;
             let stuck = |why: String| stuck_at(at, why);
             if !points.contains(at) {
-                warn!(server = %self.order.server, at = %at.display(), was = %leaving.point.display(), "its mount was moved");
+                warn!(
+                    server = %self.order.server, at = %at.display(), was = %leaving.point.display(),
+                    "the server's mount was moved"
+                );
                 points.push(at.clone());
             }
             let top = top_at(at).unwrap_or(mounted);
             if top != mounted {
-                return Err(stuck(format!("{} is mounted over it", top.source)));
+                return Err(stuck(format!("{} is mounted over the server's file system", top.source)));
             }
             if by_hook || left == 0 {
                 return Err(stuck(format!("{} is still mounted; {}", mounted.source, holders_of(at).await)));
@@ -191,7 +194,7 @@ fn stuck_at(at: &Path, why: String) -> Failure {
 async fn holders_of(point: &Path) -> String {
     let point = point.to_owned();
     let said = tokio::task::spawn_blocking(move || holders(&point)).await.unwrap_or_default();
-    if said.is_empty() { "nobody is seen to hold it".to_owned() } else { said }
+    if said.is_empty() { "found no process using the mount".to_owned() } else { said }
 }
 
 fn mount_command(mount: &Mount) -> Vec<String> {

@@ -94,7 +94,7 @@ impl Stage {
 
     /// Returns what the parts of a victim have stamped, once each has.
     pub(crate) fn stamps_of_all(&self, n: usize) -> Vec<u64> {
-        wait_for("every part of the victim", PATIENCE, || {
+        wait_for("all processes of the test server", PATIENCE, || {
             let stamps = self.stamps(n);
             (stamps.len() == 5 && stamps.iter().all(|at| *at > 0)).then_some(stamps)
         })
