@@ -1,9 +1,8 @@
-//! What it costs: one JSON line per measurement, on three real voter processes on loopback, or on hosts of their own.
+//! Benchmarks on real processes. Run them with `cargo xtask bench NAME`; each prints one line of JSON.
 //!
-//! `cargo build --release && cargo run --release -p leaseward-benches -- all`, or `failover`, or one of the names below.
-//! The machine's own speed is measured in the same run (`fdatasync_us`), because only ratios travel. It exits with 1 if
-//! two copies of a server ever overlapped, if load or overload broke a promise, or if a soak found something that grew; stopped by a
-//! signal it leaves nothing behind.
+//! The machine's own speed (`fdatasync_us`) is measured in the same run, because only ratios carry over to other
+//! hardware. The exit code is 1 if two instances of a server overlapped, a guarantee failed under load, or a soak found
+//! a leak. A signal stops the run and cleans up.
 
 mod failover;
 mod figures;

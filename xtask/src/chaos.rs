@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::{cargo, previous, root};
+use crate::{build_binaries, previous, root};
 
 /// Builds, and passes the words on. `--debug` among them builds without optimisation, `--from-commit COMMIT` builds that commit
 /// too, for agents to begin with. Returns whether all was well.
@@ -23,11 +23,7 @@ pub(crate) fn chaos(words: &[String]) -> bool {
             _ => passed.push(word),
         }
     }
-    let mut build = vec!["build", "--locked", "--bins", "-p", "leaseward-cli", "-p", "leaseward-tests"];
-    if profile == "release" {
-        build.push("--release");
-    }
-    if !cargo(&build, &[]) {
+    if !build_binaries(profile) {
         return false;
     }
     let target = crate::target();

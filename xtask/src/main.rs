@@ -1,13 +1,12 @@
-//! The gate.
-//!
-//! `cargo xtask check` changes nothing and is what CI runs; `cargo xtask fix` changes what can be changed by itself;
-//! `cargo xtask tidy` looks at the source tree alone. `cargo xtask fuzz` has a fuzzer look for bytes that make a reader fall,
-//! `cargo xtask sim` plays simulations, `cargo xtask chaos` breaks a real cluster (`docs/how-to/test.md`).
+//! Development tasks, run as `cargo xtask TASK`.
 
+mod bench;
 mod chaos;
 mod claims;
 mod dependencies;
 mod fuzz;
+mod layers;
+mod links;
 mod previous;
 mod sim;
 mod tidy;
@@ -17,18 +16,29 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Instant;
 
+const USAGE: &str = "cargo xtask TASK
+  check        the gate that CI runs; changes nothing
+  fix          apply clippy's and rustfmt's fixes
+  tidy         check the source tree and the docs, without a build
+  bench NAME   build and run a benchmark (docs/benchmarks.md)
+  sim          run simulations (docs/how-to/simulate.md)
+  chaos        inject faults into a real cluster (docs/how-to/chaos.md)
+  fuzz         fuzz the decoders
+  upgrade      upgrade a running cluster from the baseline release";
+
 fn main() -> ExitCode {
     let wanted = std::env::args().nth(1).unwrap_or_default();
     let done = match wanted.as_str() {
         "check" => check(),
         "fix" => fix(),
+        "bench" => bench::run(&std::env::args().skip(2).collect::<Vec<_>>()),
         "chaos" => chaos::chaos(&std::env::args().skip(2).collect::<Vec<_>>()),
         "upgrade" => upgrade::run(),
         "fuzz" => fuzz::run(&root(), std::env::args().skip(2)),
         "sim" => sim::run(&std::env::args().skip(2).collect::<Vec<_>>()),
-        "tidy" => step("tidy", || report("tidy", &[tidy::problems(&root()), claims::problems(&root())].concat())),
+        "tidy" => step("tidy", is_tidy),
         _ => {
-            eprintln!("cargo xtask check | fix | tidy | fuzz | sim | chaos | upgrade");
+            eprintln!("{USAGE}");
             return ExitCode::from(2);
         }
     };
@@ -48,7 +58,7 @@ fn target() -> PathBuf {
 /// Everything that must hold. Quick and cheap steps first.
 fn check() -> bool {
     step("format", || cargo(&["fmt", "--all", "--check"], &[]))
-        && step("tidy", || report("tidy", &[tidy::problems(&root()), claims::problems(&root())].concat()))
+        && step("tidy", is_tidy)
         && step("dependencies", || report("dependencies", &dependencies::problems(&root())))
         && step("features", || report("features", &sim::shipped()))
         && step("clippy", || {
@@ -70,6 +80,21 @@ fn advisories() -> bool {
         return true;
     }
     cargo(&["deny", "--all-features", "check", "advisories"], &[])
+}
+
+/// Builds the binaries that benchmarks and chaos runs start, in the profile `release` or `debug`. Both use one package
+/// list, so that neither recompiles the other's work with different features.
+fn build_binaries(profile: &str) -> bool {
+    let mut build =
+        vec!["build", "--locked", "-p", "leaseward-cli", "-p", "leaseward-tests", "-p", "leaseward-benches"];
+    if profile == "release" {
+        build.push("--release");
+    }
+    cargo(&build, &[])
+}
+
+fn is_tidy() -> bool {
+    report("tidy", &[tidy::problems(&root()), claims::problems(&root()), links::problems(&root())].concat())
 }
 
 fn fix() -> bool {

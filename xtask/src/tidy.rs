@@ -14,12 +14,15 @@ const PLACES: &[(&str, &str)] = &[
     ("openraft", "crates/leaseward-raft/"),
 ];
 
+/// The one file that spells out error codes.
+const CODES: &str = "crates/leaseward-state/src/code.rs";
+
 /// Returns what is wrong, in words.
 pub(crate) fn problems(root: &Path) -> Vec<String> {
     let mut problems = Vec::new();
     let mut codes = BTreeSet::new();
     for dir in ["crates", "tests", "benches", "xtask"] {
-        for path in sources(&root.join(dir)) {
+        for path in files(&root.join(dir), "rs") {
             let text = fs::read_to_string(&path).unwrap_or_default();
             let name = path.strip_prefix(root).unwrap_or(&path).display().to_string();
             problems.extend(of_file(&name, &text));
@@ -32,13 +35,14 @@ pub(crate) fn problems(root: &Path) -> Vec<String> {
     problems
 }
 
-fn sources(dir: &Path) -> Vec<PathBuf> {
+/// Returns the files below `dir` whose extension is `wanted`.
+pub(crate) fn files(dir: &Path, wanted: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let Ok(entries) = fs::read_dir(dir) else { return found };
     for path in entries.filter_map(|entry| Some(entry.ok()?.path())) {
         if path.is_dir() && path.file_name().is_some_and(|name| name != "target") {
-            found.extend(sources(&path));
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            found.extend(files(&path, wanted));
+        } else if path.extension().is_some_and(|extension| extension == wanted) {
             found.push(path);
         }
     }
@@ -57,7 +61,7 @@ fn of_file(name: &str, text: &str) -> Vec<String> {
         problems.push(format!("{name} does not open with `//!`: what is it for?"));
     }
     if text.lines().count() > LINES_MAX {
-        problems.push(format!("{name} has more than {LINES_MAX} lines: it tells more than one story"));
+        problems.push(format!("{name} has more than {LINES_MAX} lines: split it by responsibility"));
     }
     for (word, place) in PLACES {
         let named = text.lines().any(|line| names(line, word));
@@ -74,10 +78,24 @@ fn of_file(name: &str, text: &str) -> Vec<String> {
             problems.push(format!("{name} holds `{word}`: {why}"));
         }
     }
+    let code = product_code(name, text);
+    problems.extend(crate::layers::problems(name, &code));
+    if name != CODES && codes_in(&code).iter().any(|found| found != "LW0000" && code.contains(&format!("\"{found}"))) {
+        problems.push(format!("{name} writes an error code as a string: use `leaseward_state::Code`"));
+    }
     if name.starts_with("crates/leaseward-state/src") && (text.contains("HashMap") || text.contains("tokio::")) {
         problems.push(format!("{name} names a HashMap or tokio: the state is pure"));
     }
     problems
+}
+
+/// Returns the lines of a file that ship: no tests, comments or attributes.
+fn product_code(name: &str, text: &str) -> String {
+    if !name.starts_with("crates/") || name.contains("tests") {
+        return String::new();
+    }
+    let lines = text.lines().take_while(|line| !line.ends_with("mod tests {")).map(str::trim_start);
+    lines.filter(|line| !line.starts_with("//") && !line.starts_with("#[")).collect::<Vec<_>>().join("\n")
 }
 
 /// Returns whether a line of code names a crate: in a path, or in a `use` of its own.
