@@ -155,7 +155,11 @@ fn checksum(bytes: &[u8]) -> u32 {
 
 fn read_exactly(read: &ReadChunk<'_>, chunk: Chunk) -> Result<Vec<u8>> {
     let bytes = read(chunk)?;
-    if bytes.len() == chunk.size as usize { Ok(bytes) } else { Err(bad("a chunk is not as long as its manifest says")) }
+    if bytes.len() == chunk.size as usize {
+        Ok(bytes)
+    } else {
+        Err(bad("a chunk's length does not match the manifest"))
+    }
 }
 
 /// A delta with a validated header and checksum.
@@ -180,13 +184,13 @@ impl<'a> Delta<'a> {
     /// # Errors
     /// [`Error::BadDelta`] for bytes that [`encode`] would not write.
     pub fn open(bytes: &'a [u8]) -> Result<Self> {
-        let (header, body) = bytes.split_at_checked(HEADER).ok_or_else(|| bad("it is shorter than its header"))?;
+        let (header, body) = bytes.split_at_checked(HEADER).ok_or_else(|| bad("truncated header"))?;
         let is_ours = |form: &Form| header[..4] == MAGIC && header[4..8] == [*form as u8, 0, 0, 0];
         let form = [Form::Whole, Form::Parts, Form::SomeParts].into_iter().find(is_ours);
-        let form = form.ok_or_else(|| bad("its header is not one of ours"))?;
+        let form = form.ok_or_else(|| bad("unrecognized header"))?;
         let word = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
         if word(CRC_AT) != checksum(bytes) {
-            return Err(bad("its checksum is wrong"));
+            return Err(bad("checksum mismatch"));
         }
         let digest = |at: usize| {
             let mut digest = [0; 32];
@@ -195,10 +199,9 @@ impl<'a> Delta<'a> {
         };
         let (manifest_bytes, chunk_bytes) = (word(72) as usize, u64::from(word(80)));
         if manifest_bytes > BLOB_BYTES_MAX || chunk_bytes > DELTA_PARTS_BYTES_MAX {
-            return Err(bad("it claims to hold more than it may"));
+            return Err(bad("the declared size exceeds the limit"));
         }
-        let (manifest, chunks) =
-            body.split_at_checked(word(76) as usize).ok_or_else(|| bad("its manifest is cut off"))?;
+        let (manifest, chunks) = body.split_at_checked(word(76) as usize).ok_or_else(|| bad("truncated manifest"))?;
         Ok(Self { form, base: digest(8), next: digest(40), manifest_bytes, chunk_bytes, manifest, chunks })
     }
 
@@ -234,7 +237,7 @@ impl<'a> Delta<'a> {
     /// [`Error::BadManifest`], [`Error::IllegalTree`], [`Error::TooLarge`] for what it makes.
     pub fn decode(&self, base: &Spelled, read: &ReadChunk<'_>, keep: &mut KeepChunks<'_>) -> Result<Spelled> {
         match self.form {
-            _ if base.name() != self.base => Err(bad("it builds on another version")),
+            _ if base.name() != self.base => Err(bad("base version mismatch")),
             Form::Whole => whole::decode(self, base, read, keep),
             Form::Parts | Form::SomeParts => parts::decode(self, base, read, keep),
         }
@@ -244,7 +247,7 @@ impl<'a> Delta<'a> {
     fn manifest(&self, prefix: &[u8], base: &Spelled) -> Result<Spelled> {
         let text = squeeze::expand(self.manifest, prefix, self.manifest_bytes)?;
         if digest_of(&text) != self.next {
-            return Err(bad("its manifest has another name"));
+            return Err(bad("manifest digest mismatch"));
         }
         Spelled::read_named(text, self.next, Some(base))
     }

@@ -228,15 +228,15 @@ fn parts_that_ask_for_too_much_are_refused_before_anything_is_read() {
         sign(&mut bytes);
         Delta::open(&bytes).unwrap().decode(&base, &never, &mut |_| Ok(())).unwrap_err().to_string()
     };
-    assert!(refusal([2, 0, 0, 0], 1, 1).contains("a chunk that is none"));
+    assert!(refusal([2, 0, 0, 0], 1, 1).contains("a nonexistent chunk"));
     assert!(refusal([0; 4], 0, 1).contains("a part is empty"));
     for splice in [[0, 1, 0, 0], [1, u32::MAX, 2, 0], [1, 1, 0, CHUNK_BYTES_MAX as u32]] {
         assert!(refusal(splice, 1, 1).contains("does not fit its chunk"), "{splice:?}");
     }
-    assert!(refusal([1, 0, 0, 0], 257, 1).contains("more than it may"), "memory");
-    assert!(refusal([1, 0, 0, 0], 256, 33).contains("more than it may"), "time");
-    assert!(refusal([0, 0, 0, 1], 300_000, 1).contains("more than it may"), "more chunks than a manifest names");
-    assert!(refusal([1, 1, 0, 0], 1, 1).contains("its length is wrong"), "more than its header says");
+    assert!(refusal([1, 0, 0, 0], 257, 1).contains("exceeds the limit"), "memory");
+    assert!(refusal([1, 0, 0, 0], 256, 33).contains("exceeds the limit"), "time");
+    assert!(refusal([0, 0, 0, 1], 300_000, 1).contains("exceeds the limit"), "more chunks than a manifest names");
+    assert!(refusal([1, 1, 0, 0], 1, 1).contains("length mismatch"), "more than its header says");
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn a_manifest_without_its_chunks_is_refused() {
         bytes[4] = form as u8;
         sign(&mut bytes);
         let refusal = Delta::open(&bytes).unwrap().decode(&one, &read, &mut |_| Ok(())).unwrap_err();
-        assert!(refusal.to_string().contains("not those of its manifest"), "{refusal}");
+        assert!(refusal.to_string().contains("do not match the manifest"), "{refusal}");
     }
 }
 

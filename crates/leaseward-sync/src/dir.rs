@@ -172,7 +172,7 @@ impl Dir {
             self.unlink(&temporary)?;
             return Err(Error::io("write", path, error));
         }
-        rustix::fs::renameat(&self.fd, &temporary, &self.fd, name).map_err(at("name", &path))?;
+        rustix::fs::renameat(&self.fd, &temporary, &self.fd, name).map_err(at("rename", &path))?;
         self.sync()
     }
 
@@ -194,7 +194,7 @@ impl Dir {
         match rustix::fs::statat(&self.fd, Path::new(name.as_ref()), AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) => Ok(Some(stat)),
             Err(Errno::NOENT) => Ok(None),
-            Err(error) => Err(Error::io("look at", self.path.join(name.as_ref()), error)),
+            Err(error) => Err(Error::io("stat", self.path.join(name.as_ref()), error)),
         }
     }
 
@@ -208,7 +208,7 @@ impl Dir {
                 Ok(Some(Inode { device: (stat.stx_dev_major, stat.stx_dev_minor), number: stat.stx_ino, born }))
             }
             Err(Errno::NOENT) => Ok(None),
-            Err(error) => Err(Error::io("look at", self.path.join(name), error)),
+            Err(error) => Err(Error::io("stat", self.path.join(name), error)),
         }
     }
 
@@ -229,7 +229,7 @@ impl Dir {
     }
 
     pub(crate) fn mkdir(&self, name: &str) -> Result<Self> {
-        rustix::fs::mkdirat(&self.fd, name, Mode::RWXU).map_err(at("make directory", self.path.join(name)))?;
+        rustix::fs::mkdirat(&self.fd, name, Mode::RWXU).map_err(at("create directory", self.path.join(name)))?;
         self.child(name)
     }
 
@@ -286,7 +286,7 @@ impl Dir {
     }
 
     pub(crate) fn own_stat(&self) -> Result<Stat> {
-        rustix::fs::fstat(&self.fd).map_err(at("look at", &self.path))
+        rustix::fs::fstat(&self.fd).map_err(at("stat", &self.path))
     }
 
     /// Returns whether both are on one file system.
@@ -296,7 +296,7 @@ impl Dir {
 
     /// Returns another handle on this directory.
     pub(crate) fn fd(&self) -> Result<OwnedFd> {
-        self.fd.try_clone().map_err(at("keep open", &self.path))
+        self.fd.try_clone().map_err(at("duplicate the descriptor of", &self.path))
     }
 
     /// Makes the names in this directory durable.
@@ -316,14 +316,14 @@ impl Dir {
     /// Returns whether this is on a file system of which we know that a sync of all of it is as good as one of each file, and quicker:
     /// ext4. FUSE tells its server nothing of such a sync, and btrfs writes more.
     pub(crate) fn is_quickly_synced(&self) -> Result<bool> {
-        let found = rustix::fs::fstatfs(&self.fd).map_err(at("look at the file system of", &self.path))?;
+        let found = rustix::fs::fstatfs(&self.fd).map_err(at("stat the file system of", &self.path))?;
         Ok(found.f_type == EXT4)
     }
 
     /// Returns the device of this directory, if its file system is one of which we know that it gives a number to one inode only, the same
     /// at each mount, and that an edit always moves ctime.
     pub(crate) fn device_with_lasting_inodes(&self) -> Result<Option<u64>> {
-        let found = rustix::fs::fstatfs(&self.fd).map_err(at("look at the file system of", &self.path))?;
+        let found = rustix::fs::fstatfs(&self.fd).map_err(at("stat the file system of", &self.path))?;
         Ok(if [EXT4, XFS, BTRFS].contains(&found.f_type) { Some(self.own_stat()?.st_dev) } else { None })
     }
 
@@ -364,7 +364,7 @@ impl Dir {
         }
         // One level more than a tree may have: its root.
         if depth > DEPTH_MAX + 1 {
-            return Err(Error::illegal(self.path.join(name), "it is too deep to be removed"));
+            return Err(Error::illegal(self.path.join(name), "the directory is nested too deeply to remove"));
         }
         if stat.st_mode & CHANGEABLE != CHANGEABLE && !self.is_across(name)? {
             // A directory that its owner may not list or change cannot be emptied by an ordinary user.
@@ -436,13 +436,13 @@ impl Dir {
         visit: &mut impl FnMut(&str, &Self, &OsStr, &Stat) -> Result<()>,
     ) -> Result<()> {
         for name in self.names()? {
-            let part = name.to_str().ok_or_else(|| Error::illegal(self.path.join(&name), "its name is not UTF-8"))?;
+            let part = name.to_str().ok_or_else(|| Error::illegal(self.path.join(&name), "the name is not UTF-8"))?;
             let path = if above.is_empty() { part.to_owned() } else { format!("{above}/{part}") };
             let stat = self.stat(&name)?.ok_or_else(|| Error::Changed { path: self.path.join(&name) })?;
             visit(&path, self, &name, &stat)?;
             if kind(&stat) == Kind::Directory {
                 if depth >= DEPTH_MAX {
-                    let why = format!("it is more than {DEPTH_MAX} directories deep");
+                    let why = format!("the path is more than {DEPTH_MAX} directories deep");
                     return Err(Error::illegal(self.path.join(&name), why));
                 }
                 self.child(&name)?.walk_below(&path, depth + 1, visit)?;
@@ -482,7 +482,7 @@ impl<'a> Parents<'a> {
         if self.last.as_ref().is_none_or(|(last, _)| last != above) {
             self.last = Some((above.to_owned(), self.root.child(above)?));
         }
-        let (_, dir) = self.last.as_ref().expect("it was opened above");
+        let (_, dir) = self.last.as_ref().expect("the parent was opened above");
         Ok((dir, name))
     }
 }
@@ -504,7 +504,7 @@ pub(crate) fn begin_to_sync(file: impl AsFd) {
 pub(crate) fn link_target(dir: &Dir, name: &OsStr) -> Result<String> {
     let path = dir.path().join(name);
     let target = rustix::fs::readlinkat(dir, Path::new(name), Vec::new()).map_err(at("read link", &path))?;
-    target.into_string().map_err(|_| Error::illegal(path, "its link target is not UTF-8"))
+    target.into_string().map_err(|_| Error::illegal(path, "the link target is not UTF-8"))
 }
 
 /// Returns the hash of everything in `file`.

@@ -14,7 +14,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 fn room(free: u64, floor: u64) -> String {
     match (free, floor) {
-        (0, 0) => "its file system, or the quota there, is full".to_owned(),
+        (0, 0) => "the file system is full or the disk quota is exceeded".to_owned(),
         _ => format!("{free} bytes free, {floor} must stay free"),
     }
 }
@@ -39,7 +39,7 @@ pub enum Error {
         digest: Digest,
     },
     /// The bytes do not match their digest and were discarded.
-    #[error("{} does not hold the content {digest}: {why}", path.display())]
+    #[error("blob {digest} from {} is corrupt: {why}", path.display())]
     BlobCorrupt {
         /// The damaged file, or where the bytes came from.
         path: PathBuf,
@@ -49,7 +49,7 @@ pub enum Error {
         why: &'static str,
     },
     /// The new version does not fit next to the old one. Nothing was written.
-    #[error("the version needs {need} next to the old one, and only {free} can be used in {}", path.display())]
+    #[error("not enough space in {} to stage the version: {need} needed, {free} available", path.display())]
     NotEnoughSpace {
         /// A directory of the file system that is too small.
         path: PathBuf,
@@ -76,7 +76,8 @@ pub enum Error {
     },
     /// The target directory holds files that Leaseward did not put there.
     #[error(
-        "{} was not made by Leaseward, or the agent's data was lost since: move it away, empty it, or publish its content first",
+        "{} was not created by Leaseward, or the agent's data was lost: move it away, empty it, or publish its \
+         content first",
         path.display()
     )]
     TargetNotOurs {
@@ -84,7 +85,10 @@ pub enum Error {
         path: PathBuf,
     },
     /// Another set has this directory, or one above or below it.
-    #[error("{} is, contains or lies in the directory of set {by}: name another target, or forget that set and move its files away", path.display())]
+    #[error(
+        "{} overlaps the directory of set {by}: choose another target, or remove that set and move its files away",
+        path.display()
+    )]
     TargetTaken {
         /// The target.
         path: PathBuf,
@@ -93,7 +97,8 @@ pub enum Error {
     },
     /// A parent of the target was replaced, mounted over or unmounted. The set's files are still at the old location.
     #[error(
-        "{} no longer leads to the set's files, as a directory above it was replaced, mounted over or unmounted: undo that, or have `leaseward config sync` take the new place",
+        "{} no longer leads to the set's files because a parent directory was replaced, mounted over or unmounted: \
+         undo that, or run `leaseward config sync` to use the new location",
         path.display()
     )]
     TargetMoved {
@@ -102,7 +107,8 @@ pub enum Error {
     },
     /// An ignored path cannot be preserved in the new tree. The switch did not happen.
     #[error(
-        "{} is ignored, and the agent's user may not take it along to a new version: give it to that user, move it out of the set, or use layout=files",
+        "the agent's user lacks permission to preserve ignored path {} in the new version: make that user its owner, \
+         move it out of the set, or use layout=files",
         path.display()
     )]
     NotCarried {
@@ -111,7 +117,8 @@ pub enum Error {
     },
     /// A file would be lost because the policy that ignored it was lost. The switch did not happen.
     #[error(
-        "{} would be lost, as a restore or `config rm` may have forgotten that `ignore` had {patterns}: set that again, or move the file away",
+        "{} would be lost because `ignore` no longer has {patterns}, possibly after a restore or `config rm`: set \
+         `ignore` again, or move the file away",
         path.display()
     )]
     Unignored {
@@ -122,7 +129,8 @@ pub enum Error {
     },
     /// Something is mounted inside the set's directory. Nothing was moved, replaced or removed there.
     #[error(
-        "{} is on another file system than the set's directory, and cannot be switched or removed with it: unmount it, or name another target",
+        "{} is on another file system than the set's directory and cannot be switched or removed with it: unmount \
+         it, or choose another target",
         path.display()
     )]
     OtherFileSystem {
@@ -130,7 +138,7 @@ pub enum Error {
         path: PathBuf,
     },
     /// These bytes are not a manifest.
-    #[error("not a manifest: line {line}: {why}")]
+    #[error("invalid manifest: line {line}: {why}")]
     BadManifest {
         /// The line number, from 1; 0 for the manifest as a whole.
         line: usize,
@@ -138,19 +146,19 @@ pub enum Error {
         why: String,
     },
     /// A delta or patch is malformed or does not produce the expected content.
-    #[error("the delta cannot be used: {why}")]
+    #[error("invalid delta: {why}")]
     BadDelta {
         /// The cause.
         why: String,
     },
     /// The check hook rejected the version on this machine. The old version is still live.
-    #[error("its check refused it: {why}")]
+    #[error("check failed: {why}")]
     CheckFailed {
         /// The failure, with the end of the hook's output.
         why: String,
     },
     /// The reload hook failed. The member rolls back to the previous version, if there is one.
-    #[error("its reload failed: {why}")]
+    #[error("reload failed: {why}")]
     ReloadFailed {
         /// The failure, with the end of the hook's output.
         why: String,
@@ -158,13 +166,13 @@ pub enum Error {
         stays: bool,
     },
     /// The version has extended attributes, but the file system does not support them.
-    #[error("{}: its file system keeps no extended attributes, and the version has some", path.display())]
+    #[error("cannot set extended attributes on {}: the file system does not support them", path.display())]
     NoXattrs {
         /// The file that should have had them.
         path: PathBuf,
     },
     /// The `owner` setting is invalid, or names a user or group that this machine does not know yet.
-    #[error("`{owner}` as the owner: {why}")]
+    #[error("cannot use owner `{owner}`: {why}")]
     NoOwner {
         /// The owner as written in the policy.
         owner: String,
@@ -172,13 +180,13 @@ pub enum Error {
         why: String,
     },
     /// A file changed while it was read or linked. Trying again may succeed.
-    #[error("{} changed while it was read: try again when nobody writes there", path.display())]
+    #[error("{} changed while it was being read: retry when no process is writing to it", path.display())]
     Changed {
         /// The file.
         path: PathBuf,
     },
     /// A limit was exceeded.
-    #[error("{what} is {size}, the limit is {limit}")]
+    #[error("too many {what}: {size}, the limit is {limit}")]
     TooLarge {
         /// The measured quantity, with its unit.
         what: &'static str,
@@ -188,13 +196,13 @@ pub enum Error {
         limit: u64,
     },
     /// Another process has this set open.
-    #[error("another process holds {}", path.display())]
+    #[error("another process holds the lock {}", path.display())]
     Busy {
         /// The lock file.
         path: PathBuf,
     },
     /// A system call failed.
-    #[error("{doing} {}: {source}", path.display())]
+    #[error("cannot {doing} {}: {source}", path.display())]
     Io {
         /// The operation, as a verb that follows "cannot".
         doing: &'static str,
@@ -284,7 +292,7 @@ impl Error {
         let (path, source) = (path.into(), source.into());
         match source.raw_os_error().map(rustix::io::Errno::from_raw_os_error) {
             Some(rustix::io::Errno::NOSPC | rustix::io::Errno::DQUOT) => Self::DiskFull { path, free: 0, floor: 0 },
-            Some(rustix::io::Errno::LOOP) => Self::illegal(path, "a symbolic link stands in the way"),
+            Some(rustix::io::Errno::LOOP) => Self::illegal(path, "the path passes through a symbolic link"),
             _ => Self::Io { doing, path, source },
         }
     }

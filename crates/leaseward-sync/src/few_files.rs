@@ -13,7 +13,7 @@ pub(crate) fn are_allowed(most: usize, name: &str) -> bool {
     }
     let script = format!("ulimit -n {most} && exec \"$0\" --exact \"$1\" --nocapture --test-threads=1");
     let mut command = Command::new("sh");
-    command.args(["-c", &script]).arg(std::env::current_exe().expect("it runs")).arg(name).env(MARK, "1");
+    command.args(["-c", &script]).arg(std::env::current_exe().expect("test binary")).arg(name).env(MARK, "1");
     let output = command.output().expect("a shell");
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));

@@ -106,7 +106,7 @@ pub(crate) fn tried(frame: Vec<u8>) -> Result<Vec<u8>> {
 }
 
 fn bounded(plain: &[u8]) -> Result<()> {
-    let (what, size, limit) = ("bytes of a blob", plain.len() as u64, BLOB_BYTES_MAX as u64);
+    let (what, size, limit) = ("bytes in a blob", plain.len() as u64, BLOB_BYTES_MAX as u64);
     if size > limit { Err(Error::TooLarge { what, size, limit }) } else { Ok(()) }
 }
 
@@ -136,18 +136,18 @@ pub(crate) fn plain_length(header: &[u8; HEADER]) -> u32 {
 fn parts<'a>(digest: Digest, frame: &'a [u8], origin: &Path) -> Result<(u8, usize, &'a [u8])> {
     let corrupt = |why| Error::BlobCorrupt { path: origin.to_owned(), digest, why };
     let Some((header, payload)) = frame.split_at_checked(HEADER) else {
-        return Err(corrupt("it is shorter than its header"));
+        return Err(corrupt("truncated header"));
     };
     let word = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
     if header[..4] != MAGIC || header[4] != VERSION || header[6..8] != [0, 0] {
-        return Err(corrupt("its header is not one of ours"));
+        return Err(corrupt("unrecognized header"));
     }
     let length = word(8) as usize;
     if length > BLOB_BYTES_MAX {
-        return Err(corrupt("it claims to be larger than a blob may be"));
+        return Err(corrupt("the declared size exceeds the blob size limit"));
     }
     if word(12) != crc32c::crc32c_append(crc32c::crc32c(&header[..12]), payload) {
-        return Err(corrupt("its checksum is wrong"));
+        return Err(corrupt("checksum mismatch"));
     }
     Ok((header[5], length, payload))
 }
@@ -163,14 +163,14 @@ pub fn unpack(digest: Digest, frame: &[u8], origin: &Path) -> Result<Vec<u8>> {
         RAW | UNTRIED => payload.to_vec(),
         ZSTD => UNPACKERS
             .with(Decompressor::new, |unpacker| unpacker.decompress(payload, length))
-            .map_err(|_| corrupt("it does not decompress"))?,
-        _ => return Err(corrupt("its compression is unknown")),
+            .map_err(|_| corrupt("decompression failed"))?,
+        _ => return Err(corrupt("unknown compression method")),
     };
     if plain.len() != length {
-        return Err(corrupt("its length is wrong"));
+        return Err(corrupt("length mismatch"));
     }
     if digest_of(&plain) != digest {
-        return Err(corrupt("its content has another name"));
+        return Err(corrupt("digest mismatch"));
     }
     Ok(plain)
 }

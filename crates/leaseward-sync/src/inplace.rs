@@ -116,10 +116,10 @@ impl InPlace {
 
     /// As [`InPlace::open`], where programs write these paths themselves: they may have done so since the death.
     pub(crate) fn open_beside(dirs: &SetDirs, ignore: &Patterns) -> Result<Self> {
-        std::fs::create_dir_all(&dirs.target).map_err(at("make directory", &dirs.target))?;
-        std::fs::create_dir_all(&dirs.state_dir).map_err(at("make directory", &dirs.state_dir))?;
+        std::fs::create_dir_all(&dirs.target).map_err(at("create directory", &dirs.target))?;
+        std::fs::create_dir_all(&dirs.state_dir).map_err(at("create directory", &dirs.state_dir))?;
         let lock = Lock::take(&dirs.state_dir.join("lock"))?;
-        let target = dirs.target.canonicalize().map_err(at("find", &dirs.target))?;
+        let target = dirs.target.canonicalize().map_err(at("resolve", &dirs.target))?;
         let state_dir = Dir::open(&dirs.state_dir)?;
         let mut this = Self {
             above: target.parent().and_then(identity),
@@ -143,9 +143,10 @@ impl InPlace {
         this.read_halves()?;
         if let Some(begun) = read_journal(&this.state_dir, JOURNAL) {
             let (target, version) = (this.target.display().to_string(), begun.version);
-            tracing::info!(target, version, "an interrupted switch is played to its end");
+            tracing::info!(target, version, "resuming an interrupted switch");
             if let Err(error) = this.resume(&begun) {
-                tracing::warn!(target, version, %error, "it cannot be: no version is whole until another one is applied");
+                tracing::warn!(target, version, %error,
+                    "cannot resume the interrupted switch; no version is complete until the next apply");
                 this.doubt(begun);
             }
         }
@@ -168,7 +169,8 @@ impl InPlace {
         if self.owners != owners {
             self.owners = owners;
             if let Err(error) = self.unstage() {
-                tracing::warn!(target = %self.target.display(), %error, "what was staged for another owner is not removed");
+                tracing::warn!(target = %self.target.display(), %error,
+                    "cannot discard the staged version after an owner change");
             }
         }
     }
@@ -290,7 +292,7 @@ impl InPlace {
     pub fn needs(&self, manifest: &Manifest) -> Result<crate::Needs> {
         check(manifest)?;
         if manifest.entry(STAGE).is_some() {
-            return Err(Error::illegal(self.target.join(STAGE), "new files wait under this name"));
+            return Err(Error::illegal(self.target.join(STAGE), "the name is reserved for the staging directory"));
         }
         let root = self.root()?;
         let mut needs = crate::Needs::default();
@@ -449,10 +451,11 @@ impl InPlace {
         if self.left.len() < left
             && let Err(error) = write_durably(&self.state_dir, LEFT, &encode_paths(&self.left))
         {
-            tracing::warn!(target = %self.target.display(), %error, "what is the set's again is noted as left alone");
+            tracing::warn!(target = %self.target.display(), %error,
+                "cannot update the record of drifted files left in place");
         }
         if let Err(error) = root.remove_tree(STAGE) {
-            tracing::warn!(target = %self.target.display(), %error, "what was staged is not removed");
+            tracing::warn!(target = %self.target.display(), %error, "cannot remove the staging directory");
         }
         Ok(())
     }

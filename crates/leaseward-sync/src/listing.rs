@@ -61,7 +61,7 @@ fn list_at_most(most: usize, root: &Dir, is_part: &IsPart<'_>) -> Result<Vec<Fou
     let Shared { mut found, failed, .. } = listing.shared.into_inner().unwrap_or_else(PoisonError::into_inner);
     // First, as whoever finds it leaves the rest alone.
     if found.len() > most {
-        return Err(Error::TooLarge { what: "paths of a set", size: most as u64 + 1, limit: most as u64 });
+        return Err(Error::TooLarge { what: "paths in a set", size: most as u64 + 1, limit: most as u64 });
     }
     if let Some((_, error)) = failed {
         return Err(error);
@@ -123,12 +123,12 @@ fn look(
     let opened = if above.is_empty() { None } else { Some(root.child(above)?) };
     let dir = opened.as_ref().unwrap_or(root);
     for name in dir.names()? {
-        let part = name.to_str().ok_or_else(|| Error::illegal(dir.path().join(&name), "its name is not UTF-8"))?;
+        let part = name.to_str().ok_or_else(|| Error::illegal(dir.path().join(&name), "the name is not UTF-8"))?;
         let path = if above.is_empty() { part.to_owned() } else { [above, part].join("/") };
         let stat = dir.stat(&name)?.ok_or_else(|| Error::Changed { path: dir.path().join(&name) })?;
         if kind(&stat) == Kind::Directory {
             if depth + 1 >= DEPTH_MAX {
-                let why = format!("it is more than {DEPTH_MAX} directories deep");
+                let why = format!("the path is more than {DEPTH_MAX} directories deep");
                 return Err(Error::illegal(dir.path().join(&name), why));
             }
             below.push((path.clone(), depth + 1));

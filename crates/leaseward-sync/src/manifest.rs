@@ -184,12 +184,12 @@ pub(crate) fn decode_beside(bytes: &[u8], mut known: Known<'_>) -> Result<(Manif
     let whole = |why: &str| Error::BadManifest { line: 0, why: why.to_owned() };
     if bytes.len() > BLOB_BYTES_MAX {
         return Err(Error::TooLarge {
-            what: "bytes of a manifest",
+            what: "bytes in a manifest",
             size: bytes.len() as u64,
             limit: BLOB_BYTES_MAX as u64,
         });
     }
-    let cut_off = || whole("it is cut off");
+    let cut_off = || whole("unexpected end of data");
     let body = bytes.strip_suffix(b"\n").ok_or_else(cut_off)?;
     let signed = body.iter().rposition(|byte| *byte == b'\n').ok_or_else(cut_off)? + 1;
     let (signed, end) = body.split_at(signed);
@@ -210,11 +210,11 @@ pub(crate) fn decode_beside(bytes: &[u8], mut known: Known<'_>) -> Result<(Manif
         }
         let bad = |why: &str| Error::BadManifest { line: number, why: why.to_owned() };
         let length = memchr::memchr(b'\n', &signed[at..]).ok_or_else(cut_off)?;
-        let line = std::str::from_utf8(&signed[at..at + length]).map_err(|_| bad("it is not UTF-8"))?;
+        let line = std::str::from_utf8(&signed[at..at + length]).map_err(|_| bad("the line is not UTF-8"))?;
         at += length + 1;
         if number == 1 {
             if line != HEADER {
-                return Err(bad(&format!("it does not begin with `{HEADER}`")));
+                return Err(bad(&format!("expected the header `{HEADER}`")));
             }
         } else if number == 2 && line == XATTRS {
             manifest.xattrs = Some(BTreeMap::new());
@@ -233,12 +233,12 @@ pub(crate) fn decode_beside(bytes: &[u8], mut known: Known<'_>) -> Result<(Manif
     }
     let crc = crc32c::crc32c(signed);
     if end != format!("end {} {crc:08x}", manifest.entries.len()).as_bytes() {
-        return Err(whole("its last line does not match the rest"));
+        return Err(whole("entry count or checksum mismatch in the last line"));
     }
     check(&manifest)?;
     // One tree, one spelling. Of attributes neither the order nor a double is seen where they are read.
     if manifest.xattrs.is_some() && encode(&manifest) != bytes {
-        return Err(whole("it is not spelled as Leaseward spells it"));
+        return Err(whole("the encoding is not canonical"));
     }
     debug_assert!(encode(&manifest) == bytes, "leading zeros, needless escapes and long forms are refused");
     Ok((manifest, ends))
@@ -257,9 +257,9 @@ impl<'a> Fields<'a> {
     }
 
     fn digest(&mut self) -> Result<Digest, &'static str> {
-        let (field, rest) = self.0.split_at_checked(DIGEST_CHARS).ok_or("the digest is not one")?;
-        self.0 = rest.strip_prefix(' ').ok_or("the digest is not one")?;
-        digest(field).ok_or("the digest is not one")
+        let (field, rest) = self.0.split_at_checked(DIGEST_CHARS).ok_or("invalid digest")?;
+        self.0 = rest.strip_prefix(' ').ok_or("invalid digest")?;
+        digest(field).ok_or("invalid digest")
     }
 
     fn mode(&mut self) -> Result<u32, &'static str> {
@@ -298,7 +298,7 @@ fn decode_entry(line: &str) -> Result<ManifestEntry, &'static str> {
             let chunks = decode_chunks(fields.next()?, size, digest)?;
             (ManifestNode::File { mode, size, digest, chunks }, fields.0)
         }
-        _ => return Err("the line begins with none of d, f, l"),
+        _ => return Err("unknown entry type; expected d, f or l"),
     };
     Ok(ManifestEntry { path: unescape(path)?, node })
 }
@@ -318,13 +318,13 @@ fn decode_chunks(text: &str, size: u64, whole: Digest) -> Result<Vec<Chunk>, &'s
     let chunk = |item: &str| {
         let (name, size) = item.split_once(':').ok_or("a chunk lacks its size")?;
         let size = number(size, 10).and_then(|size| size.try_into().ok()).ok_or("a chunk's size is not a number")?;
-        Ok(Chunk { digest: digest(name).ok_or("a chunk's digest is not one")?, size })
+        Ok(Chunk { digest: digest(name).ok_or("invalid chunk digest")?, size })
     };
     match text {
         "-" => Ok(Vec::new()),
         "=" => Ok(vec![Chunk { digest: whole, size: u32::try_from(size).map_err(|_| "the chunk is too large")? }]),
         list if list.contains(',') => list.split(',').map(chunk).collect(),
-        _ => Err("a single chunk is written as `=`"),
+        _ => Err("a single chunk must be written as `=`"),
     }
 }
 
@@ -343,8 +343,7 @@ pub fn check_links(manifest: &Manifest) -> Result<()> {
     });
     let links: BTreeMap<&str, &str> = links.collect();
     links.iter().try_for_each(|(path, target)| {
-        follow(&links, path, target)
-            .map_err(|why| Error::illegal(path, format!("it is a link to `{target}`, and {why}")))
+        follow(&links, path, target).map_err(|why| Error::illegal(path, format!("the link to `{target}` {why}")))
     })
 }
 
@@ -357,7 +356,7 @@ fn follow(links: &BTreeMap<&str, &str>, path: &str, target: &str) -> Result<(), 
     while let Some(part) = left.pop() {
         match part {
             "" | "." => {}
-            ".." => drop(at.pop().ok_or("that leads out of the tree")?),
+            ".." => drop(at.pop().ok_or("leads out of the tree")?),
             name => {
                 at.push(name);
                 let Some(target) = links.get(at.join("/").as_str()) else { continue };
@@ -380,25 +379,25 @@ fn follow(links: &BTreeMap<&str, &str>, path: &str, target: &str) -> Result<(), 
 /// [`Error::IllegalTree`] for an illegal path, mode, depth or chunk list; [`Error::TooLarge`] above the limits.
 pub fn check(manifest: &Manifest) -> Result<()> {
     let bounded = |what, size, limit| if size > limit { Err(Error::TooLarge { what, size, limit }) } else { Ok(()) };
-    bounded("paths of a set", manifest.entries.len() as u64, ENTRIES_MAX as u64)?;
+    bounded("paths in a set", manifest.entries.len() as u64, ENTRIES_MAX as u64)?;
     manifest.check()?;
     let (files, bytes) = manifest.totals();
-    bounded("files of a set", files, FILES_MAX)?;
-    bounded("bytes of a set", bytes, SET_BYTES_MAX)?;
+    bounded("files in a set", files, FILES_MAX)?;
+    bounded("bytes in a set", bytes, SET_BYTES_MAX)?;
     let is_file = |path: &str| {
         let at = manifest.entries.binary_search_by(|entry| entry.path.as_str().cmp(path));
         at.is_ok_and(|at| matches!(manifest.entries[at].node, ManifestNode::File { .. }))
     };
     for (path, xattrs) in manifest.xattrs.iter().flatten() {
         if !is_file(path) {
-            return Err(Error::illegal(path, "it has attributes and is no file of the set"));
+            return Err(Error::illegal(path, "the path has attributes but is not a regular file in the set"));
         }
         xattr::check(path, xattrs)?;
     }
     let nothing = digest_of(&[]);
     for entry in &manifest.entries {
         if entry.path.bytes().filter(|byte| *byte == b'/').count() >= DEPTH_MAX {
-            return Err(Error::illegal(&entry.path, format!("it is more than {DEPTH_MAX} directories deep")));
+            return Err(Error::illegal(&entry.path, format!("the path is more than {DEPTH_MAX} directories deep")));
         }
         let ManifestNode::File { size, digest, chunks, .. } = &entry.node else { continue };
         let whole = match chunks.as_slice() {
@@ -407,10 +406,10 @@ pub fn check(manifest: &Manifest) -> Result<()> {
             _ => true,
         };
         if !whole {
-            return Err(Error::illegal(&entry.path, "its only chunk is not the file"));
+            return Err(Error::illegal(&entry.path, "the chunk list does not match the file's digest or size"));
         }
         if chunks.iter().any(|chunk| chunk.size == 0 || chunk.size as usize > CHUNK_BYTES_MAX) {
-            return Err(Error::illegal(&entry.path, format!("a chunk is not of 1 to {CHUNK_BYTES_MAX} bytes")));
+            return Err(Error::illegal(&entry.path, format!("chunks must have 1 to {CHUNK_BYTES_MAX} bytes")));
         }
     }
     Ok(())
@@ -454,7 +453,7 @@ fn unescape(text: &str) -> Result<String, &'static str> {
     path.push_str(rest);
     let mut again = Vec::with_capacity(text.len());
     escape(&mut again, &path);
-    if again == text.as_bytes() { Ok(path) } else { Err("an escape is needless, or missing") }
+    if again == text.as_bytes() { Ok(path) } else { Err("unnecessary or missing escape") }
 }
 
 #[cfg(test)]

@@ -71,13 +71,13 @@ impl Owners {
 fn parse(text: &str) -> Result<Vec<(Option<Patterns>, &str)>> {
     let refuse = |why: String| Err(Error::NoOwner { owner: text.to_owned(), why });
     if text.split(',').count() > IGNORES_MAX {
-        return refuse(format!("it names more than {IGNORES_MAX}"));
+        return refuse(format!("more than {IGNORES_MAX} entries"));
     }
     let mut parts = Vec::new();
     for (i, part) in text.split(',').map(str::trim).enumerate() {
         let (pattern, owner) = match part.rsplit_once('=') {
             None if i == 0 => (None, part),
-            None => return refuse(format!("`{part}` is for no path: write PATTERN=USER")),
+            None => return refuse(format!("`{part}` has no path pattern: write PATTERN=USER")),
             Some((pattern, owner)) => {
                 let pattern = pattern.trim().trim_end_matches('/');
                 if pattern.is_empty() || pattern.starts_with('/') {
@@ -87,7 +87,7 @@ fn parse(text: &str) -> Result<Vec<(Option<Patterns>, &str)>> {
             }
         };
         if owner.is_empty() {
-            return refuse(format!("`{part}` names nobody"));
+            return refuse(format!("`{part}` has no user"));
         }
         parts.push((pattern, owner));
     }
@@ -100,7 +100,7 @@ fn find(text: &str) -> Result<Owner> {
     // A number needs nobody who knows it.
     let unknown = |asked: Option<nix::errno::Errno>, kind: &str| match asked {
         Some(error) => refuse(error.desc()),
-        None => refuse(&format!("this machine knows no such {kind}")),
+        None => refuse(&format!("no such {kind} on this machine")),
     };
     let found = User::from_name(user);
     let (known, error) = (found.as_ref().ok().cloned().flatten(), found.err());
@@ -116,7 +116,7 @@ fn find(text: &str) -> Result<Owner> {
         None => known.map_or(number, |user| user.gid.as_raw()),
     };
     if number == u32::MAX || group == u32::MAX {
-        return Err(refuse("that number is nobody's: to the kernel it says that nothing changes"));
+        return Err(refuse("ID 4294967295 is reserved: chown treats it as no change"));
     }
     Ok(Owner { user: number, group })
 }

@@ -52,7 +52,7 @@ pub fn parts(base: &Manifest, next: &Manifest, mut lacking: DigestSet) -> Vec<Pa
                 room = PATCH_PART_BYTES;
             }
             room = room.saturating_sub(bytes);
-            let part = parts.last_mut().expect("there is no room without one");
+            let part = parts.last_mut().expect("a part was pushed above");
             part.old.extend(old.iter().map(|chunk| chunk.digest));
             part.new.extend(new.iter().map(|chunk| chunk.digest));
         }
@@ -111,7 +111,7 @@ impl Outline {
     pub fn decode(mut bytes: &[u8]) -> Result<(Self, &[u8])> {
         let outline = Self { old: take(&mut bytes, Digest)?, sizes: take(&mut bytes, u32::from_le_bytes)? };
         if outline.old.len().max(outline.sizes.len()) > FRAMES_ASKED_MAX || outline.bytes() > BLOB_BYTES_MAX as u64 {
-            return Err(bad("it claims to hold more than it may"));
+            return Err(bad("the declared size exceeds the limit"));
         }
         Ok((outline, bytes))
     }
@@ -137,7 +137,7 @@ impl Outline {
     pub fn patch(&self, signature: Vec<u8>, new: &[u8]) -> Result<Vec<u8>> {
         // With blocks of no bytes the search would stay where it is, for ever.
         if signature.get(4..8) == Some(&[0; 4]) {
-            return Err(bad("the blocks of its signature are empty"));
+            return Err(bad("the signature's block size is zero"));
         }
         let signature = Signature::deserialize(signature).map_err(bad)?;
         let mut steps = Vec::new();
@@ -160,7 +160,7 @@ impl Outline {
         decoder.take(self.bytes() + u64::from(PATCH_BLOCK_BYTES)).read_to_end(&mut steps).map_err(bad)?;
         let mut new = Vec::with_capacity(size);
         fast_rsync::apply_limited(old, &steps, &mut new, size).map_err(bad)?;
-        if new.len() == size { Ok(new) } else { Err(bad("its length is wrong")) }
+        if new.len() == size { Ok(new) } else { Err(bad("length mismatch")) }
     }
 
     /// Returns each blob of what [`Outline::apply`] made.
@@ -175,7 +175,7 @@ fn put<const N: usize>(bytes: &mut Vec<u8>, list: impl ExactSizeIterator<Item = 
 }
 
 fn take<const N: usize, T>(bytes: &mut &[u8], read: impl Fn([u8; N]) -> T) -> Result<Vec<T>> {
-    let cut_off = || bad("it is cut off");
+    let cut_off = || bad("truncated patch message");
     let (count, rest) = bytes.split_first_chunk().ok_or_else(cut_off)?;
     let list = rest.as_chunks::<N>().0.get(..u32::from_le_bytes(*count) as usize).ok_or_else(cut_off)?;
     *bytes = &rest[list.len() * N..];

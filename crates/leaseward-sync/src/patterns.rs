@@ -34,7 +34,7 @@ impl Patterns {
         for pattern in patterns {
             let glob = GlobBuilder::new(pattern).literal_separator(true).build();
             builder.add(
-                glob.map_err(|error| Error::unusable(format!("`{pattern}` as a pattern of paths"), error.to_string()))?,
+                glob.map_err(|error| Error::unusable(format!("invalid path pattern `{pattern}`"), error.to_string()))?,
             );
         }
         let set = builder.build().map_err(|error| Error::unusable("`ignore`", error.to_string()))?;

@@ -62,7 +62,7 @@ impl Run<'_> {
         let tree = self.tree.display().to_string();
         let names_tree = self.names_tree();
         let argv: Vec<String> = self.hook.command.iter().map(|word| word.replace(TREE, &tree)).collect();
-        let (program, arguments) = argv.split_first().ok_or("it names no program")?;
+        let (program, arguments) = argv.split_first().ok_or("the hook's command is empty")?;
         let mut command = Command::new(program);
         command
             .args(arguments)
@@ -104,7 +104,7 @@ impl Run<'_> {
             match (said.is_empty(), self.is_secret) {
                 (true, _) => format!("{name}: {why}"),
                 (false, false) => format!("{name}: {why}: {said}"),
-                (false, true) => format!("{name}: {why}; what it said is not shown, as the set is encrypted"),
+                (false, true) => format!("{name}: {why}; output not shown because the set is encrypted"),
             }
         })
     }
@@ -121,13 +121,14 @@ impl Run<'_> {
                 match apart {
                     Ok(()) => {
                         if let Err(error) = shield::over(self.state_dir, self.tree) {
-                            tracing::info!(target = %self.target.display(), %error, "what the check writes to files that stay would stay");
+                            tracing::info!(target = %self.target.display(), %error,
+                                "cannot mount an overlay for the check; its writes could change live files");
                         }
                     }
                     Err(error) if is_shown => {
                         return Err(format!(
-                            "the new version cannot be shown at {} to this program alone ({error}): run the agent as root, or name \
-                             the new version as {TREE} in its command",
+                            "cannot mount the new version at {} for the check ({error}): run the agent as root, or \
+                             use {TREE} in the check command",
                             self.target.display()
                         ));
                     }
@@ -135,11 +136,11 @@ impl Run<'_> {
                 }
                 if is_shown {
                     mount(Some(self.tree), self.target, NONE, MsFlags::MS_BIND, NONE)
-                        .map_err(|error| format!("cannot show the new version at its place: {error}"))?;
+                        .map_err(|error| format!("cannot mount the new version at the set's path: {error}"))?;
                 }
                 command.spawn().map_err(|error| error.to_string())
             });
-            spawned.join().unwrap_or_else(|_| Err("its thread panicked".to_owned()))
+            spawned.join().unwrap_or_else(|_| Err("the thread starting the hook panicked".to_owned()))
         })
     }
 }
@@ -150,7 +151,7 @@ struct Place<'a>(&'a Path);
 impl<'a> Place<'a> {
     fn make(target: &'a Path) -> Result<Self, String> {
         let made = std::fs::create_dir(target);
-        made.map(|()| Self(target)).map_err(|error| format!("make directory {}: {error}", target.display()))
+        made.map(|()| Self(target)).map_err(|error| format!("cannot create directory {}: {error}", target.display()))
     }
 }
 
@@ -185,13 +186,16 @@ fn wait(mut child: Child, within: Duration, is_awaited: &dyn Fn() -> bool, note:
         // It may have ended this very moment.
         let _ = kill_process_group(group, Signal::KILL);
     }
-    let status = waiter.join().map_err(|_| "its waiter panicked".to_owned())?.map_err(|error| error.to_string())?;
+    let status = waiter
+        .join()
+        .map_err(|_| "the thread waiting for the hook panicked".to_owned())?
+        .map_err(|error| error.to_string())?;
     match (in_time, status.code()) {
         _ if is_called_off => Ok(false),
-        (false, _) => Err(format!("it took longer than {} ms and was killed", within.as_millis())),
+        (false, _) => Err(format!("timed out after {} ms and was killed", within.as_millis())),
         (true, Some(0)) => Ok(true),
-        (true, Some(code)) => Err(format!("it exited with {code}")),
-        (true, None) => Err(format!("it was ended: {status}")),
+        (true, Some(code)) => Err(format!("exited with {code}")),
+        (true, None) => Err(format!("terminated by {status}")),
     }
 }
 
@@ -246,7 +250,7 @@ mod tests {
         assert!(why.contains("exited with 3: one | app two"), "{why}");
         let begun = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
         let why = run(&["sh", "-c", "sleep 60 & sleep 60"], 200, here, here).unwrap_err();
-        assert!(why.contains("longer than 200 ms"), "{why}");
+        assert!(why.contains("timed out after 200 ms"), "{why}");
         let ended = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
         assert!(ended - begun < 20, "its child was waited for");
         assert!(run(&["/nonexistent"], 200, here, here).is_err());

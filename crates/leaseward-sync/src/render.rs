@@ -203,7 +203,7 @@ fn bounded(size: u64) -> Result<()> {
     if size <= RENDERED_BYTES_MAX {
         return Ok(());
     }
-    Err(Error::TooLarge { what: "bytes of templates and secrets of a set", size, limit: RENDERED_BYTES_MAX })
+    Err(Error::TooLarge { what: "bytes of templates and secrets in a set", size, limit: RENDERED_BYTES_MAX })
 }
 
 /// Refuses a version whose secrets no member would open: it would be rejected everywhere. Where layers differ for members,
@@ -224,7 +224,7 @@ pub fn secrets_fit(published: &Manifest, spec: &SetSpec) -> Result<()> {
 
 fn put(tree: &mut BTreeMap<String, ManifestNode>, path: String, node: ManifestNode) -> Result<()> {
     if tree.contains_key(&path) {
-        return Err(Error::illegal(&path, "it stands in the set both as a template and as itself"));
+        return Err(Error::illegal(&path, "a template renders to this path, which already exists in the set"));
     }
     tree.insert(path, node);
     Ok(())

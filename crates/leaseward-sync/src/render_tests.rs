@@ -130,7 +130,10 @@ fn a_template_knows_the_machine_and_nothing_else() {
     assert_eq!(found["app.conf"], "on m1 in a\n");
     assert_eq!(found["plain"], "{{ machine }}");
     let why = has(&scanned, &spec, &facts("m1", &[]), &Keys::default()).unwrap_err().to_string();
-    assert_eq!(why, "app.conf.tmpl: it cannot be filled in: line 1: labels.zone has no value on m1; its labels: none");
+    assert_eq!(
+        why,
+        "app.conf.tmpl: cannot render the template: line 1: labels.zone has no value on m1; its labels: none"
+    );
     let (_temp, twice) = published(&[("a.tmpl", "x"), ("a", "y")]);
     assert!(has(&twice, &spec, &facts("m1", &[]), &Keys::default()).is_err());
     let (_temp, endless) =

@@ -49,7 +49,7 @@ impl Key {
         let mut filled = 0;
         while filled < bytes.len() {
             filled += rustix::rand::getrandom(&mut bytes[filled..], rustix::rand::GetRandomFlags::empty())
-                .map_err(at("make a key for", path))?;
+                .map_err(at("generate a key for", path))?;
         }
         let key = Self(bytes);
         let mut file = std::fs::OpenOptions::new()
@@ -69,14 +69,14 @@ impl Key {
     /// # Errors
     /// [`Error::Unusable`] for a file that others may read, or that holds no key; [`Error::Io`].
     pub fn read(path: &Path) -> Result<Self> {
-        let unusable = |why: &str| Error::unusable(format!("{} as a key", path.display()), why);
-        let mode = std::fs::metadata(path).map_err(at("look at", path))?.mode();
+        let unusable = |why: &str| Error::unusable(format!("cannot use key file {}", path.display()), why);
+        let mode = std::fs::metadata(path).map_err(at("stat", path))?.mode();
         if mode & 0o077 != 0 {
-            return Err(unusable(&format!("others may read it (mode {:o}); chmod 600", mode & 0o777)));
+            return Err(unusable(&format!("other users have access (mode {:o}); run chmod 600", mode & 0o777)));
         }
         let text = std::fs::read_to_string(path).map_err(at("read", path))?;
         let digest = text.trim().strip_prefix(HEADER).and_then(leaseward_state::config::Digest::parse);
-        digest.map(|digest| Self(digest.0)).ok_or_else(|| unusable("it holds none"))
+        digest.map(|digest| Self(digest.0)).ok_or_else(|| unusable("the file contains no valid key"))
     }
 
     /// Returns the key's fingerprint, which reveals nothing about the key.
@@ -98,7 +98,7 @@ impl Key {
         let mut bytes = plain;
         let tag = self.cipher().encrypt_in_place_detached(XNonce::from_slice(nonce), path.as_bytes(), &mut bytes);
         let limit = leaseward_state::limits::SET_BYTES_MAX;
-        let tag = tag.map_err(|_| Error::TooLarge { what: "bytes of a secret", size: bytes.len() as u64, limit })?;
+        let tag = tag.map_err(|_| Error::TooLarge { what: "bytes in a secret", size: bytes.len() as u64, limit })?;
         bytes.reserve_exact(MORE_BYTES as usize);
         bytes.splice(..0, MAGIC.into_iter().chain(nonce.iter().copied()));
         bytes.extend_from_slice(&tag);
@@ -113,16 +113,16 @@ impl Key {
         let refuse = |why: &str| Error::unusable(path, why);
         let mut bytes = sealed;
         if !is_sealed(&bytes) {
-            return Err(refuse("it is not encrypted, and its set says it is"));
+            return Err(refuse("the file is not encrypted, but the set requires encryption"));
         }
-        let cut = || refuse("it is cut off");
+        let cut = || refuse("the encrypted file is truncated");
         let (header, body) = bytes.split_at_mut_checked(MAGIC.len() + NONCE).ok_or_else(cut)?;
         let length = body.len().checked_sub(TAG).ok_or_else(cut)?;
         let (text, tag) = body.split_at_mut(length);
         let nonce = XNonce::from_slice(&header[MAGIC.len()..]);
         self.cipher()
             .decrypt_in_place_detached(nonce, path.as_bytes(), text, Tag::from_slice(tag))
-            .map_err(|_| refuse("it was not encrypted with this key for this path, or was changed since"))?;
+            .map_err(|_| refuse("decryption failed: wrong key, or the file was moved or modified"))?;
         bytes.truncate(MAGIC.len() + NONCE + length);
         bytes.drain(..MAGIC.len() + NONCE);
         Ok(bytes)

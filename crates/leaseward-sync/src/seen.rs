@@ -77,14 +77,14 @@ pub(crate) fn bytes(manifest: &Spelled) -> u64 {
 pub(crate) fn remember(path: &Path, manifest: &Arc<Spelled>, looked: &[Stamp]) -> Result<()> {
     let record = Record { stamps: looked.to_vec(), manifest: Arc::clone(manifest) };
     if let Some(above) = path.parent() {
-        std::fs::create_dir_all(above).map_err(at("make directory", above))?;
+        std::fs::create_dir_all(above).map_err(at("create directory", above))?;
     }
     // Several may publish at a time.
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(format!(".{}", std::process::id()));
     let temporary = PathBuf::from(temporary);
     std::fs::write(&temporary, record.encode()).map_err(at("write", &temporary))?;
-    std::fs::rename(&temporary, path).map_err(at("name", path))?;
+    std::fs::rename(&temporary, path).map_err(at("rename a temporary file to", path))?;
     path.parent().map_or(Ok(()), forget_oldest)
 }
 

@@ -28,7 +28,7 @@ impl fmt::Display for Space {
 /// Returns what an ordinary writer may still take on the file system of `fd`, after `reserve` bytes, which count
 /// for at most a twentieth of the file system.
 pub(crate) fn free(fd: impl AsFd, path: &Path, reserve: u64) -> Result<Space> {
-    let stat = rustix::fs::fstatvfs(fd).map_err(error::at("ask for free space", path))?;
+    let stat = rustix::fs::fstatvfs(fd).map_err(error::at("query the free space of", path))?;
     let reserve = at_most(reserve, &stat);
     let bytes = stat.f_bavail.saturating_mul(stat.f_frsize).saturating_sub(reserve);
     let inodes = if stat.f_files == 0 { u64::MAX } else { stat.f_favail };
@@ -37,7 +37,7 @@ pub(crate) fn free(fd: impl AsFd, path: &Path, reserve: u64) -> Result<Space> {
 
 /// Returns how much of `reserve` counts on the file system of `path`.
 pub(crate) fn reserve_at(path: &Path, reserve: u64) -> Result<u64> {
-    Ok(at_most(reserve, &rustix::fs::statvfs(path).map_err(error::at("ask for free space", path))?))
+    Ok(at_most(reserve, &rustix::fs::statvfs(path).map_err(error::at("query the free space of", path))?))
 }
 
 fn at_most(reserve: u64, stat: &rustix::fs::StatVfs) -> u64 {

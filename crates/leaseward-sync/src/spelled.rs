@@ -47,7 +47,7 @@ impl Spelled {
     pub fn read_named(text: Vec<u8>, name: Digest, other: Option<&Self>) -> Result<Self> {
         let known = other.map(|other| Known::new(&other.tree, &other.ends, &other.text)).unwrap_or_default();
         let (tree, ends) = manifest::decode_beside(&text, known)?;
-        debug_assert_eq!(digest_of(&text), name, "its name is another one");
+        debug_assert_eq!(digest_of(&text), name, "manifest digest mismatch");
         Ok(Self { tree, name, text, ends })
     }
 

@@ -29,7 +29,7 @@ pub struct Facts {
 
 /// Returns the file, or why there is none. Of a template that `is_secret` that names the line alone: the engine quotes what it cannot read.
 fn fill_in(bytes: &[u8], facts: &Facts, is_secret: bool) -> Result<Vec<u8>, String> {
-    let text = std::str::from_utf8(bytes).map_err(|_| "it is not UTF-8".to_owned())?;
+    let text = std::str::from_utf8(bytes).map_err(|_| "the file is not UTF-8".to_owned())?;
     let environment = environment();
     // The longest text first: a reason is of one line.
     let why = |error: minijinja::Error| match error.kind() {
@@ -87,7 +87,7 @@ fn unknown(environment: &Environment<'_>, text: &str, facts: &Facts, error: &min
     };
     let mut unknown: Vec<String> = asked.unwrap_or_default().into_iter().filter(|name| !is_known(name)).collect();
     unknown.sort_unstable();
-    unknown.extend(unknown.is_empty().then(|| "something".to_owned()));
+    unknown.extend(unknown.is_empty().then(|| "an expression".to_owned()));
     let line = error.line().map_or_else(String::new, |line| format!("line {line}: "));
     let labels: Vec<&str> = facts.labels.keys().map(String::as_str).collect();
     let labels = if labels.is_empty() { "none".to_owned() } else { labels.join(", ") };

@@ -192,13 +192,13 @@ fn scan_entry(path: &str, root: &Dir, parents: &mut Parents<'_>, stat: &Stat) ->
             check_link(path, &target).map_err(|bad| Error::illegal(here(), bad.why))?;
             Ok(ManifestNode::Symlink { target })
         }
-        Kind::Special => Err(Error::illegal(here(), "it is a device, a pipe or a socket")),
+        Kind::Special => Err(Error::illegal(here(), "devices, pipes and sockets are not supported")),
     }
 }
 
 fn permissions(stat: &Stat, here: impl Fn() -> std::path::PathBuf) -> Result<u32> {
     if stat.st_mode & 0o7000 != 0 {
-        return Err(Error::illegal(here(), "it has a setuid, setgid or sticky bit"));
+        return Err(Error::illegal(here(), "setuid, setgid and sticky bits are not allowed"));
     }
     Ok(stat.st_mode & 0o777)
 }
@@ -228,7 +228,7 @@ fn cut_some(root: &Dir, files: &mut [&mut ManifestEntry], kept: &Kept) -> Result
 fn scan_file(dir: &Dir, name: &str, mode: u32, kept: &Kept) -> Result<(u64, Digest, Vec<Chunk>)> {
     let path = dir.path().join(name);
     let mut file = dir.file(name)?;
-    let look = |file: &File| rustix::fs::fstat(file).map_err(at("look at", &path));
+    let look = |file: &File| rustix::fs::fstat(file).map_err(at("stat", &path));
     let before = look(&file)?;
     if kind(&before) != Kind::File || before.st_mode & 0o7777 != mode {
         return Err(Error::Changed { path });

@@ -31,8 +31,8 @@ pub(crate) fn read(file: &File, path: &Path) -> Result<Xattrs> {
     }
     let mut found = Xattrs::new();
     for name in list.split(|byte| *byte == 0).filter(|name| name.starts_with(USER.as_bytes())) {
-        let name = std::str::from_utf8(name)
-            .map_err(|_| Error::illegal(path, "the name of one of its attributes is not UTF-8"))?;
+        let name =
+            std::str::from_utf8(name).map_err(|_| Error::illegal(path, "an extended attribute name is not UTF-8"))?;
         let mut value = Vec::with_capacity(XATTR_BYTES_MAX + 1);
         match fgetxattr(file, name, rustix::buffer::spare_capacity(&mut value)) {
             Ok(_) => found.insert(name.to_owned(), value),
@@ -81,7 +81,7 @@ pub fn write_xattrs(root: &Path, path: &str, xattrs: &Xattrs) -> Result<()> {
 /// Returns whether a version may name these attributes of a file.
 pub(crate) fn check(path: &str, xattrs: &Xattrs) -> Result<()> {
     if xattrs.is_empty() || xattrs.keys().any(|name| name.len() <= USER.len() || !name.starts_with(USER)) {
-        return Err(Error::illegal(path, "only attributes whose names begin with `user.` are kept"));
+        return Err(Error::illegal(path, "only attributes whose names begin with `user.` are supported"));
     }
     let bytes: usize = xattrs.iter().map(|(name, value)| name.len() + value.len()).sum();
     if xattrs.len() > XATTRS_MAX || bytes > XATTR_BYTES_MAX || xattrs.keys().any(|name| name.contains('\0')) {
@@ -91,7 +91,7 @@ pub(crate) fn check(path: &str, xattrs: &Xattrs) -> Result<()> {
 }
 
 fn too_much(path: &Path) -> Error {
-    let why = format!("its attributes are more than {XATTRS_MAX}, or have more than {XATTR_BYTES_MAX} bytes together");
+    let why = format!("extended attributes are limited to {XATTRS_MAX} per file and {XATTR_BYTES_MAX} bytes in total");
     Error::illegal(path, why)
 }
 

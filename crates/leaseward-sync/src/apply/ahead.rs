@@ -197,7 +197,8 @@ impl Applier {
             #[cfg(test)]
             Err(Error::Killed) => return Err(Error::Killed),
             Err(error) => {
-                tracing::info!(target = %self.names.live, %error, "the next tree is not begun ahead");
+                tracing::info!(target = %self.names.live, %error,
+                    "cannot prelink the next tree; the next apply will be slower");
                 self.parent.remove_tree(&self.names.next)?;
             }
         }

@@ -283,7 +283,7 @@ impl Build<'_> {
         }
         // A single chunk bears the name of the file, and was verified as such.
         if chunks.len() > 1 && hasher.finalize().as_bytes() != &digest.0 {
-            return Err(Error::illegal(path, "its chunks are not its content"));
+            return Err(Error::illegal(path, "the chunks do not match the file's digest"));
         }
         self.steps.before(Step::FinishFile)?;
         if let Some(owner) = self.owners.of(&entry.path) {
@@ -294,7 +294,7 @@ impl Build<'_> {
         }
         rustix::fs::fchmod(&file, Mode::from_raw_mode(*mode)).map_err(at("set the mode of", &path))?;
         self.done.written += 1;
-        let stamp = Stamp::of(&rustix::fs::fstat(&file).map_err(at("look at", &path))?);
+        let stamp = Stamp::of(&rustix::fs::fstat(&file).map_err(at("stat", &path))?);
         self.is_written(|| Ok(file.into()), &path)?;
         Ok(stamp)
     }
@@ -312,7 +312,7 @@ impl Build<'_> {
         let bytes = (self.source)(chunk.digest)?;
         let is_proven = matches!(bytes, Given::Proven(_)) || digest_of(&bytes) == chunk.digest;
         if bytes.len() != chunk.size as usize || !is_proven {
-            let (path, why) = (PathBuf::from("the source"), "its content has another name or length");
+            let (path, why) = (PathBuf::from("the source"), "digest or length mismatch");
             return Err(Error::BlobCorrupt { path, digest: chunk.digest, why });
         }
         Ok(bytes)

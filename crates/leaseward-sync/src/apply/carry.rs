@@ -199,7 +199,7 @@ impl Carried {
         if let Some((path, error)) = stay.next() {
             let others = stay.count();
             tracing::warn!(tree = %from.path().display(), path, %error, others,
-                "not taken along to the new version: it stays in the tree that was live before");
+                "cannot move an ignored file to the new version; it remains in the previous tree");
         }
     }
 
@@ -379,7 +379,7 @@ fn make(into: &Dir, part: &str, path: &str, dir: &Dir, name: &OsStr, stat: &Stat
     match kind(stat) {
         // Programs give their files any name. Of directories and links with such names nothing is known below.
         Kind::Directory | Kind::Symlink if name.to_str().is_none() => {
-            tracing::warn!(path, "not taken along to the new version: its name is not UTF-8");
+            tracing::warn!(path, "cannot preserve an ignored path in the new version: the name is not UTF-8");
             Ok(false)
         }
         Kind::Directory => like(&into.mkdir(part)?, stat).map(|()| true),

@@ -149,9 +149,9 @@ struct Names {
 impl Names {
     fn new(target: &Path) -> Result<Self> {
         let live = target.file_name().and_then(|name| name.to_str());
-        let live = live.ok_or_else(|| Error::illegal(target, "its name is not UTF-8, or it has none"))?;
+        let live = live.ok_or_else(|| Error::illegal(target, "the directory name is missing or not UTF-8"))?;
         if live.starts_with('.') && live.contains(".leaseward-") {
-            return Err(Error::illegal(target, "its name is one that Leaseward gives to its own trees"));
+            return Err(Error::illegal(target, "the name is reserved for Leaseward's working directories"));
         }
         let ours = |suffix| format!(".{live}.leaseward-{suffix}");
         Ok(Self { live: live.to_owned(), next: ours("next"), previous: ours("prev"), gone: ours("gone") })
@@ -180,9 +180,9 @@ impl Applier {
     fn open_with(dirs: &SetDirs, ignore: Patterns, steps: Steps) -> Result<Self> {
         let names = Names::new(&dirs.target)?;
         // The operator's own path may lead over links; what it leads to is ours from here on.
-        let above = above(&dirs.target).canonicalize().map_err(at("find", &dirs.target))?;
+        let above = above(&dirs.target).canonicalize().map_err(at("resolve", &dirs.target))?;
         let parent = Dir::open(&above)?;
-        std::fs::create_dir_all(&dirs.state_dir).map_err(at("make directory", &dirs.state_dir))?;
+        std::fs::create_dir_all(&dirs.state_dir).map_err(at("create directory", &dirs.state_dir))?;
         let state_dir = Dir::open(&dirs.state_dir)?;
         let lock = Lock::take(&dirs.state_dir.join("lock"))?;
         let slots = Slots::open(&state_dir)?;
@@ -226,7 +226,8 @@ impl Applier {
             self.owners = owners;
             // It belongs to whom it should have belonged before.
             if let Err(error) = self.unstage() {
-                tracing::warn!(target = %self.names.live, %error, "what was staged for another owner is not removed");
+                tracing::warn!(target = %self.names.live, %error,
+                    "cannot discard the staged version after an owner change");
             }
         }
     }

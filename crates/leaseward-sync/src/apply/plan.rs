@@ -181,7 +181,7 @@ fn prove_file(
     // Linked, unlinked or edited since: only the content can tell.
     let mut file = dir.file(name)?;
     let same = hash_file(&mut file, &dir.path().join(name))? == digest;
-    let after = rustix::fs::fstat(&file).map_err(crate::error::at("look at", dir.path().join(name)))?;
+    let after = rustix::fs::fstat(&file).map_err(crate::error::at("stat", dir.path().join(name)))?;
     Ok((same && Stamp::of(&after) == now).then_some(now))
 }
 

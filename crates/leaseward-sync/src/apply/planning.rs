@@ -56,7 +56,8 @@ impl Applier {
                     && need.bytes - free.bytes <= self.kept_bytes()
                     && need.inodes <= free.inodes =>
             {
-                tracing::info!(target = %self.names.live, %need, %free, "the tree that was live before makes room for the next one");
+                tracing::info!(target = %self.names.live, %need, %free,
+                    "deleting the previous tree to free space for the new version");
                 self.give_up_previous()?;
                 self.prepare(manifest, is_held)?
             }
@@ -149,7 +150,8 @@ impl Applier {
             if !self.is_going_back {
                 return Err(Error::TargetNotOurs { path });
             }
-            tracing::warn!(path = %path.display(), "the version before has no place for it: it stays in the tree that is kept");
+            tracing::warn!(path = %path.display(),
+                "ignored file conflicts with the rollback version; it remains in the replaced tree");
         }
         Ok(())
     }

@@ -132,7 +132,8 @@ impl Record {
             dir.unlink(temporary)?;
         }
         let file = written?;
-        rustix::fs::renameat(dir, temporary, dir, name).map_err(at("name", dir.path().join(name)))?;
+        rustix::fs::renameat(dir, temporary, dir, name)
+            .map_err(at("rename a temporary file to", dir.path().join(name)))?;
         Ok(file)
     }
 
@@ -220,7 +221,7 @@ pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &Expected, owner
                     stamp = Stamp::of(&stat);
                     (mode, kind(&stat) == Kind::File && stamp == expected.stamps[i])
                 }
-                ManifestNode::Symlink { .. } => unreachable!("it was looked at above"),
+                ManifestNode::Symlink { .. } => unreachable!("symbolic links are handled above"),
             };
             Ok(same && (!expected.stood[i] || is_ours(mode)))
         };
@@ -269,7 +270,8 @@ pub(crate) fn unlink_shared(root: &Dir, gone: Option<&Dir>, tree: &Manifest, sta
     });
     if let Err(error) = unlinked {
         // All of it is removed next; a file that looks otherwise then is read.
-        tracing::debug!(tree = %gone.path().display(), %error, "files that moved will be read again");
+        tracing::debug!(tree = %gone.path().display(), %error,
+            "cannot unlink moved files from the old tree; they will be hashed again");
     }
     Ok(())
 }

@@ -84,7 +84,8 @@ impl Applier {
                 #[cfg(test)]
                 Err(Error::Killed) => return Err(Error::Killed),
                 // What is not known any more is read again.
-                Err(error) => tracing::info!(target = %self.names.live, %error, "could not prove what is live"),
+                Err(error) => tracing::info!(target = %self.names.live, %error,
+                    "cannot record the live tree's metadata; its files will be hashed again"),
                 Ok(()) => {}
             }
         }
@@ -166,7 +167,8 @@ impl Applier {
             let left = format!("{name}-left-{number}");
             if self.parent.stat(&left)?.is_none() {
                 self.parent.rename(name, &left)?;
-                tracing::warn!(path = %self.parent.path().join(left).display(), %error, "an old tree cannot be removed: look why, and remove it");
+                tracing::warn!(path = %self.parent.path().join(left).display(), %error,
+                    "cannot remove an old tree; fix the cause and remove it manually");
                 return Ok(());
             }
         }

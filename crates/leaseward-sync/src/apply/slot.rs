@@ -143,7 +143,7 @@ impl Slots {
 
     /// Returns the file, to be synced.
     pub(crate) fn file(&self) -> Result<(OwnedFd, PathBuf)> {
-        let file = self.file.try_clone().map_err(at("open again", &self.path))?;
+        let file = self.file.try_clone().map_err(at("duplicate the descriptor of", &self.path))?;
         Ok((file.into(), self.path.clone()))
     }
 
@@ -224,7 +224,7 @@ pub(crate) fn root_id(dir: &Dir, name: &str) -> Result<Option<RootId>> {
     let found = match statx(dir, Path::new(name), AtFlags::SYMLINK_NOFOLLOW, flags) {
         Ok(found) => found,
         Err(rustix::io::Errno::NOENT) => return Ok(None),
-        Err(error) => return Err(Error::io("look at", dir.path().join(name), error)),
+        Err(error) => return Err(Error::io("stat", dir.path().join(name), error)),
     };
     if rustix::fs::FileType::from_raw_mode(found.stx_mode.into()) != rustix::fs::FileType::Directory {
         return Err(Error::TargetNotOurs { path: dir.path().join(name) });

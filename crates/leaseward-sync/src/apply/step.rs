@@ -61,7 +61,7 @@ impl Steps {
 
     /// Returns whether the file system may be asked for a hard link.
     #[cfg(not(test))]
-    #[expect(clippy::unused_self, reason = "tests refuse it here")]
+    #[expect(clippy::unused_self, reason = "tests disable hard links here")]
     pub(crate) fn can_link(&self) -> bool {
         true
     }
@@ -74,7 +74,7 @@ impl Steps {
 
     /// Returns whether to sync a whole file system may take long because of what others wrote.
     #[cfg(not(test))]
-    #[expect(clippy::unused_self, reason = "tests say it here")]
+    #[expect(clippy::unused_self, reason = "tests override the result")]
     pub(crate) fn others_write(&self) -> bool {
         crate::space::others_write()
     }

@@ -26,7 +26,7 @@ pub(super) fn unlocked<T>(tree: &Dir, path: &str, mut work: impl FnMut() -> Resu
     }
     let done = work();
     if let Err(error) = dir.set_mode(mode) {
-        tracing::warn!(path = %dir.path().display(), %error, "a directory does not get its mode back");
+        tracing::warn!(path = %dir.path().display(), %error, "cannot restore the directory's mode");
     }
     done
 }

@@ -240,7 +240,7 @@ pub(super) fn decode(
     if !delta.is_complete() {
         fresh.retain(|chunk| made.binary_search_by_key(&chunk.digest, |made| made.digest).is_ok());
     }
-    if made == fresh { Ok(next) } else { Err(bad("its chunks are not those of its manifest")) }
+    if made == fresh { Ok(next) } else { Err(bad("the chunks do not match the manifest")) }
 }
 
 /// Returns the parts of a delta, if each splice fits its chunk of `old` and all stay within the limits.
@@ -248,13 +248,13 @@ fn split<'a>(delta: &Delta<'a>, old: &[Option<Chunk>]) -> Result<Vec<Part<'a>>> 
     let (mut parts, mut left) = (Vec::new(), delta.chunks);
     let (mut read, mut made, mut names) = (0, 0, 0);
     while !left.is_empty() {
-        let part = Part::read(&mut left).ok_or_else(|| bad("a part is cut off"))?;
+        let part = Part::read(&mut left).ok_or_else(|| bad("truncated part"))?;
         if part.splices.is_empty() {
             return Err(bad("a part is empty"));
         }
         let before = read + made;
         for splice in &part.splices {
-            let chunk = old.get(splice.old as usize).ok_or_else(|| bad("it refers to a chunk that is none"))?;
+            let chunk = old.get(splice.old as usize).ok_or_else(|| bad("a splice refers to a nonexistent chunk"))?;
             let size = chunk.map_or(0, |chunk| u64::from(chunk.size));
             if splice.size() - u64::from(splice.put) > size || splice.size() > CHUNK_BYTES_MAX as u64 {
                 return Err(bad("a splice does not fit its chunk"));
@@ -263,11 +263,11 @@ fn split<'a>(delta: &Delta<'a>, old: &[Option<Chunk>]) -> Result<Vec<Part<'a>>> 
         }
         let is_too_much = read + made - before > DELTA_PLAIN_BYTES_MAX as u64 || read + made > DELTA_PARTS_BYTES_MAX;
         if is_too_much || names * NAME_BYTES > BLOB_BYTES_MAX {
-            return Err(bad("it claims to hold more than it may"));
+            return Err(bad("the declared size exceeds the limit"));
         }
         parts.push(part);
     }
-    if made == delta.chunk_bytes { Ok(parts) } else { Err(bad("its length is wrong")) }
+    if made == delta.chunk_bytes { Ok(parts) } else { Err(bad("length mismatch")) }
 }
 
 impl<'a> Part<'a> {
@@ -324,7 +324,7 @@ impl<'a> Part<'a> {
             left = rest;
         }
         if check_of(made.iter().map(|(digest, _)| *digest)) != self.check {
-            return Err(bad("its chunks have other names"));
+            return Err(bad("chunk digest mismatch"));
         }
         Ok(made)
     }

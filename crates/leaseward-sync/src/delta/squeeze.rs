@@ -70,12 +70,12 @@ impl Write for Bounded {
 
 /// Returns the `size` bytes that a frame makes with this prefix.
 pub(super) fn expand(frame: &[u8], prefix: &[u8], size: usize) -> Result<Vec<u8>> {
-    let mut context = DCtx::try_create().ok_or_else(|| bad("no memory to decompress it"))?;
-    context.ref_prefix(prefix).map_err(|_| bad("it does not decompress"))?;
+    let mut context = DCtx::try_create().ok_or_else(|| bad("out of memory for decompression"))?;
+    context.ref_prefix(prefix).map_err(|_| bad("decompression failed"))?;
     let mut plain = Vec::with_capacity(size);
-    context.decompress(&mut plain, frame).map_err(|_| bad("it does not decompress"))?;
+    context.decompress(&mut plain, frame).map_err(|_| bad("decompression failed"))?;
     if plain.len() != size {
-        return Err(bad("its length is wrong"));
+        return Err(bad("length mismatch"));
     }
     Ok(plain)
 }

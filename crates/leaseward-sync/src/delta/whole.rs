@@ -36,16 +36,20 @@ pub(super) fn decode(
     let (gone, fresh) = (only_in(base, &next), only_in(&next, base));
     let size = plain_bytes(&fresh);
     if size != delta.chunk_bytes || plain_bytes(&gone) + size > DELTA_PLAIN_BYTES_MAX as u64 {
-        return Err(bad("its chunks are not those of its manifest"));
+        return Err(bad("the chunks do not match the manifest"));
     }
     if fresh.is_empty() {
-        return if delta.chunks.is_empty() { Ok(next) } else { Err(bad("it holds chunks that nothing names")) };
+        return if delta.chunks.is_empty() {
+            Ok(next)
+        } else {
+            Err(bad("found chunks that the manifest does not reference"))
+        };
     }
     let plain = expand(delta.chunks, &joined(&gone, read)?, size as usize)?;
     let mut left = plain.as_slice();
     let cut = |chunk: Chunk| match left.split_off(..chunk.size as usize) {
         Some(bytes) if digest_of(bytes) == chunk.digest => Ok((chunk.digest, bytes.to_vec())),
-        _ => Err(bad(format!("chunk {} has another name", chunk.digest))),
+        _ => Err(bad(format!("digest mismatch for chunk {}", chunk.digest))),
     };
     keep(fresh.into_iter().map(cut).collect::<Result<_>>()?)?;
     Ok(next)

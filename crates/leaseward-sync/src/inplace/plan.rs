@@ -160,7 +160,7 @@ impl InPlace {
                         self.written.advance(bytes.len() as u64);
                     }
                     if hasher.finalize().as_bytes() != &digest.0 {
-                        let why = "its content has another name or length";
+                        let why = "digest or length mismatch";
                         return Err(Error::BlobCorrupt { path: PathBuf::from("the source"), digest: *digest, why });
                     }
                     if let Some(owner) = self.owners.of(&entry.path) {
@@ -264,7 +264,7 @@ impl InPlace {
         let was_private = self.known(path).any(|(entry, _)| is_private(entry));
         let is_read = kind(&stat) != Kind::File || dir.file(name).is_ok();
         if was_private || !is_read || !may_be_kept(path, &stat) {
-            tracing::warn!(path, "no longer in the set, changed by hand, and nothing that may be copied: left alone");
+            tracing::warn!(path, "drifted file was removed from the set but cannot be backed up; leaving it in place");
             return Ok(None);
         }
         Ok(Some(Op::Remove(path.to_owned())))

@@ -129,7 +129,7 @@ pub(super) fn put_aside(root: &Dir, by_hand: &ByHand, state_dir: &Dir, into: &st
         let kept = if *is_private { None } else { copy(root, path, &aside, left)? };
         let path = root.path().join(path);
         tracing::warn!(path = %path.display(), kept = kept.map(|kept| kept.display().to_string()),
-            "changed by hand: the version takes its place");
+            "the version replaces or removes a drifted file");
     }
     aside.sync()?;
     state_dir.sync()

@@ -56,7 +56,7 @@ impl InPlace {
                 (_, Some(_)) => Err(Error::Changed { path: stage.path().to_owned() }),
                 (_, None) => {
                     let there = self.target.join(&entry.path);
-                    dir.symlink(there.to_str().ok_or_else(|| Error::illegal(&there, "its name is not UTF-8"))?, name)
+                    dir.symlink(there.to_str().ok_or_else(|| Error::illegal(&there, "the name is not UTF-8"))?, name)
                 }
             }
         };
@@ -121,7 +121,8 @@ pub(crate) fn open_files(dirs: &SetDirs, ignore: &Patterns) -> Result<InPlace> {
             Ok(applier) => from_tree(applier, dirs)?,
             Err(error @ Error::Busy { .. }) => return Err(error),
             // Somebody else's directory, or none, stands there now.
-            Err(error) => tracing::info!(%error, "what was kept as a whole tree is not known any more"),
+            Err(error) => tracing::info!(%error,
+                "cannot read the set's tree layout state; continuing with the files layout"),
         }
     }
     InPlace::open_beside(dirs, ignore)

@@ -99,11 +99,11 @@ impl Cache {
         let mut frames: Vec<(Digest, Cow<'b, [u8]>)> = Vec::new();
         for (digest, blob) in blobs {
             let plain = match blob {
-                Blob::Frame(bytes) => frame::unpack(digest, bytes.as_slice(), Path::new("given frame")),
+                Blob::Frame(bytes) => frame::unpack(digest, bytes.as_slice(), Path::new("a received frame")),
                 Blob::Plain(plain) if digest_of(plain) == digest => Ok(plain.clone()),
                 Blob::Plain(_) => {
-                    let why = "its content has another name";
-                    Err(Error::BlobCorrupt { path: "given bytes".into(), digest, why })
+                    let why = "digest mismatch";
+                    Err(Error::BlobCorrupt { path: "received data".into(), digest, why })
                 }
             };
             let plain = match plain {

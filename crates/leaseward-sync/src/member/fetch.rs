@@ -67,7 +67,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     match tokio::task::spawn_blocking(work).await {
         Ok(outcome) => outcome,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        Err(error) => Err(Error::io("work on", "a blocking thread", std::io::Error::other(error))),
+        Err(error) => Err(Error::io("run a task on", "a blocking thread", std::io::Error::other(error))),
     }
 }
 
@@ -110,7 +110,7 @@ impl Door {
     ) -> Result<T, Failure> {
         let door = Arc::clone(&self.0).read_owned().await;
         if door.0 {
-            return Err(Failure::Source { why: "it is given up".to_owned(), is_answered: false });
+            return Err(Failure::Source { why: "the fetch was cancelled".to_owned(), is_answered: false });
         }
         let work = blocking(move || {
             let done = work();
@@ -179,7 +179,8 @@ impl Fetch {
         };
         let fit = pieces.iter().take_while(has_room).count();
         if fit < pieces.len() {
-            tracing::info!(set = %self.set, fit, of = pieces.len(), "the disk is short: the rest is fetched when it is needed");
+            tracing::info!(set = %self.set, fit, of = pieces.len(),
+                "low disk space; the remaining chunks will be fetched during staging");
         }
         pieces.truncate(fit);
         Ok(pieces)
@@ -278,7 +279,7 @@ impl Fetch {
                 if matches!(error, Error::BadDelta { .. }) {
                     self.source.refuse(&who, &error.to_string());
                 }
-                tracing::info!(%set, version = want.number, %error, "the delta does not fit what is here: fetching");
+                tracing::info!(%set, version = want.number, %error, "cannot apply the delta; fetching blobs instead");
                 None
             }
         }
@@ -287,11 +288,11 @@ impl Fetch {
     /// Returns nothing if what it makes has no room to wait here.
     fn take_delta(&self, bytes: &[u8], base: Digest, next: Digest) -> Result<Option<Spelled>, Error> {
         if bytes.len() > DELTA_SENT_BYTES_MAX {
-            return Err(bad("it is longer than it may be"));
+            return Err(bad("the size exceeds the limit"));
         }
         let delta = Delta::open(bytes)?;
         if (delta.base(), delta.next()) != (base, next) {
-            return Err(bad("it is for other versions"));
+            return Err(bad("base or target version mismatch"));
         }
         let (lent, target) = {
             let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
@@ -384,7 +385,7 @@ impl Fetch {
             let (kept, wrong) = self.door.pass(move || keep_wanted(&cache, &wanted, &given)).await?;
             left.retain(|digest| !kept.contains(digest));
             if let Some(why) = wrong {
-                tracing::warn!(set = %self.set, who, why, "refused what was given: others are asked first");
+                tracing::warn!(set = %self.set, who, why, "voter returned invalid content; preferring other voters");
                 self.source.refuse(&who, &why);
                 (tries, turn) = (tries + 1, turn + 1);
                 if tries > CORRUPT_TRIES {
@@ -429,7 +430,7 @@ pub(crate) fn fetch_now(
     match handle.block_on(given) {
         Some(Blob::Plain(plain)) => Ok(Given::Claimed(plain)),
         Some(Blob::Frame(bytes)) => {
-            let plain = frame::unpack(digest, bytes.as_slice(), Path::new("what a voter gave"))?;
+            let plain = frame::unpack(digest, bytes.as_slice(), Path::new("a voter"))?;
             Ok(Given::Proven(Arc::new(plain)))
         }
         None => Err(Error::BlobMissing { digest }),
@@ -492,7 +493,7 @@ fn keep_wanted(
         Err(error) => wrong = Some(error.to_string()),
     })?;
     if kept.is_empty() && wrong.is_none() {
-        wrong = Some("it gives nothing of what it was asked for".to_owned());
+        wrong = Some("the response contains none of the requested blobs".to_owned());
     }
     Ok((kept, wrong))
 }

@@ -64,7 +64,7 @@ impl Watch {
     pub(crate) fn new(watched: Watched, seen: Arc<Seen>) -> io::Result<Self> {
         let witness = Witness::begin(&watched, seen);
         if let Err(error) = &witness {
-            tracing::debug!(target = %watched.target.display(), %error, "who changes files by hand is not known");
+            tracing::debug!(target = %watched.target.display(), %error, "drift attribution is unavailable");
         }
         let Watched { target, directories, heeded } = watched;
         let fd = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;

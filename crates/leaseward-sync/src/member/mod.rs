@@ -354,7 +354,7 @@ impl Member {
     pub async fn stop(self) {
         drop(self.stop);
         if let Err(error) = self.task.await {
-            tracing::error!(%error, "config sync ended badly");
+            tracing::error!(%error, "config sync task failed");
         }
     }
 }

@@ -179,18 +179,18 @@ impl Prepared {
         let lacks = match disk.lend_own() {
             Ok(None) => String::new(),
             Ok(Some((all, first))) => {
-                format!("; it did not find {all} of the paths that programs write themselves: {first} …")
+                format!("; {all} of the ignored paths could not be copied for the check: {first} …")
             }
             // Without it there is no tree to check.
             Err(error) if !disk.is_whole() => return disk.unstage().and(Err(error)),
-            Err(error) => format!("; it did not find what programs write themselves: {error}"),
+            Err(error) => format!("; the ignored paths could not be copied for the check: {error}"),
         };
         let checked = if disk.is_whole() || run.names_tree() {
             let _running = member.running.begin(SetStep::Check, hook);
             run.as_long_as(is_awaited)
         } else {
             // At the set's own path it would see the old files, and pass for nothing.
-            Err("its layout is \"files\", so the new version stands as a whole at {tree} only: name that in `check.command`".to_owned())
+            Err("with layout=files, `check.command` must use {tree} to see the new version".to_owned())
         };
         if checked == Ok(true)
             && let Err(error) = disk.take_back_own()
@@ -202,7 +202,7 @@ impl Prepared {
         if checked != Ok(true)
             && let Err(error) = disk.unstage()
         {
-            tracing::warn!(set = %member.set, %error, "what was refused cannot be removed");
+            tracing::warn!(set = %member.set, %error, "cannot discard the staged version after its check");
         }
         checked.map_err(|why| Error::CheckFailed { why: format!("{why}{lacks}") })
     }

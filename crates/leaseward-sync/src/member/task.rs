@@ -238,7 +238,7 @@ impl SetTask {
                         self.put_down().await;
                     }
                     Ok(Outcome::NotRepaired(why)) => {
-                        tracing::debug!(set = %self.set, why, "what was changed by hand is not put right");
+                        tracing::debug!(set = %self.set, why, "drift not repaired; retrying");
                         again = Some(pause);
                     }
                     Ok(Outcome::Failed(failure)) | Err(failure) => {
@@ -293,7 +293,7 @@ impl SetTask {
                         if let Err(failure) = self.look(want, false).await
                             && self.now.not_repaired.is_none()
                         {
-                            tracing::warn!(set = %self.set, %failure, "cannot look for changes");
+                            tracing::warn!(set = %self.set, %failure, "cannot scan for drift");
                         }
                         break;
                     }
@@ -369,7 +369,7 @@ impl SetTask {
                 // What is there is said, and stays as it is, whatever is wrong with it.
                 let is_said = self.now.last.as_ref().is_some_and(|last| last.state == SyncState::Disabled);
                 if let (Err(error), false) = (self.open(want).await, is_said) {
-                    tracing::info!(set = %self.set, %error, "nobody can say which version is there");
+                    tracing::info!(set = %self.set, %error, "cannot determine the installed version");
                 }
             }
             // Nobody waits for a version here, but nobody serves with nothing.
@@ -383,7 +383,7 @@ impl SetTask {
             if self.now.opened.is_some()
                 && let Err(error) = self.note_ignored(want).await
             {
-                tracing::warn!(set = %self.set, %error, "what the set ignores is not noted");
+                tracing::warn!(set = %self.set, %error, "cannot record the set's ignore patterns");
             }
             self.look_for_directory().await;
             return Ok(Outcome::Settled);

@@ -113,7 +113,7 @@ impl Witness {
     /// # Errors
     /// Where the kernel names nobody, or does it for many sets already.
     pub(crate) fn begin(watched: &Watched, seen: Arc<Seen>) -> io::Result<Self> {
-        let seat = Seat::take().ok_or_else(|| io::Error::other("as many sets are watched so as may be"))?;
+        let seat = Seat::take().ok_or_else(|| io::Error::other("too many sets use fanotify"))?;
         // The right to unlimited marks is the right to hear of other processes.
         let flags = InitFlags::FAN_CLASS_NOTIF
             | InitFlags::FAN_CLOEXEC

@@ -44,7 +44,8 @@ impl Note {
     fn save(&self, text: &str) {
         if let Err(error) = fs::write(&self.path, text) {
             // A full disk is no reason not to check what may free it.
-            tracing::warn!(path = %self.path.display(), %error, "if this agent dies now, what it runs is left to itself");
+            tracing::warn!(path = %self.path.display(), %error,
+                "cannot record the hook's process; an agent crash would leave it running");
         }
     }
 }
@@ -69,7 +70,7 @@ pub(crate) fn end_left(state_dir: &Path) {
         None => begun(&noted),
     };
     if let Some(leader) = left {
-        tracing::info!(pid = leader.as_raw_nonzero(), "ends the program that an agent before this one left running");
+        tracing::info!(pid = leader.as_raw_nonzero(), "killing a hook left running by a previous agent");
         // It may end this very moment.
         let _ = kill_process_group(leader, Signal::KILL);
     }

@@ -62,7 +62,7 @@ impl<'a> Batch<'a> {
             let standing = if self.store.durable { Standing::Loose } else { Standing::Named };
             self.writing = Some((number, Writer::create(&self.store.root, name_of(number, standing))?, Vec::new()));
         }
-        let (_, writer, places) = self.writing.as_mut().expect("it was made above");
+        let (_, writer, places) = self.writing.as_mut().expect("the writer was created above");
         writer.push(digest, bytes)?;
         places.push(seen);
         Ok(())

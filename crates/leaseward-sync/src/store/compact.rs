@@ -45,7 +45,7 @@ impl BlobStore {
             match self.get_frame(digest) {
                 Ok(bytes) => batch.push(digest, &bytes, Some(place))?,
                 Err(Error::BlobMissing { .. }) => {}
-                Err(error) => warn!(%digest, %error, "a blob cannot be moved"),
+                Err(error) => warn!(%digest, %error, "cannot copy a blob during compaction"),
             }
         }
         // A copy takes the place of one that is durable, so it is durable before.

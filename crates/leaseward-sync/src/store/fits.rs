@@ -37,7 +37,7 @@ impl BlobStore {
                 // A voter that is behind may lack what the version before names.
                 let before = || sizes.get_or_insert_with(|| sizes_in(old)).get(&chunk.digest).copied();
                 if let Some(size) = self.size_of(*chunk).or_else(before).filter(|size| *size != chunk.size) {
-                    let why = format!("its chunk {} has {size} bytes, not {}", chunk.digest, chunk.size);
+                    let why = format!("chunk {} has {size} bytes, not {}", chunk.digest, chunk.size);
                     return Err(Error::illegal(&entry.path, why));
                 }
             }
@@ -46,7 +46,10 @@ impl BlobStore {
                 if named.get(digest).is_some_and(Option::is_none)
                     && self.name_of(chunks).is_some_and(|is| is != *digest)
                 {
-                    return Err(Error::illegal(&entry.path, "its digest is that of another file, not of its chunks"));
+                    return Err(Error::illegal(
+                        &entry.path,
+                        "the digest belongs to another file and does not match the chunks",
+                    ));
                 }
             }
         }

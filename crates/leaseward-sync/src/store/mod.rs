@@ -88,7 +88,7 @@ impl BlobStore {
     }
 
     fn load(dir: &Path, durable: bool) -> Result<Self> {
-        std::fs::create_dir_all(dir).map_err(at("make directory", dir))?;
+        std::fs::create_dir_all(dir).map_err(at("create directory", dir))?;
         let root = Dir::open(dir)?;
         let (mut index, mut last, mut unneeded, mut aside) = (Index::default(), 0, Vec::new(), 0);
         for name in root.names()? {
@@ -97,13 +97,14 @@ impl BlobStore {
             match ending {
                 PACK => match root.file(&name).and_then(|file| pack::read(&file, &dir.join(&name))) {
                     // The disk may give it at another start. What it holds is missed until then, and fetched.
-                    Err(error) if is_damage(&error) => warn!(%error, "a pack of blobs cannot be read now"),
+                    Err(error) if is_damage(&error) => warn!(%error,
+                        "cannot read a blob pack; skipping it until the next start"),
                     Err(error) => return Err(error),
                     // The newest copy of a blob stands: an older one was found damaged, or was about to be removed.
                     Ok(Some(pack)) => unneeded.extend(index.add(number, Standing::Durable, &pack, |_, before| before)),
                     Ok(None) if durable => {
                         let aside = format!("{number:010}.{DAMAGED}");
-                        warn!(path = %dir.join(&aside).display(), "a pack of blobs is damaged: set aside");
+                        warn!(path = %dir.join(&aside).display(), "blob pack is corrupt; setting it aside");
                         rustix::fs::renameat(&root, &*name, &root, &*aside).map_err(at("rename", dir.join(&aside)))?;
                     }
                     Ok(None) => root.unlink(&name)?,
@@ -113,7 +114,8 @@ impl BlobStore {
             }
         }
         if aside > 0 {
-            warn!(dir = %dir.display(), packs = aside, "damaged packs of earlier starts stand aside until nothing of them is missed");
+            warn!(dir = %dir.display(), packs = aside,
+                "keeping corrupt blob packs from earlier starts until all needed content is recovered");
         }
         if durable && !unneeded.is_empty() {
             // The newer copies may have names that only memory knows.
@@ -196,8 +198,8 @@ impl BlobStore {
         let pack = |(digest, bytes): &(Digest, B)| {
             let bytes = bytes.as_ref();
             if digest_of(bytes) != *digest {
-                let why = "its content has another name";
-                return Err(Error::BlobCorrupt { path: PathBuf::from("given bytes"), digest: *digest, why });
+                let why = "digest mismatch";
+                return Err(Error::BlobCorrupt { path: PathBuf::from("received data"), digest: *digest, why });
             }
             Ok((*digest, frame::pack(bytes)?.into()))
         };
@@ -361,7 +363,8 @@ impl BlobStore {
     pub fn drop_damaged(&self) -> Result<()> {
         for name in self.root.names()? {
             if matches!(name.to_str().and_then(parse), Some((_, DAMAGED))) {
-                info!(path = %self.root.path().join(&name).display(), "a damaged pack goes: nothing of it is missed");
+                info!(path = %self.root.path().join(&name).display(),
+                    "removing a corrupt blob pack; no needed content is missing");
                 self.root.unlink(&name)?;
             }
         }
@@ -408,7 +411,7 @@ impl BlobStore {
                     let standing = index.packs.get(&place.pack).map(|pack| pack.standing);
                     // It got another name, or all of it another place; or somebody took it away.
                     if standing.is_some_and(|standing| name_of(place.pack, standing) == name) {
-                        warn!(path = %path.display(), "a pack of blobs is gone");
+                        warn!(path = %path.display(), "blob pack is missing");
                         index.forget(place.pack);
                     }
                 }
@@ -424,7 +427,7 @@ impl BlobStore {
         let read = match file.read_exact_at(&mut bytes, u64::from(place.offset)) {
             Ok(()) => Ok((path, bytes)),
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-                Err(Error::BlobCorrupt { path, digest, why: "its pack ends before it" })
+                Err(Error::BlobCorrupt { path, digest, why: "truncated pack" })
             }
             Err(error) => Err(at("read", path)(error)),
         };
@@ -470,13 +473,13 @@ fn stored_now(root: &Dir) -> Result<Option<BTreeMap<Digest, PathBuf>>> {
 
 /// Returns a frame that is as it was made.
 fn checked<B: AsRef<[u8]>>((digest, bytes): &(Digest, B)) -> Result<Frame<'_>> {
-    frame::check(*digest, bytes.as_ref(), Path::new("given frame"))?;
+    frame::check(*digest, bytes.as_ref(), Path::new("a received frame"))?;
     Ok((*digest, Cow::Borrowed(bytes.as_ref())))
 }
 
 /// Returns a frame that holds what it should.
 fn verified<B: AsRef<[u8]>>((digest, bytes): &(Digest, B)) -> Result<Frame<'_>> {
-    frame::verify(*digest, bytes.as_ref(), Path::new("given frame"))?;
+    frame::verify(*digest, bytes.as_ref(), Path::new("a received frame"))?;
     Ok((*digest, Cow::Borrowed(bytes.as_ref())))
 }
 

@@ -22,7 +22,8 @@ pub(super) fn take_over(store: &BlobStore) -> Result<()> {
                 Ok(()) => store.root.remove_tree(&shard)?,
                 // A voter has more to do than to keep content.
                 Err(error @ Error::DiskFull { .. }) => {
-                    warn!(%error, "content in the old form is not here until a start finds room to take it over");
+                    warn!(%error,
+                        "no space to migrate legacy blobs to packs; free space and restart to make them available");
                     return Ok(());
                 }
                 Err(error) => return Err(error),
@@ -41,7 +42,7 @@ fn take_shard(store: &BlobStore, shard: &Dir, name: &str) -> Result<()> {
         let frame = match frame.and_then(|frame| crate::frame::unpack(digest, &frame, &path).map(|_| frame)) {
             Ok(frame) => frame,
             Err(error) if is_damage(&error) => {
-                warn!(%error, "a blob is damaged: not taken over");
+                warn!(%error, "skipping a corrupt blob during migration");
                 continue;
             }
             Err(error) => return Err(error),

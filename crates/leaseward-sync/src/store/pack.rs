@@ -96,7 +96,7 @@ impl Drop for Writer<'_> {
 
 /// Returns the table of a pack and the bytes of its frames; `None` if it is not whole.
 pub(super) fn read(file: &File, path: &Path) -> Result<Option<(Table, u64)>> {
-    let bytes = file.metadata().map_err(at("look at", path))?.len();
+    let bytes = file.metadata().map_err(at("stat", path))?.len();
     let Some(before) = bytes.checked_sub(FOOTER as u64) else { return Ok(None) };
     let mut footer = [0; FOOTER];
     file.read_exact_at(&mut footer, before).map_err(at("read", path))?;
@@ -111,7 +111,7 @@ pub(super) fn read(file: &File, path: &Path) -> Result<Option<(Table, u64)>> {
         return Ok(None);
     }
     let row = |row: &[u8; ROW]| {
-        let (name, length) = row.split_first_chunk::<32>().expect("a row is longer");
+        let (name, length) = row.split_first_chunk::<32>().expect("a row starts with a digest");
         (Digest(*name), u32::from_le_bytes([length[0], length[1], length[2], length[3]]))
     };
     let table: Table = rows.as_chunks::<ROW>().0.iter().map(row).collect();

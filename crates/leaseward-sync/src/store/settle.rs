@@ -67,7 +67,7 @@ impl BlobStore {
     fn compress_in_turn(&self) {
         if let Err(error) = self.write_again(is_uncompressed) {
             // It takes more room as it is, and is as good.
-            debug!(%error, "blobs stay as they came");
+            debug!(%error, "cannot compress blobs; storing them uncompressed");
         }
     }
 

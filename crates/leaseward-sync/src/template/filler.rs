@@ -44,7 +44,7 @@ impl Filler {
 
     /// Returns it with a lifeline, whose other end is to be held by whoever waits for it.
     pub(crate) fn tie(&self) -> Result<(Tied, PipeWriter)> {
-        let (lifeline, held) = io::pipe().map_err(|error| Error::io("make a pipe for", &self.exe, error))?;
+        let (lifeline, held) = io::pipe().map_err(|error| Error::io("create a pipe for", &self.exe, error))?;
         Ok((Tied { filler: self.clone(), lifeline }, held))
     }
 }
@@ -111,9 +111,11 @@ impl<'a> Filling<'a> {
     pub(crate) fn fill_in(&mut self, path: &str, template: &[u8], is_secret: bool) -> Result<Vec<u8>> {
         let filled = match self.filler {
             None => fill_in(template, self.facts, is_secret),
-            Some(filler) => self.ask(filler, template, is_secret).map_err(|error| Error::io("fill in", path, error))?,
+            Some(filler) => {
+                self.ask(filler, template, is_secret).map_err(|error| Error::io("render template", path, error))?
+            }
         };
-        filled.map_err(|why| Error::unusable(path, format!("it cannot be filled in: {why}")))
+        filled.map_err(|why| Error::unusable(path, format!("cannot render the template: {why}")))
     }
 
     fn ask(&mut self, filler: &Tied, template: &[u8], is_secret: bool) -> io::Result<Result<Vec<u8>, String>> {
@@ -132,13 +134,16 @@ impl<'a> Filling<'a> {
 /// Returns what a template did to end a filler so.
 fn blame(status: ExitStatus) -> io::Result<String> {
     match status.signal().and_then(Signal::from_named_raw) {
-        Some(Signal::XCPU) => Ok(format!("the templates of a version have {TEMPLATES_PROCESSOR_SECONDS} s to compute")),
-        // Rust aborts when memory is refused and when a stack is full.
-        Some(Signal::ABORT | Signal::SEGV) => {
-            Ok(format!("it needs more than {} MiB of memory, or is nested too deeply", TEMPLATE_MEMORY_BYTES >> 20))
+        Some(Signal::XCPU) => {
+            Ok(format!("timed out: a version's templates may use {TEMPLATES_PROCESSOR_SECONDS} s of CPU time"))
         }
-        _ if status.code() == Some(PANICKED.into()) => Ok("the template engine failed on it".to_owned()),
-        _ => Err(io::Error::other(format!("the process that does it ended: {status}"))),
+        // Rust aborts when memory is refused and when a stack is full.
+        Some(Signal::ABORT | Signal::SEGV) => Ok(format!(
+            "rendering needs more than {} MiB of memory, or is nested too deeply",
+            TEMPLATE_MEMORY_BYTES >> 20
+        )),
+        _ if status.code() == Some(PANICKED.into()) => Ok("the template engine panicked".to_owned()),
+        _ => Err(io::Error::other(format!("the renderer process ended unexpectedly: {status}"))),
     }
 }
 

@@ -111,11 +111,11 @@ async fn a_target_that_became_a_link_is_drift_and_what_it_leads_to_is_left_alone
     fs::write(elsewhere.join("a"), "somebody else's").unwrap();
     fs::rename(world.path("app"), world.path("aside")).unwrap();
     symlink(&elsewhere, world.path("app")).unwrap();
-    let said = drifted(&mut world, |said| has(said, "not put right")).await;
+    let said = drifted(&mut world, |said| has(said, "not repaired")).await;
     assert!(has(&said, "LW0805") && has(&said, " content"), "{said:?}");
     // An operator who asks is not told that all is well, either.
     world.order("app", |wanted| wanted.attempt = 1);
-    drifted(&mut world, |said| has(said, "not put right")).await;
+    drifted(&mut world, |said| has(said, "not repaired")).await;
     assert_eq!(fs::read_to_string(elsewhere.join("a")).unwrap(), "somebody else's");
     fs::remove_file(world.path("app")).unwrap();
     fs::rename(world.path("aside"), world.path("app")).unwrap();
@@ -149,7 +149,7 @@ async fn among_files_of_others_a_directory_that_became_something_else_is_drift_a
     fs::create_dir(world.path("app/a")).unwrap();
     fs::write(world.path("app/a/mine"), "mine").unwrap();
     world.keep("app", |spec| spec.drift = DriftRule::Repair);
-    let said = drifted(&mut world, |said| has(said, "not put right")).await;
+    let said = drifted(&mut world, |said| has(said, "not repaired")).await;
     assert!(has(&said, "LW0805") && has(&said, "app/a"), "{said:?}");
     assert_eq!(world.read("app/a/mine"), "mine");
     fs::remove_file(world.path("app/a/mine")).unwrap();
@@ -427,7 +427,7 @@ async fn what_is_changed_again_each_time_is_put_right_ever_more_seldom() {
     let reload = format!("echo >> {}; date +%N > $LEASEWARD_TARGET/a", log.display());
     world.keep("app", |spec| (spec.drift, spec.reload) = (DriftRule::Repair, script(&reload)));
     world.want("app", world.voter.publish(1, &[("a", "1"), ("b", "1")]));
-    let said = drifted(&mut world, |said| has(said, "changed again at once each time")).await;
+    let said = drifted(&mut world, |said| has(said, "drifted again immediately each time")).await;
     assert!(has(&said, "a content"), "{said:?}");
     let reloads = fs::read(&log).unwrap().len();
     assert!((5..=7).contains(&reloads), "{reloads}");
@@ -471,7 +471,7 @@ async fn the_version_that_stays_is_looked_after_while_another_one_is_refused() {
         assert_eq!(world.read("app/a"), "good");
         world
             .ends_with(
-                |last| matches!(&last.state, SyncState::Rejected { version: 2, why } if !why.contains("by hand")),
+                |last| matches!(&last.state, SyncState::Rejected { version: 2, why } if !why.contains("drifted")),
             )
             .await;
     }
@@ -492,7 +492,10 @@ async fn a_program_hears_of_the_version_that_stays_again_once_its_reload_works()
     world.rejected(2).await;
     fs::write(&broken, "").unwrap();
     fs::write(world.path("app/a"), "by hand").unwrap();
-    let is_said = |report: &Report| matches!(&report.state, SyncState::Rejected { version: 2, why } if why.contains("v1 stays live, and cannot be put right: LW0812"));
+    let is_said = |report: &Report| {
+        matches!(&report.state, SyncState::Rejected { version: 2, why }
+            if why.contains("v1 stays live, and cannot be repaired: LW0812"))
+    };
     world.until(is_said).await;
     assert_eq!(world.read("app/a"), "good", "the files are right all the same");
     fs::remove_file(&broken).unwrap();
@@ -512,7 +515,11 @@ async fn a_first_version_that_no_program_ever_loaded_is_not_loaded_for_an_edit()
     world.rejected(1).await;
     let tried = fs::read(&log).unwrap();
     fs::write(world.path("app/a"), "by hand").unwrap();
-    world.until(|report| matches!(&report.state, SyncState::Rejected { version: 1, why } if why.contains("changed by hand"))).await;
+    world
+        .until(
+            |report| matches!(&report.state, SyncState::Rejected { version: 1, why } if why.contains("files drifted")),
+        )
+        .await;
     assert_eq!(fs::read(&log).unwrap(), tried);
 }
 

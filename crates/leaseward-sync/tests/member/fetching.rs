@@ -156,7 +156,7 @@ async fn a_voter_that_gives_what_nobody_asked_for_is_refused_by_name_and_holds_n
     assert!(began.elapsed() >= Duration::from_millis(1400), "it waited after each attempt: {:?}", began.elapsed());
     let refused = world.voter.refused.lock().unwrap().clone();
     assert_eq!(refused.len(), 9);
-    assert!(refused.iter().all(|(who, why)| who == "voter 1" && why.contains("nothing of what it was asked for")));
+    assert!(refused.iter().all(|(who, why)| who == "voter 1" && why.contains("none of the requested blobs")));
     world.stop().await;
     let cache = leaseward_sync::BlobStore::open_cache(&world.temp.path().join("state/sets/app/blobs")).unwrap();
     assert!(cache.get(digest_of(b"nobody asked for it")).is_err(), "what nobody wants is kept");

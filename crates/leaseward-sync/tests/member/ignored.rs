@@ -199,7 +199,7 @@ async fn a_policy_that_a_restore_forgot_while_the_agent_was_away_costs_no_progra
         let why = world.rejected(2).await;
         assert!(why.starts_with("LW0805") && why.contains("d/own.db") && why.contains("**/*.db"), "{layout:?}: {why}");
         // Nor does the repair of the version that stays.
-        let is_left = |why: &str| why.contains("cannot be put right");
+        let is_left = |why: &str| why.contains("cannot be repaired");
         world.until(|report| matches!(&report.state, SyncState::Rejected { why, .. } if is_left(why))).await;
         assert_eq!(world.read("app/d/own.db"), "its own", "{layout:?}");
 

@@ -278,7 +278,7 @@ async fn what_cannot_be_put_right_keeps_nobody_from_having_the_next_version_read
     world.keep("app", |spec| (spec.drift, spec.check) = (DriftRule::Repair, script("! grep -q 1 {tree}/a")));
     fs::write(world.path("app/a"), "by hand").unwrap();
     let stays = |report: &Report| match &report.state {
-        SyncState::Drifted { paths, .. } => paths.iter().any(|drift| drift.what.contains("not put right")),
+        SyncState::Drifted { paths, .. } => paths.iter().any(|drift| drift.what.contains("not repaired")),
         _ => false,
     };
     world.until(stays).await;

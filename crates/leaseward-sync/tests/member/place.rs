@@ -83,7 +83,10 @@ async fn an_owner_that_cannot_be_had_is_said() {
     let mut world = repairing(Layout::Tree).await;
     // An ordinary user fails at the owner, and root at the check.
     world.keep("app", |spec| (spec.owner, spec.check) = (Some("12345".into()), script(": {tree}; false")));
-    let is_said = |state: &SyncState| matches!(state, SyncState::Drifted { paths, .. } if format!("{paths:?}").contains("not put right"));
+    let is_said = |state: &SyncState| {
+        matches!(state, SyncState::Drifted { paths, .. }
+            if format!("{paths:?}").contains("not repaired"))
+    };
     world.until(|report| is_said(&report.state)).await;
 }
 

@@ -61,7 +61,8 @@ impl Due {
         let path = self.state_dir.join(OUT);
         let noted = if is_out { std::fs::write(&path, "") } else { std::fs::remove_file(&path) };
         if let Some(error) = noted.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
-            tracing::debug!(path = %path.display(), %error, "the next agent may not know whether a reload was cut short");
+            tracing::debug!(path = %path.display(), %error,
+                "cannot update the marker that detects an interrupted reload");
         }
     }
 

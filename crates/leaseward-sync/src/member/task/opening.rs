@@ -72,7 +72,7 @@ impl SetTask {
         let ignore = Patterns::new(&want.spec.ignore)?;
         let (opened, live, is_half) = blocking(move || {
             if let Some(parent) = dirs.target.parent() {
-                std::fs::create_dir_all(parent).map_err(crate::error::at("make directory", parent))?;
+                std::fs::create_dir_all(parent).map_err(crate::error::at("create directory", parent))?;
             }
             let disk = Disk::open(&dirs, layout, &ignore, reserve)?;
             end_left(&dirs.state_dir);

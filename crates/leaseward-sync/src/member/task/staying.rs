@@ -82,7 +82,7 @@ impl SetTask {
         self.listen(&opened).await;
         let drifts = match opened.with(move |disk| disk.drifts(deep)).await {
             Ok(drifts) => drifts,
-            Err(error) => return tracing::warn!(set = %self.set, %error, "cannot look for changes"),
+            Err(error) => return tracing::warn!(set = %self.set, %error, "cannot scan for drift"),
         };
         self.now.astray = !drifts.is_empty();
         let due = Due::of(&self.dirs);
@@ -91,7 +91,7 @@ impl SetTask {
         self.now.stays.wrong = drifts.first().map(|first| {
             let (files, number, path, what) = (drifts.len(), live.version, &first.path, first.kind.word());
             let waits = if want.spec.drift == DriftRule::Adopt { "; not adopted over a newer version" } else { "" };
-            format!("v{number} stays live, and {files} of its files were changed by hand: {path} {what}{waits}")
+            format!("v{number} stays live, and {files} of its files drifted: {path} {what}{waits}")
         });
         let is_given_away = self.now.is_given_away && drifts.iter().all(|drift| drift.kind == DriftKind::Owner);
         let asks = deep || is_due || is_given_away || want.spec.drift == DriftRule::Repair;
@@ -107,7 +107,7 @@ impl SetTask {
             // Before the machine leaves its load balancer for it.
             if is_wrong && let Err(error) = self.refuse_to_lose(want, None, &opened).await {
                 self.now.stays.wrong =
-                    Some(format!("v{} stays live, and cannot be put right: {}", live.version, error.code()));
+                    Some(format!("v{} stays live, and cannot be repaired: {}", live.version, error.code()));
                 return self.say_refusal().await;
             }
             if self.drains(want) && !self.leave_for(goal, want).await {
@@ -121,10 +121,10 @@ impl SetTask {
             self.listen(&opened).await;
             self.now.stays.half = Some(live).filter(|_| self.now.live.is_none());
             if let Err(failure) = done {
-                self.now.stays.wrong =
-                    Some(format!("v{} stays live, and cannot be put right: {failure}", live.version));
+                self.now.stays.wrong = Some(format!("v{} stays live, and cannot be repaired: {failure}", live.version));
             } else {
-                tracing::info!(set = %self.set, version = live.version, "put right, while another version is refused");
+                tracing::info!(set = %self.set, version = live.version,
+                    "repaired the live version while another version is pending or rejected");
                 (self.now.stays.wrong, self.now.astray, self.now.is_given_away) = (None, false, false);
                 self.now.repairs.done();
                 if self.now.stays.refusal.is_none() {

@@ -156,7 +156,8 @@ impl SetTask {
         opened: &Opened,
     ) -> Result<Outcome, Failure> {
         if want.spec.reload.is_some() && Due::of(&self.dirs).is_noted() {
-            tracing::info!(set = %self.set, version = goal.number, "its reload was not done to its end: once more");
+            tracing::info!(set = %self.set, version = goal.number,
+                "the last reload did not complete; running it again");
             if self.drains(want) && !self.leave_for(goal, want).await {
                 return Ok(Outcome::Superseded);
             }
@@ -227,11 +228,11 @@ fn go_back(
     disk.going_back(false);
     match back.and_then(|_| load(member, disk, before.version, failed)) {
         Ok(()) => {
-            tracing::warn!(set = %member.set, version = failed, back_to = before.version, "taken back");
+            tracing::warn!(set = %member.set, version = failed, back_to = before.version, "reload failed; rolled back");
             true
         }
         Err(why) => {
-            tracing::error!(set = %member.set, version = failed, why, "could not be taken back");
+            tracing::error!(set = %member.set, version = failed, why, "reload failed, and the rollback also failed");
             false
         }
     }

@@ -63,7 +63,7 @@ impl SetTask {
         };
         let why = failure.to_string();
         if self.now.said.as_ref() == Some(&why) {
-            tracing::debug!(set = %self.set, version, why, "still not applied");
+            tracing::debug!(set = %self.set, version, why, "version still not applied");
         } else {
             tracing::warn!(set = %self.set, version, why, "version not applied");
             self.now.said = Some(why.clone());
@@ -82,7 +82,7 @@ impl SetTask {
                     return;
                 }
                 // Whoever rolls it out must not wait for this member for ever.
-                format!("LW0801: nobody gives what it lacks: {why}")
+                format!("LW0801: cannot fetch the version's content from any voter: {why}")
             }
         };
         self.refused(version, why).await;

@@ -80,7 +80,8 @@ impl SetTask {
     /// Nothing of programs is left where the forgotten patterns were: what comes there from now on is a change by hand like any other.
     pub(super) async fn forget_unignored(&mut self) {
         if let Err(error) = self.note(Noted { forgotten: Vec::new(), ..self.now.noted.clone() }).await {
-            tracing::warn!(set = %self.set, %error, "what `ignore` named before is still spared");
+            tracing::warn!(set = %self.set, %error,
+                "cannot clear the record of lost ignore patterns; their files stay protected");
         }
     }
 

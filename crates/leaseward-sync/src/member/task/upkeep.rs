@@ -44,7 +44,7 @@ impl SetTask {
             Ok(true) => {}
             // It was no event of a watch that still hears.
             Ok(false) => self.now.heard.store(true, Ordering::Relaxed),
-            Err(error) => tracing::warn!(set = %self.set, %error, "what a switch left is not cleaned up"),
+            Err(error) => tracing::warn!(set = %self.set, %error, "could not clean up after a switch"),
         }
     }
 
@@ -59,7 +59,7 @@ impl SetTask {
         self.now.astray = true;
         let look = move |disk: &mut Disk| {
             if let Err(error) = disk.release_removed() {
-                tracing::debug!(%error, "what programs removed is kept until the next version");
+                tracing::debug!(%error, "cannot free deleted ignored files; they use space until the next version");
             }
             disk.drifts(deep)
         };
@@ -67,7 +67,7 @@ impl SetTask {
             Ok(drifts) => drifts,
             Err(error) => {
                 // Nobody knows what stands there: that is not "applied".
-                let why = format!("cannot be looked at: {}: {error}", error.code());
+                let why = format!("cannot scan for drift: {}: {error}", error.code());
                 self.report(SyncState::Drifted { paths: vec![remark(&why)], all: 1 }).await;
                 return Err(error.into());
             }
@@ -84,7 +84,7 @@ impl SetTask {
             let told = self.told(&drifts).await;
             return self.repair_or_say(want, goal, &opened, (&told, drifts.len() as u64)).await;
         }
-        tracing::warn!(set = %self.set, files = drifts.len(), first = %drifts[0].path, "files were changed by hand");
+        tracing::warn!(set = %self.set, files = drifts.len(), first = %drifts[0].path, "drift detected");
         if want.spec.drift != DriftRule::Repair && !deep {
             // Nobody tries that any more.
             self.now.not_repaired = None;
@@ -97,7 +97,7 @@ impl SetTask {
             if !deep && self.now.repairs.undone(REPAIR_PAUSE_MAX).is_some() {
                 let times = self.now.repairs.times();
                 self.now.not_repaired =
-                    Some(format!("put right {times} times, and changed again at once each time: waiting"));
+                    Some(format!("repaired {times} times, but drifted again immediately each time: backing off"));
                 self.report(self.drifted(None, &told, all)).await;
                 return Err(Error::Changed { path: self.dirs.target.clone() }.into());
             }
@@ -116,7 +116,7 @@ impl SetTask {
     ) -> Result<(), Failure> {
         let repaired = self.repair(want, goal, opened).await;
         if let Err(Failure::Local(error)) = &repaired {
-            self.now.not_repaired = Some(format!("not put right: {}: {error}", error.code()));
+            self.now.not_repaired = Some(format!("not repaired: {}: {error}", error.code()));
             self.report(self.drifted(None, told, all)).await;
         }
         repaired
@@ -153,7 +153,7 @@ impl SetTask {
             return Some("not adopted: the set is encrypted: publish it with its key instead".to_owned());
         }
         if render::is_needed(&want.spec) {
-            return Some("not adopted: it is made from what was published: publish its sources instead".to_owned());
+            return Some("not adopted: the set uses overlays or templates: publish its sources instead".to_owned());
         }
         let tree = opened.with(|disk| Ok(disk.whole())).await.ok()??.1;
         // With the directories above them: a tree without those is none.
@@ -168,9 +168,9 @@ impl SetTask {
             // What stands in for programs' files stays in the version.
             let stand_in = tree.totals().1 - ignore.other_files(&tree).map(|(_, size)| size).sum::<u64>();
             Ok(match (sizes.reduce(u64::saturating_add).map(|bytes| bytes + stand_in), spec.quota_bytes) {
-                (None, _) => Some("nothing is left: publish it from there if that is meant".to_owned()),
+                (None, _) => Some("no files are left: if that is intended, publish from that machine".to_owned()),
                 (Some(bytes), Some(quota)) if bytes > quota => {
-                    Some(format!("it has {bytes} bytes, and its quota is {quota}"))
+                    Some(format!("the set would have {bytes} bytes, and its quota is {quota}"))
                 }
                 _ => None,
             })
@@ -243,7 +243,8 @@ impl SetTask {
         self.now.watch = match watched {
             Some(Ok(watch)) => Some(watch),
             Some(Err(error)) => {
-                tracing::info!(set = %self.set, %error, "changes by hand are found by looking only");
+                tracing::info!(set = %self.set, %error,
+                    "cannot watch for changes; only periodic scans will detect drift");
                 None
             }
             None => None,
@@ -255,7 +256,7 @@ impl SetTask {
     pub(super) async fn put_down(&self) {
         let Some(opened) = self.now.opened.clone() else { return };
         if let Err(error) = blocking(move || opened.cache.put_down()).await {
-            tracing::debug!(set = %self.set, %error, "what was fetched is forgotten");
+            tracing::debug!(set = %self.set, %error, "cannot write fetched blobs to the cache; discarding them");
         }
     }
 
@@ -268,7 +269,7 @@ impl SetTask {
         }
         match blocking(move || drop_leftovers(&opened.disk, &opened.cache, &wanted)).await {
             Ok(()) => self.now.came_for = None,
-            Err(error) => tracing::debug!(set = %self.set, %error, "the cache is not cleaned"),
+            Err(error) => tracing::debug!(set = %self.set, %error, "cannot clean the blob cache"),
         }
     }
 
@@ -286,7 +287,7 @@ impl SetTask {
             // Nothing is left of it that the next version would have to look for, while everybody waits for that.
             Ok(()) if !rendered => self.now.came_for = None,
             Ok(()) => {}
-            Err(error) => tracing::debug!(set = %self.set, %error, "the cache is not cleaned"),
+            Err(error) => tracing::debug!(set = %self.set, %error, "cannot clean the blob cache"),
         }
     }
 }
