@@ -1,4 +1,4 @@
-//! The machine's floating addresses, driven by lines; and a server that echoes at one.
+//! A line-based driver for floating addresses, and an echo server that listens on one.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, Read, Write};

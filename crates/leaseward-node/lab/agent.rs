@@ -1,10 +1,10 @@
-//! Processes that host the crate's own API, to be killed and stopped by the tests.
+//! Processes that host this crate's API, for tests to stop and kill.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use leaseward_node::supervisor::Happened;
+use leaseward_node::supervisor::NodeEventKind;
 use leaseward_node::{BootInstant, Error, GuardOrder, Guarded, NodeConfig, StartOrder, StopMode, Supervisor};
 use leaseward_state::name::{LeaseName, MachineName, ServerName};
 use leaseward_state::server::{Exit, RestartPolicy, ServerSpec};
@@ -24,7 +24,7 @@ pub(crate) fn story(dir: &str) {
         let order = StartOrder { server: server(0), spec, token: FencingToken(7), deadline, clients: Vec::new() };
         supervisor.start(order).await.expect("start");
         let event = timeout(PATIENCE, events.recv()).await.expect("in time").expect("an event");
-        assert!(matches!(event.what, Happened::Started { .. }), "{event:?}");
+        assert!(matches!(event.what, NodeEventKind::Started { .. }), "{event:?}");
         supervisor.extend(&server(0), FencingToken(7), deadline + PATIENCE).await.expect("extend");
         // Once it stamps, it ignores what is polite.
         while std::fs::read(&stamps).unwrap_or_default().len() < 40 {

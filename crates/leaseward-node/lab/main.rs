@@ -1,6 +1,6 @@
-//! What the tests run as real processes: a shim, an agent that hosts a supervisor, a guard, and a victim.
+//! The test executable, which acts as a shim, an agent, a guard or a victim. It is not packaged.
 //!
-//! The agent under attack and its victims are the crate's own (`attack`). Part of no package.
+//! The attacked agent and its victims come from the crate's `attack` module.
 
 mod address;
 mod agent;

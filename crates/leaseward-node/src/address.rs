@@ -1,17 +1,18 @@
-//! Floating addresses: they exist only where their server runs.
+//! Floating IP addresses, assigned only on the machine that runs their server.
 //!
-//! An address is probed, recorded, added with a lifetime, and announced. When the agent dies, the kernel removes it
-//! by itself, within about a second of its time, and with a network fence stops its packets within milliseconds.
+//! An address is probed, recorded, added with a lifetime, and announced. If the agent dies, the kernel removes the
+//! address within about a second of its deadline. A network fence blocks its packets within milliseconds.
 //!
-//! Must stay true:
-//! - an address that somebody answers for, or that this machine has without our record, is neither claimed nor
-//!   removed: we never win by being the louder one;
-//! - a record is written before its address is added and goes after it (`record.rs`), so a new agent finds all;
-//! - a lifetime never reaches beyond the server's time by more than the kernel's second;
-//! - nothing is announced after the server's time or its release (`herald.rs`).
+//! Invariants:
+//! - An address that another host answers for, or that this machine has without a record, is neither claimed nor
+//!   removed. Conflicts are never won by announcing over the other holder.
+//! - The record is written before the address is added and deleted after it is removed, so a new agent finds every
+//!   address.
+//! - A lifetime exceeds the server's deadline by at most the kernel's one-second granularity.
+//! - Nothing is announced after the server's deadline or the release of the address.
 //!
-//! Left out on purpose: clouds that ignore announcements (a hook does it there); the carrier of the link, whose
-//! absence makes a probe find nobody; two machines that probe at the same moment, which the lease rules out.
+//! Out of scope: clouds that ignore announcements (use a hook); link carrier loss, which makes a probe find no holder;
+//! and two machines probing at once, which the lease rules out.
 
 mod claim;
 mod connections;
@@ -39,7 +40,7 @@ pub use connections::{Connection, connections};
 pub use error::AddressError;
 use error::failed;
 pub use frame::Mac;
-use herald::Gate;
+use herald::AnnounceGate;
 use link::{Link, Links, Subnet};
 use record::{Record, Records};
 
@@ -63,7 +64,7 @@ struct Inner {
 
 #[derive(Debug, Default)]
 struct State {
-    holdings: BTreeMap<IpAddr, Holding>,
+    holdings: BTreeMap<IpAddr, HeldAddress>,
     /// One operation at a time for each address.
     turns: BTreeMap<IpAddr, Arc<tokio::sync::Mutex<()>>>,
     /// How often a server's addresses were released: a claim that began before goes no further.
@@ -73,11 +74,11 @@ struct State {
     free: BTreeMap<IpAddr, BootInstant>,
 }
 
-/// An address that is ours.
+/// An address that this machine has claimed.
 #[derive(Debug, Clone)]
-struct Holding {
+struct HeldAddress {
     record: Record,
-    gate: Arc<Gate>,
+    gate: Arc<AnnounceGate>,
     herald: Option<AbortHandle>,
 }
 
@@ -268,9 +269,9 @@ impl Addresses {
     }
 
     /// Counts an address as ours. Its gate stays as it was, closed at first.
-    fn hold(&self, record: Record) -> Arc<Gate> {
+    fn hold(&self, record: Record) -> Arc<AnnounceGate> {
         let mut state = self.state();
-        let new = Holding { record: record.clone(), gate: Arc::new(Gate::closed()), herald: None };
+        let new = HeldAddress { record: record.clone(), gate: Arc::new(AnnounceGate::closed()), herald: None };
         let holding = state.holdings.entry(record.ip).or_insert(new);
         holding.record = record;
         Arc::clone(&holding.gate)
@@ -287,7 +288,7 @@ impl Addresses {
     }
 
     /// Returns what a server holds, by address.
-    fn holdings_of(&self, server: &ServerName) -> Vec<Holding> {
+    fn holdings_of(&self, server: &ServerName) -> Vec<HeldAddress> {
         let state = self.state();
         state.holdings.values().filter(|holding| holding.record.server == *server).cloned().collect()
     }

@@ -1,13 +1,17 @@
-//! Attacks on the fence, with real processes: what `leaseward doctor --fence` and the tests run.
+//! Tests the fence by attacking real processes. Used by `leaseward doctor --fence` and the test suite.
 //!
-//! A round starts an agent with a few servers that resist (threads, children, daemons, daemons that fork on and on),
-//! kills or stops agent, shim and init, and reads from the victims' stamps when their last instruction ran.
+//! A round starts an agent with a few victims: servers that resist termination with threads, children and continuously
+//! forking daemons. It kills or stops the agent, shim and init. The victims' timestamps then show when their last
+//! instruction ran.
 //!
-//! Must stay true: a round leaves no process behind, however it ends: what it started are this process's descendants,
-//! and stay so when their parents die. Real-time priority is only what a shim takes for itself, until its deadline.
-//! The attack on the network fence has namespaces of its own (`wires.rs`). Left out on purpose: the attacks that need
-//! a watchdog, which would reset the machine, or a paused one. A machine is suspended (`suspend.rs`) only if its
-//! operator says so.
+//! Invariants:
+//! - A round leaves no process behind, however it ends. Everything it starts stays a descendant of this process, even
+//!   when orphaned.
+//! - Real-time priority is taken only by a shim, and only until its deadline.
+//! - The network fence is attacked in private network namespaces.
+//! - The machine is suspended only at the operator's request.
+//!
+//! Out of scope: the watchdog, which would reset the machine, and paused virtual machines.
 
 mod agent;
 pub(crate) mod cgroup;
@@ -30,9 +34,9 @@ pub use verdict::{Cell, Verdict, verdict};
 /// The word before the roles of [`main`] on a program's command line.
 pub const WORD: &str = "attack";
 
-/// What is done to a process.
+/// The signal that an attack sends to a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Deed {
+pub enum ProcessAction {
     /// Nothing.
     Spare,
     /// SIGSTOP.
@@ -41,9 +45,12 @@ pub enum Deed {
     Kill,
 }
 
-/// What is done beside that, before it.
+#[doc(hidden)]
+pub use ProcessAction as Deed;
+
+/// An additional condition under which an attack runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Beside {
+pub enum ExtraCondition {
     /// Nothing.
     Nothing,
     /// Every process of the server is sent SIGTERM, and ignores it.
@@ -60,29 +67,38 @@ pub enum Beside {
     Suspend,
 }
 
+#[doc(hidden)]
+pub use ExtraCondition as Beside;
+
 /// One attack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attack {
     /// What it is called in a report.
     pub name: &'static str,
     /// What is done to the agent. While it is spared, it extends.
-    pub agent: Deed,
+    pub agent: ProcessAction,
     /// What is done to the shim.
-    pub shim: Deed,
+    pub shim: ProcessAction,
     /// What is done to the init of the server's namespace.
-    pub init: Deed,
+    pub init: ProcessAction,
     /// What is done beside that.
-    pub beside: Beside,
+    pub beside: ExtraCondition,
 }
 
-const fn attack(name: &'static str, agent: Deed, shim: Deed, init: Deed, beside: Beside) -> Attack {
+const fn attack(
+    name: &'static str,
+    agent: ProcessAction,
+    shim: ProcessAction,
+    init: ProcessAction,
+    beside: ExtraCondition,
+) -> Attack {
     Attack { name, agent, shim, init, beside }
 }
 
 /// Every attack.
 pub const MATRIX: [Attack; 11] = {
-    use Beside::{Freeze, Nothing, Swarm, Terminate};
-    use Deed::{Kill, Spare, Stop};
+    use ExtraCondition::{Freeze, Nothing, Swarm, Terminate};
+    use ProcessAction::{Kill, Spare, Stop};
     [
         attack("agent killed", Kill, Spare, Spare, Nothing),
         attack("agent stopped", Stop, Spare, Spare, Nothing),
@@ -99,13 +115,25 @@ pub const MATRIX: [Attack; 11] = {
 };
 
 /// The attack on the network fence: what it stops are packets, whoever sends them.
-pub const PACKETS: Attack = attack("packets of a fenced address", Deed::Stop, Deed::Stop, Deed::Spare, Beside::Packets);
+pub const PACKETS: Attack = attack(
+    "packets of a fenced address",
+    ProcessAction::Stop,
+    ProcessAction::Stop,
+    ProcessAction::Spare,
+    ExtraCondition::Packets,
+);
 
 /// The same where there is no fence: packets must be seen to cross.
-pub const PACKETS_UNFENCED: Attack = Attack { beside: Beside::PacketsUnfenced, ..PACKETS };
+pub const PACKETS_UNFENCED: Attack = Attack { beside: ExtraCondition::PacketsUnfenced, ..PACKETS };
 
 /// The attack that puts the whole machine to sleep.
-pub const SUSPENDED: Attack = attack("machine suspended", Deed::Stop, Deed::Spare, Deed::Spare, Beside::Suspend);
+pub const SUSPENDED: Attack = attack(
+    "machine suspended",
+    ProcessAction::Stop,
+    ProcessAction::Spare,
+    ProcessAction::Spare,
+    ExtraCondition::Suspend,
+);
 
 /// Plays a role: the code of the processes that a round starts. `arguments` are those after [`WORD`]; a program that
 /// runs rounds must lead there from `main`, before it does anything else.

@@ -1,8 +1,10 @@
-//! Cgroups (v2): one for a server that may use only so much, and one for a hook that may have to be killed whole.
+//! Cgroups (v2) that enforce a server's resource limits, or let a hook's process tree be killed as a whole.
 //!
-//! Must stay true: limits are in force before the server's first instruction, or it is not started. Only the server
-//! is in its cgroup: shim and init stay outside, so that no limit keeps a deadline from being kept. Left out on
-//! purpose: v1 hierarchies, and moving ourselves out of the way: the unit's `DelegateSubgroup=` does that.
+//! Invariants:
+//! - Limits apply before the server's first instruction; otherwise the server is not started.
+//! - The shim and init stay outside the server's cgroup, so no limit can delay the kill at the deadline.
+//!
+//! Out of scope: cgroup v1, and moving the agent to a leaf cgroup, which systemd's `DelegateSubgroup=` does.
 
 use std::fs;
 use std::io;

@@ -1,7 +1,7 @@
-//! Whether this machine has what a server needs: facts, found by trying each once.
+//! The local checks of `leaseward doctor`: tries each facility that a server needs once.
 //!
-//! Must stay true: it changes nothing that lasts, and needs no cluster. Real-time priority is taken by a child that
-//! ends at once. Left out on purpose: the attacks ([`crate::attack`]), and whatever concerns other machines.
+//! The checks need no cluster and make no lasting change. Real-time priority is tested in a child that exits at once.
+//! Other machines are not checked, and the fence is measured by [`crate::attack`].
 
 use std::fs::{self, File};
 use std::io;
@@ -24,9 +24,9 @@ use crate::fence::{self, Privileges};
 use crate::limits::{
     CHECK_FILES_LOW, CHECK_FILES_MIN, CHECK_SPACE_LOW, CHECK_SPACE_MIN, CHECK_SYNC_SLOW, CHECK_SYNC_TIME, CHECK_SYNCS,
 };
-use crate::watchdog::{self, Seen};
+use crate::watchdog::{self, WatchdogInfo};
 
-/// How something is.
+/// The result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
@@ -38,12 +38,12 @@ pub enum State {
     Failed,
 }
 
-/// One thing that was looked at.
+/// One check and its result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// What was looked at.
+    /// The name of the check.
     pub name: &'static str,
-    /// How it is.
+    /// The result.
     pub state: State,
     /// What was seen.
     pub fact: String,
@@ -104,10 +104,10 @@ fn clocks() -> Finding {
     }
 }
 
-/// A directory of our own in the data directory; removed when dropped.
-struct Corner(PathBuf);
+/// A temporary directory in the data directory; removed when dropped.
+struct ScratchDir(PathBuf);
 
-impl Corner {
+impl ScratchDir {
     fn of(data: &Path) -> io::Result<Self> {
         let path = data.join(format!(".leaseward-doctor-{}", std::process::id()));
         fs::create_dir(&path)?;
@@ -115,14 +115,14 @@ impl Corner {
     }
 }
 
-impl Drop for Corner {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
 fn disk(data: &Path) -> Vec<Finding> {
-    let corner = match Corner::of(data) {
+    let corner = match ScratchDir::of(data) {
         Ok(corner) => corner,
         Err(error) => {
             let fact = format!("{}: {error}", data.display());
@@ -260,7 +260,7 @@ fn watchdog_at(device: Option<&Path>) -> Finding {
 
 /// Returns what was seen of a watchdog, and why not more.
 #[must_use]
-pub fn watchdog_words(device: &Path, seen: &Seen) -> String {
+pub fn watchdog_words(device: &Path, seen: &WatchdogInfo) -> String {
     let device = device.display();
     if !seen.is_device {
         return format!("{device} is a file, not a device, and cannot reset the machine; not measured");
@@ -342,7 +342,7 @@ mod tests {
             assert!(found.state == State::Failed && found.advice.contains("LW0343"), "{found:?}");
         }
         assert!(watchdog_at(None).fact.starts_with("not measured"));
-        let device = |is_taken| Seen { is_device: true, timeout: None, identity: "Dog".into(), is_taken };
+        let device = |is_taken| WatchdogInfo { is_device: true, timeout: None, identity: "Dog".into(), is_taken };
         assert!(watchdog_words(&file, &device(false)).contains("(Dog) is writable"));
         assert!(watchdog_words(&file, &device(true)).contains("in use by another program"));
     }

@@ -1,7 +1,6 @@
-//! The machine's boot clock: nanoseconds since boot, suspend included.
+//! The boot clock: nanoseconds since boot, including suspend. Wall clocks are not used because they jump.
 //!
-//! Must stay true: an instant means something only together with the boot it was read in ([`boot_id`]). Left out on
-//! purpose: wall clocks, which jump.
+//! Invariant: an instant is meaningful only together with the [`boot_id`] under which it was read.
 
 use std::fmt;
 use std::io;

@@ -1,4 +1,4 @@
-//! What can go wrong on one machine, as a caller can act on it.
+//! Errors from supervising servers on one machine.
 
 use std::io;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::hook::HookOutcome;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The order is older than one this machine has already seen. Never retry it.
+    /// The token is lower than one that this machine has seen. Not retryable.
     #[error("token {token} of `{server}` is stale: this machine has seen {seen}")]
     StaleToken {
         /// The server.
@@ -23,8 +23,7 @@ pub enum Error {
         /// The greatest token seen.
         seen: FencingToken,
     },
-    /// This machine has said, or was about to say, that nothing under this token runs here any more. Nothing of it does. Never
-    /// retry it.
+    /// The instance under this token has ended on this machine, and the token cannot be reused. Not retryable.
     #[error("cannot start `{server}`: token {token} is retired on this machine because its instance has ended")]
     Retired {
         /// The server.
@@ -32,7 +31,7 @@ pub enum Error {
         /// The token of the order.
         token: FencingToken,
     },
-    /// A copy under another token is not proven dead here. Stop it first.
+    /// An instance under another token is not proven dead. Stop it first.
     #[error("`{server}` is still running on this machine under token {token}")]
     OtherTokenLives {
         /// The server.
@@ -40,7 +39,7 @@ pub enum Error {
         /// The token it lives under.
         token: FencingToken,
     },
-    /// A copy under another token is dead, and what surrounded it cannot be taken down. That is tried again and again.
+    /// An instance under another token is dead, but its resources cannot be released. Teardown keeps retrying.
     #[error("cannot start `{server}`: the previous instance (token {token}) exited but cannot be cleaned up: {why}")]
     Remains {
         /// The server.
@@ -50,13 +49,13 @@ pub enum Error {
         /// What is in the way.
         why: String,
     },
-    /// No copy under this token is known here.
+    /// This machine has no instance under this token.
     #[error("`{server}` is not running on this machine under this token")]
     NotHere {
         /// The server.
         server: String,
     },
-    /// It is being stopped. Ask again when that is over.
+    /// The server is stopping. Retry when the stop has finished.
     #[error("`{server}` is being stopped")]
     Stopping {
         /// The server.
@@ -70,7 +69,7 @@ pub enum Error {
         /// The deadline.
         deadline: BootInstant,
     },
-    /// It could not be started. No process of it lives.
+    /// The server could not be started. None of its processes is alive.
     #[error("`{server}` could not be started: {why}")]
     Launch {
         /// The server.
@@ -78,7 +77,7 @@ pub enum Error {
         /// What failed.
         why: String,
     },
-    /// A step around its start failed, and what was begun is undone. No process of it lives.
+    /// A setup step failed and was rolled back. None of the server's processes is alive.
     #[error("`{server}` could not be started: {}: {why}", step.name())]
     Hook {
         /// The server.
@@ -90,8 +89,7 @@ pub enum Error {
         /// What failed, with the last lines of output.
         why: String,
     },
-    /// The shim did not acknowledge in time. Count what was asked as possibly done where that is the dangerous side,
-    /// and as not done where that is.
+    /// The shim did not acknowledge in time. The request may or may not have taken effect; assume the worse case.
     #[error("request to the shim of `{server}` timed out or could not be delivered")]
     Unacked {
         /// The server.
@@ -102,10 +100,10 @@ pub enum Error {
     Refused {
         /// The server.
         server: String,
-        /// Its words.
+        /// The reason given.
         why: String,
     },
-    /// The order cannot be carried out as it is written. Never retry it unchanged.
+    /// The request is invalid. Not retryable.
     #[error("invalid start request for `{server}`: {why}")]
     BadOrder {
         /// The server.
@@ -119,14 +117,14 @@ pub enum Error {
         /// The directory.
         path: PathBuf,
     },
-    /// The machine failed us.
+    /// An I/O operation failed.
     #[error("cannot {doing} {}: {source}", path.display())]
     Io {
         /// What was being done, as a verb.
         doing: &'static str,
         /// The file.
         path: PathBuf,
-        /// The kernel's word.
+        /// The underlying error.
         source: io::Error,
     },
     /// The supervisor's runtime is shutting down.

@@ -1,7 +1,7 @@
-//! What this process's privileges earn, found by trying once.
+//! Detects the fence level that this process's privileges allow.
 //!
-//! Must stay true: a level is claimed only where its mechanism just worked. Left out on purpose: the levels above
-//! F2, which need an operator's configuration, and the attacks that measure the grace.
+//! Invariant: a level is reported only if its mechanism has just worked. Levels above F2 need configuration and are not
+//! detected here; [`crate::attack`] measures the grace period.
 
 use leaseward_state::server::FenceLevel;
 use nix::errno::Errno;

@@ -1,7 +1,7 @@
-//! How many files a process may have open: an agent as many as it is permitted, its servers as many as it had.
+//! Raises the agent's open file limit without affecting its servers.
 //!
-//! Must stay true: servers see the limit that the agent was started with. Some close every number below it when they start, and
-//! some cannot deal with a number above a thousand.
+//! Invariant: servers get the limit that the agent was started with. Some programs close every descriptor up to the
+//! limit at startup, and some cannot handle descriptors above about a thousand.
 
 use std::sync::OnceLock;
 

@@ -1,9 +1,13 @@
-//! A server's files in the run directory, and how they are written.
+//! A server's files in the run directory.
 //!
-//! Must stay true: a file is replaced whole or not at all; `<server>.live` is on disk before the server's first
-//! instruction, so whoever finds no such file and no shim knows that nothing runs; `<server>.token` never shrinks.
-//! Left out on purpose: surviving a power cut. After a boot nothing lives, what cannot be read is removed, and the grant itself
-//! refuses old tokens.
+//! Invariants:
+//! - Files are replaced atomically.
+//! - `<server>.live` is written before the server's first instruction. If there is no such file and no shim, the server
+//!   is not running.
+//! - The token in `<server>.token` never decreases.
+//!
+//! The files need not survive power loss: no process survives a reboot, corrupt records are deleted, and the lease
+//! grant itself rejects old tokens.
 
 use std::fs;
 use std::io::{self, Write};
@@ -25,9 +29,9 @@ use crate::protocol::Order;
 /// What the files are called after the dot that speak of servers and their addresses.
 pub(crate) const RECORDS: [&str; 7] = ["live", "exit", "around", "hook", "prepare", "token", "address"];
 
-/// Written by a shim before it lets the server run, removed after its end is on record.
+/// Written by a shim before the server runs; deleted after the exit is recorded.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Live {
+pub(crate) struct LiveRecord {
     pub(crate) order: Order,
     pub(crate) shim: ProcessId,
     pub(crate) init: ProcessId,
@@ -42,9 +46,9 @@ pub(crate) struct ExitRecord {
     pub(crate) exit: Exit,
 }
 
-/// Written by a supervisor before it starts a shim, and before anybody hears that nothing under a token runs here any more.
+/// The highest token seen for a server. Written before a shim starts, and before a token is reported as retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Seen {
+pub(crate) struct TokenRecord {
     pub(crate) token: FencingToken,
     /// Nothing is started under this token again, either.
     #[serde(default)]
@@ -187,7 +191,7 @@ pub fn live_shims(run_dir: &Path) -> Vec<u32> {
     entries
         .filter_map(|entry| Some(entry.ok()?.path()))
         .filter(|path| path.extension().is_some_and(|extension| extension == "live"))
-        .filter_map(|path| read::<Live>(&path).ok())
+        .filter_map(|path| read::<LiveRecord>(&path).ok())
         .filter(|live| live.shim.open().is_ok_and(|found| found.is_some()))
         .map(|live| live.shim.pid)
         .collect()

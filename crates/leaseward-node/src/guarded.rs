@@ -1,8 +1,11 @@
-//! One command under a lease: `leaseward run`.
+//! Runs one command under a lease, for `leaseward run`.
 //!
-//! Must stay true: the command's whole process tree is dead soon after its deadline, whatever happens to the caller;
-//! it is asked to stop as soon as the caller is gone. It keeps the caller's terminal, environment and directory.
-//! Left out on purpose: restarts, logs and adoption; the command ends with its caller's connection.
+//! Invariants:
+//! - The command's process tree is dead shortly after its deadline, whatever happens to the caller.
+//! - The command is asked to stop as soon as the caller disconnects.
+//! - The command inherits the caller's terminal, environment and working directory.
+//!
+//! There are no restarts, logs or adoption, because the command ends with its caller's connection.
 
 use std::ffi::OsString;
 use std::io;
@@ -19,7 +22,7 @@ use tokio::sync::watch;
 use crate::Result;
 use crate::clock::{BootInstant, boot_id};
 use crate::error::{Error, io_error};
-use crate::launch::{self, Lent, Program, Running};
+use crate::launch::{self, CommandInputs, Program, Running};
 use crate::link::Link;
 use crate::process::Pidfd;
 use crate::protocol::{Order, Request, Status, Work};
@@ -72,7 +75,7 @@ impl Guarded {
         }
         let boot_id = boot_id().map_err(io_error("read", "/proc/sys/kernel/random/boot_id"))?;
         let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(io_error("duplicate", "/dev/stdin"))?;
-        let lent = Lent { command: order.command, environment: order.environment, stdin };
+        let lent = CommandInputs { command: order.command, environment: order.environment, stdin };
         let program = Program { exe: order.shim_exe, arguments: order.shim_arguments };
         let order = Order {
             server: server.clone(),

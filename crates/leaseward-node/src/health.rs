@@ -1,7 +1,7 @@
-//! Repeated looks at one server: starting, ready, ailing, hung.
+//! Periodic health checks of one server.
 //!
-//! Must stay true: a server is ready from its first good look; it is hung after `misses` bad ones in a row, or when
-//! no look was good within `start_timeout_ms`. The verdict is pure; the loop around it only waits and looks.
+//! A server is ready after its first successful check. It is hung after `misses` consecutive failures, or if no check
+//! succeeds within `start_timeout_ms`. The verdict is pure; the loop around it only sleeps and probes.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use leaseward_state::server::HealthCheck;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::STARTING_PAUSE;
-use crate::probe::{self, Scene};
+use crate::probe::{self, ProbeContext};
 
 /// What a look means.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,16 +24,16 @@ pub(crate) enum Verdict {
     Hung(String),
 }
 
-/// What has been seen so far.
+/// Turns a sequence of check results into verdicts.
 #[derive(Debug)]
-pub(crate) struct Patient {
+pub(crate) struct HealthTracker {
     misses_max: u32,
     start_timeout: Duration,
     ready: bool,
     misses: u32,
 }
 
-impl Patient {
+impl HealthTracker {
     pub(crate) fn new(check: &HealthCheck, start_timeout: Duration) -> Self {
         Self { misses_max: check.misses.max(1), start_timeout, ready: false, misses: 0 }
     }
@@ -72,11 +72,11 @@ impl Patient {
 pub(crate) async fn watch(
     check: HealthCheck,
     start_timeout: Duration,
-    scene: Scene,
+    scene: ProbeContext,
     mut told: impl AsyncFnMut(Result<(), String>, Verdict) -> bool,
 ) {
     let began = Instant::now();
-    let mut patient = Patient::new(&check, start_timeout);
+    let mut patient = HealthTracker::new(&check, start_timeout);
     let interval = Duration::from_millis(check.interval_ms.max(1));
     // A server that is starting is looked at more often: nobody should be out of service for an interval's sake.
     let mut pause = STARTING_PAUSE.min(interval);
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn it_is_ready_once_ailing_at_the_first_miss_and_hung_at_the_last() {
         let check = HealthCheck { probe: Probe::Process, interval_ms: 1, timeout_ms: 1, misses: 3 };
-        let mut patient = Patient::new(&check, Duration::from_secs(1));
+        let mut patient = HealthTracker::new(&check, Duration::from_secs(1));
         let bad = || Err("no".to_owned());
         let early = Duration::ZERO;
         assert_eq!(patient.saw(bad(), early), Verdict::Same);
@@ -114,7 +114,7 @@ mod tests {
         assert_eq!(patient.saw(bad(), early), Verdict::Ailing("no".to_owned()));
         assert_eq!(patient.saw(bad(), early), Verdict::Same);
         assert!(matches!(patient.saw(bad(), early), Verdict::Hung(_)));
-        let mut late = Patient::new(&check, Duration::from_secs(1));
+        let mut late = HealthTracker::new(&check, Duration::from_secs(1));
         assert!(matches!(late.saw(bad(), Duration::from_secs(1)), Verdict::Hung(_)));
     }
 }

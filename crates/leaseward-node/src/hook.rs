@@ -1,9 +1,14 @@
-//! One program of the operator, run once around a server's life: as it is told, for as long as it may, as a tree.
+//! Runs a hook: an operator's program for one step of a server's lifecycle. See `docs/reference/hooks.md`.
 //!
-//! Must stay true: what an exit code means depends on the code, the step and the success codes only; a program that runs out of time is
-//! killed with everything it started before anybody hears of it, if it has a guard also without an agent; one that an earlier
-//! agent left running is killed before the next one of its server begins. What a program leaves running when it ends by itself
-//! stays: a mount may have a daemon. Programs see the machine as the agent does, and run as its user: they mount, signal and ask.
+//! Hooks run as the agent's user and in the agent's namespaces, because they need to mount file systems and signal
+//! processes.
+//!
+//! Invariants:
+//! - The outcome depends only on the exit code, the step and the hook's success codes.
+//! - A hook that times out is killed with its whole process tree before the timeout is reported. A hook with a guard is
+//!   killed even if the agent has died.
+//! - A hook left running by a previous agent is killed before the server's next hook starts.
+//! - Processes left by a hook that exits on its own keep running, because a mount may need a daemon.
 
 mod guard;
 mod time;
@@ -35,25 +40,25 @@ use crate::shim::DEFAULT_PATH;
 use crate::spawn::spawn;
 use guard::Guard;
 pub(crate) use guard::{GUARDS_A_HOOK, serve as guard};
-use time::Time;
+use time::HookDeadline;
 pub(crate) use tree::{Tree, end_left_over};
 
 /// What a hook's end means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HookOutcome {
-    /// It is done, or was before.
+    /// The step succeeded or was already done.
     Done,
-    /// It failed, and may succeed if it is tried again.
+    /// The step failed, and a retry may succeed.
     Transient,
-    /// It cannot succeed on this machine: avoid it.
+    /// The step cannot succeed on this machine.
     WrongHere,
-    /// It cannot succeed on any machine: an operator must mend it.
+    /// The step cannot succeed on any machine until an operator fixes it.
     WrongEverywhere,
-    /// Somebody else has what it needs, such as a device: that copy must be fenced first.
+    /// Another instance holds a needed resource, such as a device, and must be fenced first.
     NeedsFence,
-    /// Nobody knows whether it is done: count it as done where that is the dangerous side.
+    /// The step may or may not have taken effect; assume the worse case.
     Unknown,
-    /// It asks to be tried later. This is no failure.
+    /// The hook asked for a later retry. This does not count as a failure.
     TryLater,
 }
 
@@ -105,10 +110,10 @@ const MARK: &str = "LEASEWARD_HOOK_RUN";
 /// How many programs begin, by their records: on storage that does not answer each waits for ever, and no more are added.
 static BEGINNING: Mutex<BTreeMap<PathBuf, usize>> = Mutex::new(BTreeMap::new());
 
-/// Held while a program begins.
-struct Beginning(PathBuf);
+/// Held while a hook is being spawned, to limit the number of blocked spawns.
+struct SpawnPermit(PathBuf);
 
-impl Beginning {
+impl SpawnPermit {
     fn of(record: &Path) -> Option<Self> {
         let mut beginning = BEGINNING.lock().expect("lock is not poisoned");
         let count = beginning.entry(record.to_owned()).or_default();
@@ -119,7 +124,7 @@ impl Beginning {
     }
 }
 
-impl Drop for Beginning {
+impl Drop for SpawnPermit {
     fn drop(&mut self) {
         let mut beginning = BEGINNING.lock().expect("lock is not poisoned");
         if let Some(count) = beginning.get_mut(&self.0) {
@@ -164,11 +169,11 @@ pub async fn run_fence(
     dir: &Path,
 ) -> Result<(), String> {
     let (log, record) = (dir.join(format!("{server}.fence")), dir.join(format!("{server}.hook")));
-    Alone { step: HookStep::Fence, hook, environment, log, record }.run().await
+    StandaloneHook { step: HookStep::Fence, hook, environment, log, record }.run().await
 }
 
-/// A hook that belongs to no run of its server.
-pub(crate) struct Alone<'a> {
+/// A hook that is not tied to a run of its server: `prepare` or `fence`.
+pub(crate) struct StandaloneHook<'a> {
     pub(crate) step: HookStep,
     pub(crate) hook: &'a Hook,
     pub(crate) environment: BTreeMap<String, String>,
@@ -176,7 +181,7 @@ pub(crate) struct Alone<'a> {
     pub(crate) record: PathBuf,
 }
 
-impl Alone<'_> {
+impl StandaloneHook<'_> {
     /// Runs it to its end, or until its time is over. Dropped half way it runs on, on record.
     pub(crate) async fn run(self) -> Result<(), String> {
         let Self { step, hook, mut environment, log, record } = self;
@@ -199,9 +204,9 @@ impl Alone<'_> {
     }
 }
 
-/// How a program ended that did not do what it should.
+/// The outcome and cause of a failed hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Failed {
+pub(crate) struct HookFailure {
     pub(crate) outcome: HookOutcome,
     pub(crate) why: String,
 }
@@ -209,16 +214,16 @@ pub(crate) struct Failed {
 impl Program {
     /// Runs it to its end, or until its time is over, or `until` has passed (which may move while it runs). Dropped
     /// half way it runs on, on record.
-    pub(crate) async fn run(mut self, until: Option<watch::Receiver<BootInstant>>) -> Result<(), Failed> {
-        let fail = |outcome, why: String| Err(Failed { outcome, why: format!("{}: {why}", self.label) });
+    pub(crate) async fn run(mut self, until: Option<watch::Receiver<BootInstant>>) -> Result<(), HookFailure> {
+        let fail = |outcome, why: String| Err(HookFailure { outcome, why: format!("{}: {why}", self.label) });
         if let Err(why) = end_left_over(self.record.clone()).await {
             return fail(HookOutcome::cut_short(self.step), why);
         }
-        let mut time = Time::of(self.timeout, until);
+        let mut time = HookDeadline::of(self.timeout, until);
         if time.is_over() {
             return fail(HookOutcome::cut_short(self.step), "timed out before starting".to_owned());
         }
-        let Some(beginning) = Beginning::of(&self.record) else {
+        let Some(beginning) = SpawnPermit::of(&self.record) else {
             let why = format!("not started: earlier hooks are blocked on their executable or on {}", self.directory);
             return fail(HookOutcome::cut_short(self.step), why);
         };
@@ -257,7 +262,7 @@ impl Program {
         }
         let mut beginning = Some(beginning);
         let begun = loop {
-            let (held, log) = (beginning.take().or_else(|| Beginning::of(&self.record)), log.try_clone());
+            let (held, log) = (beginning.take().or_else(|| SpawnPermit::of(&self.record)), log.try_clone());
             let end = time.end();
             let begun = tokio::select! {
                 begun = async { self.spawn(held, log?, &tree, end).await } => Some(begun),
@@ -342,7 +347,7 @@ impl Program {
     /// Starts it, unless it is later than `until` once its directory answers: its guard may be gone then.
     async fn spawn(
         &self,
-        beginning: Option<Beginning>,
+        beginning: Option<SpawnPermit>,
         log: File,
         tree: &Tree,
         until: BootInstant,

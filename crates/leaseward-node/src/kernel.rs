@@ -1,7 +1,9 @@
-//! The few calls to the kernel that have no safe wrapper. The only module that may say `unsafe`.
+//! System calls that have no safe wrapper. This is the only module that may use `unsafe`.
 //!
-//! Must stay true: [`fork`] is called only where the process has one thread, or where the child only makes system
-//! calls on what was prepared before; a child never returns into its parent's code.
+//! Invariants:
+//! - [`fork`] is called only in a single-threaded process, or when the child only makes system calls on data prepared
+//!   beforehand.
+//! - A child never returns into its parent's code.
 #![expect(unsafe_code, reason = "fork, signal dispositions and scheduling have no safe wrapper")]
 
 use std::ffi::CString;

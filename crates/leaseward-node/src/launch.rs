@@ -1,7 +1,7 @@
-//! Starting a shim, finding one that lives, and proving the end of one that does not.
+//! Starts shims, reconnects to running ones, and confirms that their servers have exited.
 //!
-//! Must stay true: [`server`] and [`command`] fail only when no process of the run lives: they wait for the proof. Whoever drops
-//! it half way leaves a shim whose deadline is armed, to be found later.
+//! Invariant: [`server`] and [`command`] fail only after confirming that no process of the run is alive. Cancelling
+//! them leaves a shim with an armed deadline, which can be found later.
 
 use std::ffi::OsString;
 use std::io::IoSlice;
@@ -19,12 +19,12 @@ use tokio::process::{Child, Command};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::files::{self, Files, Live};
+use crate::files::{self, Files, LiveRecord};
 use crate::limits::{ADOPT_WAIT, LAUNCH_WAIT, SHIM_LINGER};
 use crate::link::{Lines, Link};
 use crate::process::{Pidfd, ProcessId};
 use crate::protocol::{Order, Reply, Request, Status, Work};
-use crate::shim::{COMMAND_FOLLOWS, Lends, marks};
+use crate::shim::{COMMAND_FOLLOWS, PassedFd, marks};
 use crate::spares::Spares;
 
 /// How a shim is started.
@@ -57,22 +57,22 @@ impl Running {
     }
 }
 
-/// What the caller of a guarded command lends to it.
+/// The command line, environment and standard input of a guarded command.
 #[derive(Debug)]
-pub(crate) struct Lent {
+pub(crate) struct CommandInputs {
     pub(crate) command: Vec<OsString>,
     pub(crate) environment: Vec<(OsString, OsString)>,
     pub(crate) stdin: OwnedFd,
 }
 
-/// A shim's process that waits for its order, and ends without one when we do. It has opened nothing, and guards nothing.
+/// A shim that is waiting for its start request. It has opened nothing, and exits if the agent does.
 #[derive(Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct IdleShim {
     child: Child,
     socket: std::os::unix::net::UnixStream,
 }
 
-impl Waiting {
+impl IdleShim {
     /// Starts one for a server, whichever it will be.
     pub(crate) fn for_a_server(program: &Program) -> Result<Self, String> {
         let label = format!("{:<width$}", "(waits for an order)", width = NAME_BYTES_MAX);
@@ -81,7 +81,7 @@ impl Waiting {
         })
     }
 
-    fn for_a_command(program: &Program, order: &Order, lent: &Lent) -> Result<Self, String> {
+    fn for_a_command(program: &Program, order: &Order, lent: &CommandInputs) -> Result<Self, String> {
         let variables = lent.environment.iter().map(|(key, value)| (key, value));
         Self::start(program, |command| {
             command.args(&lent.command).envs(variables).envs(marks(order));
@@ -104,7 +104,7 @@ impl Waiting {
     }
 
     /// Gives it its order and waits until what it guards executes. What it is lent becomes the descriptor of that name.
-    async fn obey(self, order: &Order, lends: Lends, lent: &OwnedFd) -> Result<Running, Unlaunched> {
+    async fn obey(self, order: &Order, lends: PassedFd, lent: &OwnedFd) -> Result<Running, LaunchFailure> {
         let Self { child, socket } = self;
         let rights = [lent.as_raw_fd()];
         let word = [lends as u8];
@@ -112,10 +112,10 @@ impl Waiting {
         let greeted = sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&word)], &lend, MsgFlags::MSG_NOSIGNAL, None);
         let begun = match greeted {
             Ok(_) => {
-                let late = || Err(Unlaunched::Failed("timed out waiting for the shim".to_owned()));
+                let late = || Err(LaunchFailure::Failed("timed out waiting for the shim".to_owned()));
                 timeout(LAUNCH_WAIT, begin(socket, order)).await.unwrap_or_else(|_| late())
             }
-            Err(error) => Err(Unlaunched::Gone(format!("send the handshake to the shim: {error}"))),
+            Err(error) => Err(LaunchFailure::Gone(format!("send the handshake to the shim: {error}"))),
         };
         match begun {
             Ok(running) => {
@@ -130,19 +130,19 @@ impl Waiting {
     }
 }
 
-/// Why nothing runs under a shim. No process of the run lives.
+/// The reason why a shim did not start its server. No process of the run is alive.
 #[derive(Debug)]
-pub(crate) enum Unlaunched {
+pub(crate) enum LaunchFailure {
     /// The shim ended without a word: another one may do better.
     Gone(String),
     /// It said why, or it hung.
     Failed(String),
 }
 
-impl From<Unlaunched> for String {
-    fn from(why: Unlaunched) -> Self {
+impl From<LaunchFailure> for String {
+    fn from(why: LaunchFailure) -> Self {
         match why {
-            Unlaunched::Gone(why) | Unlaunched::Failed(why) => why,
+            LaunchFailure::Gone(why) | LaunchFailure::Failed(why) => why,
         }
     }
 }
@@ -153,9 +153,9 @@ impl From<Unlaunched> for String {
 /// Why it does not. No process of it lives then.
 pub(crate) async fn server(spares: &Spares, order: &Order, log: std::fs::File) -> Result<Running, String> {
     let log = log.into();
-    match spares.take()?.obey(order, Lends::Log, &log).await {
+    match spares.take()?.obey(order, PassedFd::Log, &log).await {
         // It may have ended while it waited, or the moment after we looked.
-        Err(Unlaunched::Gone(_)) => Ok(spares.fresh()?.obey(order, Lends::Log, &log).await?),
+        Err(LaunchFailure::Gone(_)) => Ok(spares.fresh()?.obey(order, PassedFd::Log, &log).await?),
         done => Ok(done?),
     }
 }
@@ -164,23 +164,23 @@ pub(crate) async fn server(spares: &Spares, order: &Order, log: std::fs::File) -
 ///
 /// # Errors
 /// Why it does not. No process of it lives then.
-pub(crate) async fn command(program: &Program, order: &Order, lent: &Lent) -> Result<Running, String> {
-    Ok(Waiting::for_a_command(program, order, lent)?.obey(order, Lends::Stdin, &lent.stdin).await?)
+pub(crate) async fn command(program: &Program, order: &Order, lent: &CommandInputs) -> Result<Running, String> {
+    Ok(IdleShim::for_a_command(program, order, lent)?.obey(order, PassedFd::Stdin, &lent.stdin).await?)
 }
 
-async fn begin(ours: std::os::unix::net::UnixStream, order: &Order) -> Result<Running, Unlaunched> {
-    let failed = |what: &str, error: std::io::Error| Unlaunched::Failed(format!("{what}: {error}"));
+async fn begin(ours: std::os::unix::net::UnixStream, order: &Order) -> Result<Running, LaunchFailure> {
+    let failed = |what: &str, error: std::io::Error| LaunchFailure::Failed(format!("{what}: {error}"));
     let stream = ours.set_nonblocking(true).and_then(|()| UnixStream::from_std(ours));
     let mut lines = Lines::new(stream.map_err(|error| failed("set up the shim socket", error))?);
     lines
         .write(order)
         .await
-        .map_err(|error| Unlaunched::Gone(format!("send the start request to the shim: {error}")))?;
+        .map_err(|error| LaunchFailure::Gone(format!("send the start request to the shim: {error}")))?;
     match lines.read().await {
-        Ok(Reply::Started(status)) => Running::take(status, lines).map_err(Unlaunched::Failed),
-        Ok(Reply::Failed { why }) => Err(Unlaunched::Failed(why)),
-        Ok(other) => Err(Unlaunched::Failed(format!("unexpected response from the shim: {other:?}"))),
-        Err(error) => Err(Unlaunched::Gone(format!("the shim exited before starting the server: {error}"))),
+        Ok(Reply::Started(status)) => Running::take(status, lines).map_err(LaunchFailure::Failed),
+        Ok(Reply::Failed { why }) => Err(LaunchFailure::Failed(why)),
+        Ok(other) => Err(LaunchFailure::Failed(format!("unexpected response from the shim: {other:?}"))),
+        Err(error) => Err(LaunchFailure::Gone(format!("the shim exited before starting the server: {error}"))),
     }
 }
 
@@ -209,7 +209,7 @@ async fn prove_unlaunched(mut child: Child, order: &Order) {
 }
 
 async fn end_init(files: &Files, shim: Option<u32>, order: &Order) -> std::io::Result<()> {
-    let live = match files::read::<Live>(&files.live()) {
+    let live = match files::read::<LiveRecord>(&files.live()) {
         Ok(live) => live,
         // Without a record of this very shim, init was never let go.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),

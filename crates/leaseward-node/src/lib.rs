@@ -1,22 +1,27 @@
-//! This machine: start servers, watch them, and end them by the kernel when their lease is over.
+//! Supervises the servers of one machine, and has the kernel kill them when their lease expires.
 //!
-//! Every server runs under a *shim*, a process of one thread that arms a kernel timer on itself
-//! (`CLOCK_BOOTTIME`, absolute, `SIGKILL`) before it forks anything. The server lives in a PID namespace whose init
-//! dies with the shim, and with that init dies every process of the server. So at the deadline the server ends with
-//! nobody's help: not the agent's, not the shim's own code.
+//! Every server runs under a *shim*: a single-threaded process that arms a kernel timer on itself (`CLOCK_BOOTTIME`,
+//! absolute, `SIGKILL`) before it forks. The server runs in a PID namespace whose init dies with the shim, and the
+//! kernel then kills every process in the namespace. Neither the agent nor the shim has to run any code at the
+//! deadline.
 //!
-//! Must stay true:
-//! - a server's first instruction runs after its deadline is armed, and none runs after the deadline (plus the
-//!   grace of the machine's [`fence::level`]);
-//! - a deadline only moves forward, and only for the token and the boot it was given for;
-//! - a [`leaseward_state::server::Certificate`] is made only from the kernel's word that the namespace's init is
-//!   gone;
-//! - shims outlive the agent; a new agent finds them by their sockets and goes on.
+//! [`Supervisor`] manages servers with their mounts, addresses, hooks and health checks. [`Guarded`] runs one command
+//! under a lease.
 //!
-//! Left out on purpose: other machines and placement (`leaseward-failover`); what outlives a process, such as dirty
-//! pages and queued packets; a paused virtual machine, whose clock stands still with its servers; a server that asks
-//! a system daemon outside its namespace to run something for it, or that runs as the agent's own user and turns on
-//! its shim's socket. Servers that are not trusted get a user of their own.
+//! Invariants:
+//! - A server's first instruction runs after its deadline is armed. None runs after the deadline plus the grace period
+//!   of the machine's [`fence::level`].
+//! - A deadline only moves forward, and only for the token and boot for which it was issued.
+//! - A [`leaseward_state::server::Certificate`] is issued only after the kernel reports that the namespace's init has
+//!   exited.
+//! - Shims outlive the agent. A new agent adopts them through their sockets.
+//!
+//! Out of scope:
+//! - Other machines and placement; see `leaseward-failover`.
+//! - Effects that outlive a process, such as dirty pages and queued packets.
+//! - A paused virtual machine, whose clock stops together with its servers.
+//! - A server that has a daemon outside its namespace run something, or that runs as the agent's user and abuses its
+//!   shim's socket. Run untrusted servers as a separate user.
 
 pub mod address;
 pub mod attack;
@@ -53,7 +58,9 @@ pub use error::Error;
 pub use files::live_shims;
 pub use guarded::{GuardOrder, Guarded};
 pub use hook::HookOutcome;
-pub use supervisor::{Adopted, Happened, NodeConfig, NodeEvent, StartOrder, StopMode, Supervisor, logs};
+#[doc(hidden)]
+pub use supervisor::NodeEventKind as Happened;
+pub use supervisor::{Adopted, NodeConfig, NodeEvent, NodeEventKind, StartOrder, StopMode, Supervisor, logs};
 pub use watchdog::Watchdog;
 
 /// The result of this crate's operations.

@@ -1,7 +1,8 @@
-//! A connection to one shim: requests in, answers out in their order, and the word that all is over.
+//! The connection to one shim: pipelined requests and responses, and the exit notification.
 //!
-//! Must stay true: an answer goes to the request it belongs to, also when earlier ones were given up on. A link says
-//! nothing about life and death: only a process descriptor does.
+//! Invariants:
+//! - Each response goes to its own request, even if earlier requests were abandoned.
+//! - The connection's state never proves that a server is alive or dead. Only a pidfd does.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,7 +18,8 @@ use crate::error::Error;
 use crate::limits::{ACK_WAIT, LINE_BYTES_MAX, ORDER_BYTES_MAX, REQUESTS_WAITING_MAX};
 use crate::protocol::{Reply, Request};
 
-struct Asked {
+/// A request and the channel for its response.
+struct PendingRequest {
     request: Request,
     answer: oneshot::Sender<Reply>,
 }
@@ -26,7 +28,7 @@ struct Asked {
 #[derive(Debug, Clone)]
 pub(crate) struct Link {
     server: String,
-    asks: mpsc::Sender<Asked>,
+    asks: mpsc::Sender<PendingRequest>,
 }
 
 impl Link {
@@ -46,7 +48,7 @@ impl Link {
     pub(crate) async fn ask(&self, request: Request) -> Result<Reply> {
         let unacked = || Error::Unacked { server: self.server.clone() };
         let (answer, answered) = oneshot::channel();
-        self.asks.try_send(Asked { request, answer }).map_err(|_| unacked())?;
+        self.asks.try_send(PendingRequest { request, answer }).map_err(|_| unacked())?;
         match timeout(ACK_WAIT, answered).await {
             Ok(Ok(Reply::Refused { why })) => Err(Error::Refused { server: self.server.clone(), why }),
             Ok(Ok(reply)) => Ok(reply),
@@ -55,13 +57,13 @@ impl Link {
     }
 }
 
-async fn carry(mut lines: Lines, mut asked: mpsc::Receiver<Asked>, over: oneshot::Sender<Exit>) {
+async fn carry(mut lines: Lines, mut asked: mpsc::Receiver<PendingRequest>, over: oneshot::Sender<Exit>) {
     let mut waiting: VecDeque<oneshot::Sender<Reply>> = VecDeque::new();
     let mut over = Some(over);
     loop {
         tokio::select! {
             ask = asked.recv() => {
-                let Some(Asked { request, answer }) = ask else { return };
+                let Some(PendingRequest { request, answer }) = ask else { return };
                 if waiting.len() >= REQUESTS_WAITING_MAX || lines.write(&request).await.is_err() {
                     // Dropping `answer` tells the caller; a shim that reads nothing any more is no use. But one that
                     // ended while we wrote has said before how its server ended.

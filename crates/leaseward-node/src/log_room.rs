@@ -1,7 +1,7 @@
-//! Keeps the logs of servers and hooks from filling the disk while they are written.
+//! Limits the disk usage of server and hook logs while they are being written.
 //!
-//! Must stay true: whoever writes notices nothing and loses no line it writes now; the oldest lines go. A log keeps its
-//! length, and gives its blocks back: whoever reads it from its end finds what it looks for.
+//! Invariant: the oldest lines are dropped without disturbing the writer or losing new output. Punching a hole frees
+//! the blocks but keeps the file's length, so reading from the end still works.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,11 +1,11 @@
-//! What is mounted here, by the kernel's own table; and who keeps a mount busy.
+//! Reads the kernel's mount table, identifies mounts, and finds the processes that keep one busy.
 //!
-//! Must stay true: a mount counts as gone only when no mount table has it and its disk is
-//! no longer in use (`release.rs`). Nothing is ever unmounted lazily. Before it is mounted, a file system is told from another by its
-//! device, however the operator wrote it: by path, by link, by label, or as the file behind a loop device. From then on
-//! by what the kernel calls it: names lead elsewhere when a path to a disk is lost, and a mount moves with the directory
-//! that it stands in when that is renamed. Reading a table touches no file system that is mounted, so a dead server of a
-//! remote one does not hang us here.
+//! Invariants:
+//! - A mount is released only when no mount table lists it and its disk is no longer in use. Unmounts are never lazy.
+//! - Before mounting, a file system is identified by its device, given as a path, symlink, label or loop backing file.
+//!   Afterwards it is identified by the kernel's IDs: a name can resolve differently when a path to the disk is lost,
+//!   and a mount moves when a parent directory is renamed.
+//! - Reading the table accesses no mounted file system, so a dead network file server cannot block it.
 
 mod disk;
 mod holders;

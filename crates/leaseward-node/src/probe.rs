@@ -1,7 +1,9 @@
-//! One look at a server.
+//! Runs a single health check.
 //!
-//! Must stay true: a look is over within its timeout and leaves nothing behind, but for a few that cannot begin yet: then no
-//! more of them begin. Left out on purpose: TLS, redirects (3xx is an answer), and bodies.
+//! Invariant: a check ends within its timeout and leaves no process behind. The exception is a command that blocks
+//! while starting; once a few are blocked, no more are started.
+//!
+//! HTTP checks do not use TLS, follow redirects (3xx is success) or inspect the body.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,9 +22,9 @@ use crate::limits::{BEGINNING_MAX, STATUS_LINE_BYTES_MAX};
 use crate::shim::DEFAULT_PATH;
 use crate::spawn::{group, spawn};
 
-/// What a look needs to know beside the probe.
+/// The environment, directory and user for command checks.
 #[derive(Debug, Clone)]
-pub(crate) struct Scene {
+pub(crate) struct ProbeContext {
     environment: BTreeMap<String, String>,
     directory: String,
     user: Option<String>,
@@ -32,7 +34,7 @@ pub(crate) struct Scene {
     beginning: Arc<Semaphore>,
 }
 
-impl Scene {
+impl ProbeContext {
     /// Returns the server's own surroundings, for commands.
     pub(crate) fn of(spec: &ServerSpec, marks: impl IntoIterator<Item = (&'static str, String)>, pid: u32) -> Self {
         let mut environment = spec.environment.clone();
@@ -76,7 +78,7 @@ pub(crate) fn check(probe: &Probe) -> Result<(), String> {
 }
 
 /// Looks once; `Err` says what was seen. The caller bounds the time. Cancel safe: a command is killed with its group.
-pub(crate) async fn look(probe: &Probe, scene: &Scene) -> Result<(), String> {
+pub(crate) async fn look(probe: &Probe, scene: &ProbeContext) -> Result<(), String> {
     match probe {
         // The process descriptor tells at once when it does not.
         Probe::Process => Ok(()),
@@ -134,7 +136,7 @@ impl Drop for Group {
     }
 }
 
-async fn run(command: &[String], scene: &Scene) -> Result<(), String> {
+async fn run(command: &[String], scene: &ProbeContext) -> Result<(), String> {
     let program = command.first().ok_or("the command is empty")?.clone();
     let Ok(turn) = Arc::clone(&scene.beginning).try_acquire_owned() else {
         return Err(format!("{program}: earlier checks are blocked on the executable or on {}", scene.directory));

@@ -1,7 +1,7 @@
-//! Processes by identity: process id and start time, so that a reused id is never taken for the old process.
+//! Identifies processes by PID and start time, so that a reused PID is never mistaken for the old process.
 //!
-//! Must stay true: [`ProcessId::open`] answers `None` only if that very process is gone and reaped. For the init of a
-//! PID namespace the kernel reaps last, so then every process of the namespace is gone too.
+//! Invariant: [`ProcessId::open`] returns `None` only if that process has exited and been reaped. The init of a PID
+//! namespace is reaped last, so every process of its namespace has then exited too.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

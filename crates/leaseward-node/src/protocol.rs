@@ -1,8 +1,10 @@
-//! What an agent and a shim say to each other: JSON, one value a line.
+//! The protocol between agent and shim: one JSON value per line.
 //!
-//! Must stay true: requests of one connection are answered in their order; [`Reply::Over`] may come at any time and
-//! answers nothing. The first line on a shim's standard input is its [`Order`]; that connection then speaks like any
-//! other.
+//! The first line on a shim's standard input is its [`Order`]. After that, the connection behaves like any other.
+//!
+//! Invariants:
+//! - The requests of one connection are answered in order. [`Reply::Over`] is unsolicited and may arrive at any time.
+//! - The encoding stays compatible, because an upgraded agent adopts shims of the previous release.
 
 use std::path::PathBuf;
 
@@ -13,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::clock::BootInstant;
 use crate::process::ProcessId;
 
-/// Everything a shim needs to know, once.
+/// The start request, sent to a shim once.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Order {
     pub(crate) server: String,
@@ -57,7 +59,7 @@ pub(crate) enum Work {
     Command,
 }
 
-/// What a shim is asked.
+/// A request to a shim.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
@@ -67,31 +69,31 @@ pub(crate) enum Request {
     Stop { token: FencingToken, grace_ms: u64 },
     /// Kill it now.
     Kill { token: FencingToken },
-    /// Say how things are.
+    /// Report the current [`Status`].
     Status,
 }
 
-/// What a shim says.
+/// A message from a shim.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Reply {
-    /// To the order: the server executes.
+    /// Response to the [`Order`]: the server is running.
     Started(Status),
-    /// To the order: it does not, and never will.
+    /// Response to the [`Order`]: the server did not start and never will.
     Failed { why: String },
     /// The deadline that is armed now: at least the one asked for.
     Extended { deadline: BootInstant },
     /// The request is being carried out.
     Done,
-    /// How things are.
+    /// The current status.
     Status(Status),
     /// The request is not for this shim.
     Refused { why: String },
-    /// Unasked: every process of the server is gone.
+    /// Unsolicited: every process of the server has exited.
     Over { exit: Exit },
 }
 
-/// How things are under a shim.
+/// The state of a shim and its server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Status {
     pub(crate) server: String,

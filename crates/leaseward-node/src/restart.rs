@@ -1,6 +1,6 @@
-//! What follows the end of a server that should run. Pure.
+//! Decides whether and when to restart a failed server in place. Pure.
 //!
-//! Must stay true: within any window of `per_ms` there are at most `in_place` restarts.
+//! Invariant: any window of `per_ms` contains at most `in_place` restarts.
 
 use std::time::Duration;
 

@@ -1,8 +1,12 @@
-//! The shim: the process between an agent and one server, which ends the server at its deadline.
+//! The shim: the process between the agent and one server, whose timer kills the server at its deadline.
 //!
-//! Must stay true: one thread, no runtime; the timer is armed before the first fork and only ever moves forward;
-//! the shim outlives the agent and needs nothing of it. The kernel, not this code, ends the server: the shim may be
-//! stopped, starved or killed at any instruction. Left out on purpose: restarts, health, policy. Keep it boring.
+//! Invariants:
+//! - The shim has one thread and no async runtime.
+//! - The timer is armed before the first fork and only moves forward.
+//! - The shim outlives the agent and does not depend on it.
+//! - The kernel kills the server, so the shim may be stopped, starved or killed at any instruction.
+//!
+//! Keep the shim minimal: restarts, health checks and policy belong to the supervisor.
 
 mod exec;
 mod init;
@@ -31,10 +35,10 @@ use crate::kernel;
 use crate::limits::ORDER_BYTES_MAX;
 use crate::protocol::{Order, Reply, Work};
 
-/// What a starter lends with the byte that it greets with.
+/// The handshake byte, which identifies the descriptor passed with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Lends {
+pub(crate) enum PassedFd {
     /// The standard input of a command.
     Stdin = b'i',
     /// Where the shim of a server says what goes wrong.
@@ -136,7 +140,7 @@ impl Channel {
                 stdin = received.into_iter().map(kernel::own).next_back();
             }
         }
-        if first[0] == Lends::Log as u8 {
+        if first[0] == PassedFd::Log as u8 {
             let log = stdin.take().ok_or("the agent sent no log file descriptor")?;
             nix::unistd::dup2_stderr(log).map_err(|e| e.to_string())?;
         }

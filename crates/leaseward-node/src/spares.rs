@@ -1,17 +1,18 @@
-//! Shims that are started before anybody needs them: loading the program is the longest step of a start.
+//! A pool of pre-started shims. Loading the executable is the slowest step of starting a server.
 //!
-//! Must stay true: one that is gone is never used, and without any a start takes a new one; so nothing depends on them.
+//! Invariant: the pool is only an optimisation. Dead spares are skipped, and a new shim is started if the pool is
+//! empty.
 
 use std::sync::{Mutex, PoisonError};
 
-use crate::launch::{Program, Waiting};
+use crate::launch::{IdleShim, Program};
 use crate::limits::{SPARE_SHIMS, SPARES_PAUSE};
 
 /// The shims of a machine that wait for an order.
 #[derive(Debug)]
 pub(crate) struct Spares {
     pub(crate) program: Program,
-    waiting: Mutex<Vec<Waiting>>,
+    waiting: Mutex<Vec<IdleShim>>,
 }
 
 impl Spares {
@@ -24,7 +25,7 @@ impl Spares {
     ///
     /// # Errors
     /// None waited, and none could be started.
-    pub(crate) fn take(&self) -> Result<Waiting, String> {
+    pub(crate) fn take(&self) -> Result<IdleShim, String> {
         loop {
             let spare = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).pop();
             let Some(mut spare) = spare else { return self.fresh() };
@@ -35,8 +36,8 @@ impl Spares {
     }
 
     /// Returns a new shim.
-    pub(crate) fn fresh(&self) -> Result<Waiting, String> {
-        Waiting::for_a_server(&self.program)
+    pub(crate) fn fresh(&self) -> Result<IdleShim, String> {
+        IdleShim::for_a_server(&self.program)
     }
 
     /// Starts those that are missing, once whoever is starting now is through.
@@ -47,8 +48,8 @@ impl Spares {
 
     /// Starts those that are missing.
     fn refill(&self) {
-        let missing = |waiting: &mut Vec<Waiting>| {
-            waiting.retain_mut(Waiting::lives);
+        let missing = |waiting: &mut Vec<IdleShim>| {
+            waiting.retain_mut(IdleShim::lives);
             waiting.len() < SPARE_SHIMS
         };
         // Not under the lock: who starts a server must not wait for this.

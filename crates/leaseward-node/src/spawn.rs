@@ -1,8 +1,10 @@
-//! Starting a program while others are served.
+//! Spawns programs without blocking the async runtime.
 //!
-//! Must stay true: whoever starts a program waits until it executes, so for its directory and its file, and on storage that
-//! does not answer for ever. A thread of its own waits, never one of the runtime's. What comes to life after nobody wants it
-//! any more is killed at once.
+//! Spawning waits for `chdir` and `exec`, which can block forever on hung storage.
+//!
+//! Invariants:
+//! - A dedicated thread waits, never a runtime thread.
+//! - A process that starts after the caller has cancelled is killed at once.
 
 use std::io;
 
@@ -11,10 +13,10 @@ use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// Leads a process group that nobody has taken over yet.
-struct Newborn(Option<Child>);
+/// A child that the caller has not received yet. Dropping this kills its process group.
+struct UnclaimedChild(Option<Child>);
 
-impl Drop for Newborn {
+impl Drop for UnclaimedChild {
     fn drop(&mut self) {
         if let Some(leader) = self.0.as_ref().and_then(group) {
             let _ = kill_process_group(leader, Signal::KILL);
@@ -37,7 +39,7 @@ pub(crate) async fn spawn(
     let runtime = Handle::current();
     std::thread::Builder::new().name("start".to_owned()).spawn(move || {
         let _entered = runtime.enter();
-        let begun = make().and_then(|mut command| command.spawn()).map(|child| Newborn(Some(child)));
+        let begun = make().and_then(|mut command| command.spawn()).map(|child| UnclaimedChild(Some(child)));
         drop(held);
         let _ = tell.send(begun);
     })?;

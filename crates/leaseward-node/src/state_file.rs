@@ -1,8 +1,10 @@
-//! The file in which WebLogic's node manager says how a server stands, for the scripts that read it.
+//! Writes a server's state in the format of WebLogic's Node Manager, for scripts that read it.
 //!
-//! Must stay true: it holds one whole line, `STATE:started:failed`, and the last word is written last; nobody here
-//! ever reads it. Written by a task of its own: it may lie on a disk that hangs. If it lies on one of the server's
-//! own mounts it is written only while that is mounted. Directories are not made.
+//! Invariants:
+//! - The file holds one complete line, `STATE:started:failed`, and the latest state is written last. Leaseward never
+//!   reads it.
+//! - A separate task writes the file, because its disk may hang.
+//! - A file on one of the server's own mounts is written only while that is mounted. Directories are not created.
 
 use std::fmt;
 use std::fs;
@@ -16,9 +18,9 @@ use tracing::warn;
 
 use crate::mount;
 
-/// How a server stands, in WebLogic's words.
+/// A server state, as WebLogic's Node Manager names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Word {
+pub(crate) enum NodeManagerState {
     Starting,
     Running,
     ShuttingDown,
@@ -33,7 +35,7 @@ pub(crate) enum Word {
 /// One line of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Line {
-    pub(crate) word: Word,
+    pub(crate) word: NodeManagerState,
     /// Whether it has come up since it was started.
     pub(crate) started: bool,
     /// Whether it failed before it came up.
@@ -43,15 +45,15 @@ pub(crate) struct Line {
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let word = match self.word {
-            Word::Starting => "STARTING",
-            Word::Running => "RUNNING",
-            Word::ShuttingDown => "SHUTTING_DOWN",
-            Word::ForceShuttingDown => "FORCE_SHUTTING_DOWN",
-            Word::Shutdown => "SHUTDOWN",
-            Word::Failed => "FAILED",
-            Word::FailedRestarting => "FAILED_RESTARTING",
-            Word::FailedNotRestartable => "FAILED_NOT_RESTARTABLE",
-            Word::FailedMigratable => "FAILED_MIGRATABLE",
+            NodeManagerState::Starting => "STARTING",
+            NodeManagerState::Running => "RUNNING",
+            NodeManagerState::ShuttingDown => "SHUTTING_DOWN",
+            NodeManagerState::ForceShuttingDown => "FORCE_SHUTTING_DOWN",
+            NodeManagerState::Shutdown => "SHUTDOWN",
+            NodeManagerState::Failed => "FAILED",
+            NodeManagerState::FailedRestarting => "FAILED_RESTARTING",
+            NodeManagerState::FailedNotRestartable => "FAILED_NOT_RESTARTABLE",
+            NodeManagerState::FailedMigratable => "FAILED_MIGRATABLE",
         };
         let letter = |yes| if yes { 'Y' } else { 'N' };
         writeln!(f, "{word}:{}:{}", letter(self.started), letter(self.failed))
@@ -60,15 +62,15 @@ impl fmt::Display for Line {
 
 /// Keeps one server's file. The task behind it ends, its last word written, when this is dropped.
 #[derive(Debug)]
-pub(crate) struct StateFile(watch::Sender<Option<Told>>);
+pub(crate) struct StateFile(watch::Sender<Option<StateUpdate>>);
 
-/// The file, the mounts that it lies on, and what it should say.
-type Told = (PathBuf, Vec<PathBuf>, Line);
+/// The file's path, the mounts that contain it, and the line to write.
+type StateUpdate = (PathBuf, Vec<PathBuf>, Line);
 
 impl StateFile {
     /// Must be called inside the runtime.
     pub(crate) fn new() -> Self {
-        let (told, mut wanted) = watch::channel(None::<Told>);
+        let (told, mut wanted) = watch::channel(None::<StateUpdate>);
         tokio::spawn(async move {
             while wanted.changed().await.is_ok() {
                 let Some((path, mounts, line)) = wanted.borrow_and_update().clone() else { continue };
@@ -121,9 +123,9 @@ mod tests {
     #[test]
     fn lines_are_those_of_the_node_manager() {
         let line = |word, started, failed| Line { word, started, failed }.to_string();
-        assert_eq!(line(Word::Running, true, false), "RUNNING:Y:N\n");
-        assert_eq!(line(Word::FailedNotRestartable, false, true), "FAILED_NOT_RESTARTABLE:N:Y\n");
-        assert_eq!(line(Word::ShuttingDown, true, false), "SHUTTING_DOWN:Y:N\n");
+        assert_eq!(line(NodeManagerState::Running, true, false), "RUNNING:Y:N\n");
+        assert_eq!(line(NodeManagerState::FailedNotRestartable, false, true), "FAILED_NOT_RESTARTABLE:N:Y\n");
+        assert_eq!(line(NodeManagerState::ShuttingDown, true, false), "SHUTTING_DOWN:Y:N\n");
     }
 
     #[tokio::test]
@@ -133,7 +135,7 @@ mod tests {
         let mut spec = ServerSpec::new(["x"]);
         spec.state_file = path.to_str().map(str::to_owned);
         let file = StateFile::new();
-        for word in [Word::Starting, Word::Running, Word::Shutdown] {
+        for word in [NodeManagerState::Starting, NodeManagerState::Running, NodeManagerState::Shutdown] {
             file.tell(&spec, Line { word, started: true, failed: false });
         }
         drop(file);
@@ -141,7 +143,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
-        let line = Line { word: Word::Running, started: true, failed: false };
+        let line = Line { word: NodeManagerState::Running, started: true, failed: false };
         write(&path, &[dir.path().to_owned()], line).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "SHUTDOWN:Y:N\n");
     }

@@ -1,10 +1,13 @@
-//! The agent's side: start servers under shims, watch them, restart them in place, prove their end.
+//! The supervisor: starts servers under shims, monitors them, restarts them in place and certifies their exit.
 //!
-//! Must stay true: one task owns everything; handles only send it commands. A server is started only with a token at
-//! least as great as any seen on this machine, with a deadline that has not passed, and when no other copy of it
-//! lives here. A restart in place keeps the token. A server's end is told to nobody before what surrounds it is taken
-//! down (`surroundings.rs`). Left out on purpose: leases (the caller renews and extends), and the hook `fence`,
-//! which runs on the leader's node.
+//! Invariants:
+//! - One task owns all state; handles only send it commands.
+//! - A server starts only if its token is at least the highest seen on this machine, its deadline has not passed, and
+//!   no other instance of it is alive here.
+//! - A restart in place keeps the token.
+//! - A server's final exit is reported only after its resources are released.
+//!
+//! The caller renews leases and extends deadlines. The `fence` hook runs on the leader's node, not here.
 
 mod adopt;
 mod around;
@@ -37,7 +40,7 @@ use crate::hook::HookOutcome;
 use crate::limits::{COMMANDS_WAITING_MAX, EVENTS_WAITING_MAX, LOG_TAIL_BYTES_MAX, STUCK_LOOK, STUCK_PATIENCE};
 use crate::log_room;
 use crate::watchdog::Watchdog;
-use owner::{Command, Owner, Which};
+use owner::{Command, ExtendTarget, Owner};
 
 /// Where and how this machine runs servers.
 #[derive(Debug, Clone)]
@@ -96,7 +99,7 @@ pub enum StopMode {
 pub struct Started {
     /// Its main process.
     pub pid: u32,
-    /// Which start under its token, from 0.
+    /// The start attempt under this token, counted from 0.
     pub attempt: u32,
     /// Whether it executed already: the order was a repeated one.
     pub already: bool,
@@ -113,7 +116,7 @@ pub struct Adopted {
     pub pid: u32,
     /// When the kernel ends it, as its shim has just said.
     pub deadline: BootInstant,
-    /// Which start under its token, from 0.
+    /// The start attempt under this token, counted from 0.
     pub attempt: u32,
     /// What it was started from.
     pub spec: ServerSpec,
@@ -129,13 +132,13 @@ pub struct NodeEvent {
     /// Which start under that token, from 0.
     pub attempt: u32,
     /// What happened.
-    pub what: Happened,
+    pub what: NodeEventKind,
 }
 
-/// What happened to a server.
+/// The kind of a [`NodeEvent`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Happened {
+pub enum NodeEventKind {
     /// It executes.
     Started {
         /// Its main process.
@@ -151,8 +154,7 @@ pub enum Happened {
         /// What was seen.
         why: String,
     },
-    /// A step around its start failed while nobody waited for that start: at a restart in place, or `post_start`.
-    /// What follows is told next.
+    /// A start step failed while no caller was waiting: in a restart in place, or in `post_start`.
     HookFailed {
         /// The step.
         step: HookStep,
@@ -161,15 +163,15 @@ pub enum Happened {
         /// What failed.
         why: String,
     },
-    /// A step of its stop failed. But for `pre_stop`, which is not repeated, the stop goes on only after it: it is
-    /// tried again and again, and nothing of its end is told meanwhile. Told again when the reason changes.
+    /// A stop step failed. Except for `pre_stop`, the step is retried until it succeeds, and the exit is not reported
+    /// meanwhile. Emitted again when the cause changes.
     Stuck {
         /// The step.
         step: HookStep,
         /// What is in the way.
         why: String,
     },
-    /// Every process of it is gone, and unless it is restarted here, so is what surrounded it.
+    /// Every process has exited. Unless the server restarts in place, its resources are released too.
     Exited {
         /// How its main process ended.
         exit: Exit,
@@ -178,12 +180,12 @@ pub enum Happened {
         /// When it is started again here; `None` if it is not, or if it was stopped.
         restarts_in: Option<Duration>,
     },
-    /// An earlier agent ended while it brought the server up. This run never began, and what was done for it is undone.
+    /// A previous agent died during setup. The server never ran, and the setup has been rolled back.
     NeverBegan {
         /// The proof that nothing of it is here.
         certificate: Certificate,
     },
-    /// It failed too often to be restarted here.
+    /// The server failed and is not restarted on this machine.
     GaveUp {
         /// What happened last.
         why: String,
@@ -197,6 +199,9 @@ pub enum Happened {
     },
 }
 
+#[doc(hidden)]
+pub use NodeEventKind as Happened;
+
 /// Where a server is in its life on this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
@@ -206,7 +211,7 @@ pub enum Phase {
     Starting,
     /// It passed its check.
     Ready,
-    /// It is being stopped or killed, or is dead, and what surrounded it is being taken down.
+    /// The server is being stopped, or its resources are being released.
     Stopping,
     /// It is gone and waits for its restart in place.
     Waiting,
@@ -225,7 +230,7 @@ pub struct ServerReport {
     pub phase: Phase,
     /// Its main process, while it executes.
     pub pid: Option<u32>,
-    /// Which start under its token, from 0.
+    /// The start attempt under this token, counted from 0.
     pub attempt: u32,
     /// The greatest deadline that was asked for.
     pub deadline: BootInstant,
@@ -246,7 +251,7 @@ pub struct Supervisor {
 
 impl Supervisor {
     /// Takes over this machine's run directory: adopts the servers that live, and proves the end of those that do
-    /// not. Ends of this boot that an earlier agent may not have reported come as [`Happened::Exited`], in no
+    /// not. Ends of this boot that an earlier agent may not have reported come as [`NodeEventKind::Exited`], in no
     /// particular order; they may be repeated by the next agent.
     ///
     /// Nothing is started. The caller decides which of the adopted ones it extends and which it stops. The receiver
@@ -308,7 +313,8 @@ impl Supervisor {
     /// life.
     pub async fn extend(&self, server: &ServerName, token: FencingToken, deadline: BootInstant) -> Result<()> {
         let server = server.clone();
-        let asked = self.ask(|answer| Command::Extend { which: Which::One(server, token), deadline, answer }).await?;
+        let asked =
+            self.ask(|answer| Command::Extend { which: ExtendTarget::One(server, token), deadline, answer }).await?;
         match asked.await.map_err(|_| Error::Closed)?.pop() {
             Some((_, result)) => result,
             None => Err(Error::Closed),
@@ -325,7 +331,7 @@ impl Supervisor {
         held: BTreeMap<ServerName, FencingToken>,
         deadline: BootInstant,
     ) -> Result<Vec<(ServerName, Result<()>)>> {
-        let asked = self.ask(|answer| Command::Extend { which: Which::All(held), deadline, answer }).await?;
+        let asked = self.ask(|answer| Command::Extend { which: ExtendTarget::All(held), deadline, answer }).await?;
         asked.await.map_err(|_| Error::Closed)
     }
 
@@ -351,7 +357,7 @@ impl Supervisor {
     /// Stops a server and returns the kernel's proof that every process of it is gone; at once if it is over
     /// already. Needs neither the server's nor the shim's help, but waits as long as the kernel needs: a process in
     /// uninterruptible sleep may take forever, and so may a mount that somebody else keeps busy
-    /// ([`Happened::Stuck`]). Dropped half way, the stop goes on.
+    /// ([`NodeEventKind::Stuck`]). Dropped half way, the stop goes on.
     ///
     /// # Errors
     /// [`Error::NotHere`] if it is not known here under this token.

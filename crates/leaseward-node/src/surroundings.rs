@@ -1,14 +1,15 @@
-//! What surrounds a server on its machine, and in which order: limits, mounts, addresses, hooks.
+//! Sets up and tears down a server's resources: limits, mounts, addresses and hooks.
 //!
-//! Up: mounts, addresses, `pre_start`; then the shim executes the program. Down, once every process is proven dead:
-//! `post_stop`, addresses, unmounts. A hook named after a built-in step replaces it.
+//! Setup runs mounts, addresses and `pre_start`; then the shim executes the program. Teardown starts once every process
+//! is proven dead, and runs `post_stop`, address removal and unmounts. A hook named after a built-in step replaces that
+//! step.
 //!
-//! Must stay true: each step is on record in the run directory before it begins and off it only when it is undone, so
-//! an agent that finds the record knows what may stand, whoever began it and wherever that one was killed. [`down`]
-//! answers `Ok` only when nothing stands any more; it holds the server's lock meanwhile, so no shim starts beside it.
-//! A restart in place finds the record, keeps what stands, and runs `pre_start` again.
-//!
-//! [`down`]: Surroundings::down
+//! Invariants:
+//! - Each step is recorded in the run directory before it starts, and stays recorded until it is undone. A new agent
+//!   therefore knows what may exist, at whatever point the previous one was killed.
+//! - [`ServerResources::down`] returns `Ok` only when everything is released. It holds the server's lock, so no shim
+//!   can start meanwhile.
+//! - A restart in place keeps the recorded resources and runs `pre_start` again.
 
 mod addresses;
 mod mounts;
@@ -31,14 +32,14 @@ use crate::hook::{HookOutcome, Program, end_left_over};
 use crate::launch;
 use crate::protocol::{Order, Work};
 use crate::shim::{DEFAULT_PATH, marks};
-use mounts::Begun;
+use mounts::MountRecord;
 
-/// Until when what is done for a server may go on: its deadline, as far as it is extended; zero calls it off.
-pub(crate) type Until = watch::Receiver<BootInstant>;
+/// The server's current deadline, which bounds work done for it. Zero cancels the work.
+pub(crate) type DeadlineWatch = watch::Receiver<BootInstant>;
 
-/// How far up a server's surroundings may be.
+/// The furthest setup step that may have taken effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-enum Reached {
+enum SetupStage {
     Mounts,
     Addresses,
     PreStart,
@@ -48,12 +49,12 @@ enum Reached {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) order: Order,
-    reached: Reached,
+    reached: SetupStage,
     /// Whether `post_start` was run, or need not be.
     greeted: bool,
     /// Those of its mounts that were begun. None in a record of an agent that did not note them.
     #[serde(default)]
-    mounts: Option<Vec<Begun>>,
+    mounts: Option<Vec<MountRecord>>,
 }
 
 /// A step that failed.
@@ -80,9 +81,9 @@ impl Failure {
     }
 }
 
-/// One run of a server, and what is to stand around it.
+/// The limits, mounts, addresses and hooks of one run of a server.
 #[derive(Debug, Clone)]
-pub(crate) struct Surroundings {
+pub(crate) struct ServerResources {
     order: Order,
     spec: ServerSpec,
     files: Files,
@@ -104,7 +105,7 @@ struct Call {
     timeout: Duration,
 }
 
-impl Surroundings {
+impl ServerResources {
     /// Returns those of an order; `None` if it is for no server.
     pub(crate) fn of(order: Order, turn: Arc<Mutex<()>>, addresses: Addresses, shim: launch::Program) -> Option<Self> {
         let Work::Server { run_dir, log, spec, .. } = &order.work else { return None };
@@ -114,27 +115,27 @@ impl Surroundings {
 
     /// Brings up what surrounds a server, up to and with `pre_start`; returns the cgroup of its limits. Dropped half
     /// way, everything that may stand is on record.
-    pub(crate) async fn up(&self, until: &Until) -> Result<Option<PathBuf>, Failure> {
+    pub(crate) async fn up(&self, until: &DeadlineWatch) -> Result<Option<PathBuf>, Failure> {
         if !is_surrounded(&self.spec) {
             return Ok(None);
         }
         let before = self.record()?;
         let stands = before
             .as_ref()
-            .is_some_and(|record| record.order.token == self.order.token && record.reached == Reached::PreStart);
+            .is_some_and(|record| record.order.token == self.order.token && record.reached == SetupStage::PreStart);
         let mounts = before.map_or(Some(Vec::new()), |record| record.mounts);
-        let mut record = Record { order: self.order.clone(), reached: Reached::Mounts, greeted: false, mounts };
+        let mut record = Record { order: self.order.clone(), reached: SetupStage::Mounts, greeted: false, mounts };
         if !stands {
-            self.note(&mut record, Reached::Mounts)?;
+            self.note(&mut record, SetupStage::Mounts)?;
         }
         let limited = cgroup::limit(&self.order.server, &self.spec.limits);
         let cgroup = limited.map_err(|why| Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) })?;
         if !stands {
             self.mount_all(&mut record, until).await?;
-            self.note(&mut record, Reached::Addresses)?;
+            self.note(&mut record, SetupStage::Addresses)?;
             self.claim_addresses(until).await?;
         }
-        self.note(&mut record, Reached::PreStart)?;
+        self.note(&mut record, SetupStage::PreStart)?;
         self.hook_if_any(HookStep::PreStart, Some(until)).await?;
         Ok(cgroup)
     }
@@ -150,13 +151,13 @@ impl Surroundings {
         // One that an agent left running when it was killed.
         let ended = end_left_over(self.files.hook()).await;
         ended.map_err(|why| transient(HookStep::PostStop, format!("an earlier hook {why}")))?;
-        if record.reached == Reached::PreStart {
+        if record.reached == SetupStage::PreStart {
             self.hook_if_any(HookStep::PostStop, None).await?;
-            self.lower(&mut record, Reached::Addresses);
+            self.lower(&mut record, SetupStage::Addresses);
         }
-        if record.reached == Reached::Addresses {
+        if record.reached == SetupStage::Addresses {
             self.release_addresses().await?;
-            self.lower(&mut record, Reached::Mounts);
+            self.lower(&mut record, SetupStage::Mounts);
         }
         self.unmount_all(&record).await?;
         cgroup::remove(&self.order.server).await;
@@ -168,7 +169,7 @@ impl Surroundings {
     }
 
     /// Runs `post_start`, unless it was run for this run of the server.
-    pub(crate) async fn greet(&self, until: &Until) -> Result<(), Failure> {
+    pub(crate) async fn greet(&self, until: &DeadlineWatch) -> Result<(), Failure> {
         let Some(mut record) = self.record()?.filter(|record| !record.greeted) else { return Ok(()) };
         self.hook_if_any(HookStep::PostStart, Some(until)).await?;
         record.greeted = true;
@@ -178,7 +179,7 @@ impl Surroundings {
     }
 
     /// Runs `pre_stop` if this is the `first` time, and waits for whatever hook still runs.
-    pub(crate) async fn take_leave(&self, first: bool, until: &Until) -> Result<(), Failure> {
+    pub(crate) async fn take_leave(&self, first: bool, until: &DeadlineWatch) -> Result<(), Failure> {
         if first {
             self.hook_if_any(HookStep::PreStop, Some(until)).await?;
         }
@@ -186,14 +187,14 @@ impl Surroundings {
         Ok(())
     }
 
-    fn note(&self, record: &mut Record, reached: Reached) -> Result<(), Failure> {
+    fn note(&self, record: &mut Record, reached: SetupStage) -> Result<(), Failure> {
         record.reached = reached;
         self.write(record).map_err(Failure::launch)
     }
 
     /// Notes that less stands. A record that says too much costs a step that is done already; a disk that is full must keep
     /// nothing here.
-    fn lower(&self, record: &mut Record, reached: Reached) {
+    fn lower(&self, record: &mut Record, reached: SetupStage) {
         record.reached = reached;
         if let Err(why) = self.write(record) {
             warn!(server = self.order.server, why, "failed to record teardown progress; continuing");
@@ -214,7 +215,7 @@ impl Surroundings {
     }
 
     /// Runs the hook of a step; returns whether there is one.
-    async fn hook_if_any(&self, step: HookStep, until: Option<&Until>) -> Result<bool, Failure> {
+    async fn hook_if_any(&self, step: HookStep, until: Option<&DeadlineWatch>) -> Result<bool, Failure> {
         let Some(hook) = self.hook(step) else { return Ok(false) };
         let mut argv = hook.argv().to_vec();
         argv.push(step.name().to_owned());
@@ -234,7 +235,12 @@ impl Surroundings {
     }
 
     /// Runs a program of the system's as if it were the hook of a step.
-    async fn run_builtin(&self, step: HookStep, argv: Vec<String>, until: Option<&Until>) -> Result<(), Failure> {
+    async fn run_builtin(
+        &self,
+        step: HookStep,
+        argv: Vec<String>,
+        until: Option<&DeadlineWatch>,
+    ) -> Result<(), Failure> {
         let mut environment = self.environment(step, until);
         // The server's own path may lead to others.
         environment.insert("PATH".to_owned(), DEFAULT_PATH.to_owned());
@@ -243,7 +249,7 @@ impl Surroundings {
         self.run(Call { step, label, argv, environment, directory, timeout, success_codes: Some(vec![0]) }, until).await
     }
 
-    async fn run(&self, call: Call, until: Option<&Until>) -> Result<(), Failure> {
+    async fn run(&self, call: Call, until: Option<&DeadlineWatch>) -> Result<(), Failure> {
         let _turn = self.turn.lock().await;
         let Call { step, label, argv, environment, directory, timeout, success_codes } = call;
         let (log, record) = (self.log.clone(), self.files.hook());
@@ -258,7 +264,7 @@ impl Surroundings {
         format!("{server}:{token}:{attempt}:{}", step.name())
     }
 
-    fn environment(&self, step: HookStep, until: Option<&Until>) -> BTreeMap<String, String> {
+    fn environment(&self, step: HookStep, until: Option<&DeadlineWatch>) -> BTreeMap<String, String> {
         let (order, spec) = (&self.order, &self.spec);
         let words = |all: Vec<&str>| all.join(" ");
         let deadline = until.map_or(order.deadline, |until| *until.borrow());

@@ -1,9 +1,10 @@
-//! The machine's watchdog: a device that resets the machine unless somebody pets it in time (fence level F4).
+//! The watchdog device, which resets the machine unless it receives keepalives (fence level F4).
 //!
-//! Must stay true: it is petted only while every server here whose time is over is dead and given up; so when the
-//! kernel itself cannot end one (a process in uninterruptible sleep, a mount that stays), the machine goes instead. It
-//! is put to sleep only when nothing is armed here. It earns F4 only if it keeps counting when the agent is
-//! killed ([`Watchdog::weakness`]).
+//! Invariants:
+//! - Keepalives are sent only while every server past its deadline is dead and its resources are released. If the
+//!   kernel cannot finish that (uninterruptible sleep, a busy mount), the machine is reset.
+//! - The watchdog is disarmed only when no server remains on this machine.
+//! - The watchdog qualifies for F4 only if it stays armed when the agent is killed ([`Watchdog::weakness`]).
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -34,9 +35,9 @@ pub struct Watchdog {
     weakness: Option<&'static str>,
 }
 
-/// What can be known of a watchdog that is not opened.
+/// Properties of a watchdog that can be read without opening the device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
+pub struct WatchdogInfo {
     /// Whether it is a device; otherwise a file that stands in for one.
     pub is_device: bool,
     /// Its time-out as it is set now, where the kernel tells.
@@ -47,16 +48,19 @@ pub struct Seen {
     pub is_taken: bool,
 }
 
+#[doc(hidden)]
+pub use WatchdogInfo as Seen;
+
 /// Looks at a watchdog, and leaves it asleep. A device is not opened: from that moment on it counts, and many can never
 /// be put to sleep again. So this reads who may open it, and what the kernel tells of it in `sysfs`.
 ///
 /// # Errors
 /// Why an agent run by this user could not use it; [`io::ErrorKind::InvalidInput`] if it is no watchdog.
-pub fn look(path: &Path) -> io::Result<Seen> {
+pub fn look(path: &Path) -> io::Result<WatchdogInfo> {
     let found = std::fs::metadata(path)?;
     if !found.file_type().is_char_device() {
         OpenOptions::new().append(true).open(path)?;
-        return Ok(Seen { is_device: false, timeout: None, identity: String::new(), is_taken: false });
+        return Ok(WatchdogInfo { is_device: false, timeout: None, identity: String::new(), is_taken: false });
     }
     accessat(CWD, path, Access::WRITE_OK, AtFlags::EACCESS)?;
     let (major, minor) = (nix::sys::stat::major(found.rdev()), nix::sys::stat::minor(found.rdev()));
@@ -72,7 +76,7 @@ pub fn look(path: &Path) -> io::Result<Seen> {
     }
     let timeout = tells("timeout").ok().and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
     let is_taken = tells("state").is_ok_and(|state| state == "active");
-    Ok(Seen { is_device: true, timeout, identity: tells("identity").unwrap_or_default(), is_taken })
+    Ok(WatchdogInfo { is_device: true, timeout, identity: tells("identity").unwrap_or_default(), is_taken })
 }
 
 /// Returns whether a watchdog may be counting, so that opening it would delay a reset. An unknown state counts.

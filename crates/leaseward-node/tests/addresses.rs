@@ -1,6 +1,7 @@
-//! Floating addresses on real interfaces: who reaches them, who may not have them, and when they go by themselves.
+//! Tests floating addresses on real interfaces: reachability, conflicts and expiry.
 //!
-//! Each story has namespaces of its own and sends nothing elsewhere. They need root, and the fence needs `nft`.
+//! Each test has its own network namespaces, and no packet leaves them. The tests need root; the fence also needs
+//! `nft`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 #[path = "addresses/fence.rs"]

@@ -1,8 +1,8 @@
-//! The fence under attack: whatever is killed or stopped, nothing of a server runs after its deadline.
+//! Tests that no server process runs after its deadline, whichever processes are killed or stopped.
 //!
-//! Every cell starts servers that resist (threads, children, daemons, daemons that fork on and on), attacks agent,
-//! shim and init, and reads from the victims' stamps when their last instruction ran. As an ordinary user what needs
-//! root is left out, and says so; as root everything runs, also as an ordinary user.
+//! Each case starts servers that resist termination, attacks the agent, shim and init, and reads from the servers'
+//! timestamps when they last ran. Without root, cases that need it are skipped with a message. As root, every case
+//! runs, also as an unprivileged user.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 mod support;

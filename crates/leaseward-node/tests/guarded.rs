@@ -1,4 +1,4 @@
-//! `run`: a command keeps its caller's terminal and dies with its lease, whatever happens to the caller.
+//! Tests that a guarded command keeps its caller's terminal and dies with its lease, whatever happens to the caller.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 mod support;

@@ -1,4 +1,4 @@
-//! Mounts that follow a server: proven gone before its end is told, whoever died meanwhile.
+//! Tests that a server's mounts are proven released before its exit is reported, whichever process dies meanwhile.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 mod support;
@@ -6,7 +6,7 @@ mod support;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use leaseward_node::{BootInstant, Error, Happened, HookOutcome, NodeEvent, StartOrder, StopMode};
+use leaseward_node::{BootInstant, Error, HookOutcome, NodeEvent, NodeEventKind, StartOrder, StopMode};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Exit, HookStep, Mount, ServerSpec};
 use rustix::process::Signal;
@@ -70,7 +70,7 @@ fn sleeper(at: &str) -> ServerSpec {
 
 async fn exited(events: &mut Receiver<NodeEvent>) -> Exit {
     loop {
-        if let (_, Happened::Exited { exit, .. }) = next(events).await {
+        if let (_, NodeEventKind::Exited { exit, .. }) = next(events).await {
             return exit;
         }
     }
@@ -93,7 +93,9 @@ async fn a_busy_mount_keeps_the_stop_waiting_and_its_holder_is_named() {
     let stop = supervisor.stop(&name, TOKEN, StopMode::Force);
     tokio::pin!(stop);
     assert!(timeout(Duration::from_millis(700), &mut stop).await.is_err(), "told while it was mounted");
-    let (_, Happened::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else { panic!("not stuck") };
+    let (_, NodeEventKind::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
+        panic!("not stuck")
+    };
     assert!(why.contains(&format!("{} (sleep)", squatter.0.id())) && why.contains(&at), "{why}");
     let [status] = supervisor.status().await.unwrap().try_into().unwrap();
     assert!(status.certificate.is_none() && mounted(&at).len() == 1, "{status:?}");
@@ -237,7 +239,7 @@ async fn a_mount_that_was_moved_with_its_directory_is_unmounted_where_it_stands(
         let stop = supervisor.stop(&name, TOKEN, StopMode::Force);
         tokio::pin!(stop);
         assert!(timeout(Duration::from_millis(700), &mut stop).await.is_err(), "told while it was mounted");
-        let (_, Happened::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
+        let (_, NodeEventKind::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
             panic!("not stuck")
         };
         assert!(why.contains(&now_at), "{why}");
@@ -277,7 +279,7 @@ async fn what_may_be_a_mount_that_nobody_noted_keeps_the_stop_waiting() {
         let stop = supervisor.stop(&name, TOKEN, StopMode::Force);
         tokio::pin!(stop);
         assert!(timeout(Duration::from_millis(400), &mut stop).await.is_err(), "told while it was mounted");
-        let (_, Happened::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
+        let (_, NodeEventKind::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
             panic!("not stuck")
         };
         assert!(why.contains(&format!("may be {origin}")) && mounted(&at).len() == 1, "{why}");
@@ -388,11 +390,11 @@ async fn an_agent_killed_at_any_time_leaves_its_successor_the_way_down() {
         assert!(adopted.is_empty());
         let told = loop {
             match next(&mut events).await.1 {
-                Happened::Stuck { .. } => {}
+                NodeEventKind::Stuck { .. } => {}
                 other => break other,
             }
         };
-        assert!(matches!(told, Happened::NeverBegan { .. }), "its agent failed, not the server: {told:?}");
+        assert!(matches!(told, NodeEventKind::NeverBegan { .. }), "its agent failed, not the server: {told:?}");
         assert!(!lives(pid) && mounted(&at).is_empty() && count("post_stop") == post_stops, "{step:?}");
         drop(supervisor);
         while events.recv().await.is_some() {}
@@ -419,7 +421,9 @@ async fn stop_waits_for<F: FnOnce()>(reason: &str, keep: impl FnOnce(&str, Strin
     words(&mut events, "ready").await;
     let release = keep(&at, other);
     let stop = tokio::spawn(async move { supervisor.stop(&pay(), TOKEN, StopMode::Force).await });
-    let (_, Happened::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else { panic!("not stuck") };
+    let (_, NodeEventKind::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
+        panic!("not stuck")
+    };
     assert!(why.contains(reason) && !stop.is_finished(), "{why}");
     release();
     timeout(PATIENCE, stop).await.unwrap().unwrap().unwrap();

@@ -1,4 +1,4 @@
-//! What follows a crash, a hang and a deadline.
+//! Tests the supervisor's response to crashes, hangs and expired deadlines.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 mod support;
@@ -6,7 +6,7 @@ mod support;
 use std::time::Duration;
 
 use leaseward_node::supervisor::Phase;
-use leaseward_node::{BootInstant, Error, Happened, NodeEvent, StartOrder, StopMode, Supervisor};
+use leaseward_node::{BootInstant, Error, NodeEvent, NodeEventKind, StartOrder, StopMode, Supervisor};
 use leaseward_state::server::{Exit, HealthCheck, Probe, ServerSpec};
 use leaseward_state::token::FencingToken;
 use support::node::{TOKEN, log_line, next, order, pay, shell, spec, supervise, words};
@@ -171,8 +171,8 @@ async fn a_server_that_nobody_extends_ends_at_its_deadline() {
     let deadline = BootInstant::now() + Duration::from_secs(2);
     supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
     words(&mut events, "ready").await;
-    let (_, Happened::Exited { certificate, restarts_in: None, .. }) = next(&mut events).await else { panic!() };
+    let (_, NodeEventKind::Exited { certificate, restarts_in: None, .. }) = next(&mut events).await else { panic!() };
     let late = BootInstant(certificate.proven_at_boottime_ns).saturating_since(deadline);
     assert!(late > Duration::ZERO && late < Duration::from_secs(2), "{late:?}");
-    assert_eq!(next(&mut events).await.1, Happened::DeadlinePassed { certificate });
+    assert_eq!(next(&mut events).await.1, NodeEventKind::DeadlinePassed { certificate });
 }

@@ -1,4 +1,4 @@
-//! The sample hooks of `config/hooks`, run by a real shell with fakes of the programs that they call.
+//! Runs the sample hooks in `config/hooks` with a real shell and fakes of the programs that they call.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! A supervisor and real servers: start, stop, adopt, refuse.
+//! Tests the supervisor with real servers: start, stop, adoption and rejected requests.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 mod support;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use leaseward_node::limits::LOG_BYTES_MAX;
 use leaseward_node::limits::SPARE_SHIMS;
 use leaseward_node::supervisor::Started;
-use leaseward_node::{BootInstant, Error, Happened, StartOrder, StopMode, Supervisor, boot_id, file_limit};
+use leaseward_node::{BootInstant, Error, NodeEventKind, StartOrder, StopMode, Supervisor, boot_id, file_limit};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Exit, HealthCheck, HookStep, Probe, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -352,7 +352,7 @@ async fn a_new_agent_adopts_what_lives_and_proves_what_does_not() {
     let mut ends = Vec::new();
     while ends.len() < 2 {
         let event = timeout(PATIENCE, events.recv()).await.unwrap().unwrap();
-        if let Happened::Exited { exit, restarts_in: None, .. } = event.what {
+        if let NodeEventKind::Exited { exit, restarts_in: None, .. } = event.what {
             ends.push((event.server.to_string(), exit));
         }
     }

@@ -1,11 +1,11 @@
-//! What surrounds a server: the order of its steps, what their failures mean, and that a hook dies as a tree.
+//! Tests resource setup and teardown: step order, failure handling, and killing a hook's process tree.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 mod support;
 
 use std::time::Duration;
 
-use leaseward_node::{BootInstant, Error, Happened, HookOutcome, StartOrder, StopMode};
+use leaseward_node::{BootInstant, Error, HookOutcome, NodeEventKind, StartOrder, StopMode};
 use leaseward_state::server::{Announce, Exit, FloatingAddress, HookStep, RestartPolicy};
 use support::around::{Ground, at_steps, hook, lines, mounted, tmpfs};
 use support::node::{TOKEN, log_line, next, order, pay, shell, supervise, words};
@@ -313,7 +313,7 @@ async fn what_a_failed_hook_means_decides_what_follows() {
     supervisor.start(order(spec)).await.unwrap();
     let expected = ["3: started", "3: post_start cannot succeed on this machine", "3: signal 9"];
     assert_eq!(words(&mut events, "signal 9").await, expected);
-    let (_, Happened::GaveUp { why, .. }) = next(&mut events).await else { panic!("not given up") };
+    let (_, NodeEventKind::GaveUp { why, .. }) = next(&mut events).await else { panic!("not given up") };
     assert!(why.contains("post_start") && why.contains("not registered"), "{why}");
 }
 
@@ -371,7 +371,7 @@ async fn unlisted_exit_code_of_a_stop_hook_keeps_the_server_stuck() {
     supervisor.start(order(spec)).await.unwrap();
     words(&mut events, "ready").await;
     tokio::spawn(async move { supervisor.stop(&pay(), TOKEN, StopMode::Force).await });
-    let (_, Happened::Stuck { why, .. }) = next(&mut events).await else { panic!("not stuck") };
+    let (_, NodeEventKind::Stuck { why, .. }) = next(&mut events).await else { panic!("not stuck") };
     assert!(why.contains("exit 4"), "{why}");
 }
 

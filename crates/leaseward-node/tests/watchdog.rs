@@ -1,4 +1,5 @@
-//! The watchdog: petted while all is well, and only then. A file stands in for the device and records the pets.
+//! Tests that the watchdog receives keepalives only while no server is overdue. A file replaces the device and records
+//! them.
 
 mod support;
 

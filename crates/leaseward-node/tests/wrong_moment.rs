@@ -1,4 +1,4 @@
-//! What is left when something ends in the wrong moment: the power, the agent, the room on the disk.
+//! Tests recovery from badly timed power loss, agent death and full disks.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 mod support;

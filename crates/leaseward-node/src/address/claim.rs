@@ -1,7 +1,7 @@
-//! Claiming an address and keeping it: the steps, in their order.
+//! Claims floating addresses and extends their lifetimes.
 //!
-//! Must stay true: probe, record, fence, address, announcement. Whatever ends us between two of them, the record leads
-//! a new agent to what is there, and the kernel ends it anyway.
+//! Invariant: the order is probe, record, fence, add, announce. If the agent dies between two steps, the record tells
+//! the next agent what may exist, and the kernel expires the address in any case.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::error::failed;
 use super::link::Link;
 use super::record::Record;
-use super::{AddressError, Addresses, Holding, blocking, netlink, nft, parse, read_links, remove_and_prove};
+use super::{AddressError, Addresses, HeldAddress, blocking, netlink, nft, parse, read_links, remove_and_prove};
 use crate::clock::BootInstant;
 use crate::limits::{ADDRESS_CONFLICT_PAUSE, ADDRESS_HANDOVER_MAX};
 
@@ -65,7 +65,7 @@ impl Addresses {
         };
         self.record(&record, releases)?;
         let fenced: Vec<IpAddr> = record.network_fence.then_some(ip).into_iter().collect();
-        if let Err(error) = lend(&[Loan { ip, interface: link.index, is_new }], &fenced, until).await {
+        if let Err(error) = lend(&[AddressAssignment { ip, interface: link.index, is_new }], &fenced, until).await {
             let is_foreign = is_new && errno(&error) == Some(libc::EEXIST);
             if is_new {
                 self.undo(&record, is_foreign).await;
@@ -93,7 +93,7 @@ impl Addresses {
         let mut result = Ok(());
         // Ascending, so that two callers wait for one another in the same order.
         let mut turns = BTreeMap::new();
-        for Holding { record, .. } in self.holdings_of(server) {
+        for HeldAddress { record, .. } in self.holdings_of(server) {
             turns.insert(record.ip, self.turn(record.ip).lock_owned().await);
         }
         // Some may have been released meanwhile; what was claimed meanwhile is fresh.
@@ -104,12 +104,12 @@ impl Addresses {
         }
         let links = read_links().await?;
         let (mut loans, mut fenced) = (Vec::new(), Vec::new());
-        for Holding { record, .. } in &held {
+        for HeldAddress { record, .. } in &held {
             let ip = record.ip;
             let loan = match links.with_alone(ip).first() {
-                Some(link) => Loan { ip, interface: link.index, is_new: false },
+                Some(link) => AddressAssignment { ip, interface: link.index, is_new: false },
                 None => match self.look(&as_claimed(record), ip).await {
-                    Ok(link) => Loan { ip, interface: link.index, is_new: true },
+                    Ok(link) => AddressAssignment { ip, interface: link.index, is_new: true },
                     Err(error) => {
                         result = result.and(Err(error));
                         continue;
@@ -186,9 +186,9 @@ impl Addresses {
     }
 }
 
-/// An address that gets a lifetime.
+/// An address to add to an interface, or to renew there.
 #[derive(Debug, Clone, Copy)]
-struct Loan {
+struct AddressAssignment {
     ip: IpAddr,
     interface: u32,
     is_new: bool,
@@ -196,7 +196,7 @@ struct Loan {
 
 /// Gives addresses their lifetimes, the fence first. The kernel counts from their arrival, so they are shorter by what
 /// the way may take, and what took longer is handed over again, shorter still.
-async fn lend(loans: &[Loan], fenced: &[IpAddr], until: BootInstant) -> Result<(), AddressError> {
+async fn lend(loans: &[AddressAssignment], fenced: &[IpAddr], until: BootInstant) -> Result<(), AddressError> {
     let (mut loans, mut allowance) = (loans.to_vec(), ADDRESS_HANDOVER_MAX);
     while let Some(first) = loans.first() {
         let asked = BootInstant::now();
@@ -221,7 +221,7 @@ async fn lend(loans: &[Loan], fenced: &[IpAddr], until: BootInstant) -> Result<(
 }
 
 /// Tries all. Returns the first failure.
-fn hand_over_all(loans: &[Loan], left: Duration) -> io::Result<()> {
+fn hand_over_all(loans: &[AddressAssignment], left: Duration) -> io::Result<()> {
     let mut result = Ok(());
     for loan in loans {
         result = result.and(hand_over(loan, left));
@@ -229,13 +229,13 @@ fn hand_over_all(loans: &[Loan], left: Duration) -> io::Result<()> {
     result
 }
 
-fn hand_over(loan: &Loan, left: Duration) -> io::Result<()> {
+fn hand_over(loan: &AddressAssignment, left: Duration) -> io::Result<()> {
     let seconds = u32::try_from(left.as_secs().max(1)).unwrap_or(u32::MAX - 1);
     let hand_over = if loan.is_new { netlink::add } else { netlink::extend };
     hand_over(loan.ip, loan.interface, seconds)
 }
 
-fn names(loans: &[Loan]) -> String {
+fn names(loans: &[AddressAssignment]) -> String {
     loans.iter().map(|loan| loan.ip.to_string()).collect::<Vec<_>>().join(", ")
 }
 

@@ -1,6 +1,4 @@
-//! The established TCP connections of an address, as the kernel lists them.
-//!
-//! Left out on purpose: other network namespaces than the caller's.
+//! Lists the established TCP connections of an address, in the caller's network namespace only.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

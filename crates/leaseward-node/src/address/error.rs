@@ -1,4 +1,4 @@
-//! What can go wrong with a floating address, as a caller can act on it.
+//! Errors from claiming, extending and releasing floating addresses.
 
 use std::io;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use super::frame::Mac;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddressError {
-    /// Somebody holds it. It was not claimed; with this machine's own MAC it is here, but not ours.
+    /// The address is in use and was not claimed. A local MAC means that this machine has it without a matching claim.
     #[error("cannot claim {ip}: the address is held by {mac} on {interface}")]
     Conflict {
         /// The address.
@@ -19,7 +19,7 @@ pub enum AddressError {
         /// Where the holder was seen.
         interface: String,
     },
-    /// It is not known where the address belongs. Never retry it unchanged.
+    /// No interface matches the address. Not retryable.
     #[error("no interface for {ip}: {why}")]
     NoInterface {
         /// The address.
@@ -33,30 +33,30 @@ pub enum AddressError {
         /// What was refused, as a verb.
         doing: String,
     },
-    /// The machine failed us.
+    /// A system call failed.
     #[error("cannot {doing}: {source}")]
     Io {
         /// What was being done, as a verb.
         doing: String,
-        /// The kernel's word.
+        /// The underlying error.
         source: io::Error,
     },
     /// A network fence was asked for, and there is no `nft`.
     #[error("cannot set the network fence: nft not found in /usr/sbin, /sbin or /usr/bin; install nftables")]
     NoNft,
-    /// `nft` did not take the fence.
+    /// `nft` rejected the rules or timed out.
     #[error("nft failed: {why}")]
     Nft {
-        /// Its words.
+        /// The reason given.
         why: String,
     },
-    /// The time was over, or the server was released, before the address was in place. It is not.
+    /// The deadline passed, or the server's addresses were released, before the address was assigned.
     #[error("cannot assign {ip}: the server's deadline passed, or its addresses were released")]
     Late {
         /// The address.
         ip: IpAddr,
     },
-    /// The text is no address that a server can have. Never retry it.
+    /// The text is not a unicast IP address. Not retryable.
     #[error("`{ip}` is not a valid unicast IP address")]
     NotAnAddress {
         /// The text.

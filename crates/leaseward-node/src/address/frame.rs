@@ -1,7 +1,8 @@
-//! Frames by which neighbours learn who has an address: ARP for IPv4, neighbour discovery for IPv6.
+//! Builds and parses ARP (IPv4) and neighbour discovery (IPv6) frames. The interface adds any VLAN tag.
 //!
-//! Must stay true: a probe changes nobody's cache (its sender address is empty); an announcement changes every cache
-//! that already knows the address. Left out on purpose: VLAN tags, which the interface adds.
+//! Invariants:
+//! - A probe has an unspecified sender address, so it changes no neighbour cache.
+//! - An announcement updates every cache that already has an entry for the address.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

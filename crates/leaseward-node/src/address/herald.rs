@@ -1,7 +1,7 @@
-//! Telling the neighbours: a burst when an address has moved here, then once a minute while it is ours.
+//! The ARP/NA announcer: sends a burst when an address moves to this machine, then one announcement a minute.
 //!
-//! Must stay true: nothing is sent after the address's time, nor after its release has begun: what is sent here goes
-//! past the network fence, and an announcement by a former owner takes the address from its successor.
+//! Invariant: nothing is sent after the address's deadline or once its release has begun. These frames bypass the
+//! network fence, and an announcement by a former owner would take traffic from the new one.
 
 use std::io;
 use std::net::IpAddr;
@@ -15,11 +15,11 @@ use super::{Inner, blocking, wire};
 use crate::clock::BootInstant;
 use crate::limits::{ADDRESS_BURST, ADDRESS_REFRESH};
 
-/// Until when an address is ours.
+/// Allows announcements until the address's deadline.
 #[derive(Debug)]
-pub(super) struct Gate(Mutex<BootInstant>);
+pub(super) struct AnnounceGate(Mutex<BootInstant>);
 
-impl Gate {
+impl AnnounceGate {
     pub(super) fn closed() -> Self {
         Self(Mutex::new(BootInstant(0)))
     }
@@ -42,7 +42,7 @@ impl Gate {
 
 /// Starts to tell the neighbours of `ip` in the background, until it is aborted or its owner is dropped. Must be
 /// called within the runtime.
-pub(super) fn start(owner: &Arc<Inner>, ip: IpAddr, gate: Arc<Gate>) -> AbortHandle {
+pub(super) fn start(owner: &Arc<Inner>, ip: IpAddr, gate: Arc<AnnounceGate>) -> AbortHandle {
     let owner = Arc::downgrade(owner);
     tokio::spawn(async move {
         let start = Instant::now();
@@ -58,7 +58,7 @@ pub(super) fn start(owner: &Arc<Inner>, ip: IpAddr, gate: Arc<Gate>) -> AbortHan
     .abort_handle()
 }
 
-async fn tell(owner: &Weak<Inner>, ip: IpAddr, gate: &Arc<Gate>, wake: bool) {
+async fn tell(owner: &Weak<Inner>, ip: IpAddr, gate: &Arc<AnnounceGate>, wake: bool) {
     let Some(owner) = owner.upgrade() else { return };
     let gate = Arc::clone(gate);
     let tell = move || {
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn nothing_passes_after_the_time_or_the_release() {
-        let (gate, sent) = (Gate::closed(), Cell::new(0));
+        let (gate, sent) = (AnnounceGate::closed(), Cell::new(0));
         let send = || {
             sent.set(sent.get() + 1);
             Ok(())

@@ -1,7 +1,7 @@
-//! The machine's interfaces, and which of them an address belongs to.
+//! Lists network interfaces and chooses one for a floating address.
 //!
-//! Must stay true: an interface named in the server's specification wins, then the settings by their longest prefix,
-//! then the interface that has an address in a subnet that contains it, by the longest prefix again.
+//! Precedence: the interface in the server spec, then the longest matching prefix in the settings, then the longest
+//! matching prefix among the interfaces' own subnets.
 
 use std::collections::BTreeMap;
 use std::io;

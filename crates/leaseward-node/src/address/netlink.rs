@@ -1,12 +1,12 @@
-//! Three requests to the kernel: add an address, move its lifetime, remove it.
+//! Netlink requests to add an address, change its lifetime and remove it.
 //!
-//! Written by hand: a crate for it brings some thirty others, and these are all the messages we need.
+//! The messages are encoded here because only three are needed and a netlink crate brings about thirty dependencies. A
+//! call blocks for tens of microseconds, or longer while another process reconfigures the network.
 //!
-//! Must stay true: addresses are /32 and /128, so that they depend on no other address of the interface: with the
-//! first address of a subnet the kernel removes all others in it. Every address has a lifetime, so that it goes
-//! without us.
-//!
-//! Blocks for some tens of microseconds, longer while others change the machine's network.
+//! Invariants:
+//! - Addresses are /32 or /128, so they depend on no other address. Removing a subnet's primary address makes the
+//!   kernel remove all others in that subnet.
+//! - Every address has a lifetime, so it expires without the agent.
 
 use std::io;
 use std::net::IpAddr;

@@ -1,11 +1,14 @@
-//! The network fence: the kernel stops the packets of an address when the server's time is over.
+//! The network fence: nftables rules that drop an address's packets after the server's deadline.
 //!
-//! A *guarded* address sends, receives and answers for itself only while it is in the *allowed* set, whose elements
-//! have a lifetime. Nobody has to be alive to end it.
+//! A *guarded* address can send, receive and answer neighbour queries only while it is in the *allowed* set. The kernel
+//! expires the elements of that set, so the fence needs no running process.
 //!
-//! Must stay true: an address is guarded before it is added and until it is proven gone; each change is one batch,
-//! so there is no moment without an allowance between two. Left out on purpose: frames that this crate sends past
-//! the kernel's hooks (`herald.rs` looks at its clock first); suspend, during which the lifetimes stand still.
+//! Invariants:
+//! - An address is guarded from before it is added until its removal is confirmed.
+//! - Each change is one atomic batch, so a renewal leaves no gap.
+//!
+//! Out of scope: raw frames from this crate, which bypass netfilter (the announcer checks the deadline itself), and
+//! suspend, during which element timeouts do not advance.
 
 use std::net::IpAddr;
 use std::path::Path;

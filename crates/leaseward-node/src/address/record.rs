@@ -1,7 +1,7 @@
-//! Which addresses this machine has claimed, as a new agent finds it.
+//! On-disk records of claimed addresses, for the next agent to find.
 //!
-//! Must stay true: a record is there before its address and goes after it, so that every address of ours has one.
-//! The directory is emptied by a boot, as the addresses are.
+//! Invariant: a record is written before its address is added and deleted after the address is removed. A reboot clears
+//! both the directory and the addresses.
 
 use std::fs::{self, DirBuilder};
 use std::io;

@@ -1,10 +1,10 @@
-//! The segment that wakes a client of a former owner.
+//! Builds the tickle ACK that makes clients of an address's former owner reconnect.
 //!
-//! A bare ACK from the floating address, far out of the client's window. The client answers it with what it really
-//! expects; the new owner's kernel knows no such connection and resets it; the client notices at once, and not when
-//! its own timers run out.
+//! The segment is a bare ACK from the floating address, far outside the client's window. The client replies with the
+//! sequence number it expects. The new owner's kernel does not know the connection and resets it, so the client notices
+//! without waiting for its own timeout.
 //!
-//! Must stay true: it carries no data and no RST, so a connection that is alive after all is not harmed by it.
+//! Invariant: the segment has no data and no RST, so it cannot harm a live connection.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,6 +1,6 @@
-//! Frames in and out of one interface, and the question who has an address.
+//! Sends probes, announcements and tickle ACKs on raw sockets.
 //!
-//! Must stay true: a probe changes nothing, here or elsewhere. Cancel safe: a dropped probe leaves nothing behind.
+//! Invariant: a probe has no side effects on any host, and is cancel safe.
 
 use std::io;
 use std::net::IpAddr;

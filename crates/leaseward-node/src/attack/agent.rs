@@ -1,4 +1,4 @@
-//! A small agent: a supervisor whose servers are victims, extended until somebody stops it.
+//! A minimal agent for attacks: starts victims and extends their deadlines until it is stopped or killed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,6 +1,4 @@
-//! A cgroup (v2) of our own, to freeze processes in.
-//!
-//! Must stay true: it is removed when dropped; whoever is in it by then is thawed first.
+//! A temporary v2 cgroup for freezing processes. Dropping it thaws the members and removes the cgroup.
 
 use std::fs;
 use std::io;

@@ -1,4 +1,4 @@
-//! One round: start, attack, wait past the deadline, look who is left.
+//! Runs one round: starts the servers, attacks, waits past the deadline and counts survivors.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::AsFd;
@@ -14,8 +14,8 @@ use nix::unistd::Pid;
 
 use super::namespace::Namespace;
 use super::round::{Arena, Fault, Trial};
-use super::wires::{Traffic, Wires};
-use super::{Attack, Beside, Cgroup, Deed, agent, suspend, victim};
+use super::wires::{TestNetwork, Traffic};
+use super::{Attack, Cgroup, ExtraCondition, ProcessAction, agent, suspend, victim};
 use crate::clock::BootInstant;
 use crate::files::Files;
 use crate::limits::{
@@ -31,17 +31,17 @@ struct Target {
     namespace: Namespace,
 }
 
-/// A round that is on.
-pub(super) struct Fight<'a> {
+/// An attack round in progress.
+pub(super) struct AttackRound<'a> {
     pub(super) attack: &'a Attack,
     pub(super) servers: usize,
     pub(super) abandon: &'a AtomicBool,
     pub(super) dir: &'a Path,
     pub(super) cgroup: Option<&'a Cgroup>,
-    pub(super) wires: Option<&'a Wires>,
+    pub(super) wires: Option<&'a TestNetwork>,
 }
 
-impl Fight<'_> {
+impl AttackRound<'_> {
     /// Ends with processes alive if it fails: its caller sees to them.
     pub(super) fn run(&self, arena: &Arena) -> Result<Vec<Trial>, Fault> {
         let (agent, targets) = self.start(arena)?;
@@ -53,7 +53,7 @@ impl Fight<'_> {
         }
         self.prepare(&targets)?;
         let mut over_at = self.strike(&agent, &targets)?;
-        if self.attack.beside == Beside::Suspend {
+        if self.attack.beside == ExtraCondition::Suspend {
             over_at = sleep_through(&over_at)?;
         }
         if let Some(traffic) = &traffic {
@@ -71,13 +71,13 @@ impl Fight<'_> {
     fn start(&self, arena: &Arena) -> Result<(Child, Vec<Target>), Fault> {
         // Addresses are probed before they are claimed, which takes a while.
         let (kind, first) = match self.attack.beside {
-            Beside::Nothing | Beside::Terminate | Beside::Suspend => (victim::FULL, 1),
-            Beside::Swarm => (victim::SWARM, 1),
-            Beside::Freeze => (victim::STEADY, 1),
-            Beside::Packets => (victim::FENCED, 2),
-            Beside::PacketsUnfenced => (victim::FLOATING, 2),
+            ExtraCondition::Nothing | ExtraCondition::Terminate | ExtraCondition::Suspend => (victim::FULL, 1),
+            ExtraCondition::Swarm => (victim::SWARM, 1),
+            ExtraCondition::Freeze => (victim::STEADY, 1),
+            ExtraCondition::Packets => (victim::FENCED, 2),
+            ExtraCondition::PacketsUnfenced => (victim::FLOATING, 2),
         };
-        let lease = if self.attack.beside == Beside::Suspend { ATTACK_SLEEP_LEASE } else { ATTACK_LEASE };
+        let lease = if self.attack.beside == ExtraCondition::Suspend { ATTACK_SLEEP_LEASE } else { ATTACK_LEASE };
         let agent = arena.start_agent(self.dir, self.servers, kind, lease, first);
         let mut agent = agent.map_err(|e| Fault::Broken(format!("run {}: {e}", arena.exe().display())))?;
         let said = agent.stdout.take().ok_or_else(|| Fault::Broken("cannot capture the test agent's output".into()))?;
@@ -114,7 +114,7 @@ impl Fight<'_> {
             let killed_at = BootInstant::now();
             deed(self.attack.shim, target.status.shim.pid);
             // The shim's death is the server's.
-            over_at.push(if self.attack.shim == Deed::Kill { killed_at.min(deadline) } else { deadline });
+            over_at.push(if self.attack.shim == ProcessAction::Kill { killed_at.min(deadline) } else { deadline });
         }
         Ok(over_at)
     }
@@ -172,7 +172,7 @@ impl Fight<'_> {
 
     /// Does what is done beside, while the agent still extends.
     fn prepare(&self, targets: &[Target]) -> Result<(), Fault> {
-        if self.attack.beside == Beside::Terminate {
+        if self.attack.beside == ExtraCondition::Terminate {
             for pid in targets.iter().flat_map(|target| target.namespace.processes()) {
                 signal(pid, Signal::SIGTERM);
             }
@@ -281,11 +281,11 @@ fn sleep_through(over_at: &[BootInstant]) -> Result<Vec<BootInstant>, Fault> {
     }
 }
 
-fn deed(deed: Deed, pid: u32) {
+fn deed(deed: ProcessAction, pid: u32) {
     match deed {
-        Deed::Spare => {}
-        Deed::Stop => signal(pid, Signal::SIGSTOP),
-        Deed::Kill => signal(pid, Signal::SIGKILL),
+        ProcessAction::Spare => {}
+        ProcessAction::Stop => signal(pid, Signal::SIGSTOP),
+        ProcessAction::Kill => signal(pid, Signal::SIGKILL),
     }
 }
 

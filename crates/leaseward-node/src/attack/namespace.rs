@@ -1,4 +1,4 @@
-//! Who lives in a server's PID namespace.
+//! Lists the processes in a server's PID namespace.
 
 use std::fs::{self, File};
 use std::io;

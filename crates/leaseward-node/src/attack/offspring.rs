@@ -1,7 +1,7 @@
-//! Everybody who descends from this process, and their end.
+//! Kills and reaps the descendants of this process.
 //!
-//! Must stay true: whoever loses its parent becomes a child of this process, so killing children until there are none
-//! ends every descendant, also one that left its session.
+//! Invariant: this process is a subreaper, so orphans become its children. Killing children until none remain therefore
+//! ends every descendant, including those that left their session.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,9 +14,9 @@ use nix::unistd::Pid;
 use super::namespace::{pids, stat};
 use crate::clock::BootInstant;
 
-/// The children that were there before.
+/// Kills and reaps the children started after its creation.
 #[derive(Debug)]
-pub(super) struct Offspring {
+pub(super) struct DescendantReaper {
     before: BTreeSet<u32>,
 }
 
@@ -25,7 +25,7 @@ pub(super) fn adopt() -> io::Result<()> {
     Ok(nix::sys::prctl::set_child_subreaper(true)?)
 }
 
-impl Offspring {
+impl DescendantReaper {
     pub(super) fn from_now() -> Self {
         Self { before: children().collect() }
     }

@@ -1,4 +1,4 @@
-//! Rounds: what each of them needs around it, and that nothing of it stays.
+//! Sets up, retries and cleans up attack rounds.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -7,10 +7,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use super::fight::Fight;
-use super::offspring::{self, Offspring};
-use super::wires::Wires;
-use super::{Attack, Beside, Cgroup, WORD};
+use super::fight::AttackRound;
+use super::offspring::{self, DescendantReaper};
+use super::wires::TestNetwork;
+use super::{Attack, Cgroup, ExtraCondition, WORD};
 use crate::limits::{
     ATTACK_FIRST_DEADLINE, ATTACK_FIRST_DEADLINE_MAX, ATTACK_MISSES_MAX, ATTACK_PATIENCE, ATTACK_SERVERS_MAX,
 };
@@ -117,11 +117,11 @@ impl Arena {
 
     fn round(&self, attack: &Attack, servers: usize, abandon: &AtomicBool) -> Result<Vec<Trial>, Fault> {
         let cgroup = match attack.beside {
-            Beside::Freeze => Some(Cgroup::make().map_err(Fault::LeftOut)?),
+            ExtraCondition::Freeze => Some(Cgroup::make().map_err(Fault::LeftOut)?),
             _ => None,
         };
         let wires = match attack.beside {
-            Beside::Packets | Beside::PacketsUnfenced => Some(Wires::make()?),
+            ExtraCondition::Packets | ExtraCondition::PacketsUnfenced => Some(TestNetwork::make()?),
             _ => None,
         };
         let dir = self.dir.join(format!("round-{}", self.rounds.fetch_add(1, Ordering::Relaxed)));
@@ -130,8 +130,8 @@ impl Arena {
             std::os::unix::fs::chown(&dir, Some(user), Some(user))
                 .map_err(|e| Fault::Broken(format!("change the owner of {}: {e}", dir.display())))?;
         }
-        let offspring = Offspring::from_now();
-        let fight = Fight { attack, servers, abandon, dir: &dir, cgroup: cgroup.as_ref(), wires: wires.as_ref() };
+        let offspring = DescendantReaper::from_now();
+        let fight = AttackRound { attack, servers, abandon, dir: &dir, cgroup: cgroup.as_ref(), wires: wires.as_ref() };
         let outcome = match &wires {
             // The agent under attack dies with the thread that started it, so all of it is on one.
             Some(wires) => wires.on_host(|| fight.run(self)),

@@ -1,9 +1,10 @@
-//! Putting the machine to sleep past a deadline: the boot clock goes on, and nothing else does.
+//! Suspends the machine across a deadline. The boot clock advances while nothing runs.
 //!
-//! Must stay true: a machine sleeps only if somebody asked for it, and only with an alarm set that wakes it; the alarm
-//! is taken back whatever happens. What happens while it wakes up counts from the first moment at which anything runs
-//! again. Left out on purpose: machines whose alarm is not that of `rtc0`; pauses by a hypervisor, which no clock
-//! of the guest shows.
+//! Invariants:
+//! - The machine is suspended only on request, and only with a wake alarm set. The alarm is always cleared.
+//! - Lateness is measured from the first moment at which anything runs after resume.
+//!
+//! Out of scope: wake alarms other than `rtc0`, and hypervisor pauses, which no guest clock shows.
 
 use std::fs;
 use std::io;
@@ -48,16 +49,16 @@ fn look_at(sys: &Path) -> Result<Suspend, String> {
     Ok(Suspend { state, word, alarm })
 }
 
-/// A sleep that the machine had.
+/// The interval during which the machine was suspended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Slept {
+pub(super) struct SuspendInterval {
     /// The last moment at which something ran.
     pub(super) from: BootInstant,
     /// The first moment at which something ran again.
     pub(super) to: BootInstant,
 }
 
-impl Slept {
+impl SuspendInterval {
     /// Returns whether it slept at this moment.
     pub(super) fn covers(self, at: BootInstant) -> bool {
         self.from < at && at < self.to
@@ -66,7 +67,7 @@ impl Slept {
 
 impl Suspend {
     /// Puts the machine to sleep until a little after `past`. Blocks until it is awake again.
-    pub(super) fn sleep_past(&self, past: BootInstant) -> io::Result<Slept> {
+    pub(super) fn sleep_past(&self, past: BootInstant) -> io::Result<SuspendInterval> {
         let left = past.saturating_since(BootInstant::now()) + ATTACK_SLEEP_MARGIN;
         let _alarm = Alarm::set(&self.alarm, left)?;
         let awake = AtomicBool::new(false);
@@ -81,15 +82,15 @@ impl Suspend {
 }
 
 /// Reads the clock again and again. Returns where it stepped furthest.
-fn longest_gap(until: &AtomicBool) -> Slept {
+fn longest_gap(until: &AtomicBool) -> SuspendInterval {
     let mut before = BootInstant::now();
-    let mut longest = Slept { from: before, to: before };
+    let mut longest = SuspendInterval { from: before, to: before };
     loop {
         // Once more after the end: the machine may have been asleep since the last look.
         let is_last = until.load(Ordering::Relaxed);
         let now = BootInstant::now();
         if now.saturating_since(before) > longest.to.saturating_since(longest.from) {
-            longest = Slept { from: before, to: now };
+            longest = SuspendInterval { from: before, to: now };
         }
         if is_last {
             return longest;
@@ -179,7 +180,7 @@ mod tests {
     #[test]
     fn what_covers_a_deadline() {
         let at = BootInstant;
-        let slept = Slept { from: at(10), to: at(20) };
+        let slept = SuspendInterval { from: at(10), to: at(20) };
         assert_eq!([9, 10, 11, 19, 20, 21].map(|now| slept.covers(at(now))), [false, false, true, true, false, false]);
     }
 }

@@ -1,6 +1,6 @@
-//! What a machine earns by what its attacks have shown. Pure.
+//! Derives a machine's fence level from attack results. Pure.
 //!
-//! Must stay true: a level is earned only if nothing survived and no last instruction ran after that level's grace.
+//! Invariant: a level is granted only if no process survived and no instruction ran after that level's grace period.
 
 use leaseward_state::server::FenceLevel;
 use serde::Serialize;

@@ -1,8 +1,7 @@
-//! A server that does not want to die.
+//! A test server that resists termination in every way available to a process.
 //!
-//! Must stay true: it resists all that a process may resist: it ignores polite signals, starts threads, children and
-//! daemons that leave its session and fork on and on. Every part of it stamps the boot clock into its slot of a file,
-//! so that its last instruction is on record.
+//! It blocks signals and starts threads, children, and daemons that leave its session and fork continuously. Each of
+//! them writes the boot clock to its own slot in a file, which records when it last ran.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -1,8 +1,9 @@
-//! A network for one round: the machine behind its fence, and a client, each in a namespace, with a cable between.
+//! The test network of one round: a fenced host and a client, in two namespaces joined by a veth pair.
 //!
-//! Must stay true: only descriptors and threads of this process hold the namespaces, so nothing of them outlives it,
-//! and nothing is sent elsewhere. Who sends and receives at a fenced address is no server and goes on after its
-//! deadline; an address stays until the round is over. So what stops the packets is the fence and nothing else.
+//! Invariants:
+//! - Only this process's descriptors and threads hold the namespaces, so they end with it. No packet leaves them.
+//! - The traffic comes from outside the server and continues after the deadline, and the addresses stay until the round
+//!   ends. Only the fence can therefore stop the packets.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -49,9 +50,9 @@ pub(super) fn floating(n: usize) -> [IpAddr; 2] {
     addresses(FLOATING.saturating_add(u8::try_from(n).unwrap_or(u8::MAX)))
 }
 
-/// Two namespaces with a cable between them.
+/// Two network namespaces joined by a veth pair.
 #[derive(Debug)]
-pub(super) struct Wires {
+pub(super) struct TestNetwork {
     host: File,
     client: File,
 }
@@ -64,7 +65,7 @@ pub(crate) fn try_fence() -> Result<(), String> {
     set_up_fence(&namespace().map_err(|fault| fault.to_string())?)
 }
 
-impl Wires {
+impl TestNetwork {
     /// Makes them.
     ///
     /// # Errors
@@ -96,26 +97,26 @@ impl Wires {
             let host = within(&self.host, || open(SocketAddr::new(ip, PORT)))?.map_err(refused)?;
             // Each has a port of its own, by which the addresses are told apart.
             let client = within(&self.client, || open(SocketAddr::new(near, 0)))?.map_err(refused)?;
-            ways.push(Way { server: n, ip, near, host, client, crossed: Arc::default() });
+            ways.push(PacketPath { server: n, ip, near, host, client, crossed: Arc::default() });
         }
         Ok(Traffic::start(self, ways))
     }
 }
 
-/// One address, from both ends.
+/// The host and client sockets for one address.
 #[derive(Debug)]
-struct Way {
+struct PacketPath {
     server: usize,
     ip: IpAddr,
     near: IpAddr,
     host: UdpSocket,
     client: UdpSocket,
-    crossed: Arc<Crossed>,
+    crossed: Arc<LastArrivals>,
 }
 
-/// When the last packet arrived, by the boot clock.
+/// The boot time of the last packet received in each direction.
 #[derive(Debug, Default)]
-struct Crossed {
+struct LastArrivals {
     outward: AtomicU64,
     inward: AtomicU64,
 }
@@ -123,20 +124,20 @@ struct Crossed {
 /// Packets each way at every address, until it is dropped.
 #[derive(Debug)]
 pub(super) struct Traffic<'a> {
-    wires: &'a Wires,
-    seen: Vec<(usize, IpAddr, Arc<Crossed>)>,
+    wires: &'a TestNetwork,
+    seen: Vec<(usize, IpAddr, Arc<LastArrivals>)>,
     is_over: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl<'a> Traffic<'a> {
-    fn start(wires: &'a Wires, ways: Vec<Way>) -> Self {
+    fn start(wires: &'a TestNetwork, ways: Vec<PacketPath>) -> Self {
         let seen = ways.iter().map(|way| (way.server, way.ip, Arc::clone(&way.crossed))).collect();
         let is_over = Arc::<AtomicBool>::default();
         let over = Arc::clone(&is_over);
         let thread = std::thread::spawn(move || {
             while !over.load(Ordering::Relaxed) {
-                ways.iter().for_each(Way::cross);
+                ways.iter().for_each(PacketPath::cross);
                 std::thread::sleep(ATTACK_PACKETS_PAUSE);
             }
         });
@@ -208,7 +209,7 @@ impl Drop for Traffic<'_> {
     }
 }
 
-impl Way {
+impl PacketPath {
     /// Sends a packet each way, and notes what arrives. The fence makes sending fail, which is no news.
     fn cross(&self) {
         let _ = self.host.send_to(b"out", (self.near, self.client_port()));

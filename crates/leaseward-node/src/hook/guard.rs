@@ -1,7 +1,9 @@
-//! The process beside a hook that ends it in time, whatever became of the agent.
+//! The timeout guard: a process that kills a hook at its deadline, even if the agent is dead or stopped.
 //!
-//! Must stay true: it knows when the hook's time is over before the hook begins, and every later time that the agent knows; it
-//! ends that very run and no other, and nothing of a hook that has ended by itself. Its clock counts while the machine is suspended.
+//! Invariants:
+//! - The guard is sent the deadline before the hook starts, and every later change.
+//! - The guard kills only that run of the hook, and nothing once the hook has exited on its own.
+//! - The guard's clock advances during suspend.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -21,9 +23,9 @@ use crate::limits::LINE_BYTES_MAX;
 /// What the shim's program is told to be one of these.
 pub(crate) const GUARDS_A_HOOK: &str = "--hook";
 
-/// What a guard is told, one a line.
+/// The process tree and deadline sent to a guard, as one JSON line.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Told {
+struct GuardUpdate {
     tree: Tree,
     ends: BootInstant,
 }
@@ -35,16 +37,16 @@ pub(super) struct Guard {
     log: OwnedFd,
     process: Child,
     socket: UnixStream,
-    told: Told,
+    told: GuardUpdate,
 }
 
 impl Guard {
     /// Starts one for a hook that does not run yet. What it has to say goes to `log`.
     pub(super) fn post(program: &Program, tree: &Tree, ends: BootInstant, log: OwnedFd) -> io::Result<Self> {
-        Self::start(program.clone(), Told { tree: tree.clone(), ends }, log)
+        Self::start(program.clone(), GuardUpdate { tree: tree.clone(), ends }, log)
     }
 
-    fn start(program: Program, told: Told, log: OwnedFd) -> io::Result<Self> {
+    fn start(program: Program, told: GuardUpdate, log: OwnedFd) -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         // It is there before the guard is: we may be killed in between.
@@ -93,7 +95,7 @@ impl Guard {
     }
 }
 
-fn say(mut socket: &UnixStream, told: &Told) -> io::Result<()> {
+fn say(mut socket: &UnixStream, told: &GuardUpdate) -> io::Result<()> {
     let mut line = serde_json::to_vec(told)?;
     line.push(b'\n');
     socket.write_all(&line)
@@ -104,7 +106,7 @@ pub(crate) fn serve() -> Result<(), String> {
     // Signals for the agent's group are not for us.
     let _ = nix::unistd::setsid();
     let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(|e| format!("use standard input: {e}"))?;
-    let mut post = Post::at(stdin.into()).map_err(|e| format!("create a timer: {e}"))?;
+    let mut post = GuardLoop::at(stdin.into()).map_err(|e| format!("create a timer: {e}"))?;
     let Some(told) = post.stand().map_err(|e| format!("wait for the hook's deadline: {e}"))? else { return Ok(()) };
     if !post.hears {
         eprintln!("leaseward: hook timed out after the agent exited; killing the hook");
@@ -112,16 +114,17 @@ pub(crate) fn serve() -> Result<(), String> {
     told.tree.kill_now()
 }
 
-struct Post {
+/// The state of the guard process.
+struct GuardLoop {
     agent: UnixStream,
     /// Whether the agent may still say something.
     hears: bool,
     pending: Vec<u8>,
     timer: OwnedFd,
-    told: Option<Told>,
+    told: Option<GuardUpdate>,
 }
 
-impl Post {
+impl GuardLoop {
     fn at(agent: UnixStream) -> io::Result<Self> {
         agent.set_nonblocking(true)?;
         let timer = rustix::time::timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
@@ -129,7 +132,7 @@ impl Post {
     }
 
     /// Returns what it was told last, once that time has come; nothing if there is nothing to end.
-    fn stand(&mut self) -> io::Result<Option<Told>> {
+    fn stand(&mut self) -> io::Result<Option<GuardUpdate>> {
         loop {
             if self.hears {
                 self.hear()?;
@@ -171,7 +174,7 @@ impl Post {
         let Some(end) = self.pending.iter().rposition(|byte| *byte == b'\n') else { return Ok(()) };
         let lines: Vec<u8> = self.pending.drain(..=end).collect();
         let last = lines.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
-        let told: Told = serde_json::from_slice(last)?;
+        let told: GuardUpdate = serde_json::from_slice(last)?;
         self.arm(told.ends)?;
         self.told = Some(told);
         Ok(())

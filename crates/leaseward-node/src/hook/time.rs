@@ -1,4 +1,4 @@
-//! How long a program may run: its own limit, and the moment that its server's lease ends, which may move meanwhile.
+//! A hook's deadline: the earlier of its own timeout and the server's lease deadline, which may be extended meanwhile.
 
 use std::future::pending;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use super::guard::Guard;
 use crate::clock::BootInstant;
 use crate::limits::GUARDS_MAX;
 
-/// The time of one program, and the guard that is told of it.
-pub(super) struct Time {
+/// A hook's deadline, and the guard that enforces it.
+pub(super) struct HookDeadline {
     limit: BootInstant,
     until: Option<watch::Receiver<BootInstant>>,
     pub(super) guard: Option<Guard>,
@@ -20,7 +20,7 @@ pub(super) struct Time {
     lost: u32,
 }
 
-impl Time {
+impl HookDeadline {
     /// Returns that of a program that begins now.
     pub(super) fn of(limit: Duration, until: Option<watch::Receiver<BootInstant>>) -> Self {
         Self { limit: BootInstant::now() + limit, until, guard: None, lost: 0 }

@@ -1,8 +1,9 @@
-//! Everything that one program has started: found and killed as a whole.
+//! Finds and kills a hook's whole process tree.
 //!
-//! Must stay true: [`Tree::kill`] says `Ok` only after a look at every process of the machine found none of the tree.
-//! Where a cgroup (v2) can be had nothing escapes it; elsewhere a process belongs to the tree by its session, its
-//! parent or the mark in its environment, and only one that sheds all three at once escapes.
+//! Where a v2 cgroup is available, no process escapes. Otherwise membership follows from the session, the parent or a
+//! marker in the environment, and only a process that sheds all three escapes.
+//!
+//! Invariant: [`Tree::kill`] returns `Ok` only after a scan of all processes has found no member.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -95,7 +96,7 @@ impl Tree {
             None => None,
         };
         let mut found = BTreeSet::new();
-        let mut all = read_each(processes()?, Seen::look)?;
+        let mut all = read_each(processes()?, ProcessStat::look)?;
         all.retain(|seen| !seen.zombie);
         // Parents before children, whatever their numbers: until nothing is added.
         loop {
@@ -155,14 +156,15 @@ fn read_each<T>(pids: impl IntoIterator<Item = u32>, read: fn(u32) -> io::Result
         .collect()
 }
 
-struct Seen {
+/// The fields of `/proc/<pid>/stat` that determine membership of a tree.
+struct ProcessStat {
     pid: u32,
     parent: u32,
     session: u32,
     zombie: bool,
 }
 
-impl Seen {
+impl ProcessStat {
     fn look(pid: u32) -> io::Result<Self> {
         let stat = process::stat(pid)?;
         let rest = stat.rsplit_once(')').map_or("", |(_, rest)| rest);

@@ -1,6 +1,4 @@
-//! Who keeps a mount busy: a look at every process, for a person to read.
-//!
-//! Nothing is decided by it.
+//! Finds the processes that keep a mount busy. The result is used only in messages, never for decisions.
 
 use std::fs;
 use std::path::Path;

@@ -1,8 +1,10 @@
-//! The last steps before the server's own code: what a child of the namespace's init does until exec.
+//! Prepares the server process between fork and exec, in a child of the namespace's init.
 //!
-//! Must stay true: the server inherits nothing of ours: no descriptor, no signal mask or disposition, no real-time
-//! class, no protection from the out-of-memory killer, no mask of new files, no raised limit. Only this child gives up privileges; the shim's and init's
-//! credentials stay alike, or the kernel would not carry the shim's death to init.
+//! Invariants:
+//! - The server inherits none of the shim's descriptors, signal mask or dispositions, real-time class, OOM protection,
+//!   umask or raised limits.
+//! - Only this child drops privileges. The shim and init keep the same credentials; otherwise the kernel would not
+//!   deliver the parent-death signal to init.
 
 use std::ffi::CString;
 use std::fs::File;

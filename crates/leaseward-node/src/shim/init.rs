@@ -1,8 +1,10 @@
-//! The init of the server's PID namespace: starts the server, reaps orphans, ends with it.
+//! The init of the server's PID namespace: starts the server, reaps orphans, and exits with the server.
 //!
-//! Must stay true: it dies with the shim; the server does not start before the shim has said so, and the shim says
-//! so only with its timer armed and the run on record. When init ends, for whatever reason, the kernel kills every
-//! process of the namespace. A timer that init arms on itself would be ignored by the kernel: none is here.
+//! Invariants:
+//! - Init dies with the shim. When init exits for any reason, the kernel kills every process in the namespace.
+//! - The server starts only when the shim allows it, after the timer is armed and the run is recorded.
+//!
+//! Init has no kill timer of its own, because the kernel would ignore the signal.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 

@@ -1,7 +1,6 @@
-//! A PID namespace for the server: as root directly, otherwise inside a user namespace of its own.
+//! Creates the server's PID namespace: directly as root, otherwise inside a new user namespace.
 //!
-//! Must stay true: [`enter`] allocates nothing, so that it may also run in a child forked off a process with many
-//! threads.
+//! Invariant: [`enter`] does not allocate, so it can run in a child forked from a multi-threaded process.
 
 use std::ffi::CStr;
 

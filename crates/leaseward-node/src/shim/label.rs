@@ -1,4 +1,4 @@
-//! What `ps` shows of a shim: its last argument is a place that is written over once it knows its server.
+//! Shows the server's name in `ps` by overwriting the shim's last argument, which is a placeholder.
 
 use std::fs::File;
 use std::io::{Error, ErrorKind, Result};

@@ -1,7 +1,9 @@
-//! A shim's life: answer requests until the namespace is empty, then say so.
+//! The shim's main loop: serves requests until the namespace is empty, then reports the exit.
 //!
-//! Must stay true: what is acknowledged is armed; a request for another token or boot changes nothing; the exit
-//! record is written only after the kernel has said that init is gone.
+//! Invariants:
+//! - A deadline is armed before it is acknowledged.
+//! - A request for another token or boot changes nothing.
+//! - The exit record is written only after the kernel reports that init has exited.
 
 use std::io::{ErrorKind, IoSliceMut, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};

@@ -1,8 +1,10 @@
-//! A shim's beginning: arm, isolate, fork, record, go.
+//! Shim startup, in this order: arm the timer, create the namespace, fork init, record the run, release init.
 //!
-//! Must stay true: in this order. The timer is armed before the first fork; the run is on record before the server's
-//! first instruction, and whoever ordered it lives then; the server's lock is held before its socket is touched.
-//! A beginning that fails leaves no init behind.
+//! Invariants:
+//! - The timer is armed before the first fork.
+//! - The run is recorded before the server's first instruction, and the requester is still connected at that point.
+//! - The server's lock is taken before its socket is touched.
+//! - A failed startup leaves no init process behind.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -23,7 +25,7 @@ use super::isolate::{self, Isolation, Maps};
 use super::serve::Shim;
 use super::timer::KillTimer;
 use crate::clock::{BootInstant, boot_id};
-use crate::files::{self, Files, Live};
+use crate::files::{self, Files, LiveRecord};
 use crate::kernel;
 use crate::limits::DEADLINE_AHEAD_MAX;
 use crate::process::ProcessId;
@@ -72,7 +74,7 @@ impl Shim {
             init::run(&theirs, &job, stop.as_ref(), locked && privileged)
         })
         .map_err(|e| format!("fork: {e}"))?;
-        let held_back = HeldBack(Some(Pid::from_raw(pid)));
+        let held_back = PendingInit(Some(Pid::from_raw(pid)));
         drop(theirs);
         let (Some(init_link), Some(signals)) = (ours, signals) else {
             return Err("fork returned twice".to_owned());
@@ -95,7 +97,7 @@ impl Shim {
             real_time,
         };
         if let Some(files) = &files {
-            let live = Live { order: order.clone(), shim: status.shim, init };
+            let live = LiveRecord { order: order.clone(), shim: status.shim, init };
             files::write(&files.live(), &live).map_err(|e| format!("write {}: {e}", files.live().display()))?;
         }
         // Its successor may have looked before there was anything to find, and have said that nothing runs here. From here on it
@@ -125,17 +127,17 @@ impl Shim {
     }
 }
 
-/// An init that has not been let go. Dropping this ends it and waits for its end: it shares the server's lock, and
-/// left to end by itself it would outlive the shim long enough to have the next start refused.
-struct HeldBack(Option<Pid>);
+/// An init that has not been released yet. Dropping this kills and reaps it: init shares the server's lock, and could
+/// otherwise outlive the shim long enough to block the next start.
+struct PendingInit(Option<Pid>);
 
-impl HeldBack {
+impl PendingInit {
     fn has_gone_ahead(mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for HeldBack {
+impl Drop for PendingInit {
     fn drop(&mut self) {
         // Our child, and not reaped: the number is nobody else's.
         if let Some(init) = self.0 {

@@ -1,7 +1,7 @@
-//! The deadline as the kernel holds it.
+//! The kernel timer that kills the shim at the deadline.
 //!
-//! Must stay true: the deadline that is on record here is armed, and never moves backwards. It is absolute on
-//! `CLOCK_BOOTTIME`, so a suspended machine's servers are over when it wakes.
+//! Invariant: the stored deadline is armed and never moves backwards. It is absolute on `CLOCK_BOOTTIME`, so a deadline
+//! that passes during suspend fires on resume.
 
 use nix::errno::Errno;
 use nix::sys::signal::{SigEvent, SigevNotify, Signal};

@@ -1,7 +1,9 @@
-//! Taking over a run directory: who lives, who is dying, who is gone.
+//! Takes over a run directory and classifies its servers as running, dying or exited.
 //!
-//! Must stay true: nothing is started here; a file is removed only with proof that what it speaks of is over; a shim
-//! that lives but does not answer is ended, since nobody could extend it.
+//! Invariants:
+//! - Adoption starts no server.
+//! - A record is deleted only with proof that its run has ended.
+//! - An unresponsive shim is killed, because its deadline could not be extended.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -19,12 +21,12 @@ use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
 use super::owner::{ADDRESSES, Owner};
-use super::{Adopted, Happened, NodeConfig, NodeEvent};
+use super::{Adopted, NodeConfig, NodeEvent, NodeEventKind};
 use crate::Result;
 use crate::cgroup;
 use crate::clock::{BootInstant, boot_id};
 use crate::error::{Error, io_error};
-use crate::files::{self, ExitRecord, Files, Live};
+use crate::files::{self, ExitRecord, Files, LiveRecord};
 use crate::launch;
 use crate::limits::{ADOPT_WAIT, DYING_AGENT_WAIT};
 use crate::process::Pidfd;
@@ -84,7 +86,7 @@ impl Owner {
     async fn take_over(&mut self, files: &Files, server: &str) -> Result<Option<Adopted>> {
         let running = launch::find(files, &self.boot_id).await;
         // After the shim has answered, or is known not to: it writes this before it answers.
-        let read = files::read::<Live>(&files.live());
+        let read = files::read::<LiveRecord>(&files.live());
         if let (Ok(running), Err(error)) = (&running, &read) {
             // It lives, and nobody could say what it is or take down what surrounds it: another start would find it in its way.
             error!(%server, %error, "cannot read the server's record (from another release?); killing the server");
@@ -221,7 +223,7 @@ impl Owner {
         };
         let (token, boot_id, now) = (order.token, order.boot_id, BootInstant::now());
         let certificate = Certificate { token, boot_id, proven_at_boottime_ns: now.0, exit: Exit::Unseen };
-        let never = Happened::NeverBegan { certificate: certificate.clone() };
+        let never = NodeEventKind::NeverBegan { certificate: certificate.clone() };
         self.adopt_as(&name, *spec, order.attempt, certificate, never);
     }
 }

@@ -1,8 +1,9 @@
-//! What surrounds a server, as its owner sees it: up before a run, hooks during it, down before its end is told.
+//! Drives a server's resources from the supervisor: setup before a run, hooks during it, and teardown after it.
 //!
-//! Must stay true: an end is concluded only when nothing stands around the server by the record in the run directory;
-//! what cannot be taken down is tried again, for ever, and told when the reason changes. A hook that belongs to a run
-//! is killed when the run ends.
+//! Invariants:
+//! - An exit is finalised only when the record in the run directory shows no remaining resource.
+//! - A failed teardown is retried indefinitely, and reported whenever the cause changes.
+//! - A hook that belongs to a run is killed when the run ends.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use tracing::{info, warn};
 
 use super::entry::{Conclusion, Entry, Notice, State, order};
 use super::owner::Owner;
-use super::{Happened, StopMode};
+use super::{NodeEventKind, StopMode};
 use crate::clock::BootInstant;
 use crate::error::Error;
 use crate::files::{self, Files};
@@ -24,14 +25,14 @@ use crate::limits::{SHIM_LOG_BYTES_MAX, STUCK_PAUSE, STUCK_PAUSE_MAX};
 use crate::protocol::{Order, Work};
 use crate::spares::Spares;
 use crate::state_file::StateFile;
-use crate::surroundings::{self, Failure, Surroundings, Until};
+use crate::surroundings::{self, DeadlineWatch, Failure, ServerResources};
 
 impl Owner {
     /// Returns what is to stand around a server's present run.
-    pub(super) fn surroundings(&self, server: &ServerName) -> Option<Surroundings> {
+    pub(super) fn surroundings(&self, server: &ServerName) -> Option<ServerResources> {
         let entry = self.entries.get(server)?;
         let order = order(&self.config, &self.boot_id, server, entry);
-        Surroundings::of(order, entry.turn.clone(), self.addresses.clone(), self.spares.program.clone())
+        ServerResources::of(order, entry.turn.clone(), self.addresses.clone(), self.spares.program.clone())
     }
 
     /// Completes an end that is proven: takes down what stands, then concludes.
@@ -90,7 +91,7 @@ impl Owner {
     pub(super) fn emit_stuck(&self, server: &ServerName, failure: Failure) {
         let step = failure.step.unwrap_or(HookStep::PostStop);
         warn!(%server, step = step.name(), why = failure.why, "server stop step failed");
-        self.emit(server, Happened::Stuck { step, why: failure.why });
+        self.emit(server, NodeEventKind::Stuck { step, why: failure.why });
     }
 
     /// Tells an end that is complete.
@@ -144,7 +145,7 @@ impl Owner {
                     self.addresses.announce(server);
                 }
                 info!(%server, token = %entry.token, pid, "server ready");
-                self.emit(server, Happened::Ready { pid });
+                self.emit(server, NodeEventKind::Ready { pid });
             }
             // It was called off.
             Err(_) if entry.stop.is_some() || entry.hung.is_some() => {}
@@ -165,7 +166,7 @@ impl Owner {
         warn!(%server, token = %entry.token, why, "server start step failed");
         entry.outcome = Some(outcome);
         if let Some(step) = step {
-            self.emit(server, Happened::HookFailed { step, outcome, why });
+            self.emit(server, NodeEventKind::HookFailed { step, outcome, why });
         }
     }
 
@@ -225,8 +226,8 @@ pub(super) async fn launch_in(
     spares: &Arc<Spares>,
     mut order: Order,
     shim_log: &Path,
-    around: Option<Surroundings>,
-    until: &Until,
+    around: Option<ServerResources>,
+    until: &DeadlineWatch,
 ) -> Result<Running, Failure> {
     if let Some(around) = around {
         let made = around.up(until).await?;

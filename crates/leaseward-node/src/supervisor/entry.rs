@@ -1,4 +1,4 @@
-//! One server under one token, as its owner keeps it.
+//! The supervisor's state for one server under one token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use leaseward_state::token::FencingToken;
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::AbortHandle;
 
-use super::{Happened, NodeConfig, Phase, ServerReport, Started, StopMode};
+use super::{NodeConfig, NodeEventKind, Phase, ServerReport, Started, StopMode};
 use crate::Result;
 use crate::clock::BootInstant;
 use crate::error::Error;
@@ -23,7 +23,7 @@ use crate::link::Link;
 use crate::probe;
 use crate::process::Pidfd;
 use crate::protocol::{Order, Work};
-use crate::state_file::{Line, Word};
+use crate::state_file::{Line, NodeManagerState};
 use crate::surroundings::{self, Failure};
 
 /// What a task of ours says about one run.
@@ -100,16 +100,16 @@ pub(super) enum State {
         pause: Duration,
     },
     /// How it stands, if we know.
-    Over(Option<Word>),
+    Over(Option<NodeManagerState>),
 }
 
 /// What is told once a server's end is complete.
 pub(super) struct Conclusion {
     /// In this order.
-    pub(super) tell: Vec<Happened>,
+    pub(super) tell: Vec<NodeEventKind>,
     /// What callers hear who wait for its start.
     pub(super) refuse: Box<dyn Fn() -> Error + Send + Sync>,
-    pub(super) word: Option<Word>,
+    pub(super) word: Option<NodeManagerState>,
 }
 
 impl Entry {
@@ -162,22 +162,22 @@ impl Entry {
 
     /// Returns how it stands, in the words of its state file; `None` if we do not know.
     pub(super) fn line(&self) -> Option<Line> {
-        let died = || Line { word: Word::Failed, started: self.came_up, failed: !self.came_up };
+        let died = || Line { word: NodeManagerState::Failed, started: self.came_up, failed: !self.came_up };
         let asked = match self.stop {
             None => None,
-            Some(StopMode::Graceful { .. } | StopMode::InTime { .. }) => Some(Word::ShuttingDown),
-            Some(StopMode::Force) => Some(Word::ForceShuttingDown),
+            Some(StopMode::Graceful { .. } | StopMode::InTime { .. }) => Some(NodeManagerState::ShuttingDown),
+            Some(StopMode::Force) => Some(NodeManagerState::ForceShuttingDown),
         };
         let plain = |word| Line { word, started: self.came_up, failed: false };
         Some(match (&self.state, asked) {
-            (State::Over(Some(Word::Shutdown)), _) => plain(Word::Shutdown),
+            (State::Over(Some(NodeManagerState::Shutdown)), _) => plain(NodeManagerState::Shutdown),
             (State::Over(word), _) => Line { word: (*word)?, ..died() },
             (_, Some(word)) => plain(word),
-            (State::Launching, None) => plain(Word::Starting),
+            (State::Launching, None) => plain(NodeManagerState::Starting),
             (State::Running { .. }, None) if self.hung.is_some() => died(),
-            (State::Running { ready: true, .. }, None) => plain(Word::Running),
-            (State::Running { .. }, None) => plain(Word::Starting),
-            (State::Waiting, None) => Line { word: Word::FailedRestarting, ..died() },
+            (State::Running { ready: true, .. }, None) => plain(NodeManagerState::Running),
+            (State::Running { .. }, None) => plain(NodeManagerState::Starting),
+            (State::Waiting, None) => Line { word: NodeManagerState::FailedRestarting, ..died() },
             (State::Dying | State::Ending { .. }, None) => died(),
         })
     }

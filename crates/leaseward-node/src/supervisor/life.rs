@@ -1,7 +1,9 @@
-//! What follows what happens: launched, looked at, ended, restarted.
+//! Server lifecycle transitions: launch, health check results, exit and restart.
 //!
-//! Must stay true: an entry leaves `Running` only with the kernel's proof; whoever waits for an end gets the
-//! certificate of exactly that end; a stop wins over a restart.
+//! Invariants:
+//! - An entry leaves `Running` only with the kernel's proof of exit.
+//! - A caller that waits for an exit receives the certificate of that same exit.
+//! - A stop takes precedence over a restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +16,7 @@ use tracing::{info, warn};
 use super::around::{is_hopeless_here, refusal};
 use super::entry::{Conclusion, Entry, Notice, State, check, order};
 use super::owner::Owner;
-use super::{Happened, Started, StopMode};
+use super::{NodeEventKind, Started, StopMode};
 use crate::clock::BootInstant;
 use crate::error::Error;
 use crate::files::Files;
@@ -22,12 +24,12 @@ use crate::health::{self, Verdict};
 use crate::hook::HookOutcome;
 use crate::launch::{self, Running};
 use crate::limits::TRY_LATER_PAUSE;
-use crate::probe::Scene;
+use crate::probe::ProbeContext;
 use crate::process::{Pidfd, ProcessId};
 use crate::protocol::{Order, Request};
 use crate::restart::{self, Next};
 use crate::shim::marks;
-use crate::state_file::Word;
+use crate::state_file::NodeManagerState;
 use crate::surroundings::{self, Failure};
 
 impl Owner {
@@ -72,7 +74,7 @@ impl Owner {
             });
         }
         let (run, stop) = (entry.run, entry.stop);
-        self.emit(server, Happened::Started { pid });
+        self.emit(server, NodeEventKind::Started { pid });
         let files = Files::of(&self.config.run_dir, server.as_str());
         self.send_later(server, run, async move {
             let (at, exit) = launch::see_off(Some(&files), &status, init.as_deref(), shim.as_deref(), over).await;
@@ -97,12 +99,12 @@ impl Owner {
             entry.last_check = None;
             match is_ready {
                 // Whatever a check said that is none any more.
-                true => self.emit(server, Happened::Ready { pid }),
+                true => self.emit(server, NodeEventKind::Ready { pid }),
                 false => self.greet(server),
             }
             return;
         };
-        let scene = Scene::of(&entry.spec, marks(&order), *pid);
+        let scene = ProbeContext::of(&entry.spec, marks(&order), *pid);
         let (notices, name, run) = (self.notices.clone(), server.clone(), entry.run);
         let start_timeout = Duration::from_millis(entry.spec.start_timeout_ms);
         let watch = health::watch(check, start_timeout, scene, async move |look, verdict| {
@@ -151,7 +153,10 @@ impl Owner {
         }
         // Whoever ordered it hears it first-hand and decides.
         let refuse = refusal(server, entry, failure);
-        self.settle(server, Conclusion { tell: Vec::new(), refuse, word: Some(Word::FailedNotRestartable) });
+        self.settle(
+            server,
+            Conclusion { tell: Vec::new(), refuse, word: Some(NodeManagerState::FailedNotRestartable) },
+        );
     }
 
     fn looked(&mut self, server: &ServerName, look: Result<(), String>, verdict: Verdict) {
@@ -169,24 +174,24 @@ impl Owner {
             Verdict::Same => {}
             Verdict::Good if ready => {
                 info!(%server, token = %entry.token, pid, "server healthy again");
-                self.emit(server, Happened::Ready { pid });
+                self.emit(server, NodeEventKind::Ready { pid });
             }
             Verdict::Good => self.greet(server),
             Verdict::Ailing(why) => {
                 warn!(%server, token = %entry.token, why, "server unhealthy");
-                self.emit(server, Happened::Unhealthy { why });
+                self.emit(server, NodeEventKind::Unhealthy { why });
             }
             // It was asked to end, or is being killed: it need not answer any more, and has its time.
             Verdict::Hung(_) if entry.stop.is_some() || entry.hung.is_some() => {}
             Verdict::Hung(why) if self.held.contains(server) => {
                 if !std::mem::replace(&mut entry.spared, true) {
-                    self.emit(server, Happened::Unhealthy { why });
+                    self.emit(server, NodeEventKind::Unhealthy { why });
                 }
             }
             Verdict::Hung(why) => {
                 warn!(%server, token = %entry.token, why, "server hung; killing it");
                 entry.hung = Some(why.clone());
-                self.emit(server, Happened::Unhealthy { why });
+                self.emit(server, NodeEventKind::Unhealthy { why });
                 self.end(server, StopMode::Force);
             }
         }
@@ -213,18 +218,18 @@ impl Owner {
         };
         let now = BootInstant::now();
         let exit = certificate.exit;
-        let exited = |restarts_in| Happened::Exited { exit, certificate: certificate.clone(), restarts_in };
+        let exited = |restarts_in| NodeEventKind::Exited { exit, certificate: certificate.clone(), restarts_in };
         let name = server.to_string();
         let refuse = Box::new(move || Error::Stopping { server: name.clone() });
         let conclude = |tell, word| Conclusion { tell, refuse, word: Some(word) };
         if entry.stop.is_some() {
-            self.settle(server, conclude(vec![exited(None)], Word::Shutdown));
+            self.settle(server, conclude(vec![exited(None)], NodeManagerState::Shutdown));
             return;
         }
         if entry.deadline <= now {
             warn!(%server, token = %entry.token, "server stopped: its lease deadline passed");
-            let tell = vec![exited(None), Happened::DeadlinePassed { certificate }];
-            self.settle(server, conclude(tell, Word::FailedMigratable));
+            let tell = vec![exited(None), NodeEventKind::DeadlinePassed { certificate }];
+            self.settle(server, conclude(tell, NodeManagerState::FailedMigratable));
             return;
         }
         let next = match entry.outcome {
@@ -250,8 +255,8 @@ impl Owner {
                 let last = entry.hung.clone().unwrap_or_else(|| exit.to_string());
                 let why = format!("{last}, after {} restarts in place", entry.restarts.len());
                 warn!(%server, token = %entry.token, why, "server failed; not restarting in place");
-                let tell = vec![exited(None), Happened::GaveUp { why, certificate }];
-                self.settle(server, conclude(tell, Word::FailedNotRestartable));
+                let tell = vec![exited(None), NodeEventKind::GaveUp { why, certificate }];
+                self.settle(server, conclude(tell, NodeManagerState::FailedNotRestartable));
             }
         }
     }
@@ -267,8 +272,9 @@ impl Owner {
             let (deadline, name) = (entry.deadline, server.to_string());
             let refuse = Box::new(move || Error::DeadlinePassed { server: name.clone(), deadline });
             let certificate = entry.certificate.clone();
-            let tell = certificate.map(|certificate| Happened::DeadlinePassed { certificate }).into_iter().collect();
-            self.settle(server, Conclusion { tell, refuse, word: Some(Word::FailedMigratable) });
+            let tell =
+                certificate.map(|certificate| NodeEventKind::DeadlinePassed { certificate }).into_iter().collect();
+            self.settle(server, Conclusion { tell, refuse, word: Some(NodeManagerState::FailedMigratable) });
             return;
         }
         entry.attempt += 1;
@@ -302,7 +308,7 @@ impl Owner {
         let run = entry.run;
         self.entries.insert(server.clone(), entry);
         let why = "the server's processes have not exited after SIGKILL; check for hung storage".to_owned();
-        self.emit(server, Happened::Stuck { step: HookStep::PostStop, why });
+        self.emit(server, NodeEventKind::Stuck { step: HookStep::PostStop, why });
         let files = Files::of(&self.config.run_dir, server.as_str());
         let (dying, boot_id) = (dying.clone(), self.boot_id.clone());
         self.send_later(server, run, async move {
@@ -317,7 +323,8 @@ impl Owner {
 
     /// Takes in the end of a server that no agent may have reported.
     pub(super) fn adopt_end(&mut self, server: &ServerName, spec: ServerSpec, attempt: u32, certificate: Certificate) {
-        let exited = Happened::Exited { exit: certificate.exit, certificate: certificate.clone(), restarts_in: None };
+        let exited =
+            NodeEventKind::Exited { exit: certificate.exit, certificate: certificate.clone(), restarts_in: None };
         self.adopt_as(server, spec, attempt, certificate, exited);
     }
 
@@ -328,7 +335,7 @@ impl Owner {
         spec: ServerSpec,
         attempt: u32,
         certificate: Certificate,
-        what: Happened,
+        what: NodeEventKind,
     ) {
         self.runs += 1;
         let mut entry = Entry::new(certificate.token, spec, BootInstant(0), attempt);
@@ -338,7 +345,7 @@ impl Owner {
         self.entries.insert(server.clone(), entry);
         // What still stands says that its end was never told.
         let files = Files::of(&self.config.run_dir, server.as_str());
-        let word = (!matches!(surroundings::record(&files), Ok(None))).then_some(Word::FailedMigratable);
+        let word = (!matches!(surroundings::record(&files), Ok(None))).then_some(NodeManagerState::FailedMigratable);
         let name = server.to_string();
         let refuse = Box::new(move || Error::Stopping { server: name.clone() });
         self.settle(server, Conclusion { tell: vec![what], refuse, word });

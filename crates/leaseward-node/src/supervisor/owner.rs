@@ -1,8 +1,7 @@
-//! The one task that owns every server of this machine.
+//! The supervisor's event loop, which owns the state of every server on this machine.
 //!
-//! Must stay true: the loop never waits for a shim, a server or a disk other than its own small files; whatever
-//! takes time is a task that sends a [`Notice`] with the number of the run it belongs to, and a notice of an older
-//! run is ignored.
+//! Invariant: the loop never waits for a shim, a server or a disk, except for its own small files. Slow work runs in a
+//! task that sends a [`Notice`] tagged with a run number. Notices from older runs are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,18 +18,18 @@ use tracing::{error, info, warn};
 
 use super::around::launch_in;
 use super::entry::{Conclusion, Entry, Notice, State, check, order};
-use super::{Happened, NodeConfig, NodeEvent, ServerReport, StartOrder, Started, StopMode};
+use super::{NodeConfig, NodeEvent, NodeEventKind, ServerReport, StartOrder, Started, StopMode};
 use crate::Result;
 use crate::address::Addresses;
 use crate::clock::BootInstant;
 use crate::error::{Error, io_error};
-use crate::files::{self, Files, Seen};
+use crate::files::{self, Files, TokenRecord};
 use crate::launch::Program;
 use crate::limits::{NOTICES_WAITING_MAX, STOP_MARGIN, WATCHDOG_NONE, WATCHDOG_PETS};
 use crate::protocol::Request;
 use crate::spares::Spares;
-use crate::state_file::{StateFile, Word};
-use crate::surroundings::Surroundings;
+use crate::state_file::{NodeManagerState, StateFile};
+use crate::surroundings::ServerResources;
 use crate::watchdog::Watchdog;
 
 /// Where records of addresses are, under the run directory.
@@ -42,7 +41,7 @@ type Extended = Vec<(ServerName, Result<()>)>;
 pub(super) enum Command {
     Start(Box<StartOrder>, oneshot::Sender<Result<Started>>),
     Extend {
-        which: Which,
+        which: ExtendTarget,
         deadline: BootInstant,
         answer: oneshot::Sender<oneshot::Receiver<Extended>>,
     },
@@ -74,14 +73,14 @@ pub(super) enum Command {
     },
 }
 
-/// Whose deadline is moved.
-pub(super) enum Which {
+/// The servers whose deadline is extended.
+pub(super) enum ExtendTarget {
     One(ServerName, FencingToken),
     /// Of every server that runs under the token that is named here.
     All(BTreeMap<ServerName, FencingToken>),
 }
 
-impl Which {
+impl ExtendTarget {
     fn names(&self, server: &ServerName, token: FencingToken) -> bool {
         match self {
             Self::One(name, only) => (name, *only) == (server, token),
@@ -101,7 +100,7 @@ pub(super) struct Owner {
     pub(super) config: NodeConfig,
     pub(super) boot_id: String,
     pub(super) entries: BTreeMap<ServerName, Entry>,
-    seen: BTreeMap<ServerName, Seen>,
+    seen: BTreeMap<ServerName, TokenRecord>,
     /// Left as they are when they end or hang.
     pub(super) held: BTreeSet<ServerName>,
     pub(super) addresses: Addresses,
@@ -272,7 +271,7 @@ impl Owner {
         let name = || server.to_string();
         check(spec).map_err(|why| Error::BadOrder { server: name(), why })?;
         let seen = self.seen(server)?;
-        if let Some(Seen { token: seen, .. }) = seen.filter(|seen| *token < seen.token) {
+        if let Some(TokenRecord { token: seen, .. }) = seen.filter(|seen| *token < seen.token) {
             return Err(Error::StaleToken { server: name(), token: *token, seen });
         }
         if *deadline <= BootInstant::now() {
@@ -293,13 +292,13 @@ impl Owner {
             return Err(Error::Retired { server: name(), token: *token });
         }
         if seen.is_none_or(|seen| seen.token < *token) {
-            self.note(server, Seen { token: *token, retired: false })?;
+            self.note(server, TokenRecord { token: *token, retired: false })?;
         }
         Ok(())
     }
 
     /// Returns the greatest token that was seen of a server, by this supervisor or an earlier one.
-    fn seen(&mut self, server: &ServerName) -> Result<Option<Seen>> {
+    fn seen(&mut self, server: &ServerName) -> Result<Option<TokenRecord>> {
         if let Some(seen) = self.seen.get(server) {
             return Ok(Some(*seen));
         }
@@ -313,7 +312,7 @@ impl Owner {
     }
 
     /// Notes a token for later supervisors. This one knows it also if that fails.
-    fn note(&mut self, server: &ServerName, seen: Seen) -> Result<()> {
+    fn note(&mut self, server: &ServerName, seen: TokenRecord) -> Result<()> {
         let path = Files::of(&self.config.run_dir, server.as_str()).token();
         let noted = files::write(&path, &seen).map_err(io_error("write", &path));
         if noted.is_ok() || seen.retired {
@@ -324,10 +323,10 @@ impl Owner {
 
     fn retire(&mut self, server: &ServerName, token: FencingToken) -> Result<()> {
         let seen = self.seen(server)?;
-        if seen.is_some_and(|seen| seen.token > token || seen == Seen { token, retired: true }) {
+        if seen.is_some_and(|seen| seen.token > token || seen == TokenRecord { token, retired: true }) {
             return Ok(());
         }
-        self.note(server, Seen { token, retired: true })
+        self.note(server, TokenRecord { token, retired: true })
     }
 
     /// Starts the shim of an entry that has none.
@@ -346,7 +345,7 @@ impl Owner {
         let order = order(&self.config, &self.boot_id, server, entry);
         let log = self.config.log_dir.join(format!("{server}.shim"));
         let (run, turn) = (entry.run, entry.turn.clone());
-        let around = Surroundings::of(order.clone(), turn, self.addresses.clone(), self.spares.program.clone());
+        let around = ServerResources::of(order.clone(), turn, self.addresses.clone(), self.spares.program.clone());
         self.send_later(
             server,
             run,
@@ -368,7 +367,7 @@ impl Owner {
         });
     }
 
-    fn extend(&mut self, which: &Which, deadline: BootInstant) -> oneshot::Receiver<Extended> {
+    fn extend(&mut self, which: &ExtendTarget, deadline: BootInstant) -> oneshot::Receiver<Extended> {
         let (answer, answered) = oneshot::channel();
         let mut results = Extended::new();
         let mut asks = JoinSet::new();
@@ -404,7 +403,7 @@ impl Owner {
                 _ => results.push((server, Ok(()))),
             }
         }
-        if let (false, Which::One(server, _)) = (any, which) {
+        if let (false, ExtendTarget::One(server, _)) = (any, which) {
             results.push((server.clone(), Err(Error::NotHere { server: server.to_string() })));
         }
         self.tasks.spawn(async move {
@@ -433,7 +432,7 @@ impl Owner {
             (State::Waiting, _) => {
                 let name = server.to_string();
                 let refuse = Box::new(move || Error::Stopping { server: name.clone() });
-                self.settle(server, Conclusion { tell: Vec::new(), refuse, word: Some(Word::Shutdown) });
+                self.settle(server, Conclusion { tell: Vec::new(), refuse, word: Some(NodeManagerState::Shutdown) });
             }
             (State::Running { .. }, _) => self.end(server, mode),
             // A launch that is under way is ended when it has come to its end, which is now, if it can be.
@@ -478,7 +477,7 @@ impl Owner {
         Certificate { token, boot_id: self.boot_id.clone(), proven_at_boottime_ns: at.0, exit }
     }
 
-    pub(super) fn emit(&self, server: &ServerName, what: Happened) {
+    pub(super) fn emit(&self, server: &ServerName, what: NodeEventKind) {
         let Some(entry) = self.entries.get(server) else {
             return;
         };

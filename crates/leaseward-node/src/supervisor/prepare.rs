@@ -1,7 +1,8 @@
-//! Making ready for a server that another machine may lose: look whether it could start here, and run its hook.
+//! Prepares this machine as a failover target: checks that the server could start, and runs its `prepare` hook.
 //!
-//! Must stay true: nothing that belongs to a server's owner is touched: no mount, no address, no process of it. A start
-//! ends the preparation first, with everything that it started.
+//! Invariants:
+//! - Preparation touches no mount, address or process of the current owner.
+//! - A start first kills the preparation with its whole process tree.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +15,7 @@ use tokio::task::JoinSet;
 
 use super::{NodeConfig, Supervisor};
 use crate::files::{self, Files};
-use crate::hook::{Alone, end_left_over};
+use crate::hook::{StandaloneHook, end_left_over};
 use crate::shim::DEFAULT_PATH;
 
 impl Supervisor {
@@ -48,7 +49,7 @@ impl Supervisor {
         environment.extend(ours.map(|(key, value)| (key.to_owned(), value)));
         let log = files::log_path(&config.log_dir, server);
         let record = Files::of(&config.run_dir, server.as_str()).preparation();
-        Alone { step: HookStep::Prepare, hook, environment, log, record }.run().await
+        StandaloneHook { step: HookStep::Prepare, hook, environment, log, record }.run().await
     }
 
     /// Keeps asking whether anybody has the addresses of a server that may be lost elsewhere, until it is dropped: once

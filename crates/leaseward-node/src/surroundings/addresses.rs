@@ -1,20 +1,21 @@
-//! The place of a server's addresses in the sequence: claimed before its program is executed, released after its end.
+//! Claims a server's addresses before it starts and releases them after it exits.
 //!
-//! Must stay true: both may be repeated. A release that is not surely done is a failure: the server's end is not told
-//! before it is.
+//! Invariants:
+//! - Both operations are idempotent.
+//! - An unconfirmed release is a failure, and the server's exit is not reported until the release succeeds.
 
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{FenceLevel, FloatingAddress, HookStep};
 
-use super::{Failure, Surroundings, Until};
+use super::{DeadlineWatch, Failure, ServerResources};
 use crate::address::AddressError;
 use crate::clock::BootInstant;
 use crate::hook::HookOutcome;
 use crate::limits::ADDRESS_PATIENCE;
 
-impl Surroundings {
+impl ServerResources {
     /// Claims the server's addresses: the hook `address_add`, or ours.
-    pub(super) async fn claim_addresses(&self, until: &Until) -> Result<(), Failure> {
+    pub(super) async fn claim_addresses(&self, until: &DeadlineWatch) -> Result<(), Failure> {
         if self.hook_if_any(HookStep::AddressAdd, Some(until)).await? {
             return Ok(());
         }
@@ -40,7 +41,7 @@ impl Surroundings {
         &self,
         server: &ServerName,
         address: &FloatingAddress,
-        until: &Until,
+        until: &DeadlineWatch,
     ) -> Result<(), Failure> {
         let address = fenced(address, self.spec.requires_fence);
         let patient_until = BootInstant::now() + ADDRESS_PATIENCE;

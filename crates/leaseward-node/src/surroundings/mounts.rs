@@ -1,10 +1,11 @@
-//! A server's mounts, in their order and back, by the system's own `mount` and `umount`.
+//! Mounts a server's file systems in order and unmounts them in reverse, with the system's `mount` and `umount`.
 //!
-//! Must stay true: what is mounted already from the right device is done; a place where something else is mounted is
-//! refused and left alone. Unmounting is done when the mount table says so, whatever a program or a hook said, and
-//! whatever has become of the device's name or of the place since: it goes by what was noted of the mount, and what was
-//! moved is unmounted where it stands now. Where nothing was noted, what stands at the place and cannot be told from ours
-//! keeps the server from ending.
+//! Invariants:
+//! - An existing mount of the right device counts as done. Any other mount at the mount point fails the step and is
+//!   left alone.
+//! - The mount table, not an exit code, decides whether an unmount is complete.
+//! - Unmounting goes by the mount's recorded identity, so it works after the device is renamed or the mount is moved.
+//! - Without a recorded identity, any mount at the mount point that could be the server's blocks the teardown.
 
 use std::path::{Path, PathBuf};
 
@@ -12,14 +13,14 @@ use leaseward_state::server::{HookStep, Mount};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::{Failure, Record, Surroundings, Until, transient};
+use super::{DeadlineWatch, Failure, Record, ServerResources, transient};
 use crate::hook::HookOutcome;
 use crate::limits::MOUNTS_STACKED_MAX;
 use crate::mount::{Identity, Mounted, Progress, holders, is_from, let_unmounts_spread, place, prove_released, table};
 
-/// A mount that may stand. While its program runs, and after an agent that died meanwhile, it is not known as what.
+/// A mount that may exist. Its identity is unknown while the mount command runs, or if the agent died meanwhile.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Begun {
+pub(super) struct MountRecord {
     /// As the server's specification has it.
     at: String,
     /// Where the mount table had it, and as what. Both outlive the names that led there.
@@ -29,8 +30,8 @@ pub(super) struct Begun {
     misplaced: bool,
 }
 
-/// What is to be unmounted at one place, and how it is told from what others mounted there.
-struct Leaving<'a> {
+/// A mount to remove, and how to distinguish it from unrelated mounts at the same path.
+struct UnmountTarget<'a> {
     mount: &'a Mount,
     point: PathBuf,
     progress: Progress,
@@ -38,13 +39,13 @@ struct Leaving<'a> {
     any: bool,
 }
 
-impl<'a> Leaving<'a> {
+impl<'a> UnmountTarget<'a> {
     /// `record` is what was noted of the server's mounts.
     fn of(mount: &'a Mount, record: &'a Record, any: bool) -> Self {
         let begun = record.mounts.as_ref().map(|all| all.iter().rfind(|begun| begun.at == mount.at));
         let (point, progress) = match begun {
-            Some(Some(Begun { seen: Some((point, seen)), .. })) => (point.clone(), Progress::Seen(seen.clone())),
-            Some(Some(Begun { misplaced: true, .. })) => (place(&mount.at), Progress::Misplaced),
+            Some(Some(MountRecord { seen: Some((point, seen)), .. })) => (point.clone(), Progress::Seen(seen.clone())),
+            Some(Some(MountRecord { misplaced: true, .. })) => (place(&mount.at), Progress::Misplaced),
             Some(Some(_)) | None => (place(&mount.at), Progress::Started),
             Some(None) => (place(&mount.at), Progress::NotStarted),
         };
@@ -66,9 +67,9 @@ impl<'a> Leaving<'a> {
     }
 }
 
-impl Surroundings {
+impl ServerResources {
     /// Mounts everything: the hook `mount`, or ours. Each is noted in `record` before it begins and when it stands.
-    pub(super) async fn mount_all(&self, record: &mut Record, until: &Until) -> Result<(), Failure> {
+    pub(super) async fn mount_all(&self, record: &mut Record, until: &DeadlineWatch) -> Result<(), Failure> {
         if self.hook(HookStep::Mount).is_some() {
             for mount in &self.spec.mounts {
                 self.note_mount(record, mount, None)?;
@@ -89,7 +90,7 @@ impl Surroundings {
         Ok(())
     }
 
-    async fn mount(&self, record: &mut Record, mount: &Mount, until: &Until) -> Result<(), Failure> {
+    async fn mount(&self, record: &mut Record, mount: &Mount, until: &DeadlineWatch) -> Result<(), Failure> {
         let failed = |outcome, why: String| Failure::of(HookStep::Mount, outcome, format!("{}: {why}", mount.at));
         let transient = |why: String| failed(HookOutcome::Transient, why);
         let read = || table().map_err(|e| transient(format!("read the mount table: {e}")));
@@ -123,7 +124,7 @@ impl Surroundings {
         if let Some(mounts) = &mut record.mounts {
             mounts.retain(|begun| begun.at != mount.at);
             let seen = found.map(|found| (found.point.clone(), found.identity()));
-            mounts.push(Begun { at: mount.at.clone(), seen, misplaced: false });
+            mounts.push(MountRecord { at: mount.at.clone(), seen, misplaced: false });
         }
         self.write(record).map_err(|why| transient(HookStep::Mount, format!("{}: {why}", mount.at)))
     }
@@ -135,11 +136,11 @@ impl Surroundings {
         let any = by_hook || self.hook(HookStep::Mount).is_some();
         let mut unmounted = Vec::new();
         for mount in self.spec.mounts.iter().rev() {
-            let leaving = Leaving::of(mount, record, any);
+            let leaving = UnmountTarget::of(mount, record, any);
             unmounted.push((self.unmount(&leaving, by_hook).await?, leaving));
         }
         // Only now, because several of the mounts may be of one disk.
-        for (points, Leaving { mount, point, progress, .. }) in unmounted {
+        for (points, UnmountTarget { mount, point, progress, .. }) in unmounted {
             let mount = mount.clone();
             let proof = tokio::task::spawn_blocking(move || prove_released(&mount, &progress, &points)).await;
             proof.unwrap_or_else(|error| Err(error.to_string())).map_err(|why| stuck_at(&point, why))?;
@@ -148,7 +149,7 @@ impl Surroundings {
     }
 
     /// Returns the paths at which it was mounted.
-    async fn unmount(&self, leaving: &Leaving<'_>, by_hook: bool) -> Result<Vec<PathBuf>, Failure> {
+    async fn unmount(&self, leaving: &UnmountTarget<'_>, by_hook: bool) -> Result<Vec<PathBuf>, Failure> {
         let stuck = |why: String| stuck_at(&leaving.point, why);
         let mut points = vec![leaving.point.clone()];
         let mut left = MOUNTS_STACKED_MAX;

@@ -1,4 +1,4 @@
-//! What reaches beyond one machine: the fence that stops packets, and clients that are woken.
+//! Tests the network fence and tickle ACKs across machines.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};

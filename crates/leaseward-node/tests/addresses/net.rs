@@ -1,4 +1,4 @@
-//! A small network for one story: machines and clients in namespaces of their own, on one bridge.
+//! The network of one test: machines and clients in separate namespaces on one bridge.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};

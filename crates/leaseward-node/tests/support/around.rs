@@ -1,4 +1,4 @@
-//! Ground to mount on, hooks that write down what they see, and the kernel's mount table.
+//! Test support for resources: mount points, recording hooks and the mount table.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

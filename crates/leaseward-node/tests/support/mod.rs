@@ -1,4 +1,4 @@
-//! Shared by the tests: the lab's processes, a shim's own words, stamps, and waiting for things with a bound.
+//! Shared test support: lab processes, direct shim requests, timestamps and bounded waits.
 #![allow(dead_code, reason = "each test file uses its part")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -132,7 +132,7 @@ impl Stage {
     }
 }
 
-/// What a shim says.
+/// A message from a shim.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ShimStatus {
     pub(crate) deadline: BootInstant,

@@ -1,8 +1,8 @@
-//! A supervisor in the test's own process, and its events in short words.
+//! An in-process supervisor for tests, and short summaries of its events.
 
 use std::time::Duration;
 
-use leaseward_node::{Adopted, BootInstant, Error, Happened, NodeConfig, NodeEvent, StartOrder, Supervisor};
+use leaseward_node::{Adopted, BootInstant, Error, NodeConfig, NodeEvent, NodeEventKind, StartOrder, Supervisor};
 use leaseward_state::name::{MachineName, ServerName};
 use leaseward_state::server::{RestartPolicy, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -62,7 +62,7 @@ pub(crate) async fn supervise(stage: &Stage) -> (Supervisor, Vec<Adopted>, Recei
     panic!("the directory stays busy");
 }
 
-pub(crate) async fn next(events: &mut Receiver<NodeEvent>) -> (u32, Happened) {
+pub(crate) async fn next(events: &mut Receiver<NodeEvent>) -> (u32, NodeEventKind) {
     let event = timeout(PATIENCE, events.recv()).await.expect("an event in time").expect("a supervisor");
     assert_eq!((&event.server, event.token), (&pay(), TOKEN));
     (event.attempt, event.what)
@@ -74,17 +74,17 @@ pub(crate) async fn words(events: &mut Receiver<NodeEvent>, last: &str) -> Vec<S
     loop {
         let (attempt, what) = next(events).await;
         let word = match what {
-            Happened::Started { .. } => "started".to_owned(),
-            Happened::Ready { .. } => "ready".to_owned(),
-            Happened::Unhealthy { .. } => "unhealthy".to_owned(),
-            Happened::Exited { exit, restarts_in, .. } => match restarts_in {
+            NodeEventKind::Started { .. } => "started".to_owned(),
+            NodeEventKind::Ready { .. } => "ready".to_owned(),
+            NodeEventKind::Unhealthy { .. } => "unhealthy".to_owned(),
+            NodeEventKind::Exited { exit, restarts_in, .. } => match restarts_in {
                 Some(wait) => format!("{exit}, again in {}", wait.as_millis()),
                 None => exit.to_string(),
             },
-            Happened::GaveUp { .. } => "gave up".to_owned(),
-            Happened::DeadlinePassed { .. } => "deadline passed".to_owned(),
-            Happened::HookFailed { step, outcome, .. } => format!("{} {outcome}", step.name()),
-            Happened::Stuck { step, .. } => format!("stuck at {}", step.name()),
+            NodeEventKind::GaveUp { .. } => "gave up".to_owned(),
+            NodeEventKind::DeadlinePassed { .. } => "deadline passed".to_owned(),
+            NodeEventKind::HookFailed { step, outcome, .. } => format!("{} {outcome}", step.name()),
+            NodeEventKind::Stuck { step, .. } => format!("stuck at {}", step.name()),
             other => panic!("{other:?}"),
         };
         words.push(format!("{attempt}: {word}"));
