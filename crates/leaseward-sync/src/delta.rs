@@ -24,7 +24,7 @@ use leaseward_state::config::{Chunk, Digest, Manifest};
 use crate::error::{Error, Result};
 use crate::limits::{BLOB_BYTES_MAX, DELTA_PARTS_BYTES_MAX};
 use crate::tables::DigestSet;
-use crate::{Spelled, digest_of};
+use crate::{EncodedManifest, digest_of};
 
 const MAGIC: [u8; 4] = *b"LWDL";
 /// Magic 4, form 1, zero 3, base 32, next 32, plain length of the manifest 4, length of its frame 4, plain length of
@@ -125,8 +125,8 @@ impl From<Error> for Stop {
 /// What `read` returns; [`Error::BadDelta`] for a chunk that is not as long as its manifest says.
 pub fn encode(
     form: Form,
-    base: &Spelled,
-    next: &Spelled,
+    base: &EncodedManifest,
+    next: &EncodedManifest,
     read: &ReadChunk<'_>,
     most: usize,
 ) -> Result<Option<Vec<u8>>> {
@@ -235,7 +235,12 @@ impl<'a> Delta<'a> {
     /// # Errors
     /// [`Error::BadDelta`] if `base` is another tree or anything does not match its name; what `read` and `keep` return;
     /// [`Error::BadManifest`], [`Error::IllegalTree`], [`Error::TooLarge`] for what it makes.
-    pub fn decode(&self, base: &Spelled, read: &ReadChunk<'_>, keep: &mut KeepChunks<'_>) -> Result<Spelled> {
+    pub fn decode(
+        &self,
+        base: &EncodedManifest,
+        read: &ReadChunk<'_>,
+        keep: &mut KeepChunks<'_>,
+    ) -> Result<EncodedManifest> {
         match self.form {
             _ if base.name() != self.base => Err(bad("base version mismatch")),
             Form::Whole => whole::decode(self, base, read, keep),
@@ -244,12 +249,12 @@ impl<'a> Delta<'a> {
     }
 
     /// Returns its manifest, whose frame refers to `prefix`.
-    fn manifest(&self, prefix: &[u8], base: &Spelled) -> Result<Spelled> {
+    fn manifest(&self, prefix: &[u8], base: &EncodedManifest) -> Result<EncodedManifest> {
         let text = squeeze::expand(self.manifest, prefix, self.manifest_bytes)?;
         if digest_of(&text) != self.next {
             return Err(bad("manifest digest mismatch"));
         }
-        Spelled::read_named(text, self.next, Some(base))
+        EncodedManifest::read_named(text, self.next, Some(base))
     }
 }
 

@@ -26,7 +26,7 @@ fn cut(bytes: &[u8], blobs: &mut Blobs) -> Vec<Chunk> {
     }
 }
 
-pub(crate) fn tree(files: &Files, blobs: &mut Blobs) -> Spelled {
+pub(crate) fn tree(files: &Files, blobs: &mut Blobs) -> EncodedManifest {
     let mut entries = Vec::new();
     let mut made = std::collections::BTreeSet::new();
     for (path, bytes) in files {
@@ -43,7 +43,7 @@ pub(crate) fn tree(files: &Files, blobs: &mut Blobs) -> Spelled {
         entries.push(leaseward_state::config::ManifestEntry { path: path.clone(), node });
     }
     entries.sort_by(|one, other| one.path.cmp(&other.path));
-    Spelled::new(Manifest { entries, ..Manifest::default() })
+    EncodedManifest::new(Manifest { entries, ..Manifest::default() })
 }
 
 /// A generator of numbers, the same ones for the same seed.
@@ -99,7 +99,7 @@ fn round_within(most: usize, form: Form, one: &Files, other: &Files) -> Took {
         Ok(())
     });
     assert!(made.unwrap() == next && new.is_empty() == delta.is_complete());
-    assert_eq!(Spelled::read(next.text().to_vec()).unwrap(), next);
+    assert_eq!(EncodedManifest::read(next.text().to_vec()).unwrap(), next);
     Took { bytes: bytes.len(), at_once, left_out: new.values().map(Vec::len).sum() }
 }
 
@@ -115,7 +115,7 @@ fn sign(bytes: &mut [u8]) {
 }
 
 /// Two versions: one file is edited, one goes, and one comes.
-fn sample(blobs: &mut Blobs) -> [Spelled; 2] {
+fn sample(blobs: &mut Blobs) -> [EncodedManifest; 2] {
     let text = |word: &str| format!("{0}{word}{0}", "one two ".repeat(9)).into_bytes();
     [[("a", text("three")), ("b", b"goes".to_vec())], [("a", text("four")), ("c", b"comes".to_vec())]]
         .map(|files| tree(&files.map(|(path, bytes)| (path.to_owned(), bytes)).into(), blobs))
@@ -246,7 +246,7 @@ fn a_base_that_says_two_sizes_of_one_chunk_is_built_upon_by_the_true_one() {
     let mut one = one.into_manifest();
     let digest = one.entries[0].node.chunks()[0].digest;
     one.entries[1].node = ManifestNode::File { mode: 0o644, size: 1, digest, chunks: vec![Chunk { digest, size: 1 }] };
-    let (one, read) = (Spelled::new(one), |chunk: Chunk| Ok(blobs[&chunk.digest].clone()));
+    let (one, read) = (EncodedManifest::new(one), |chunk: Chunk| Ok(blobs[&chunk.digest].clone()));
     let bytes = encode(Form::Parts, &one, &two, &read, usize::MAX).unwrap().unwrap();
     assert_eq!(Delta::open(&bytes).unwrap().decode(&one, &read, &mut |_| Ok(())).unwrap(), two);
 }
@@ -351,13 +351,13 @@ fn what_is_too_much_is_given_up() {
     let chunks: Vec<_> = (0..8_200).map(chunk).collect();
     let size = chunks.iter().map(|chunk| u64::from(chunk.size)).sum();
     let node = ManifestNode::File { mode: 0o644, size, digest: digest_of(b"large"), chunks };
-    let large = Spelled::new(Manifest {
+    let large = EncodedManifest::new(Manifest {
         entries: vec![leaseward_state::config::ManifestEntry { path: "l".into(), node }],
         ..Manifest::default()
     });
     let never = |_: Chunk| -> Result<Vec<u8>> { panic!("nothing is read") };
     for form in FORMS {
-        assert_eq!(encode(form, &Spelled::default(), &large, &never, usize::MAX).unwrap(), None);
+        assert_eq!(encode(form, &EncodedManifest::default(), &large, &never, usize::MAX).unwrap(), None);
     }
 }
 

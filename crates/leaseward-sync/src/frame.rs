@@ -30,13 +30,13 @@ pub const FRAME_BYTES_MAX: usize = BLOB_BYTES_MAX + HEADER;
 /// Most bytes that a blob takes beside its plain ones in what [`join`] puts together.
 pub const JOINED_BYTES_MORE: usize = 36 + HEADER;
 
-static PACKERS: Spare<Compressor<'static>> = Spare(Mutex::new(Vec::new()));
-static UNPACKERS: Spare<Decompressor<'static>> = Spare(Mutex::new(Vec::new()));
+static PACKERS: ContextPool<Compressor<'static>> = ContextPool(Mutex::new(Vec::new()));
+static UNPACKERS: ContextPool<Decompressor<'static>> = ContextPool(Mutex::new(Vec::new()));
 
 /// A pool of zstd contexts. Creating one costs more than compressing a small file.
-struct Spare<T>(Mutex<Vec<T>>);
+struct ContextPool<T>(Mutex<Vec<T>>);
 
-impl<T> Spare<T> {
+impl<T> ContextPool<T> {
     fn with<R>(
         &self,
         make: impl FnOnce() -> std::io::Result<T>,

@@ -27,11 +27,11 @@ use std::sync::Arc;
 use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
 
 use self::journal::{
-    Begun, Op, encode_paths, encode_version, journal, read_journal, read_paths, read_version, write_durably,
+    Op, SwitchJournal, encode_paths, encode_version, journal, read_journal, read_paths, read_version, write_durably,
 };
 use self::plan::{StoredBytes, as_it_was_put, refuse_mounts};
-use self::play::Play;
-use self::stood::{ByHand, Stood, put_aside};
+use self::play::JournalRunner;
+use self::stood::{Baseline, DriftedFiles, put_aside};
 use crate::apply::{Drift, DriftKind, Live, Lock, differs};
 use crate::dir::{Dir, Parents, is_shut};
 use crate::error::{Error, Result, at};
@@ -39,7 +39,7 @@ use crate::limits::{DRIFTS_MAX, RESERVE_BYTES};
 use crate::manifest::{check, encode};
 use crate::owner::{Owner, Owners};
 use crate::patterns::Patterns;
-use crate::place::{Leads, identity};
+use crate::place::{TargetLocation, identity};
 use crate::progress::Progress;
 use crate::space;
 use crate::tables::DigestMap;
@@ -63,16 +63,16 @@ pub struct InPlace {
     above: Option<(u64, u64)>,
     state_dir: Dir,
     live: Option<(u64, Manifest)>,
-    ready: Option<Ready>,
+    ready: Option<StagedFiles>,
     /// How far the files are that are being staged.
     pub(crate) written: Arc<Progress>,
     ignore: Patterns,
     owners: Owners,
     reserve: u64,
     /// What was replaced and only its owner may read, by chunks: secrets are in no other file than their own.
-    back: Back,
+    back: RollbackChunks,
     /// Switches that were begun and not ended, the oldest first: what stands at their paths may be theirs.
-    halves: Vec<Begun>,
+    halves: Vec<SwitchJournal>,
     /// Their paths: names that stand there may not be durable, and another sync of them would prove nothing.
     doubted: BTreeSet<String>,
     /// What was changed by hand, may not be copied, and was left alone when a version took it away. A version that has it again has its
@@ -85,22 +85,22 @@ pub struct InPlace {
 
 /// A version whose new files are staged.
 #[derive(Debug)]
-struct Ready {
+struct StagedFiles {
     version: u64,
     manifest: Manifest,
     ops: Vec<Op>,
     done: Applied,
     /// How everything stood that it is about.
-    stood: Stood,
+    stood: Baseline,
     /// Files of the live version that somebody changed, and that are replaced; whether the version has them for their owner alone.
-    by_hand: ByHand,
+    by_hand: DriftedFiles,
     /// What it leaves alone, as [`InPlace::left`].
     left: BTreeSet<String>,
 }
 
 /// Chunks held in memory for a rollback, and their total size.
 #[derive(Debug, Default)]
-struct Back {
+struct RollbackChunks {
     chunks: DigestMap<Vec<u8>>,
     bytes: u64,
 }
@@ -131,7 +131,7 @@ impl InPlace {
             ignore: ignore.clone(),
             owners: Owners::default(),
             reserve: RESERVE_BYTES,
-            back: Back::default(),
+            back: RollbackChunks::default(),
             halves: Vec::new(),
             doubted: BTreeSet::new(),
             left: BTreeSet::new(),
@@ -208,7 +208,7 @@ impl InPlace {
     pub fn live_tree(&self) -> Result<Option<crate::Scanned>> {
         match &self.live {
             Some((_, manifest)) => {
-                Ok(Some(crate::Scanned::of(Arc::new(crate::Spelled::new(manifest.clone())), self.root()?)))
+                Ok(Some(crate::Scanned::of(Arc::new(crate::EncodedManifest::new(manifest.clone())), self.root()?)))
             }
             None => Ok(None),
         }
@@ -249,13 +249,13 @@ impl InPlace {
     }
 
     /// Returns where the path that the set was opened by leads now. Files are found by their paths each time, in whichever directory is there.
-    pub(crate) fn leads(&self, target: &Path) -> Leads {
+    pub(crate) fn leads(&self, target: &Path) -> TargetLocation {
         let is_gone = matches!(self.target.try_exists(), Ok(false));
         if !is_gone && identity(target) == identity(&self.target) {
-            return Leads::Here;
+            return TargetLocation::Here;
         }
         let is_removed = is_gone && self.target.parent().and_then(identity) == self.above;
-        if is_removed || self.live.is_none() { Leads::Anew } else { Leads::Astray }
+        if is_removed || self.live.is_none() { TargetLocation::Anew } else { TargetLocation::Astray }
     }
 
     /// Returns how the files of the live version differ from it. Other files in the directory are none of ours.
@@ -385,7 +385,7 @@ impl InPlace {
     /// if somebody touched a file of the set since, [`Error::OtherFileSystem`] if something is mounted there. Then another
     /// [`InPlace::stage`] looks at every file.
     pub fn switch(&mut self) -> Result<Applied> {
-        let Some(Ready { version, manifest, ops, done, stood, by_hand, left }) = self.ready.take() else {
+        let Some(StagedFiles { version, manifest, ops, done, stood, by_hand, left }) = self.ready.take() else {
             return Err(Error::Changed { path: self.target.clone() });
         };
         let root = self.root()?;
@@ -399,7 +399,7 @@ impl InPlace {
             self.clear_stage()?;
             return Err(error);
         }
-        let begun = Begun { version, manifest, ops };
+        let begun = SwitchJournal { version, manifest, ops };
         if let Err(error) = write_durably(&self.state_dir, JOURNAL, &journal(&begun)) {
             // It may have its name all the same, and be played by whoever opens the set.
             if !self.state_dir.stat(JOURNAL).is_ok_and(|found| found.is_none()) {
@@ -426,18 +426,18 @@ impl InPlace {
     }
 
     /// Plays a journal that a death left, if what is staged is what it would put. Anybody may have been at the files since.
-    fn resume(&mut self, begun: &Begun) -> Result<()> {
+    fn resume(&mut self, begun: &SwitchJournal) -> Result<()> {
         let root = self.root()?;
-        Play::new(&root, &begun.manifest, None, &self.owners).prove(&begun.ops)?;
+        JournalRunner::new(&root, &begun.manifest, None, &self.owners).prove(&begun.ops)?;
         put_aside(&root, &self.by_hand_since(&root, begun)?, &self.state_dir, FOUND, true)?;
         self.play(begun)
     }
 
     /// Takes every step, then says that the version is live, then forgets the journal.
-    fn play(&mut self, begun: &Begun) -> Result<()> {
+    fn play(&mut self, begun: &SwitchJournal) -> Result<()> {
         let root = self.root()?;
         let before = self.live.as_ref().map(|(_, manifest)| manifest);
-        Play::new(&root, &begun.manifest, before, &self.owners).run(&begun.ops)?;
+        JournalRunner::new(&root, &begun.manifest, before, &self.owners).run(&begun.ops)?;
         if let Some((before, tree)) = &self.live
             && *before != begun.version
         {
@@ -462,7 +462,7 @@ impl InPlace {
 
     /// Drops the rollback data held in memory, once the live version is final.
     pub fn finish(&mut self) {
-        self.back = Back::default();
+        self.back = RollbackChunks::default();
     }
 
     fn root(&self) -> Result<Dir> {

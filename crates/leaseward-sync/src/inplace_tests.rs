@@ -276,9 +276,9 @@ fn after_a_death_at_any_step_the_set_is_whole_once_it_is_opened() {
         let tree = published(two);
         let mut give = |digest| tree.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
         open.stage(2, &tree.0, &mut give, &place.cache()).unwrap();
-        let Ready { version, manifest, ops, .. } = open.ready.take().unwrap();
+        let StagedFiles { version, manifest, ops, .. } = open.ready.take().unwrap();
         if taken > 0 {
-            let begun = Begun { version, manifest, ops: ops.clone() };
+            let begun = SwitchJournal { version, manifest, ops: ops.clone() };
             write_durably(&open.state_dir, JOURNAL, &journal(&begun)).unwrap();
             // As `play`, which a death ended after so many steps.
             let root = open.root().unwrap();
@@ -316,8 +316,8 @@ fn written_after_a_death(path: &str, mode: u32) -> Place {
     place.apply(&mut open, 1, &published(&[("replaced", "1"), ("removed", "1")])).unwrap();
     let (tree, chunks) = published(&[("replaced", "2"), ("new", "2")]);
     open.stage(2, &tree, &mut |digest| Ok(chunks[&digest].clone()), &place.cache()).unwrap();
-    let Ready { version, manifest, ops, .. } = open.ready.take().unwrap();
-    write_durably(&open.state_dir, JOURNAL, &journal(&Begun { version, manifest, ops })).unwrap();
+    let StagedFiles { version, manifest, ops, .. } = open.ready.take().unwrap();
+    write_durably(&open.state_dir, JOURNAL, &journal(&SwitchJournal { version, manifest, ops })).unwrap();
     fs::write(place.dirs.target.join(path), "by hand").unwrap();
     fs::set_permissions(place.dirs.target.join(path), fs::Permissions::from_mode(mode)).unwrap();
     place
@@ -358,7 +358,7 @@ fn a_torn_journal_counts_as_none() {
     let mut open = place.open();
     place.apply(&mut open, 1, &published(&[("a", "1")])).unwrap();
     let tree = published(&[("a", "2")]);
-    let bytes = journal(&Begun { version: 2, manifest: tree.0, ops: vec![Op::Remove("a".into())] });
+    let bytes = journal(&SwitchJournal { version: 2, manifest: tree.0, ops: vec![Op::Remove("a".into())] });
     write_durably(&open.state_dir, JOURNAL, &bytes).unwrap();
     let path = place.dirs.state_dir.join(JOURNAL);
     let whole = fs::read(&path).unwrap();
@@ -472,7 +472,7 @@ fn a_path_on_another_file_system_is_refused_before_anything_is_replaced() {
     // What is mounted there since, and looks the same.
     stage(&mut open, 2).unwrap();
     let Some(mount) = Mount::at(&at) else { return };
-    open.ready.as_mut().unwrap().stood = Stood::default();
+    open.ready.as_mut().unwrap().stood = Baseline::default();
     refused(open.switch().map(drop), &open);
     drop(mount);
     place.apply(&mut open, 2, &two).unwrap();
@@ -523,14 +523,14 @@ fn a_directory_becomes_a_file_and_a_file_a_directory_whenever_somebody_dies() {
             let tree = published(two);
             let mut give = |digest| tree.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
             open.stage(2, &tree.0, &mut give, &place.cache()).unwrap();
-            let Ready { version, manifest, ops, .. } = open.ready.take().unwrap();
+            let StagedFiles { version, manifest, ops, .. } = open.ready.take().unwrap();
             if steps > ops.len() {
                 break;
             }
             let root = open.root().unwrap();
-            let begun = Begun { version, manifest: manifest.clone(), ops };
+            let begun = SwitchJournal { version, manifest: manifest.clone(), ops };
             write_durably(&open.state_dir, JOURNAL, &journal(&begun)).unwrap();
-            Play::new(&root, &manifest, open.live.as_ref().map(|(_, tree)| tree), &Owners::default())
+            JournalRunner::new(&root, &manifest, open.live.as_ref().map(|(_, tree)| tree), &Owners::default())
                 .run(&begun.ops[..steps])
                 .unwrap();
             drop(open);
@@ -572,8 +572,8 @@ fn directories_that_their_owner_may_not_write_to_are_filled_changed_and_emptied(
         let three = with_mode(shut, &[("ro/deep/a", "3"), ("ro/c", "2")]);
         let mut give = |digest| three.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
         open.stage(3, &three.0, &mut give, &place.cache()).unwrap();
-        let Ready { version, manifest, ops, .. } = open.ready.take().unwrap();
-        write_durably(&open.state_dir, JOURNAL, &journal(&Begun { version, manifest, ops })).unwrap();
+        let StagedFiles { version, manifest, ops, .. } = open.ready.take().unwrap();
+        write_durably(&open.state_dir, JOURNAL, &journal(&SwitchJournal { version, manifest, ops })).unwrap();
         fs::set_permissions(place.dirs.target.join("ro"), fs::Permissions::from_mode(shut | 0o700)).unwrap();
         drop(open);
         let mut open = place.open();

@@ -23,15 +23,16 @@ pub(crate) fn register(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 /// Returns the handle of a directory, in the form in which events of fanotify have it.
 pub(crate) fn handle_of(directory: &Path) -> io::Result<Vec<u8>> {
     #[repr(C)]
-    struct Room {
+    struct HandleBuffer {
         length: u32,
         kind: i32,
         bytes: [u8; libc::MAX_HANDLE_SZ as usize],
     }
     let path = CString::new(directory.as_os_str().as_bytes())?;
-    let mut room = Room { length: libc::MAX_HANDLE_SZ as u32, kind: 0, bytes: [0; libc::MAX_HANDLE_SZ as usize] };
+    let mut room =
+        HandleBuffer { length: libc::MAX_HANDLE_SZ as u32, kind: 0, bytes: [0; libc::MAX_HANDLE_SZ as usize] };
     let mut mount = 0;
-    // SAFETY: `file_handle` is the head of `Room`, which has as many bytes after it as `length` says.
+    // SAFETY: `file_handle` is the head of `HandleBuffer`, which has as many bytes after it as `length` says.
     let asked =
         unsafe { libc::name_to_handle_at(libc::AT_FDCWD, path.as_ptr(), (&raw mut room).cast(), &raw mut mount, 0) };
     if asked != 0 {

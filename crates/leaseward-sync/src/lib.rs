@@ -60,7 +60,9 @@ pub use inplace::InPlace;
 pub use owner::{Owner, Owners};
 pub use render::secrets_fit;
 pub use space::Space;
-pub use spelled::Spelled;
+pub use spelled::EncodedManifest;
+#[doc(hidden)]
+pub use spelled::EncodedManifest as Spelled;
 pub use store::{BlobStore, stored};
 pub use tables::{DigestMap, DigestSet};
 pub use template::Facts;
@@ -72,7 +74,7 @@ use leaseward_state::config::Digest;
 /// Returns the digest of the empty manifest, which is the base of a set's first version.
 #[must_use]
 pub fn empty_tree() -> Digest {
-    Spelled::default().name()
+    EncodedManifest::default().name()
 }
 
 /// Returns the blake3 digest that identifies `bytes` in the content store.

@@ -15,7 +15,7 @@ use crate::limits::{DEPTH_MAX, ENTRIES_MAX};
 use crate::parallel::THREADS;
 
 /// A path and its metadata, boxed to keep sorting cheap.
-type Found = (String, Box<Stat>);
+type ListedPath = (String, Box<Stat>);
 
 /// What is left to be looked at, and what was found.
 #[derive(Default)]
@@ -24,7 +24,7 @@ struct Shared {
     waiting: Vec<(String, usize)>,
     /// Threads that may still add some.
     busy: usize,
-    found: Vec<Found>,
+    found: Vec<ListedPath>,
     /// The failure in the directory with the smallest path.
     failed: Option<(String, Error)>,
 }
@@ -45,11 +45,11 @@ struct Listing<'a> {
 /// # Errors
 /// [`Error::IllegalTree`] for names that are not UTF-8 and trees that are too deep, [`Error::TooLarge`],
 /// [`Error::Changed`], [`Error::Io`].
-pub(crate) fn list(root: &Dir, is_part: &IsPart<'_>) -> Result<Vec<Found>> {
+pub(crate) fn list(root: &Dir, is_part: &IsPart<'_>) -> Result<Vec<ListedPath>> {
     list_at_most(ENTRIES_MAX, root, is_part)
 }
 
-fn list_at_most(most: usize, root: &Dir, is_part: &IsPart<'_>) -> Result<Vec<Found>> {
+fn list_at_most(most: usize, root: &Dir, is_part: &IsPart<'_>) -> Result<Vec<ListedPath>> {
     let shared = Mutex::new(Shared { waiting: vec![(String::new(), 0)], ..Shared::default() });
     let listing = Listing { root, is_part, most, shared, changed: Condvar::new() };
     std::thread::scope(|scope| {
@@ -117,7 +117,7 @@ fn look(
     Listing { root, is_part, .. }: &Listing<'_>,
     above: &str,
     depth: usize,
-    found: &mut Vec<Found>,
+    found: &mut Vec<ListedPath>,
     below: &mut Vec<(String, usize)>,
 ) -> Result<()> {
     let opened = if above.is_empty() { None } else { Some(root.child(above)?) };

@@ -23,7 +23,7 @@ fn spoil(root: &Path, dir: &str) {
     fs::write(root.join(dir).join(std::ffi::OsStr::from_bytes(b"\xff")), "").unwrap();
 }
 
-fn paths(found: Vec<Found>) -> Vec<String> {
+fn paths(found: Vec<ListedPath>) -> Vec<String> {
     found.into_iter().map(|(path, _)| path).collect()
 }
 

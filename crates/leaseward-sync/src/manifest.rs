@@ -134,12 +134,12 @@ fn encode_xattr(text: &mut Vec<u8>, name: &str, value: &[u8]) {
 /// [`Error::BadManifest`] for bytes that [`encode`] would not write; [`Error::IllegalTree`] for a path, mode or chunk
 /// that may not be in a set; [`Error::TooLarge`] for too many paths or bytes.
 pub fn decode(bytes: &[u8]) -> Result<Manifest> {
-    decode_beside(bytes, Known::default()).map(|(manifest, _)| manifest)
+    decode_beside(bytes, BaseCursor::default()).map(|(manifest, _)| manifest)
 }
 
 /// A cursor over an already decoded manifest, used to skip parsing identical lines in another one.
 #[derive(Default)]
-pub(crate) struct Known<'a> {
+pub(crate) struct BaseCursor<'a> {
     entries: &'a [ManifestEntry],
     /// Where the line of each entry ends, in `bytes`.
     ends: &'a [u32],
@@ -147,7 +147,7 @@ pub(crate) struct Known<'a> {
     at: usize,
 }
 
-impl<'a> Known<'a> {
+impl<'a> BaseCursor<'a> {
     /// `ends`: as [`decode_beside`] returns them.
     pub(crate) fn new(manifest: &'a Manifest, ends: &'a [u32], bytes: &'a [u8]) -> Self {
         // Where attributes are kept, an entry has more than a line.
@@ -180,7 +180,7 @@ impl<'a> Known<'a> {
 
 /// As [`decode`], where another manifest is known: a line that is in both is not taken apart. Returns also where the line of
 /// each entry ends.
-pub(crate) fn decode_beside(bytes: &[u8], mut known: Known<'_>) -> Result<(Manifest, Vec<u32>)> {
+pub(crate) fn decode_beside(bytes: &[u8], mut known: BaseCursor<'_>) -> Result<(Manifest, Vec<u32>)> {
     let whole = |why: &str| Error::BadManifest { line: 0, why: why.to_owned() };
     if bytes.len() > BLOB_BYTES_MAX {
         return Err(Error::TooLarge {

@@ -6,7 +6,7 @@ use expect_test::expect;
 use leaseward_state::config::{Chunk, Manifest, ManifestEntry, ManifestNode};
 
 use super::{check, check_links, decode, encode, encode_entry, octal};
-use crate::{Error, Spelled, digest_of};
+use crate::{EncodedManifest, Error, digest_of};
 
 fn entry(path: &str, node: ManifestNode) -> ManifestEntry {
     ManifestEntry { path: path.to_owned(), node }
@@ -181,9 +181,11 @@ fn links_that_lead_out_only_by_way_of_others_are_refused_when_they_are_published
 }
 
 /// Reads `text` alone and beside another manifest, and returns what both say.
-fn read_both(text: &[u8], other: &Spelled) -> Option<Manifest> {
-    let (alone, beside) =
-        (Spelled::read(text.to_vec()), Spelled::read_named(text.to_vec(), digest_of(text), Some(other)));
+fn read_both(text: &[u8], other: &EncodedManifest) -> Option<Manifest> {
+    let (alone, beside) = (
+        EncodedManifest::read(text.to_vec()),
+        EncodedManifest::read_named(text.to_vec(), digest_of(text), Some(other)),
+    );
     let said = String::from_utf8_lossy(text);
     assert_eq!(alone.as_ref().ok(), beside.as_ref().ok(), "{said}");
     assert_eq!(
@@ -191,16 +193,16 @@ fn read_both(text: &[u8], other: &Spelled) -> Option<Manifest> {
         beside.map_err(|error| error.to_string()).err(),
         "{said}"
     );
-    alone.ok().map(Spelled::into_manifest)
+    alone.ok().map(EncodedManifest::into_manifest)
 }
 
 #[test]
 fn what_is_read_beside_another_manifest_is_what_it_is_alone() {
-    let base = Spelled::new(sample());
+    let base = EncodedManifest::new(sample());
     let mut marked = sample();
     let value = BTreeMap::from([("user.origin".to_owned(), b"here".to_vec())]);
     marked.xattrs = Some(BTreeMap::from([("empty".to_owned(), value)]));
-    let marked = Spelled::new(marked);
+    let marked = EncodedManifest::new(marked);
     assert_eq!(read_both(base.text(), &base).unwrap(), sample());
     let mut read = 0;
     for (text, other) in [(&base, &base), (&base, &marked), (&marked, &base), (&marked, &marked)] {

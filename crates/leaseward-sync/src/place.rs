@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// Where an open set's path resolves. A parent directory may have been replaced, mounted over or unmounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Leads {
+pub(crate) enum TargetLocation {
     /// To what is open.
     Here,
     /// Elsewhere, and nothing is left behind: the set can be opened anew.

@@ -78,7 +78,7 @@ impl Run<'_> {
         let (output, write) = std::io::pipe().map_err(|error| error.to_string())?;
         let errors = write.try_clone().map_err(|error| error.to_string())?;
         command.stdout(write).stderr(errors);
-        let note = left::Note::write(self.state_dir, &mut command);
+        let note = left::ProcessRecord::write(self.state_dir, &mut command);
         let is_check = self.tree != self.target;
         let is_shown = is_check && !names_tree;
         // The first version has no place yet at which it could be shown.
@@ -90,7 +90,7 @@ impl Run<'_> {
         };
         // The ends that the program has are its own now.
         drop(command);
-        let said = Said::by(output);
+        let said = OutputTail::by(output);
         let within = Duration::from_millis(self.hook.timeout_ms);
         let outcome = child.and_then(|child| wait(child, within, is_awaited, &note));
         drop(note);
@@ -163,7 +163,12 @@ impl Drop for Place<'_> {
 }
 
 /// Returns true if it succeeded, and false if it was killed as nobody awaits it.
-fn wait(mut child: Child, within: Duration, is_awaited: &dyn Fn() -> bool, note: &left::Note) -> Result<bool, String> {
+fn wait(
+    mut child: Child,
+    within: Duration,
+    is_awaited: &dyn Fn() -> bool,
+    note: &left::ProcessRecord,
+) -> Result<bool, String> {
     let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
     if let Some(leader) = group {
         note.is(leader);
@@ -200,13 +205,13 @@ fn wait(mut child: Child, within: Duration, is_awaited: &dyn Fn() -> bool, note:
 }
 
 /// The end of a hook's output. A thread collects it until the pipe closes.
-struct Said {
+struct OutputTail {
     tail: Arc<Mutex<Vec<u8>>>,
     /// Nothing is sent: it ends with the pipe.
     open: mpsc::Receiver<()>,
 }
 
-impl Said {
+impl OutputTail {
     fn by(mut output: impl std::io::Read + Send + 'static) -> Self {
         let (tail, (is_open, open)) = (Arc::new(Mutex::new(Vec::new())), mpsc::channel());
         let kept = Arc::clone(&tail);

@@ -5,7 +5,7 @@ use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, ManifestNode};
 
 use crate::secret::is_sealed;
-use crate::{Spelled, secrets_fit};
+use crate::{EncodedManifest, secrets_fit};
 
 /// Checks a version of a set that has a key. `blob` returns `None` for a blob that is missing. Its file passes, so the
 /// check is final only once all content is there. `refuse` makes the caller's error from a code and a reason.
@@ -15,7 +15,7 @@ use crate::{Spelled, secrets_fit};
 pub async fn check_encrypted<E, F: Future<Output = Result<Option<Vec<u8>>, E>>>(
     set: &SetName,
     spec: &SetSpec,
-    version: &Spelled,
+    version: &EncodedManifest,
     blob: impl Fn(Digest) -> F,
     refuse: fn(String, String) -> E,
 ) -> Result<(), E> {

@@ -32,13 +32,13 @@ pub(crate) struct Rendered {
 
 /// A published manifest with one member's overlays applied.
 #[derive(Debug, Default)]
-pub(crate) struct Laid {
+pub(crate) struct OverlaidManifest {
     pub(crate) manifest: Manifest,
     /// Where files of layers were published: a secret is bound to that path.
     from: BTreeMap<String, String>,
 }
 
-impl From<Manifest> for Laid {
+impl From<Manifest> for OverlaidManifest {
     fn from(manifest: Manifest) -> Self {
         Self { manifest, from: BTreeMap::new() }
     }
@@ -50,7 +50,7 @@ pub(crate) fn is_needed(spec: &SetSpec) -> bool {
 }
 
 /// Lays the layers for this member over the rest. With `templates`, one and the file that it makes take each other's place. Pure.
-pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> Laid {
+pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> OverlaidManifest {
     let mut layers: Vec<(&str, Vec<&ManifestEntry>)> = Vec::new();
     let mut tree: BTreeMap<String, (&str, ManifestNode)> = BTreeMap::new();
     for entry in &published.entries {
@@ -110,7 +110,7 @@ pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> Laid 
     let of_layers = tree.iter().filter(|(path, (from, _))| !from.is_empty() && from != path);
     let from = of_layers.map(|(path, (from, _))| (path.clone(), (*from).to_owned())).collect();
     let entries = tree.into_iter().map(|(path, (_, node))| ManifestEntry { path, node }).collect();
-    Laid { manifest: Manifest { entries, xattrs }, from }
+    OverlaidManifest { manifest: Manifest { entries, xattrs }, from }
 }
 
 fn is_for(layer: &str, facts: &Facts) -> bool {
@@ -135,7 +135,7 @@ pub(crate) fn sources<'a>(laid: &'a Manifest, spec: &'a SetSpec) -> impl Iterato
 /// [`Error::IllegalTree`] for a template that cannot be filled in, a secret that cannot be opened, or two files of one
 /// name; what `read` returns.
 pub(crate) fn render(
-    Laid { manifest: laid, from }: Laid,
+    OverlaidManifest { manifest: laid, from }: OverlaidManifest,
     spec: &SetSpec,
     mut filling: Filling<'_>,
     keys: &Keys,

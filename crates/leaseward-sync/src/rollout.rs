@@ -35,7 +35,7 @@ pub enum Next {
 
 /// A member's progress with the version being rolled out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Far {
+enum MemberProgress {
     /// Not there yet.
     On,
     /// On its disk and checked, not live.
@@ -52,7 +52,7 @@ pub fn is_quiet(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollou
     // Where only an order is kept, nobody waits for those that take no place in it.
     let counts = |member: &Member<'_>| !member.bare || !set.spec.rollout.is_at_once();
     members.all.retain(|member| member.released && member.connected && counts(member));
-    members.all.iter().all(|member| matches!(member.far, Far::Live | Far::Failed))
+    members.all.iter().all(|member| matches!(member.far, MemberProgress::Live | MemberProgress::Failed))
 }
 
 /// Returns the next step of a rollout. `quiet_for`: how long it has been quiet ([`is_quiet`]) since its last step.
@@ -84,7 +84,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
     }
     let tried = members.all.iter().filter(|member| !member.bare && failed.contains(member.name)).count();
     let is_tried = tried > 1 && members.under_way() == 0;
-    if rule.is_at_once() && is_tried && !members.all.iter().any(|member| member.far == Far::Live) {
+    if rule.is_at_once() && is_tried && !members.all.iter().any(|member| member.far == MemberProgress::Live) {
         // Not the machines are sick: once the reason is gone all of them would take it together.
         return Next::Step(RolloutStep::Halt(refused(state, name, &failed)));
     }
@@ -95,7 +95,7 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
         matches!(said, Some(SyncState::Rejected { version, .. }) if [has, rollout.version].contains(version))
     };
     let reachable = || members.all.iter().filter(|member| member.connected && !refuses(member));
-    if rule.staged && rollout.released.is_empty() && reachable().any(|member| member.far == Far::On) {
+    if rule.staged && rollout.released.is_empty() && reachable().any(|member| member.far == MemberProgress::On) {
         return Next::Wait(None);
     }
     // Who has what was being taken back has nothing to lose: he comes first, whatever is still to prove itself.
@@ -236,7 +236,7 @@ struct Member<'a> {
     machine: &'a Machine,
     connected: bool,
     released: bool,
-    far: Far,
+    far: MemberProgress,
     /// It has no version while others have one, so it is out of its load balancer anyway, and takes nobody's place.
     bare: bool,
     /// It had its turn for a version before this one, and is still on its way to that.
@@ -272,7 +272,7 @@ impl<'a> Members<'a> {
                     .is_none_or(|sync| sync.applied == 0 && sync.state != SyncState::Disabled),
             is_late: rollout.kept.get(machine_name).is_some_and(|kept| {
                 state.sync(name, machine_name).is_none_or(|sync| {
-                    let is_over = sync.state == SyncState::Disabled || far(Some(sync), *kept) == Far::Failed;
+                    let is_over = sync.state == SyncState::Disabled || far(Some(sync), *kept) == MemberProgress::Failed;
                     sync.applied != *kept && !is_over
                 })
             }),
@@ -282,7 +282,8 @@ impl<'a> Members<'a> {
     }
 
     fn on_their_way(&self) -> impl Iterator<Item = &Member<'a>> {
-        let is_on = |member: &Member<'_>| if member.released { member.far < Far::Live } else { member.is_late };
+        let is_on =
+            |member: &Member<'_>| if member.released { member.far < MemberProgress::Live } else { member.is_late };
         self.all.iter().filter(move |member| member.connected && !member.bare && is_on(member))
     }
 
@@ -338,20 +339,20 @@ impl<'a> Members<'a> {
     }
 }
 
-impl PartialOrd for Far {
+impl PartialOrd for MemberProgress {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some((*self as u8).cmp(&(*other as u8)))
     }
 }
 
-fn far(sync: Option<&MemberSync>, version: u64) -> Far {
-    let Some(sync) = sync else { return Far::On };
+fn far(sync: Option<&MemberSync>, version: u64) -> MemberProgress {
+    let Some(sync) = sync else { return MemberProgress::On };
     match &sync.state {
-        SyncState::Rejected { version: refused, .. } if *refused == version => Far::Failed,
-        SyncState::Applied | SyncState::Drifted { .. } if sync.applied == version => Far::Live,
-        SyncState::OnDisk { version: ready } if *ready == version => Far::Ready,
-        SyncState::Running { version: ready, step: SetStep::Reload, .. } if *ready == version => Far::Ready,
-        _ => Far::On,
+        SyncState::Rejected { version: refused, .. } if *refused == version => MemberProgress::Failed,
+        SyncState::Applied | SyncState::Drifted { .. } if sync.applied == version => MemberProgress::Live,
+        SyncState::OnDisk { version: ready } if *ready == version => MemberProgress::Ready,
+        SyncState::Running { version: ready, step: SetStep::Reload, .. } if *ready == version => MemberProgress::Ready,
+        _ => MemberProgress::On,
     }
 }
 
@@ -361,7 +362,7 @@ fn far(sync: Option<&MemberSync>, version: u64) -> Far {
 pub fn waits_for(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout) -> BTreeSet<MachineName> {
     let members = Members::of(state, name, set, rollout);
     let lost = members.has_lost_first(set);
-    let is_late = |member: &&Member<'_>| if member.connected { member.far < Far::Live } else { lost };
+    let is_late = |member: &&Member<'_>| if member.connected { member.far < MemberProgress::Live } else { lost };
     let late = members.all.iter().filter(|member| member.released).filter(is_late);
     let late: BTreeSet<MachineName> = late.map(|member| member.name.clone()).collect();
     if late.is_empty() { out_for_others(state, name, set) } else { late }

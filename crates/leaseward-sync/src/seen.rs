@@ -12,16 +12,16 @@ use std::sync::Arc;
 use leaseward_state::config::ManifestNode;
 use rustix::fs::Stat;
 
-use crate::Spelled;
+use crate::EncodedManifest;
 use crate::apply::{Record, Stamp};
 use crate::error::{Result, at};
 use crate::limits::SEEN_FILES_MAX;
 
 /// The cached scan of one directory.
 #[derive(Debug, Default)]
-pub(crate) struct Seen(Option<Record>);
+pub(crate) struct StatCache(Option<Record>);
 
-impl Seen {
+impl StatCache {
     /// Returns what the file at `path` says; nothing if there is none, or it is damaged.
     pub(crate) fn load(path: &Path) -> Self {
         let record = std::fs::read(path).ok().and_then(|bytes| Record::decode(&bytes));
@@ -69,12 +69,12 @@ impl Walk<'_> {
 }
 
 /// Returns about how many bytes a note of a directory has.
-pub(crate) fn bytes(manifest: &Spelled) -> u64 {
+pub(crate) fn bytes(manifest: &EncodedManifest) -> u64 {
     (manifest.text().len() + manifest.entries.len() * size_of::<Stamp>()) as u64
 }
 
 /// Notes what was read of a directory: how each entry looked before that, if its look proves something.
-pub(crate) fn remember(path: &Path, manifest: &Arc<Spelled>, looked: &[Stamp]) -> Result<()> {
+pub(crate) fn remember(path: &Path, manifest: &Arc<EncodedManifest>, looked: &[Stamp]) -> Result<()> {
     let record = Record { stamps: looked.to_vec(), manifest: Arc::clone(manifest) };
     if let Some(above) = path.parent() {
         std::fs::create_dir_all(above).map_err(at("create directory", above))?;

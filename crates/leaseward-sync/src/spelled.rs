@@ -9,12 +9,12 @@ use std::ops::Deref;
 use leaseward_state::config::{Digest, Manifest};
 
 use crate::error::Result;
-use crate::manifest::Known;
+use crate::manifest::BaseCursor;
 use crate::{digest_of, manifest};
 
 /// A manifest with its encoded bytes and their digest. Dereferences to the manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Spelled {
+pub struct EncodedManifest {
     tree: Manifest,
     text: Vec<u8>,
     /// Where the line of each entry ends.
@@ -22,7 +22,7 @@ pub struct Spelled {
     name: Digest,
 }
 
-impl Spelled {
+impl EncodedManifest {
     /// Encodes and hashes a manifest.
     #[must_use]
     pub fn new(tree: Manifest) -> Self {
@@ -39,13 +39,13 @@ impl Spelled {
         Self::read_named(text, name, None)
     }
 
-    /// Like [`Spelled::read`], for bytes already verified against the digest `name`. Lines shared with `other` are not
-    /// parsed again.
+    /// Like [`EncodedManifest::read`], for bytes already verified against the digest `name`. Lines shared with
+    /// `other` are not parsed again.
     ///
     /// # Errors
     /// As [`manifest::decode`].
     pub fn read_named(text: Vec<u8>, name: Digest, other: Option<&Self>) -> Result<Self> {
-        let known = other.map(|other| Known::new(&other.tree, &other.ends, &other.text)).unwrap_or_default();
+        let known = other.map(|other| BaseCursor::new(&other.tree, &other.ends, &other.text)).unwrap_or_default();
         let (tree, ends) = manifest::decode_beside(&text, known)?;
         debug_assert_eq!(digest_of(&text), name, "manifest digest mismatch");
         Ok(Self { tree, name, text, ends })
@@ -69,21 +69,21 @@ impl Spelled {
         &self.tree
     }
 
-    /// As [`Spelled::manifest`], to be changed.
+    /// As [`EncodedManifest::manifest`], to be changed.
     #[must_use]
     pub fn into_manifest(self) -> Manifest {
         self.tree
     }
 }
 
-impl Default for Spelled {
+impl Default for EncodedManifest {
     /// The manifest of an empty tree.
     fn default() -> Self {
         Self::new(Manifest::default())
     }
 }
 
-impl Deref for Spelled {
+impl Deref for EncodedManifest {
     type Target = Manifest;
 
     fn deref(&self) -> &Manifest {

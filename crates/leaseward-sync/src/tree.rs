@@ -29,14 +29,14 @@ use crate::limits::{
     CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, PIECES_CUT_AHEAD, SCAN_FILES_AT_ONCE, SCAN_KEPT_BYTES,
     SEEN_OPENING_BYTES,
 };
-use crate::seen::{self, Seen};
+use crate::seen::{self, StatCache};
 use crate::tables::DigestMap;
-use crate::{Spelled, digest_of, listing, manifest, parallel, xattr};
+use crate::{EncodedManifest, digest_of, listing, manifest, parallel, xattr};
 
 /// A directory as it was when it was scanned.
 #[derive(Debug)]
 pub struct Scanned {
-    manifest: Arc<Spelled>,
+    manifest: Arc<EncodedManifest>,
     root: Dir,
     places: DigestMap<Place>,
     /// How each entry looked before it was read, where that proves what it holds; as nothing does, elsewhere.
@@ -44,16 +44,16 @@ pub struct Scanned {
     /// Entries whose content was read, as it was not known.
     read: HashSet<usize>,
     /// What was read, as far as it is little: whoever publishes an edit sends it next.
-    kept: Kept,
+    kept: ChunkCache,
     /// How many users its files and directories belong to.
     owners: usize,
 }
 
 /// Chunks cached during a scan, with the remaining capacity in bytes.
 #[derive(Debug, Default)]
-struct Kept(Mutex<(usize, DigestMap<Vec<u8>>)>);
+struct ChunkCache(Mutex<(usize, DigestMap<Vec<u8>>)>);
 
-impl Kept {
+impl ChunkCache {
     fn with_room(bytes: usize) -> Self {
         Self(Mutex::new((bytes, DigestMap::default())))
     }
@@ -85,7 +85,7 @@ struct Place {
 /// [`Error::IllegalTree`] for anything that may not be in a set, [`Error::Changed`] for a file that is being written,
 /// [`Error::TooLarge`] above the limits of a set, [`Error::Io`].
 pub fn scan(directory: &Path) -> Result<Scanned> {
-    scan_all(directory, false, Seen::default, 0, &|_| true)
+    scan_all(directory, false, StatCache::default, 0, &|_| true)
 }
 
 /// As [`scan_some`] of everything, and reads only files that are not as they were when [`Scanned::remember`] noted them in `seen`. That file
@@ -96,7 +96,7 @@ pub fn scan(directory: &Path) -> Result<Scanned> {
 pub fn scan_again(directory: &Path, xattrs: bool, seen: &Path) -> Result<Scanned> {
     std::thread::scope(|scope| {
         // While the directory is listed: both take as long.
-        let known = scope.spawn(|| Seen::load(seen));
+        let known = scope.spawn(|| StatCache::load(seen));
         let known = || known.join().unwrap_or_else(|panic| resume_unwind(panic));
         scan_all(directory, xattrs, known, SCAN_KEPT_BYTES, &|_| true)
     })
@@ -108,13 +108,13 @@ pub fn scan_again(directory: &Path, xattrs: bool, seen: &Path) -> Result<Scanned
 /// # Errors
 /// As [`scan`].
 pub fn scan_some(directory: &Path, xattrs: bool, is_part: &(dyn Fn(&str) -> bool + Sync)) -> Result<Scanned> {
-    scan_all(directory, xattrs, Seen::default, 0, is_part)
+    scan_all(directory, xattrs, StatCache::default, 0, is_part)
 }
 
 fn scan_all(
     directory: &Path,
     xattrs: bool,
-    seen: impl FnOnce() -> Seen,
+    seen: impl FnOnce() -> StatCache,
     keeps: usize,
     is_part: &(dyn Fn(&str) -> bool + Sync),
 ) -> Result<Scanned> {
@@ -150,12 +150,12 @@ fn scan_all(
         }
         manifest.entries.push(ManifestEntry { path, node });
     }
-    let kept = Kept::with_room(keeps);
+    let kept = ChunkCache::with_room(keeps);
     cut_files(&root, &mut manifest.entries, &unread, &kept)?;
     manifest::check(&manifest)?;
     let places = places(&manifest);
     let (read, owners) = (unread.into_iter().collect(), owners.len());
-    Ok(Scanned { manifest: Arc::new(Spelled::new(manifest)), root, places, looked, read, kept, owners })
+    Ok(Scanned { manifest: Arc::new(EncodedManifest::new(manifest)), root, places, looked, read, kept, owners })
 }
 
 fn places(manifest: &Manifest) -> DigestMap<Place> {
@@ -204,7 +204,7 @@ fn permissions(stat: &Stat, here: impl Fn() -> std::path::PathBuf) -> Result<u32
 }
 
 /// Fills in what the files hold.
-fn cut_files(root: &Dir, entries: &mut [ManifestEntry], unread: &[usize], kept: &Kept) -> Result<()> {
+fn cut_files(root: &Dir, entries: &mut [ManifestEntry], unread: &[usize], kept: &ChunkCache) -> Result<()> {
     let mut unread = unread.iter().copied().peekable();
     let mut files: Vec<&mut ManifestEntry> =
         entries.iter_mut().enumerate().filter_map(|(at, entry)| unread.next_if_eq(&at).map(|_| entry)).collect();
@@ -215,7 +215,7 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn cut_some(root: &Dir, files: &mut [&mut ManifestEntry], kept: &Kept) -> Result<()> {
+fn cut_some(root: &Dir, files: &mut [&mut ManifestEntry], kept: &ChunkCache) -> Result<()> {
     let mut parents = Parents::new(root);
     for ManifestEntry { path, node } in files {
         let ManifestNode::File { mode, size, digest, chunks } = node else { continue };
@@ -225,7 +225,7 @@ fn cut_some(root: &Dir, files: &mut [&mut ManifestEntry], kept: &Kept) -> Result
     Ok(())
 }
 
-fn scan_file(dir: &Dir, name: &str, mode: u32, kept: &Kept) -> Result<(u64, Digest, Vec<Chunk>)> {
+fn scan_file(dir: &Dir, name: &str, mode: u32, kept: &ChunkCache) -> Result<(u64, Digest, Vec<Chunk>)> {
     let path = dir.path().join(name);
     let mut file = dir.file(name)?;
     let look = |file: &File| rustix::fs::fstat(file).map_err(at("stat", &path));
@@ -254,7 +254,7 @@ pub fn pieces(bytes: &[u8]) -> Vec<&[u8]> {
 }
 
 /// Returns the hash of the file and its pieces: one up to the largest chunk, content-defined ones above.
-fn cut(file: &mut File, size: u64, path: &Path, kept: &Kept) -> Result<(Digest, Vec<Chunk>)> {
+fn cut(file: &mut File, size: u64, path: &Path, kept: &ChunkCache) -> Result<(Digest, Vec<Chunk>)> {
     if size <= CHUNK_BYTES_MAX as u64 {
         // One byte more shows a file that grows.
         let bytes = read_piece(file, 0, size as u32 + 1, path)?;
@@ -295,9 +295,17 @@ fn cut(file: &mut File, size: u64, path: &Path, kept: &Kept) -> Result<(Digest, 
 
 impl Scanned {
     /// Returns the tree that stands at `root`, as `manifest` says.
-    pub(crate) fn of(manifest: Arc<Spelled>, root: Dir) -> Self {
+    pub(crate) fn of(manifest: Arc<EncodedManifest>, root: Dir) -> Self {
         let places = places(&manifest);
-        Self { manifest, root, places, looked: Vec::new(), read: HashSet::new(), kept: Kept::default(), owners: 0 }
+        Self {
+            manifest,
+            root,
+            places,
+            looked: Vec::new(),
+            read: HashSet::new(),
+            kept: ChunkCache::default(),
+            owners: 0,
+        }
     }
 
     /// Returns how many users its files and directories belong to. A version does not say whose they are.
@@ -336,7 +344,7 @@ impl Scanned {
 
     /// Returns the same with its stored form: the blob that a version names.
     #[must_use]
-    pub fn spelled(&self) -> &Arc<Spelled> {
+    pub fn spelled(&self) -> &Arc<EncodedManifest> {
         &self.manifest
     }
 

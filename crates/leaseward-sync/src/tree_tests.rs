@@ -132,7 +132,7 @@ fn what_was_read_is_read_again_only_if_it_changed_however_well_that_is_hidden() 
     let ManifestNode::File { digest, chunks, .. } = &mut manifest.entries.last_mut().unwrap().node else { panic!() };
     *digest = digest_of(b"evil");
     chunks[0].digest = *digest;
-    record.manifest = Arc::new(Spelled::new(manifest));
+    record.manifest = Arc::new(EncodedManifest::new(manifest));
     fs::write(&seen, record.encode()).unwrap();
     let believed = scan_again(dir.path(), false, &seen).unwrap();
     assert!(believed.digests().any(|digest| digest == digest_of(b"evil")));

@@ -13,11 +13,11 @@ use leaseward_state::config::{Manifest, ManifestNode};
 
 use super::Applier;
 use super::build::finish_directory;
-use super::plan::{Action, Lender, Origin, Plan};
+use super::plan::{Action, Origin, Plan, SourceTree};
 use super::record::{Stamp, look};
-use super::slot::{RootId, Standing, root_id};
+use super::slot::{RootId, TreeId, root_id};
 use super::step::{Step, Steps};
-use crate::Spelled;
+use crate::EncodedManifest;
 use crate::dir::{CHANGEABLE, Dir, Parents};
 #[cfg(test)]
 use crate::error::Error;
@@ -25,18 +25,18 @@ use crate::error::Result;
 
 /// A hard-linked copy of the live tree at the staging path.
 #[derive(Debug)]
-pub(crate) struct Ahead {
+pub(crate) struct PrelinkedTree {
     /// The live tree that it is a copy of.
-    live: Standing,
+    live: TreeId,
     root: RootId,
-    manifest: Arc<Spelled>,
+    manifest: Arc<EncodedManifest>,
     /// How each file that is in it looked.
     stamps: Vec<Stamp>,
 }
 
 /// The entries of a prelinked tree that the new version keeps.
 #[derive(Debug, Default)]
-pub(crate) struct Kept {
+pub(crate) struct PrelinkedEntries {
     /// For each entry of the new manifest: whether it stands there already.
     stands: Vec<bool>,
     /// Directories that stand there and whose names change. The root is not among them: it always counts as changed.
@@ -45,7 +45,7 @@ pub(crate) struct Kept {
     moved: HashMap<usize, Stamp>,
 }
 
-impl Kept {
+impl PrelinkedEntries {
     /// Returns how a file of a lender looks that moves, if that is known to prove it still.
     pub(crate) fn moved(&self, origin: Origin) -> Option<Stamp> {
         if origin.tree == 0 { self.moved.get(&origin.entry).copied() } else { None }
@@ -107,16 +107,16 @@ impl Clearing<'_> {
     }
 }
 
-impl Ahead {
+impl PrelinkedTree {
     /// Takes away from the tree at `root` what the new version has not, or not so.
     pub(crate) fn clear(
         &self,
         root: &Dir,
         manifest: &Manifest,
         plan: &Plan,
-        lenders: &[Lender],
+        lenders: &[SourceTree],
         steps: &mut Steps,
-    ) -> Result<Kept> {
+    ) -> Result<PrelinkedEntries> {
         let mut clearing = Clearing { root, steps, manifest: &self.manifest, changed: HashSet::new() };
         let mut stands = vec![false; manifest.entries.len()];
         // The live tree, of which this is a copy, unless the plan is an old one.
@@ -174,7 +174,7 @@ impl Ahead {
         for (entry, _) in manifest.entries.iter().zip(&stands).filter(|(_, stands)| !**stands) {
             clearing.touch(&entry.path)?;
         }
-        Ok(Kept { stands, changed: clearing.changed, moved })
+        Ok(PrelinkedEntries { stands, changed: clearing.changed, moved })
     }
 }
 
@@ -183,9 +183,9 @@ impl Applier {
     /// then. Without it the next apply takes longer, and nothing else.
     pub(super) fn begin_next(
         &mut self,
-        live: Standing,
+        live: TreeId,
         root: &Dir,
-        manifest: &Arc<Spelled>,
+        manifest: &Arc<EncodedManifest>,
         stamps: &mut [Stamp],
     ) -> Result<()> {
         let files = manifest.entries.iter().filter(|entry| matches!(entry.node, ManifestNode::File { .. }));
@@ -205,7 +205,13 @@ impl Applier {
         Ok(())
     }
 
-    fn link_all(&mut self, live: Standing, root: &Dir, manifest: &Arc<Spelled>, stamps: &mut [Stamp]) -> Result<Ahead> {
+    fn link_all(
+        &mut self,
+        live: TreeId,
+        root: &Dir,
+        manifest: &Arc<EncodedManifest>,
+        stamps: &mut [Stamp],
+    ) -> Result<PrelinkedTree> {
         let next = self.make_root(true)?;
         let (mut to, mut from) = (Parents::new(&next), Parents::new(root));
         let mut linked = vec![Stamp::default(); stamps.len()];
@@ -245,7 +251,7 @@ impl Applier {
         self.steps.before(Step::SyncTree)?;
         next.sync_file_system()?;
         let found = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;
-        Ok(Ahead { live, root: found, manifest: Arc::clone(manifest), stamps: linked })
+        Ok(PrelinkedTree { live, root: found, manifest: Arc::clone(manifest), stamps: linked })
     }
 
     /// Returns how the files of the tree that was begun looked, if it still is what it was made as.
@@ -255,12 +261,12 @@ impl Applier {
     }
 
     /// Returns what was begun, if it still is what it was made as: a copy of what is live.
-    pub(super) fn take_ahead(&mut self) -> Result<Option<Ahead>> {
+    pub(super) fn take_ahead(&mut self) -> Result<Option<PrelinkedTree>> {
         let Some(ahead) = self.ahead.take() else { return Ok(None) };
         Ok(self.is_copy_of_live(&ahead)?.then_some(ahead))
     }
 
-    fn is_copy_of_live(&self, ahead: &Ahead) -> Result<bool> {
+    fn is_copy_of_live(&self, ahead: &PrelinkedTree) -> Result<bool> {
         Ok(self.slots.state().live == Some(ahead.live)
             && self.target_is_ours()?
             && root_id(&self.parent, &self.names.next)? == Some(ahead.root))

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode, Xattrs};
 use rustix::fs::Mode;
 
-use super::ahead::{Ahead, Kept};
-use super::plan::{Action, Lender, Origin, Plan};
-use super::record::{Expected, Look, Record, Stamp};
+use super::ahead::{PrelinkedEntries, PrelinkedTree};
+use super::plan::{Action, Origin, Plan, SourceTree};
+use super::record::{ExpectedTree, Record, Stamp, TreeCheck};
 use super::step::{Step, Steps};
 use crate::delta::plain_bytes;
 use crate::digest_of;
@@ -28,21 +28,21 @@ use crate::limits::{SYNC_EACH_MAX, SYNCS_AT_ONCE, UNSYNCED_MAX};
 use crate::owner::{Owner, Owners};
 use crate::progress::Progress;
 use crate::writeback::Writeback;
-use crate::{Spelled, xattr};
+use crate::{EncodedManifest, xattr};
 
 /// Where chunks come from that no file on this disk has.
-pub(crate) type Source<'a> = dyn FnMut(Digest) -> Result<Given> + 'a;
+pub(crate) type Source<'a> = dyn FnMut(Digest) -> Result<ChunkBytes> + 'a;
 
 /// The uncompressed bytes of a chunk.
 #[derive(Debug)]
-pub(crate) enum Given {
+pub(crate) enum ChunkBytes {
     /// Verified against the digest.
     Proven(Arc<Vec<u8>>),
     /// Not known to be verified.
     Claimed(Vec<u8>),
 }
 
-impl Deref for Given {
+impl Deref for ChunkBytes {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -71,10 +71,10 @@ pub(crate) struct Build<'a> {
     /// Where the record of the tree goes, and under which name.
     pub(crate) state_dir: &'a Dir,
     pub(crate) record: &'a str,
-    pub(crate) lenders: &'a [Lender],
+    pub(crate) lenders: &'a [SourceTree],
     pub(crate) plan: &'a Plan,
     /// What of it stands there already.
-    pub(crate) ahead: Option<&'a Ahead>,
+    pub(crate) ahead: Option<&'a PrelinkedTree>,
     pub(crate) owners: &'a Owners,
     pub(crate) steps: &'a mut Steps,
     pub(crate) source: &'a mut Source<'a>,
@@ -90,10 +90,10 @@ pub(crate) struct Build<'a> {
 
 impl Build<'_> {
     /// Builds the tree, durable when this returns, and returns how each file looked when its content was known.
-    pub(crate) fn run(&mut self, manifest: &Arc<Spelled>) -> Result<Expected> {
+    pub(crate) fn run(&mut self, manifest: &Arc<EncodedManifest>) -> Result<ExpectedTree> {
         let kept = match self.ahead {
             Some(ahead) => ahead.clear(self.root, manifest, self.plan, self.lenders, self.steps)?,
-            None => Kept::default(),
+            None => PrelinkedEntries::default(),
         };
         let each = kept.fresh(&self.plan.actions) < SYNC_EACH_MAX
             && (self.steps.others_write() || !self.root.is_quickly_synced()?);
@@ -152,7 +152,7 @@ impl Build<'_> {
         self.steps.before(Step::SaveRecord)?;
         self.save_record(&Record::unproven(Arc::clone(manifest)))?;
         self.steps.before(Step::SyncTree)?;
-        let mut expected = Expected { stamps: expected, stood, look: None };
+        let mut expected = ExpectedTree { stamps: expected, stood, look: None };
         if self.ahead.is_none() {
             // Much was written: to sync that takes longer than a look counts for.
             self.sync()?;
@@ -161,8 +161,9 @@ impl Build<'_> {
         let (root, owners) = (self.root, self.owners);
         let (synced, look) = std::thread::scope(|scope| {
             // Without a thread for it the switch looks itself.
-            let looking =
-                std::thread::Builder::new().spawn_scoped(scope, || Look::at(root, manifest, &expected, owners)).ok();
+            let looking = std::thread::Builder::new()
+                .spawn_scoped(scope, || TreeCheck::at(root, manifest, &expected, owners))
+                .ok();
             let synced = self.sync();
             (synced, looking.and_then(|looking| looking.join().unwrap_or_else(|panic| resume_unwind(panic))))
         });
@@ -301,16 +302,16 @@ impl Build<'_> {
 
     /// Returns the verified bytes of a chunk, from this disk if possible: where the plan found it, or where it is in a twin
     /// of the file.
-    fn chunk(&mut self, chunk: Chunk, twin: Option<(Origin, u64)>) -> Result<Given> {
+    fn chunk(&mut self, chunk: Chunk, twin: Option<(Origin, u64)>) -> Result<ChunkBytes> {
         for (origin, offset) in self.plan.chunks.get(&chunk.digest).copied().into_iter().chain(twin) {
             if let Ok(bytes) = self.lent(origin, offset, chunk)
                 && digest_of(&bytes) == chunk.digest
             {
-                return Ok(Given::Claimed(bytes));
+                return Ok(ChunkBytes::Claimed(bytes));
             }
         }
         let bytes = (self.source)(chunk.digest)?;
-        let is_proven = matches!(bytes, Given::Proven(_)) || digest_of(&bytes) == chunk.digest;
+        let is_proven = matches!(bytes, ChunkBytes::Proven(_)) || digest_of(&bytes) == chunk.digest;
         if bytes.len() != chunk.size as usize || !is_proven {
             let (path, why) = (PathBuf::from("the source"), "digest or length mismatch");
             return Err(Error::BlobCorrupt { path, digest: chunk.digest, why });
@@ -325,7 +326,7 @@ impl Build<'_> {
     }
 
     /// Gives directories their modes, the deepest first, since a mode may forbid to go on below.
-    fn finish_directories(&mut self, manifest: &Manifest, kept: &Kept) -> Result<()> {
+    fn finish_directories(&mut self, manifest: &Manifest, kept: &PrelinkedEntries) -> Result<()> {
         for (i, entry) in manifest.entries.iter().enumerate().rev() {
             let ManifestNode::Directory { mode } = &entry.node else { continue };
             if kept.is_done(i, &entry.path) {

@@ -23,7 +23,7 @@ use rustix::fs::{Access, AtFlags, Stat, accessat};
 use rustix::io::Errno;
 
 use super::drift::{DriftKind, differs};
-use super::record::{Expected, Stamp};
+use super::record::{ExpectedTree, Stamp};
 use super::step::{Step, Steps};
 use super::unlocked::unlocked;
 use crate::dir::{Dir, Inode, Kind, Parents, is_shut, kind, link_target};
@@ -33,7 +33,7 @@ use crate::patterns::Patterns;
 
 /// The inode that the new tree got for a preserved path. For a file, this is the old tree's inode.
 #[derive(Debug, Clone, Copy)]
-struct Taken {
+struct PreservedInode {
     to: Inode,
     directory: bool,
 }
@@ -51,8 +51,8 @@ type Key = (String, OsString);
 
 /// The ignored paths that were preserved, and those that the file system refused to link.
 #[derive(Debug, Default)]
-pub(super) struct Carried {
-    taken: BTreeMap<Key, Taken>,
+pub(super) struct PreservedPaths {
+    taken: BTreeMap<Key, PreservedInode>,
     refused: BTreeSet<Key>,
     /// Files that had other names before, with how they looked then and look with one more: one of the others may be the set's.
     relinked: Vec<(Stamp, Stamp)>,
@@ -60,12 +60,12 @@ pub(super) struct Carried {
 
 /// A path that could not be preserved, with the owners and modes of the path and its directory.
 #[derive(Debug)]
-pub(super) struct Stuck {
+pub(super) struct UnmovablePath {
     path: PathBuf,
     rights: [Option<(u32, u32, u32)>; 2],
 }
 
-impl Stuck {
+impl UnmovablePath {
     /// Returns what a switch failed for, if it was that.
     pub(super) fn of(error: &Error) -> Option<Self> {
         let Error::NotCarried { path } = error else { return None };
@@ -87,7 +87,7 @@ impl Stuck {
     }
 }
 
-impl Carried {
+impl PreservedPaths {
     /// Gives the new tree every ignored path of the old one that it does not have.
     pub(super) fn begin(trees: Trees<'_>, manifest: &Manifest, ignore: &Patterns, steps: &mut Steps) -> Result<Self> {
         let mut carried = Self::default();
@@ -132,7 +132,7 @@ impl Carried {
                 if dir.inode(name)? != Some(to) && old.is_some_and(|old| is_as_put(old, path, (dir, name), &stat)) {
                     return Ok(None);
                 }
-                self.taken.insert((path.to_owned(), name.to_owned()), Taken { to, directory: false });
+                self.taken.insert((path.to_owned(), name.to_owned()), PreservedInode { to, directory: false });
                 self.take(trees, path, dir, name, &stat, steps).map(Some)
             };
             below(trees.from, path, keep)?;
@@ -141,7 +141,7 @@ impl Carried {
     }
 
     /// Puts into `expected` how files look that are the set's and a program's, by another name, since that was taken along.
-    pub(super) fn explain(&self, expected: &mut Expected) {
+    pub(super) fn explain(&self, expected: &mut ExpectedTree) {
         if self.relinked.is_empty() {
             return;
         }
@@ -291,13 +291,13 @@ impl Carried {
             _ => return Ok(false),
         };
         let Some(to) = taken else { return Ok(false) };
-        self.taken.insert(key, Taken { to, directory });
+        self.taken.insert(key, PreservedInode { to, directory });
         Ok(true)
     }
 
     /// Removes what programs removed, what is below a directory first. Returns whether there was anything to do.
     fn remove_gone(&mut self, trees: Trees<'_>, steps: &mut Steps) -> Result<bool> {
-        let gone = |(path, name): &Key, taken: &Taken| match below(trees.from, path, |dir| dir.stat(name)) {
+        let gone = |(path, name): &Key, taken: &PreservedInode| match below(trees.from, path, |dir| dir.stat(name)) {
             Ok(found) => Ok(found.is_none_or(|found| (kind(&found) == Kind::Directory) != taken.directory)),
             // Nobody can tell.
             Err(error) if is_shut(&error) => Ok(false),
@@ -327,7 +327,7 @@ fn gives_up(dir: &Dir, file: &Stat) -> bool {
 }
 
 /// Returns whether what the old tree has is not what was taken along.
-fn is_other(taken: Taken, trees: Trees<'_>, path: &str, dir: &Dir, name: &OsStr, stat: &Stat) -> Result<bool> {
+fn is_other(taken: PreservedInode, trees: Trees<'_>, path: &str, dir: &Dir, name: &OsStr, stat: &Stat) -> Result<bool> {
     match (kind(stat), taken.directory) {
         (Kind::Directory, directory) => Ok(!directory),
         // Made anew in the new tree; it may have become one, or have been one that is a file now.
@@ -436,7 +436,7 @@ fn swap(from: &Dir, to: &Dir, (path, name): &Key, old: Inode) -> Result<()> {
 }
 
 /// Takes `path` away from the new tree, if it is still what was taken along.
-fn take_away(trees: Trees<'_>, path: &str, name: &OsStr, taken: Taken, steps: &mut Steps) -> Result<()> {
+fn take_away(trees: Trees<'_>, path: &str, name: &OsStr, taken: PreservedInode, steps: &mut Steps) -> Result<()> {
     let mut parents = Parents::new(trees.to);
     let (into, _) = parents.of(path)?;
     if into.inode(name)? != Some(taken.to) {

@@ -9,9 +9,9 @@ use leaseward_state::config::Manifest;
 
 use super::carry::named;
 use super::record::{self, Record};
-use super::slot::{Phase, Slots, Standing, State, root_id};
+use super::slot::{Phase, Slots, State, TreeId, root_id};
 use super::{Applier, Names, SetDirs};
-use crate::Spelled;
+use crate::EncodedManifest;
 use crate::dir::Dir;
 use crate::error::{Error, Result};
 use crate::mounts;
@@ -57,8 +57,8 @@ impl Applier {
         let Some(root) = root_id(&self.parent, &self.names.live)?.filter(|_| self.live().is_none()) else {
             return Ok(());
         };
-        let manifest = Spelled::new(manifest);
-        let live = Standing { version, manifest: manifest.name(), root };
+        let manifest = EncodedManifest::new(manifest);
+        let live = TreeId { version, manifest: manifest.name(), root };
         Record::unproven(Arc::new(manifest)).save(&self.state_dir, &record::name(version, live.manifest))?;
         let live = Some(live);
         self.write_state(State { phase: Phase::Idle, live, previous: None, next: None })

@@ -37,21 +37,21 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
 
-use self::ahead::Ahead;
+use self::ahead::PrelinkedTree;
 pub use self::build::Applied;
 use self::build::Build;
-pub(crate) use self::build::{Given, Source};
+pub(crate) use self::build::{ChunkBytes, Source};
 pub(crate) use self::carry::is_as_put;
 pub(crate) use self::checked::lend;
 pub(crate) use self::drift::differs;
 pub use self::drift::{Drift, DriftKind};
 pub(crate) use self::hand_over::refuse_others;
 pub(crate) use self::lock::Lock;
-use self::plan::Lender;
-use self::planning::Planned;
-use self::record::Expected;
+use self::plan::SourceTree;
+use self::planning::CachedPlan;
+use self::record::ExpectedTree;
 pub(crate) use self::record::{Record, Stamp, is_name as is_record};
-use self::slot::{Phase, Slots, Standing, State, root_id};
+use self::slot::{Phase, Slots, State, TreeId, root_id};
 use self::step::{Step, Steps};
 use crate::dir::{CHANGEABLE, Dir};
 use crate::error::{Error, Result, at};
@@ -59,11 +59,11 @@ use crate::limits::{AHEAD_FILES_MIN, RESERVE_BYTES};
 use crate::manifest::{check, encode};
 use crate::owner::Owners;
 use crate::patterns::Patterns;
-use crate::place::{Leads, identity};
+use crate::place::{TargetLocation, identity};
 use crate::progress::Progress;
 use crate::space::Space;
 use crate::writeback::Writeback;
-use crate::{BlobStore, Scanned, Spelled, digest_of};
+use crate::{BlobStore, EncodedManifest, Scanned, digest_of};
 
 /// The directories of one set on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,35 +102,35 @@ pub struct Applier {
     reserve: u64,
     ignore: Patterns,
     owners: Owners,
-    ready: Option<Ready>,
+    ready: Option<StagedTree>,
     /// How far the files are that are being staged.
     pub(crate) written: Arc<Progress>,
     /// The live version failed its reload: the one before comes back, whatever programs wrote meanwhile.
     is_going_back: bool,
     /// The next tree, begun before anybody wants one.
-    ahead: Option<Ahead>,
+    ahead: Option<PrelinkedTree>,
     /// From so many files on it pays to begin one.
     ahead_from: usize,
     /// The record of the live tree, with stamps that were proven again since it was written.
-    known: Mutex<Option<(Standing, Arc<Record>)>>,
+    known: Mutex<Option<(TreeId, Arc<Record>)>>,
     /// The plan that was made last, for whoever asks what a version takes and then puts it on the disk.
-    planned: Option<Planned>,
+    planned: Option<CachedPlan>,
     /// How the files of the tree that was switched to last looked just before.
     unfinished: Option<Vec<Stamp>>,
     /// What programs wrote themselves, which the tree that was live before has, too.
-    carried: Option<carry::Carried>,
+    carried: Option<carry::PreservedPaths>,
     /// What the last switch was refused for, as it would have stayed behind.
-    stuck: Option<carry::Stuck>,
+    stuck: Option<carry::UnmovablePath>,
     steps: Steps,
     _lock: Lock,
 }
 
 /// A complete, durable tree next to the live one.
 #[derive(Debug)]
-struct Ready {
+struct StagedTree {
     wanted: Live,
-    manifest: Arc<Spelled>,
-    expected: Expected,
+    manifest: Arc<EncodedManifest>,
+    expected: ExpectedTree,
     exists: bool,
     done: Applied,
     /// Entries that were put out of it for its check, as programs have their own.
@@ -333,13 +333,18 @@ impl Applier {
         source: &mut dyn FnMut(Digest) -> Result<Vec<u8>>,
     ) -> Result<()> {
         check(manifest)?;
-        let manifest = Arc::new(Spelled::new(manifest.clone()));
+        let manifest = Arc::new(EncodedManifest::new(manifest.clone()));
         let wanted = Live { version, manifest: manifest.name() };
-        self.stage_known(wanted, &manifest, &mut |digest| source(digest).map(Given::Claimed))
+        self.stage_known(wanted, &manifest, &mut |digest| source(digest).map(ChunkBytes::Claimed))
     }
 
     /// As [`Applier::stage`], for a manifest that was checked and bears the name that is wanted.
-    pub(crate) fn stage_known(&mut self, wanted: Live, manifest: &Arc<Spelled>, source: &mut Source<'_>) -> Result<()> {
+    pub(crate) fn stage_known(
+        &mut self,
+        wanted: Live,
+        manifest: &Arc<EncodedManifest>,
+        source: &mut Source<'_>,
+    ) -> Result<()> {
         if self.ready.as_ref().is_some_and(|ready| ready.wanted == wanted) {
             return Ok(());
         }
@@ -364,7 +369,7 @@ impl Applier {
     /// [`Applier::stage`] looks at every file.
     pub fn switch(&mut self) -> Result<Applied> {
         let outcome = self.switch_to_ready();
-        self.stuck = outcome.as_ref().err().and_then(carry::Stuck::of);
+        self.stuck = outcome.as_ref().err().and_then(carry::UnmovablePath::of);
         self.cleaned_up(outcome)
     }
 
@@ -395,7 +400,7 @@ impl Applier {
 
     /// Returns the manifest of the version that was live before, if its tree is kept.
     #[must_use]
-    pub fn previous_manifest(&self) -> Option<(Live, Arc<Spelled>)> {
+    pub fn previous_manifest(&self) -> Option<(Live, Arc<EncodedManifest>)> {
         let previous = self.slots.state().previous?;
         let record = self.record(&previous)?;
         Some((Live { version: previous.version, manifest: previous.manifest }, Arc::clone(&record.manifest)))
@@ -403,13 +408,13 @@ impl Applier {
 
     /// Returns the manifest of the version that is live.
     #[must_use]
-    pub fn live_manifest(&self) -> Option<Arc<Spelled>> {
+    pub fn live_manifest(&self) -> Option<Arc<EncodedManifest>> {
         let live = self.slots.state().live?;
         self.record(&live).map(|record| Arc::clone(&record.manifest))
     }
 
     /// Returns the record of a tree. The one of the live tree is read once.
-    fn record(&self, tree: &Standing) -> Option<Arc<Record>> {
+    fn record(&self, tree: &TreeId) -> Option<Arc<Record>> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((of, record)) = &*known
             && of == tree
@@ -423,7 +428,7 @@ impl Applier {
         Some(record)
     }
 
-    fn know(&self, record: Option<(Standing, Arc<Record>)>) {
+    fn know(&self, record: Option<(TreeId, Arc<Record>)>) {
         *self.known.lock().unwrap_or_else(PoisonError::into_inner) = record;
     }
 
@@ -434,12 +439,14 @@ impl Applier {
     }
 
     /// Returns where the path that the set was opened by leads now.
-    pub(crate) fn leads(&self, target: &Path) -> Leads {
-        let Ok(own) = self.parent.own_stat().map(|own| Some((own.st_dev, own.st_ino))) else { return Leads::Anew };
+    pub(crate) fn leads(&self, target: &Path) -> TargetLocation {
+        let Ok(own) = self.parent.own_stat().map(|own| Some((own.st_dev, own.st_ino))) else {
+            return TargetLocation::Anew;
+        };
         match identity(above(target)) == own {
-            true if identity(self.parent.path()) == own => Leads::Here,
-            false if self.target_is_ours().unwrap_or(false) => Leads::Astray,
-            _ => Leads::Anew,
+            true if identity(self.parent.path()) == own => TargetLocation::Here,
+            false if self.target_is_ours().unwrap_or(false) => TargetLocation::Astray,
+            _ => TargetLocation::Anew,
         }
     }
 
@@ -456,10 +463,10 @@ impl Applier {
         Ok(found.is_some() && found == self.slots.state().live.map(|tree| tree.root))
     }
 
-    fn build(&mut self, wanted: Live, manifest: &Arc<Spelled>, source: &mut Source<'_>) -> Result<()> {
+    fn build(&mut self, wanted: Live, manifest: &Arc<EncodedManifest>, source: &mut Source<'_>) -> Result<()> {
         let (mut plan, mut lenders, mut exists) = self.plan_of(wanted.manifest, manifest)?;
         let ahead = self.take_ahead()?;
-        if ahead.is_none() && lenders.iter().any(Lender::assumes) {
+        if ahead.is_none() && lenders.iter().any(SourceTree::assumes) {
             // Somebody removed the tree that was begun.
             (plan, lenders, exists) = self.prepare(manifest, &|_| false)?;
         }
@@ -474,7 +481,7 @@ impl Applier {
         // That a tree is staged says nothing of it while another one is live, so it need not be whole yet: one wait for the disk
         // makes both durable.
         let next = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;
-        let next = Standing { version: wanted.version, manifest: wanted.manifest, root: next };
+        let next = TreeId { version: wanted.version, manifest: wanted.manifest, root: next };
         let staged = State { phase: Phase::Staged, next: Some(next), ..*self.slots.state() };
         self.steps.before(Step::WriteState)?;
         let noted = if self.slots.put(staged)? { vec![self.slots.file()?] } else { Vec::new() };
@@ -498,7 +505,8 @@ impl Applier {
         let expected = build.run(manifest)?;
         let done = build.done;
         self.slots.settle(staged);
-        self.ready = Some(Ready { wanted, manifest: Arc::clone(manifest), expected, exists, done, aside: Vec::new() });
+        self.ready =
+            Some(StagedTree { wanted, manifest: Arc::clone(manifest), expected, exists, done, aside: Vec::new() });
         Ok(())
     }
 

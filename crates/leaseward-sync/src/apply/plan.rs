@@ -42,7 +42,7 @@ pub(crate) enum Action {
 
 /// A local tree whose files can be reused.
 #[derive(Debug)]
-pub(crate) struct Lender {
+pub(crate) struct SourceTree {
     pub(crate) root: Dir,
     pub(crate) record: Arc<Record>,
     /// For each entry: the stamp with which its content was proven, if it was.
@@ -71,7 +71,7 @@ impl Plan {
     }
 }
 
-impl Lender {
+impl SourceTree {
     pub(crate) fn new(root: Dir, record: Arc<Record>) -> Self {
         let (proven, assumed) = (vec![None; record.manifest.entries.len()], vec![false; record.manifest.entries.len()]);
         Self { root, record, proven, assumed }
@@ -206,7 +206,7 @@ impl Plan {
 }
 
 /// Returns what to do for `manifest`, given trees with their proven files. Earlier lenders are preferred.
-pub(crate) fn plan(manifest: &Manifest, lenders: &[Lender], owners: &Owners) -> Plan {
+pub(crate) fn plan(manifest: &Manifest, lenders: &[SourceTree], owners: &Owners) -> Plan {
     let mut used = InodeSet::with_capacity_and_hasher(manifest.entries.len(), Default::default());
     let node = |entry: &ManifestEntry| match &entry.node {
         ManifestNode::Directory { .. } => Action::Directory,
@@ -227,7 +227,7 @@ pub(crate) fn plan(manifest: &Manifest, lenders: &[Lender], owners: &Owners) -> 
             }
         }
     }
-    let shelf = Shelf::new(lenders, owners, &plan.unmet(manifest));
+    let shelf = ReuseIndex::new(lenders, owners, &plan.unmet(manifest));
     for (entry, action) in manifest.entries.iter().zip(&mut plan.actions) {
         let ManifestNode::File { mode, digest, .. } = &entry.node else { continue };
         if *action == Action::Write {
@@ -263,18 +263,18 @@ fn count(manifest: &Manifest, plan: &mut Plan) {
 }
 
 /// An index of the verified local files that hold wanted content.
-struct Shelf<'a> {
-    lenders: &'a [Lender],
+struct ReuseIndex<'a> {
+    lenders: &'a [SourceTree],
     /// With their inodes: the previous tree shares most of them with the live one.
-    contents: HashMap<Look<'a>, Vec<(Origin, u64)>>,
+    contents: HashMap<ReuseKey<'a>, Vec<(Origin, u64)>>,
 }
 
 /// What two files must have in common to share an inode: content, mode, owner and attributes. A file with unmanaged
 /// attributes is not reused for a version that manages them, because its attributes are unknown.
-type Look<'a> = (Digest, u32, Option<Owner>, Option<&'a Xattrs>);
+type ReuseKey<'a> = (Digest, u32, Option<Owner>, Option<&'a Xattrs>);
 
-impl<'a> Shelf<'a> {
-    fn new(lenders: &'a [Lender], owners: &Owners, wanted: &DigestSet) -> Self {
+impl<'a> ReuseIndex<'a> {
+    fn new(lenders: &'a [SourceTree], owners: &Owners, wanted: &DigestSet) -> Self {
         let mut shelf = Self { lenders, contents: HashMap::new() };
         for (tree, lender) in lenders.iter().enumerate() {
             for (entry, found) in lender.record.manifest.entries.iter().enumerate() {
@@ -290,7 +290,7 @@ impl<'a> Shelf<'a> {
         shelf
     }
 
-    fn with_content(&self, look: Look<'a>) -> impl Iterator<Item = (Origin, u64)> + '_ {
+    fn with_content(&self, look: ReuseKey<'a>) -> impl Iterator<Item = (Origin, u64)> + '_ {
         self.contents.get(&look).into_iter().flatten().copied()
     }
 

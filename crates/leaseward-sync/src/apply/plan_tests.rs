@@ -6,7 +6,7 @@ use expect_test::{Expect, expect};
 use leaseward_state::config::ManifestEntry;
 
 use super::*;
-use crate::{Spelled, digest_of};
+use crate::{EncodedManifest, digest_of};
 
 /// Returns a tree of files, `path=content`, and directories, `path/`. Each word of a content is one chunk; `#` begins a mode.
 fn tree(words: &str) -> Manifest {
@@ -34,9 +34,9 @@ fn tree(words: &str) -> Manifest {
 }
 
 /// Returns a tree on the disk, each of whose files has the inode that is given; 0 if its content is not proven.
-fn lender(words: &str, inodes: &[u64]) -> Lender {
-    let record = Record::unproven(Arc::new(Spelled::new(tree(words))));
-    let mut lender = Lender::new(Dir::open(std::path::Path::new("/")).unwrap(), Arc::new(record));
+fn lender(words: &str, inodes: &[u64]) -> SourceTree {
+    let record = Record::unproven(Arc::new(EncodedManifest::new(tree(words))));
+    let mut lender = SourceTree::new(Dir::open(std::path::Path::new("/")).unwrap(), Arc::new(record));
     for (proven, inode) in lender.proven.iter_mut().zip(inodes) {
         *proven = (*inode != 0).then(|| Stamp { inode: *inode, ..Stamp::default() });
     }
@@ -44,7 +44,7 @@ fn lender(words: &str, inodes: &[u64]) -> Lender {
 }
 
 /// Says for each path what is done, and what comes from where.
-fn check(new: &str, lenders: &[Lender], expected: Expect) {
+fn check(new: &str, lenders: &[SourceTree], expected: Expect) {
     let manifest = tree(new);
     let planned = plan(&manifest, lenders, &Owners::default());
     assert_eq!(planned, plan(&manifest, lenders, &Owners::default()), "equal inputs, equal plans");

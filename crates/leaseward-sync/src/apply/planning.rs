@@ -10,8 +10,8 @@ use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
 use rustix::fs::Stat;
 
 use super::carry::is_as_put;
-use super::plan::{Lender, Plan, plan, staying, unmet};
-use super::slot::{Standing, root_id};
+use super::plan::{Plan, SourceTree, plan, staying, unmet};
+use super::slot::{TreeId, root_id};
 use super::{Applier, Names, Needs, drift};
 use crate::dir::{Dir, Kind, Parents, is_shut, kind};
 use crate::error::{Error, Result};
@@ -23,10 +23,10 @@ use crate::{mounts, space};
 
 /// A plan that is cached until its manifest is staged.
 #[derive(Debug)]
-pub(super) struct Planned {
+pub(super) struct CachedPlan {
     manifest: Digest,
     plan: Plan,
-    lenders: Vec<Lender>,
+    lenders: Vec<SourceTree>,
     exists: bool,
 }
 
@@ -64,7 +64,7 @@ impl Applier {
             prepared => prepared?,
         };
         let needs = plan.needs();
-        self.planned = Some(Planned { manifest: name, plan, lenders, exists });
+        self.planned = Some(CachedPlan { manifest: name, plan, lenders, exists });
         Ok(needs)
     }
 
@@ -73,7 +73,7 @@ impl Applier {
         &self,
         manifest: &Manifest,
         is_held: &dyn Fn(Digest) -> bool,
-    ) -> Result<(Plan, Vec<Lender>, bool)> {
+    ) -> Result<(Plan, Vec<SourceTree>, bool)> {
         self.refuse_mounts()?;
         let exists = self.refuse_target_of_others(manifest)?;
         let mut lenders = Vec::new();
@@ -105,7 +105,7 @@ impl Applier {
     /// Returns the bytes that only the tree that was live before takes, as far as is known.
     fn kept_bytes(&self) -> u64 {
         let state = self.slots.state();
-        let record = |tree: Option<Standing>| tree.and_then(|tree| self.record(&tree));
+        let record = |tree: Option<TreeId>| tree.and_then(|tree| self.record(&tree));
         let (Some(kept), Some(live)) = (record(state.previous), record(state.live)) else { return 0 };
         // Equal files are one.
         let shared: DigestSet = files(&live.manifest).map(|(digest, _)| digest).collect();
@@ -118,13 +118,13 @@ impl Applier {
         mounts::refuse_below(&self.parent, &[live, next, previous, gone])
     }
 
-    pub(super) fn lender(&self, tree: &Option<Standing>, name: &str) -> Result<Option<Lender>> {
+    pub(super) fn lender(&self, tree: &Option<TreeId>, name: &str) -> Result<Option<SourceTree>> {
         let Some(tree) = tree else { return Ok(None) };
         if root_id(&self.parent, name)? != Some(tree.root) {
             return Ok(None);
         }
         let Some(record) = self.record(tree) else { return Ok(None) };
-        Ok(Some(Lender::new(self.parent.child(name)?, record)))
+        Ok(Some(SourceTree::new(self.parent.child(name)?, record)))
     }
 
     /// Refuses a target that is somebody else's; returns whether there is one.
@@ -165,10 +165,10 @@ impl Applier {
 
     /// Returns the plan that was made for this manifest, if things still are so, or a new one. A file that was changed
     /// since is found when it is linked or read.
-    pub(super) fn plan_of(&mut self, name: Digest, manifest: &Manifest) -> Result<(Plan, Vec<Lender>, bool)> {
+    pub(super) fn plan_of(&mut self, name: Digest, manifest: &Manifest) -> Result<(Plan, Vec<SourceTree>, bool)> {
         match self.planned.take() {
             Some(planned) if planned.manifest == name && planned.exists == self.target_is_ours()? => {
-                let Planned { plan, lenders, exists, .. } = planned;
+                let CachedPlan { plan, lenders, exists, .. } = planned;
                 space::fits(plan.need, &self.parent, self.reserve)?;
                 Ok((plan, lenders, exists))
             }

@@ -16,9 +16,9 @@ use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
 use rustix::fs::{Stat, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 use tokio::time::Instant;
 
-use super::slot::Standing;
+use super::slot::TreeId;
 use super::unlocked::unlocked;
-use crate::Spelled;
+use crate::EncodedManifest;
 use crate::dir::{Dir, Kind, Parents, kind, link_target};
 use crate::error::{Error, Result, at};
 use crate::limits::{LOOK_COUNTS_FOR, SETTLE_TRIES, STAMP_OLD_ENOUGH};
@@ -63,7 +63,7 @@ impl Stamp {
 /// A tree that Leaseward made.
 #[derive(Debug, Clone)]
 pub(crate) struct Record {
-    pub(crate) manifest: Arc<Spelled>,
+    pub(crate) manifest: Arc<EncodedManifest>,
     /// One for each entry of the manifest; the default one proves nothing.
     pub(crate) stamps: Vec<Stamp>,
 }
@@ -80,7 +80,7 @@ pub(crate) fn is_name(file: &str) -> bool {
 
 impl Record {
     /// Returns the record of a tree of which nothing is proven yet.
-    pub(crate) fn unproven(manifest: Arc<Spelled>) -> Self {
+    pub(crate) fn unproven(manifest: Arc<EncodedManifest>) -> Self {
         let stamps = vec![Stamp::default(); manifest.entries.len()];
         Self { manifest, stamps }
     }
@@ -138,7 +138,7 @@ impl Record {
     }
 
     /// Returns the record of `tree`, if it is there and whole.
-    pub(crate) fn load(dir: &Dir, tree: &Standing) -> Option<Self> {
+    pub(crate) fn load(dir: &Dir, tree: &TreeId) -> Option<Self> {
         let bytes = std::fs::read(dir.path().join(name(tree.version, tree.manifest))).ok()?;
         Self::decode(&bytes).filter(|record| record.manifest.name() == tree.manifest)
     }
@@ -151,7 +151,7 @@ impl Record {
         }
         let length = usize::try_from(u64::from_le_bytes(body.get(8..16)?.try_into().ok()?)).ok()?;
         let (text, stamps) = body.get(16..)?.split_at_checked(length)?;
-        let manifest = Spelled::read(text.to_vec()).ok()?;
+        let manifest = EncodedManifest::read(text.to_vec()).ok()?;
         let stamps: Vec<Stamp> = stamps.chunks_exact(STAMP).map(decode_stamp).collect();
         let whole = stamps.len() == manifest.entries.len();
         whole.then(|| Self { manifest: Arc::new(manifest), stamps })
@@ -166,26 +166,26 @@ fn decode_stamp(bytes: &[u8]) -> Stamp {
 
 /// The metadata that a staged tree must still have just before it becomes live.
 #[derive(Debug, Default)]
-pub(crate) struct Expected {
+pub(crate) struct ExpectedTree {
     /// How each file looked when its content, mode and attributes were known. Nothing of ours moves it any more, so any other
     /// look is somebody's doing.
     pub(crate) stamps: Vec<Stamp>,
     /// What was not made for this tree, but stood there or was linked: it must still bear the mode and the owner.
     pub(crate) stood: Vec<bool>,
     /// A look that found all of it so.
-    pub(crate) look: Option<Look>,
+    pub(crate) look: Option<TreeCheck>,
 }
 
 /// The result and start time of a successful [`check_tree`].
 #[derive(Debug)]
-pub(crate) struct Look {
+pub(crate) struct TreeCheck {
     began: Instant,
     stamps: Vec<Stamp>,
 }
 
-impl Look {
+impl TreeCheck {
     /// Looks at the tree, if everything in it is as expected.
-    pub(crate) fn at(root: &Dir, tree: &Manifest, expected: &Expected, owners: &Owners) -> Option<Self> {
+    pub(crate) fn at(root: &Dir, tree: &Manifest, expected: &ExpectedTree, owners: &Owners) -> Option<Self> {
         let began = Instant::now();
         check_tree(root, tree, expected, owners).ok().map(|stamps| Self { began, stamps })
     }
@@ -198,7 +198,7 @@ impl Look {
 
 /// Returns the stamps of the tree at `root`, or an error unless everything in it is what was put there: every file the same
 /// inode and touched by nobody, every link with its target, and what stood before with its mode and owner.
-pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &Expected, owners: &Owners) -> Result<Vec<Stamp>> {
+pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, owners: &Owners) -> Result<Vec<Stamp>> {
     let mut parents = Parents::new(root);
     let mut stamps = Vec::with_capacity(tree.entries.len());
     for (i, entry) in tree.entries.iter().enumerate() {

@@ -9,13 +9,13 @@
 use super::Applier;
 use super::planning::equal;
 use super::record::{self, Record, Stamp};
-use super::slot::{Phase, RootId, Standing, State, root_id};
+use super::slot::{Phase, RootId, State, TreeId, root_id};
 use super::step::Step;
 use crate::error::{Error, Result};
 
 /// The root directories found at the live, next and previous paths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct FoundRoots {
     pub(crate) live: Option<RootId>,
     pub(crate) next: Option<RootId>,
     pub(crate) previous: Option<RootId>,
@@ -25,9 +25,9 @@ pub(crate) struct Found {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Verdict {
     /// The version that is live, if it is one of ours.
-    pub(crate) live: Option<Standing>,
+    pub(crate) live: Option<TreeId>,
     /// The version that was live before and is kept.
-    pub(crate) previous: Option<Standing>,
+    pub(crate) previous: Option<TreeId>,
     /// The kept version still stands where the next one was built.
     pub(crate) keep_next: bool,
 }
@@ -35,8 +35,8 @@ pub(crate) struct Verdict {
 /// Returns what is live, given what was recorded and what is found.
 ///
 /// A staged tree is live if its root stands at the live path: a rename does not change a root's identity.
-pub(crate) fn decide(state: &State, found: Found) -> Verdict {
-    let stands = |tree: Option<Standing>, at: Option<RootId>| tree.filter(|tree| Some(tree.root) == at);
+pub(crate) fn decide(state: &State, found: FoundRoots) -> Verdict {
+    let stands = |tree: Option<TreeId>, at: Option<RootId>| tree.filter(|tree| Some(tree.root) == at);
     let switched = if state.phase == Phase::Staged { stands(state.next, found.live) } else { None };
     if switched.is_none() {
         let live = stands(state.live, found.live);
@@ -55,7 +55,7 @@ impl Applier {
     pub(super) fn recover(&mut self) -> Result<()> {
         (self.planned, self.unfinished, self.carried, self.ahead) = (None, None, None, None);
         let state = *self.slots.state();
-        let found = Found {
+        let found = FoundRoots {
             live: root_id(&self.parent, &self.names.live)?,
             next: root_id(&self.parent, &self.names.next)?,
             previous: root_id(&self.parent, &self.names.previous)?,
@@ -114,14 +114,14 @@ impl Applier {
 
     /// Returns the version that a target with an unknown root holds, if it is equal to one of ours: a restored backup
     /// or a copied machine.
-    fn adopt(&self, state: &State) -> Result<Option<Standing>> {
+    fn adopt(&self, state: &State) -> Result<Option<TreeId>> {
         let root = self.parent.child(&self.names.live)?;
         for tree in [state.next, state.live].into_iter().flatten() {
             let Some(record) = Record::load(&self.state_dir, &tree) else { continue };
             if equal(&root, &record.manifest, &self.ignore)?
                 && let Some(found) = root_id(&self.parent, &self.names.live)?
             {
-                return Ok(Some(Standing { root: found, ..tree }));
+                return Ok(Some(TreeId { root: found, ..tree }));
             }
         }
         Ok(None)

@@ -37,7 +37,7 @@ pub(crate) struct RootId {
 
 /// The identity of a tree that is on disk or being built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct TreeId {
     pub(crate) version: u64,
     pub(crate) manifest: Digest,
     pub(crate) root: RootId,
@@ -57,9 +57,9 @@ pub(crate) enum Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct State {
     pub(crate) phase: Phase,
-    pub(crate) live: Option<Standing>,
-    pub(crate) previous: Option<Standing>,
-    pub(crate) next: Option<Standing>,
+    pub(crate) live: Option<TreeId>,
+    pub(crate) previous: Option<TreeId>,
+    pub(crate) next: Option<TreeId>,
 }
 
 impl State {
@@ -208,7 +208,7 @@ fn decode(bytes: &[u8; USED]) -> Option<(u64, State)> {
     };
     let tree = |i: usize| {
         let at = 18 + i * TREE;
-        (bytes[at] == 1).then(|| Standing {
+        (bytes[at] == 1).then(|| TreeId {
             version: word(at + 1),
             manifest: Digest(bytes[at + 9..at + 41].try_into().expect("32 bytes")),
             root: RootId { inode: word(at + 41), born: (word(at + 49) as i64, word(at + 57) as i64) },
@@ -241,9 +241,9 @@ pub(crate) fn root_id(dir: &Dir, name: &str) -> Result<Option<RootId>> {
 mod tests {
     use super::*;
 
-    fn tree(n: u8) -> Standing {
+    fn tree(n: u8) -> TreeId {
         let root = RootId { inode: n.into(), born: (7, n.into()) };
-        Standing { version: n.into(), manifest: Digest([n; 32]), root }
+        TreeId { version: n.into(), manifest: Digest([n; 32]), root }
     }
 
     fn state(n: u8) -> State {

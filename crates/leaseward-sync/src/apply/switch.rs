@@ -13,21 +13,21 @@ use std::sync::Arc;
 
 use leaseward_state::config::ManifestNode;
 
-use super::carry::{Carried, Trees};
-use super::record::{self, Look, Record, Stamp, check_tree, settle_stamps, unlink_shared};
-use super::slot::{Phase, Standing, State, root_id};
+use super::carry::{PreservedPaths, Trees};
+use super::record::{self, Record, Stamp, TreeCheck, check_tree, settle_stamps, unlink_shared};
+use super::slot::{Phase, State, TreeId, root_id};
 use super::step::Step;
-use super::{Applied, Applier, Ready};
+use super::{Applied, Applier, StagedTree};
 use crate::dir::{CHANGEABLE, Dir};
 #[cfg(test)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::{Spelled, mounts};
+use crate::{EncodedManifest, mounts};
 
 impl Applier {
     /// Makes what is ready live: looks at it once more, exchanges the trees, keeps the old one, and syncs the names.
     pub(super) fn switch_to_ready(&mut self) -> Result<Applied> {
-        let Some(Ready { wanted, manifest, mut expected, exists, done, .. }) = self.ready.take() else {
+        let Some(StagedTree { wanted, manifest, mut expected, exists, done, .. }) = self.ready.take() else {
             return Err(self.changed(&self.names.next));
         };
         self.refuse_mounts()?;
@@ -41,7 +41,7 @@ impl Applier {
             self.clear(&self.names.gone.clone())?;
             let from = self.parent.child(&self.names.live)?;
             let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
-            let begun = Carried::begin(trees, &manifest, &self.ignore, &mut self.steps)?;
+            let begun = PreservedPaths::begin(trees, &manifest, &self.ignore, &mut self.steps)?;
             begun.explain(&mut expected);
             carried = Some(begun);
         }
@@ -52,7 +52,7 @@ impl Applier {
             }
         }
         self.steps.before(Step::Check)?;
-        let stamps = match expected.look.take().and_then(Look::just_now) {
+        let stamps = match expected.look.take().and_then(TreeCheck::just_now) {
             Some(stamps) => stamps,
             None => check_tree(&root, &manifest, &expected, &self.owners)?,
         };
@@ -63,7 +63,7 @@ impl Applier {
             carried.keep_changed(trees, versions, &self.ignore, &mut self.steps)?;
         }
         let next = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;
-        let next = Standing { version: wanted.version, manifest: wanted.manifest, root: next };
+        let next = TreeId { version: wanted.version, manifest: wanted.manifest, root: next };
         self.write_state(State { phase: Phase::Staged, next: Some(next), ..before })?;
         self.exchange(exists)?;
         let mut left = None;
@@ -180,9 +180,9 @@ impl Applier {
     /// Records how the files of the live tree look, once nothing of ours moves that any more.
     pub(super) fn prove(
         &mut self,
-        live: Standing,
+        live: TreeId,
         root: &Dir,
-        manifest: &Arc<Spelled>,
+        manifest: &Arc<EncodedManifest>,
         mut stamps: Vec<Stamp>,
     ) -> Result<()> {
         self.steps.before(Step::Stamp)?;

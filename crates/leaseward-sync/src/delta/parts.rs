@@ -23,7 +23,7 @@ use crate::limits::{
     BLOB_BYTES_MAX, CHUNK_BYTES_MAX, DELTA_EFFORT, DELTA_PART_BYTES, DELTA_PARTS_BYTES_MAX, DELTA_PLAIN_BYTES_MAX,
     RELEASED_BYTES_MIN,
 };
-use crate::{Spelled, digest_of, kernel, parallel};
+use crate::{EncodedManifest, digest_of, kernel, parallel};
 
 /// Some chunks that are made at one time. Parts stand one after another.
 #[derive(Debug)]
@@ -62,8 +62,8 @@ impl Splice {
 
 pub(super) fn encode(
     form: Form,
-    base: &Spelled,
-    next: &Spelled,
+    base: &EncodedManifest,
+    next: &EncodedManifest,
     read: &ReadChunk<'_>,
     most: usize,
 ) -> Result<Body, Stop> {
@@ -76,11 +76,11 @@ pub(super) fn encode(
     let (edits, new) = parts.split_at(parts.partition_point(|pairs| pairing::is_edit(pairs)));
     let (writer, may_leave_out) = (Writer::new(base, &parts, read, most), form == Form::SomeParts);
     let mut written = writer.parts(edits, if may_leave_out { most.saturating_mul(DELTA_EFFORT) } else { most })?;
-    let room = |written: &[Written<'_>]| most.checked_sub(written.iter().map(|(_, bytes)| bytes.len()).sum());
+    let room = |written: &[EncodedPart<'_>]| most.checked_sub(written.iter().map(|(_, bytes)| bytes.len()).sum());
     if let Some(room) = room(&written).filter(|_| written.len() == edits.len()) {
         written.extend(writer.parts(new, room)?);
     }
-    let body = |form, written: &[Written<'_>]| {
+    let body = |form, written: &[EncodedPart<'_>]| {
         let made: Vec<Chunk> = written.iter().flat_map(|(pairs, _)| pairing::made(pairs)).collect();
         let chunks = written.iter().map(|(_, bytes)| bytes.as_slice()).collect::<Vec<_>>().concat();
         let room = most.saturating_sub(HEADER + chunks.len());
@@ -98,10 +98,10 @@ pub(super) fn encode(
 }
 
 /// The pairs of a part, and its stored form.
-type Written<'a> = (&'a [Pair], Vec<u8>);
+type EncodedPart<'a> = (&'a [Pair], Vec<u8>);
 
 /// Keeps the parts that are likely to be shorter than their chunks as blobs, which take a third of a text, as far as there is room.
-fn keep_what_saves(written: &mut Vec<Written<'_>>, mut room: usize) {
+fn keep_what_saves(written: &mut Vec<EncodedPart<'_>>, mut room: usize) {
     written.retain(|(pairs, bytes)| {
         let stays = bytes.len() <= room && 4 * bytes.len() as u64 <= plain_bytes(&pairing::made(pairs));
         room -= if stays { bytes.len() } else { 0 };
@@ -128,7 +128,7 @@ struct Cut {
 }
 
 impl<'a> Writer<'a> {
-    fn new(base: &Spelled, parts: &[Vec<Pair>], read: &'a ReadChunk<'a>, most: usize) -> Self {
+    fn new(base: &EncodedManifest, parts: &[Vec<Pair>], read: &'a ReadChunk<'a>, most: usize) -> Self {
         let old = parts.iter().flatten().filter_map(|pair| pair.old);
         let mut numbers: HashMap<_, u32> = old.map(|chunk| ((chunk.digest, chunk.size), 0)).collect();
         for (number, chunk) in (1..).zip(base.chunks()) {
@@ -140,8 +140,8 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes parts until `effort` bytes were written, of use or not. Returns those that are no longer than a delta may be.
-    fn parts<'p>(&self, parts: &'p [Vec<Pair>], effort: usize) -> Result<Vec<Written<'p>>> {
-        let cost = |written: &Option<Written<'_>>| written.as_ref().map_or(self.most, |(_, bytes)| bytes.len());
+    fn parts<'p>(&self, parts: &'p [Vec<Pair>], effort: usize) -> Result<Vec<EncodedPart<'p>>> {
+        let cost = |written: &Option<EncodedPart<'_>>| written.as_ref().map_or(self.most, |(_, bytes)| bytes.len());
         let spent = AtomicUsize::new(0);
         // Asked while it is taken, in order: only parts before it can keep one from being begun.
         let parts = parts.iter().map(|pairs| (spent.load(Ordering::Relaxed) < effort).then_some(pairs));
@@ -220,10 +220,10 @@ fn common_ends(one: &[u8], other: &[u8]) -> (usize, usize) {
 
 pub(super) fn decode(
     delta: &Delta<'_>,
-    base: &Spelled,
+    base: &EncodedManifest,
     read: &ReadChunk<'_>,
     keep: &mut KeepChunks<'_>,
-) -> Result<Spelled> {
+) -> Result<EncodedManifest> {
     let old: Vec<Option<Chunk>> = std::iter::once(None).chain(base.chunks().map(Some)).collect();
     let parts = split(delta, &old)?;
     let mut made = Vec::new();
@@ -334,7 +334,7 @@ impl<'a> Part<'a> {
 const NAME_BYTES: usize = 64;
 
 /// Returns what the frame of the new manifest refers to: the old one, and each new chunk as the line of a small file has it.
-fn with_names(base: &Spelled, made: &[Chunk]) -> Vec<u8> {
+fn with_names(base: &EncodedManifest, made: &[Chunk]) -> Vec<u8> {
     let mut text = Vec::with_capacity(base.text().len() + made.len() * (NAME_BYTES + 8));
     text.extend_from_slice(base.text());
     for chunk in made {

@@ -10,9 +10,14 @@ use super::squeeze::{expand, squeeze};
 use super::{Body, Delta, Form, KeepChunks, ReadChunk, Stop, bad, only_in, plain_bytes, read_exactly};
 use crate::error::Result;
 use crate::limits::DELTA_PLAIN_BYTES_MAX;
-use crate::{Spelled, digest_of};
+use crate::{EncodedManifest, digest_of};
 
-pub(super) fn encode(base: &Spelled, next: &Spelled, read: &ReadChunk<'_>, most: usize) -> Result<Body, Stop> {
+pub(super) fn encode(
+    base: &EncodedManifest,
+    next: &EncodedManifest,
+    read: &ReadChunk<'_>,
+    most: usize,
+) -> Result<Body, Stop> {
     let (gone, fresh) = (only_in(base, next), only_in(next, base));
     let size = plain_bytes(&fresh);
     if plain_bytes(&gone) + size > DELTA_PLAIN_BYTES_MAX as u64 {
@@ -28,10 +33,10 @@ pub(super) fn encode(base: &Spelled, next: &Spelled, read: &ReadChunk<'_>, most:
 
 pub(super) fn decode(
     delta: &Delta<'_>,
-    base: &Spelled,
+    base: &EncodedManifest,
     read: &ReadChunk<'_>,
     keep: &mut KeepChunks<'_>,
-) -> Result<Spelled> {
+) -> Result<EncodedManifest> {
     let next = delta.manifest(base.text(), base)?;
     let (gone, fresh) = (only_in(base, &next), only_in(&next, base));
     let size = plain_bytes(&fresh);

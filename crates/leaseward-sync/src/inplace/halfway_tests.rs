@@ -19,7 +19,7 @@ fn fails_halfway(place: &Place, open: &mut InPlace, version: u64, tree: &(Manife
     open.stage(version, &tree.0, &mut give, &place.cache()).unwrap();
     let ready = open.ready.as_mut().unwrap();
     // What came after the last look.
-    ready.stood = Stood::default();
+    ready.stood = Baseline::default();
     shut(place);
     open.switch().unwrap_err();
     assert_eq!(open.live(), None, "neither version is wholly there");
@@ -155,8 +155,8 @@ fn a_staged_file_that_a_power_cut_took_is_missed() {
     let two = published(&[("a", "2"), ("b", "2")]);
     let mut give = |digest| two.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
     open.stage(2, &two.0, &mut give, &place.cache()).unwrap();
-    let Ready { version, manifest, ops, .. } = open.ready.take().unwrap();
-    write_durably(&open.state_dir, JOURNAL, &journal(&Begun { version, manifest, ops })).unwrap();
+    let StagedFiles { version, manifest, ops, .. } = open.ready.take().unwrap();
+    write_durably(&open.state_dir, JOURNAL, &journal(&SwitchJournal { version, manifest, ops })).unwrap();
     fs::remove_file(place.dirs.target.join(STAGE).join("1")).unwrap();
     drop(open);
     let mut open = place.open();
@@ -189,9 +189,9 @@ fn a_journal_that_stands_by_a_name_that_was_not_made_durable_is_not_played_with_
     assert_eq!(open.live().unwrap().version, 3);
     // One that comes back with a power cut, although it was taken away.
     stage(&mut open, 4, &two);
-    let Ready { version, manifest, ops, .. } = open.ready.take().unwrap();
+    let StagedFiles { version, manifest, ops, .. } = open.ready.take().unwrap();
     stage(&mut open, 5, &published(&[("a", "5"), ("b", "3")]));
-    write_durably(&open.state_dir, JOURNAL, &journal(&Begun { version, manifest, ops })).unwrap();
+    write_durably(&open.state_dir, JOURNAL, &journal(&SwitchJournal { version, manifest, ops })).unwrap();
     drop(open);
     let mut open = place.open();
     assert_eq!((place.files()["a"].as_str(), place.files()["b"].as_str()), ("1", "3"), "something was put");

@@ -5,7 +5,7 @@
 //! - Before anything else is staged, the journal is durably converted to a half, which is never replayed.
 //! - Halves are deleted once a version is completely installed.
 
-use super::journal::{Begun, journal, read_journal, write_durably};
+use super::journal::{SwitchJournal, journal, read_journal, write_durably};
 use super::{InPlace, JOURNAL, STAGE};
 use crate::error::Result;
 use crate::limits::HALVES_MAX;
@@ -33,13 +33,13 @@ impl InPlace {
         Ok(())
     }
 
-    fn take_for_half(&mut self, begun: Begun) {
+    fn take_for_half(&mut self, begun: SwitchJournal) {
         self.doubted.extend(begun.ops.iter().map(|op| op.path().to_owned()));
         self.halves.push(begun);
     }
 
     /// Takes the journal for one that could not be played.
-    pub(super) fn doubt(&mut self, begun: Begun) {
+    pub(super) fn doubt(&mut self, begun: SwitchJournal) {
         self.take_for_half(begun);
         self.is_journaled = true;
     }

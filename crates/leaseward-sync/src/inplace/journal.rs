@@ -52,7 +52,7 @@ pub(super) fn read_paths(dir: &Dir, name: &str) -> BTreeSet<String> {
     paths.filter_map(|path| String::from_utf8(path.to_vec()).ok()).collect()
 }
 
-pub(super) fn journal(begun: &Begun) -> Vec<u8> {
+pub(super) fn journal(begun: &SwitchJournal) -> Vec<u8> {
     let tree = encode(&begun.manifest);
     let mut bytes = begun.version.to_le_bytes().to_vec();
     bytes.extend((tree.len() as u64).to_le_bytes());
@@ -72,14 +72,14 @@ pub(super) fn journal(begun: &Begun) -> Vec<u8> {
 
 /// The plan of a switch, recorded before its first step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Begun {
+pub(super) struct SwitchJournal {
     pub(super) version: u64,
     pub(super) manifest: Manifest,
     pub(super) ops: Vec<Op>,
 }
 
 /// Reads a journal.
-pub(super) fn read_journal(dir: &Dir, name: &str) -> Option<Begun> {
+pub(super) fn read_journal(dir: &Dir, name: &str) -> Option<SwitchJournal> {
     let bytes = read(dir, name)?;
     let (head, rest) = bytes.split_at_checked(16)?;
     let version = u64::from_le_bytes(head[..8].try_into().ok()?);
@@ -90,7 +90,7 @@ pub(super) fn read_journal(dir: &Dir, name: &str) -> Option<Begun> {
         all.push(decode_op(std::str::from_utf8(op).ok()?)?);
         Some(all)
     })?;
-    Some(Begun { version, manifest: decode(manifest).ok()?, ops })
+    Some(SwitchJournal { version, manifest: decode(manifest).ok()?, ops })
 }
 
 fn decode_op(text: &str) -> Option<Op> {

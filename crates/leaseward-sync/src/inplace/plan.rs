@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
 use rustix::fs::{Mode, StatVfsMountFlags};
 
-use super::journal::{Begun, Op};
-use super::stood::{ByHand, Stood, may_be_kept};
-use super::{Back, InPlace, Ready, difference};
+use super::journal::{Op, SwitchJournal};
+use super::stood::{Baseline, DriftedFiles, may_be_kept};
+use super::{InPlace, RollbackChunks, StagedFiles, difference};
 use crate::apply::DriftKind;
 use crate::delta::plain_bytes;
 use crate::dir::{Dir, Kind, Parents, give, is_shut, kind, read_piece};
@@ -121,17 +121,17 @@ impl InPlace {
         manifest: &Manifest,
         source: &mut dyn FnMut(Digest) -> Result<Vec<u8>>,
         cache: &BlobStore,
-    ) -> Result<Ready> {
+    ) -> Result<StagedFiles> {
         let old = self.live.iter().map(|(_, live)| live).chain(self.halves.iter().map(|half| &half.manifest));
         let old: BTreeSet<&str> = old.flat_map(|tree| &tree.entries).map(|entry| entry.path.as_str()).collect();
         let paths = manifest.entries.iter().map(|entry| entry.path.as_str()).chain(old.iter().copied());
         // Before any of it is read.
         let (own, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.ignore.ignores(path));
-        let (mut stood, own) = (Stood::look(root, others.into_iter())?, Stood::look_at_those_possible(root, own));
+        let (mut stood, own) = (Baseline::look(root, others.into_iter())?, Baseline::look_at_those_possible(root, own));
         let (mut by_hand, mut gone_by_hand, mut left) = (Vec::new(), Vec::new(), BTreeSet::new());
         let mut puts = Vec::new();
         let mut done = Applied::default();
-        let mut back = Back::default();
+        let mut back = RollbackChunks::default();
         let changed = self.changed(root, manifest)?;
         // Programs may write their files meanwhile, but for those that are about to be replaced.
         stood.add(own, changed.iter().map(|entry| entry.path.as_str()));
@@ -208,14 +208,14 @@ impl InPlace {
         done.linked = manifest.totals().0.saturating_sub(done.written);
         self.back = back;
         let ops = [first, puts, last].concat();
-        let by_hand = ByHand { replaced: by_hand, gone: gone_by_hand };
-        Ok(Ready { version, manifest: manifest.clone(), ops, done, stood, by_hand, left })
+        let by_hand = DriftedFiles { replaced: by_hand, gone: gone_by_hand };
+        Ok(StagedFiles { version, manifest: manifest.clone(), ops, done, stood, by_hand, left })
     }
 
     /// Returns what was changed by hand where a switch that was begun is yet to have its way. Refuses what no switch would have been
     /// begun for: to replace what is somebody else's, and to remove what cannot be put aside.
-    pub(super) fn by_hand_since(&self, root: &Dir, begun: &Begun) -> Result<ByHand> {
-        let mut by_hand = ByHand::default();
+    pub(super) fn by_hand_since(&self, root: &Dir, begun: &SwitchJournal) -> Result<DriftedFiles> {
+        let mut by_hand = DriftedFiles::default();
         for op in &begun.ops {
             let path = op.path();
             let not_ours = || Err(Error::TargetNotOurs { path: self.target.join(path) });
@@ -311,7 +311,7 @@ impl InPlace {
 
     /// Keeps the chunks of a file that will be replaced: in the cache, or in memory if it may be a secret, as those are for
     /// their owner alone. Those of one version fit there.
-    fn remember(&self, root: &Dir, path: &str, cache: &BlobStore, back: &mut Back) -> Result<()> {
+    fn remember(&self, root: &Dir, path: &str, cache: &BlobStore, back: &mut RollbackChunks) -> Result<()> {
         let Some(old) = self.live.as_ref().and_then(|(_, manifest)| manifest.entry(path)) else { return Ok(()) };
         for (path, offset, chunk) in pieces(old) {
             let Some(bytes) = as_it_was_put(root, path, offset, chunk)? else { continue };

@@ -22,7 +22,7 @@ use crate::limits::SYNC_EACH_MAX;
 use crate::owner::Owners;
 
 /// An in-place switch in progress.
-pub(super) struct Play<'a> {
+pub(super) struct JournalRunner<'a> {
     root: &'a Dir,
     manifest: &'a Manifest,
     before: Option<&'a Manifest>,
@@ -33,7 +33,7 @@ pub(super) struct Play<'a> {
     touched: BTreeSet<String>,
 }
 
-impl<'a> Play<'a> {
+impl<'a> JournalRunner<'a> {
     /// `before`: the version that was live, if one was.
     pub(super) fn new(root: &'a Dir, manifest: &'a Manifest, before: Option<&'a Manifest>, owners: &'a Owners) -> Self {
         Self { root, manifest, before, owners, modes: BTreeMap::new(), touched: BTreeSet::new() }

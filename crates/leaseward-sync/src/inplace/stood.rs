@@ -18,10 +18,10 @@ use crate::error::{Error, Result, at};
 use crate::limits::{FOUND_BYTES_MAX, FOUND_EARLIER_MAX};
 
 /// The metadata of a path, or `None` if it does not exist.
-type Look = Option<Stands>;
+type PathState = Option<PathMetadata>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Stands {
+struct PathMetadata {
     kind: Kind,
     mode: u32,
     owner: (u32, u32),
@@ -33,9 +33,9 @@ struct Stands {
 
 /// The metadata of a set's paths at staging.
 #[derive(Debug, Default)]
-pub(super) struct Stood(BTreeMap<String, Look>);
+pub(super) struct Baseline(BTreeMap<String, PathState>);
 
-impl Stood {
+impl Baseline {
     /// Looks at some paths. To be done before anything is concluded from what stands there.
     pub(super) fn look<'a>(root: &Dir, paths: impl Iterator<Item = &'a str>) -> Result<Self> {
         let mut parents = Parents::new(root);
@@ -74,7 +74,7 @@ fn is_young(stamp: &Stamp) -> bool {
 }
 
 /// Looks at a path. `reads`: whether a file that looks so is read besides.
-fn look(parents: &mut Parents<'_>, path: &str, reads: impl Fn(&Stamp) -> bool) -> Result<Look> {
+fn look(parents: &mut Parents<'_>, path: &str, reads: impl Fn(&Stamp) -> bool) -> Result<PathState> {
     let (dir, name) = match parents.of(path) {
         // Nothing of ours stands below what is no directory.
         Err(error) if is_shut(&error) => return Ok(None),
@@ -87,12 +87,12 @@ fn look(parents: &mut Parents<'_>, path: &str, reads: impl Fn(&Stamp) -> bool) -
         Kind::File if reads(&stamp) => Some(hash_file(&mut dir.file(name)?, &dir.path().join(name))?),
         _ => None,
     };
-    Ok(Some(Stands { kind, mode: stat.st_mode & 0o7777, owner: (stat.st_uid, stat.st_gid), stamp, digest }))
+    Ok(Some(PathMetadata { kind, mode: stat.st_mode & 0o7777, owner: (stat.st_uid, stat.st_gid), stamp, digest }))
 }
 
 /// Drifted files that a version replaces or removes, each with whether the set had it as owner-only.
 #[derive(Debug, Default)]
-pub(super) struct ByHand {
+pub(super) struct DriftedFiles {
     /// The version has something else there.
     pub(super) replaced: Vec<(String, bool)>,
     /// It has nothing there: these may be copied, and are kept whatever else is.
@@ -113,7 +113,7 @@ pub(super) fn may_be_kept(path: &str, stat: &Stat) -> bool {
 
 /// Copies what somebody changed by hand to `into`, in place of what was put aside there before, unless that `stays`. What is or
 /// was for its owner alone, and what is replaced beyond the bound, is said and not kept.
-pub(super) fn put_aside(root: &Dir, by_hand: &ByHand, state_dir: &Dir, into: &str, stays: bool) -> Result<()> {
+pub(super) fn put_aside(root: &Dir, by_hand: &DriftedFiles, state_dir: &Dir, into: &str, stays: bool) -> Result<()> {
     if by_hand.replaced.is_empty() && by_hand.gone.is_empty() {
         return Ok(());
     }

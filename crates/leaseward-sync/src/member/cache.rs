@@ -25,9 +25,9 @@ use crate::{BlobStore, digest_of, frame, kernel, manifest};
 
 /// The memory budget shared by the caches of all sets.
 #[derive(Debug, Default)]
-pub(crate) struct Room(AtomicUsize);
+pub(crate) struct MemoryBudget(AtomicUsize);
 
-impl Room {
+impl MemoryBudget {
     fn take(&self, bytes: usize) -> bool {
         let more = |held: usize| held.checked_add(bytes).filter(|all| *all <= HELD_BYTES_MAX);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
@@ -48,13 +48,13 @@ impl Room {
 pub(crate) struct Cache {
     files: BlobStore,
     held: Mutex<DigestMap<Arc<Vec<u8>>>>,
-    room: Arc<Room>,
+    room: Arc<MemoryBudget>,
 }
 
 impl Cache {
     /// Opens the cache with its files at `dir`; writing them leaves so many bytes free on the file system, or as few as trees do on a
     /// small one.
-    pub(crate) fn open(dir: &Path, floor: u64, room: Arc<Room>) -> Result<Self> {
+    pub(crate) fn open(dir: &Path, floor: u64, room: Arc<MemoryBudget>) -> Result<Self> {
         let files = BlobStore::open_cache(dir)?.with_floor(crate::space::reserve_at(dir, floor)?);
         Ok(Self { files, held: Mutex::default(), room })
     }
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn what_does_not_fit_the_memory_of_all_sets_goes_to_files_and_room_comes_back() {
-        let (temp, room) = (tempfile::tempdir().unwrap(), Arc::new(Room::default()));
+        let (temp, room) = (tempfile::tempdir().unwrap(), Arc::new(MemoryBudget::default()));
         let open = |name: &str| Cache::open(&temp.path().join(name), 0, Arc::clone(&room)).unwrap();
         let (one, other) = (open("one"), open("other"));
         let blobs: Vec<_> = (0..5).map(|byte| blob(byte, HELD_BYTES_MAX / 4)).collect();
@@ -288,7 +288,7 @@ mod tests {
     #[test]
     fn what_does_not_fit_the_memory_is_one_file_however_many_blobs_it_is() {
         let temp = tempfile::tempdir().unwrap();
-        let room = Arc::new(Room::default());
+        let room = Arc::new(MemoryBudget::default());
         assert!(room.take(HELD_BYTES_MAX), "somebody else holds it all");
         let cache = Cache::open(temp.path(), 0, room).unwrap();
         let on_disk = || std::fs::read_dir(temp.path()).unwrap().count();

@@ -7,15 +7,15 @@ use leaseward_state::config::spec::Layout;
 use leaseward_state::config::{Digest, Manifest};
 
 use super::cache::Cache;
-use super::hear::{Heeded, Watched};
+use super::hear::{WatchFilter, WatchScope};
 use crate::apply::{Applied, Applier, Drift, Live, Needs, SetDirs, Source};
 use crate::error::{Error, Result};
 use crate::inplace::whole;
 use crate::owner::Owners;
 use crate::patterns::Patterns;
-use crate::place::Leads;
+use crate::place::TargetLocation;
 use crate::progress::Progress;
-use crate::{InPlace, Scanned, Spelled};
+use crate::{EncodedManifest, InPlace, Scanned};
 
 /// A set that is open.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ impl Disk {
     }
 
     /// Returns where the path that it was opened by leads.
-    pub(crate) fn leads(&self, target: &Path) -> Leads {
+    pub(crate) fn leads(&self, target: &Path) -> TargetLocation {
         match self {
             Self::Tree(disk) => disk.leads(target),
             Self::Files(disk) => disk.leads(target),
@@ -101,27 +101,29 @@ impl Disk {
     }
 
     /// Returns the version that is live with its manifest.
-    pub(crate) fn whole(&self) -> Option<(Live, Arc<Spelled>)> {
+    pub(crate) fn whole(&self) -> Option<(Live, Arc<EncodedManifest>)> {
         let manifest = match self {
             Self::Tree(disk) => disk.live_manifest(),
-            Self::Files(disk) => disk.live_manifest().map(|manifest| Arc::new(Spelled::new(manifest))),
+            Self::Files(disk) => disk.live_manifest().map(|manifest| Arc::new(EncodedManifest::new(manifest))),
         };
         self.live().zip(manifest)
     }
 
     /// As [`Self::whole`]; of single files also what was live before a switch that could not be ended.
-    pub(crate) fn last_whole(&self) -> Option<(Live, Arc<Spelled>)> {
+    pub(crate) fn last_whole(&self) -> Option<(Live, Arc<EncodedManifest>)> {
         match self {
             Self::Tree(_) => self.whole(),
-            Self::Files(disk) => disk.last_whole().map(|(live, manifest)| (live, Arc::new(Spelled::new(manifest)))),
+            Self::Files(disk) => {
+                disk.last_whole().map(|(live, manifest)| (live, Arc::new(EncodedManifest::new(manifest))))
+            }
         }
     }
 
-    pub(crate) fn previous_manifest(&self) -> Option<(Live, Arc<Spelled>)> {
+    pub(crate) fn previous_manifest(&self) -> Option<(Live, Arc<EncodedManifest>)> {
         match self {
             Self::Tree(disk) => disk.previous_manifest(),
             Self::Files(disk) => {
-                disk.previous_manifest().map(|(live, manifest)| (live, Arc::new(Spelled::new(manifest))))
+                disk.previous_manifest().map(|(live, manifest)| (live, Arc::new(EncodedManifest::new(manifest))))
             }
         }
     }
@@ -158,19 +160,19 @@ impl Disk {
     }
 
     /// Returns where somebody may change the set by hand.
-    pub(crate) fn watched(&self) -> Watched {
+    pub(crate) fn watched(&self) -> WatchScope {
         let (directories, heeded) = match self {
-            Self::Tree(disk) => (disk.directories(), Heeded::AllBut(disk.ignored().clone())),
-            Self::Files(disk) => (disk.directories(), Heeded::Only(disk.paths())),
+            Self::Tree(disk) => (disk.directories(), WatchFilter::AllBut(disk.ignored().clone())),
+            Self::Files(disk) => (disk.directories(), WatchFilter::Only(disk.paths())),
         };
-        Watched { target: self.target(), directories, heeded: Arc::new(heeded) }
+        WatchScope { target: self.target(), directories, heeded: Arc::new(heeded) }
     }
 
     /// Puts a version beside the live one: a checked manifest with its name.
     pub(crate) fn stage(
         &mut self,
         wanted: Live,
-        manifest: &Arc<Spelled>,
+        manifest: &Arc<EncodedManifest>,
         source: &mut Source<'_>,
         cache: &Cache,
     ) -> Result<()> {

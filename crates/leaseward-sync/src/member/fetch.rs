@@ -23,12 +23,12 @@ use tokio::time::{Instant, sleep};
 use super::cache::Cache;
 use super::disk::Disk;
 use super::{Blob, FetchError, GivenBy, Source, WantedVersion};
-use crate::apply::Given;
+use crate::apply::ChunkBytes;
 use crate::delta::{Delta, bad};
 use crate::error::Error;
 use crate::limits::{CORRUPT_TRIES, DELTA_SENT_BYTES_MAX, FRAMES_ASKED_MAX, FRAMES_BYTES_MAX, WAITS_LOOKED_AT_EACH};
 use crate::progress::Progress;
-use crate::{Space, Spelled, empty_tree, frame};
+use crate::{EncodedManifest, Space, empty_tree, frame};
 
 /// Why an attempt failed.
 #[derive(Debug)]
@@ -85,19 +85,19 @@ pub(crate) struct Fetch {
     /// Of which versions, by their manifests, what the cache has is kept, once the one that is fetched is known; `None`:
     /// nothing came for any other.
     pub(crate) keeps: Option<Arc<[Digest]>>,
-    pub(crate) door: Door,
+    pub(crate) door: CacheGate,
     pub(crate) progress: Arc<Progress>,
 }
 
 /// Guards the cache writes of one fetch. Once closed, it rejects writes from threads still working on a cancelled
 /// fetch.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Door(Arc<RwLock<Closed>>);
+pub(crate) struct CacheGate(Arc<RwLock<Closed>>);
 
 #[derive(Debug, Default)]
 struct Closed(bool);
 
-impl Door {
+impl CacheGate {
     /// Lets nothing through from now on; waits for what is on its way.
     pub(crate) async fn close(&self) {
         self.0.write().await.0 = true;
@@ -124,7 +124,7 @@ impl Door {
 impl Fetch {
     /// Fetches what this machine lacks of a version and returns its manifest, and whether that is all: where the disk is short, some is
     /// left to be fetched when the tree needs it. Cancel safe: what came stays.
-    pub(crate) async fn version(&self, want: WantedVersion) -> Result<(Arc<Spelled>, bool), Failure> {
+    pub(crate) async fn version(&self, want: WantedVersion) -> Result<(Arc<EncodedManifest>, bool), Failure> {
         if let Some(tree) = self.beside(want.manifest).await? {
             return Ok((tree, true));
         }
@@ -188,7 +188,7 @@ impl Fetch {
 
     /// Returns the manifest of a version, if this machine holds all that it names already, beside its voter's content: then no voter
     /// need say what is different. Cancel safe.
-    async fn beside(&self, name: Digest) -> Result<Option<Arc<Spelled>>, Failure> {
+    async fn beside(&self, name: Digest) -> Result<Option<Arc<EncodedManifest>>, Failure> {
         let fetch = self.clone();
         let look = move || {
             if !fetch.can_rely_on_here() || !fetch.source.is_here(name) {
@@ -200,7 +200,7 @@ impl Fetch {
                 _ => return Ok(None),
             };
             let live = fetch.disk.lock().unwrap_or_else(PoisonError::into_inner).whole();
-            let read = |plain| Spelled::read_named(plain, name, live.as_ref().map(|(_, live)| &**live));
+            let read = |plain| EncodedManifest::read_named(plain, name, live.as_ref().map(|(_, live)| &**live));
             let Ok(tree) = plain.and_then(read) else { return Ok(None) };
             let is_whole = fetch.missing(name, &tree)?.0.is_empty();
             Ok(is_whole.then(|| Arc::new(tree)))
@@ -217,7 +217,7 @@ impl Fetch {
 
     /// Fetches the manifest of a version, if it is not here, and returns it. What comes with it goes to the cache. Cancel
     /// safe.
-    pub(crate) async fn manifest(&self, want: WantedVersion) -> Result<Spelled, Failure> {
+    pub(crate) async fn manifest(&self, want: WantedVersion) -> Result<EncodedManifest, Failure> {
         let tree = match self.cached(want.manifest).await? {
             Some(tree) => tree,
             None => match self.by_delta(want).await {
@@ -245,23 +245,23 @@ impl Fetch {
 
     /// Returns a manifest from the cache, if it is there and whole: the cache is not synced, so a power cut may have damaged
     /// it.
-    async fn cached(&self, digest: Digest) -> Result<Option<Spelled>, Failure> {
+    async fn cached(&self, digest: Digest) -> Result<Option<EncodedManifest>, Failure> {
         let cache = Arc::clone(&self.cache);
-        match blocking(move || Spelled::read(cache.get(digest)?.to_vec())).await {
+        match blocking(move || EncodedManifest::read(cache.get(digest)?.to_vec())).await {
             Ok(tree) => Ok(Some(tree)),
             Err(Error::BlobMissing { .. } | Error::BlobCorrupt { .. }) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
 
-    async fn whole_manifest(&self, digest: Digest) -> Result<Spelled, Failure> {
+    async fn whole_manifest(&self, digest: Digest) -> Result<EncodedManifest, Failure> {
         self.pieces(vec![Piece { digest, size: 0 }], 0).await?;
         let cache = Arc::clone(&self.cache);
-        Ok(blocking(move || Spelled::read(cache.get(digest)?.to_vec())).await?)
+        Ok(blocking(move || EncodedManifest::read(cache.get(digest)?.to_vec())).await?)
     }
 
     /// Returns the manifest, if the source gives a delta that fits what is live. What it makes is in the cache then.
-    async fn by_delta(&self, want: WantedVersion) -> Option<Spelled> {
+    async fn by_delta(&self, want: WantedVersion) -> Option<EncodedManifest> {
         let disk = Arc::clone(&self.disk);
         let live = blocking(move || Ok(disk.lock().unwrap_or_else(PoisonError::into_inner).live())).await;
         let base = match live {
@@ -286,7 +286,7 @@ impl Fetch {
     }
 
     /// Returns nothing if what it makes has no room to wait here.
-    fn take_delta(&self, bytes: &[u8], base: Digest, next: Digest) -> Result<Option<Spelled>, Error> {
+    fn take_delta(&self, bytes: &[u8], base: Digest, next: Digest) -> Result<Option<EncodedManifest>, Error> {
         if bytes.len() > DELTA_SENT_BYTES_MAX {
             return Err(bad("the size exceeds the limit"));
         }
@@ -308,9 +308,11 @@ impl Fetch {
             Some(lent) => delta
                 .decode(lent.spelled(), &|chunk| lent.read_unproven(chunk.digest), keep)
                 .or_else(|_| delta.decode(lent.spelled(), &|chunk| lent.read(chunk.digest), keep))?,
-            None => {
-                delta.decode(&Spelled::default(), &|chunk| Err(Error::BlobMissing { digest: chunk.digest }), keep)?
-            }
+            None => delta.decode(
+                &EncodedManifest::default(),
+                &|chunk| Err(Error::BlobMissing { digest: chunk.digest }),
+                keep,
+            )?,
         };
         // The manifest last: whoever finds it asks for no delta.
         self.cache.keep_proven([(next, made.text().to_vec())])?;
@@ -404,7 +406,7 @@ pub(crate) fn fetch_now(
     digest: Digest,
     until: Instant,
     goes_on: &dyn Fn() -> bool,
-) -> Result<Given, Error> {
+) -> Result<ChunkBytes, Error> {
     let is_over = || !goes_on() || Instant::now() >= until;
     let given = async {
         while !is_over() {
@@ -428,10 +430,10 @@ pub(crate) fn fetch_now(
         None
     };
     match handle.block_on(given) {
-        Some(Blob::Plain(plain)) => Ok(Given::Claimed(plain)),
+        Some(Blob::Plain(plain)) => Ok(ChunkBytes::Claimed(plain)),
         Some(Blob::Frame(bytes)) => {
             let plain = frame::unpack(digest, bytes.as_slice(), Path::new("a voter"))?;
-            Ok(Given::Proven(Arc::new(plain)))
+            Ok(ChunkBytes::Proven(Arc::new(plain)))
         }
         None => Err(Error::BlobMissing { digest }),
     }
@@ -508,7 +510,7 @@ mod tests {
     #[tokio::test]
     async fn what_is_on_its_way_when_a_fetch_is_given_up_is_waited_for_and_nothing_is_kept_afterwards() {
         let (door, (begin, begun), (go_on, goes_on)) =
-            (Door::default(), tokio::sync::oneshot::channel(), std::sync::mpsc::channel());
+            (CacheGate::default(), tokio::sync::oneshot::channel(), std::sync::mpsc::channel());
         let kept = Arc::new(AtomicU64::new(0));
         let keep = |kept: &Arc<AtomicU64>| {
             let kept = Arc::clone(kept);

@@ -16,21 +16,21 @@ use rustix::fs::inotify;
 use tokio::io::unix::AsyncFd;
 use tokio::time::sleep;
 
-use super::witness::{Seen, Witness};
+use super::witness::{AttributionTask, ChangeAuthors};
 use crate::kernel::register;
 use crate::limits::{WATCH_SETTLES, WATCHES_MAX};
 use crate::patterns::Patterns;
 
 /// Selects the paths below a target whose changes are relevant.
 #[derive(Debug)]
-pub(crate) enum Heeded {
+pub(crate) enum WatchFilter {
     /// All but what programs write themselves: whatever else is there does not belong there.
     AllBut(Patterns),
     /// These, and the directories above them: others have files beside them.
     Only(HashSet<String>),
 }
 
-impl Heeded {
+impl WatchFilter {
     pub(super) fn is_it(&self, path: &str) -> bool {
         match self {
             Self::AllBut(ignored) => !ignored.ignores(path),
@@ -41,11 +41,11 @@ impl Heeded {
 
 /// The directories and paths to watch for a set.
 #[derive(Debug)]
-pub(crate) struct Watched {
+pub(crate) struct WatchScope {
     pub(crate) target: PathBuf,
     /// The target, and directories below it.
     pub(crate) directories: Vec<PathBuf>,
-    pub(crate) heeded: Arc<Heeded>,
+    pub(crate) heeded: Arc<WatchFilter>,
 }
 
 /// A watch of some directories, each alone.
@@ -54,19 +54,19 @@ pub(crate) struct Watch {
     events: AsyncFd<OwnedFd>,
     /// The directories by the kernel's numbers, from the target on.
     directories: HashMap<i32, PathBuf>,
-    heeded: Arc<Heeded>,
+    heeded: Arc<WatchFilter>,
     /// Notes who it was, for as long as this watches.
-    _witness: Option<Witness>,
+    _witness: Option<AttributionTask>,
 }
 
 impl Watch {
     /// Watches these directories, as far as the kernel lets us.
-    pub(crate) fn new(watched: Watched, seen: Arc<Seen>) -> io::Result<Self> {
-        let witness = Witness::begin(&watched, seen);
+    pub(crate) fn new(watched: WatchScope, seen: Arc<ChangeAuthors>) -> io::Result<Self> {
+        let witness = AttributionTask::begin(&watched, seen);
         if let Err(error) = &witness {
             tracing::debug!(target = %watched.target.display(), %error, "drift attribution is unavailable");
         }
-        let Watched { target, directories, heeded } = watched;
+        let WatchScope { target, directories, heeded } = watched;
         let fd = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
         let what = inotify::WatchFlags::CLOSE_WRITE
             | inotify::WatchFlags::MODIFY
@@ -143,12 +143,12 @@ mod tests {
         let directories = vec![target.clone(), target.join("d")];
         let watch = |heeded| {
             let heeded = Arc::new(heeded);
-            let watched = Watched { target: target.clone(), directories: directories.clone(), heeded };
+            let watched = WatchScope { target: target.clone(), directories: directories.clone(), heeded };
             Watch::new(watched, Arc::default()).expect("it is watched")
         };
         let ignored = Patterns::new(&["*.pid".to_owned(), "d/*.log".to_owned()]).expect("patterns");
-        let all = watch(Heeded::AllBut(ignored));
-        let only = watch(Heeded::Only(["d/b", "d"].map(str::to_owned).into()));
+        let all = watch(WatchFilter::AllBut(ignored));
+        let only = watch(WatchFilter::Only(["d/b", "d"].map(str::to_owned).into()));
         let heard = || (all.hear().expect("read"), only.hear().expect("read"));
 
         assert_eq!(heard(), (false, false));

@@ -37,8 +37,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
-use self::cache::Room;
-use self::task::{Due, Now, SetTask};
+use self::cache::MemoryBudget;
+use self::task::{ReloadMarker, SetTask, TaskState};
 use crate::apply::{SetDirs, is_record};
 use crate::inplace::LIVE;
 use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES, RESOLVED_WITHIN};
@@ -300,7 +300,7 @@ pub fn had_sets(state_dir: &Path) -> bool {
 /// partly reloaded.
 #[must_use]
 pub fn cut_short(state_dir: &Path) -> BTreeSet<SetName> {
-    let sets = inside(&state_dir.join(SETS)).filter(|set| Due::at(set.clone()).was_cut_short());
+    let sets = inside(&state_dir.join(SETS)).filter(|set| ReloadMarker::at(set.clone()).was_cut_short());
     sets.filter_map(|set| SetName::new(set.file_name()?.to_str()?).ok()).collect()
 }
 
@@ -321,7 +321,7 @@ fn inside(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 pub struct Member {
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
-    room: Arc<Room>,
+    room: Arc<MemoryBudget>,
 }
 
 impl Member {
@@ -339,7 +339,7 @@ impl Member {
         reports: mpsc::Sender<Report>,
     ) -> Self {
         let (stop, stopped) = oneshot::channel();
-        let room = Arc::new(Room::default());
+        let room = Arc::new(MemoryBudget::default());
         let task = tokio::spawn(run(config, wanted, source, gate, reports, stopped, Arc::clone(&room)));
         Self { stop, task, room }
     }
@@ -366,7 +366,7 @@ async fn run(
     gate: Arc<dyn Gate>,
     reports: mpsc::Sender<Report>,
     mut stopped: oneshot::Receiver<()>,
-    room: Arc<Room>,
+    room: Arc<MemoryBudget>,
 ) {
     // Sets watch this copy; when it is dropped, they end.
     let (copy, watching) = watch::channel(Wanted::new());
@@ -402,7 +402,7 @@ async fn run(
                     filler: config.filler.clone(),
                     terms: Terms::of(now[&set].attempt, &now[&set].spec, &facts.labels),
                     set,
-                    now: Now::default(),
+                    now: TaskState::default(),
                 }
                 .run(),
             );

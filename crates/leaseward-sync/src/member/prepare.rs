@@ -16,9 +16,9 @@ use tokio::time::Instant;
 
 use super::fetch::{Failure, Fetch, blocking, fetch_now};
 use super::running::Running;
-use super::{Blob, Source, WantedVersion, task::Opened};
-use crate::Spelled;
-use crate::apply::{Given, Live};
+use super::{Blob, Source, WantedVersion, task::OpenSet};
+use crate::EncodedManifest;
+use crate::apply::{ChunkBytes, Live};
 use crate::error::{Error, Result};
 use crate::frame;
 use crate::limits::FETCHED_LATE_WITHIN;
@@ -30,13 +30,13 @@ use crate::template::{Facts, Filler, Filling};
 
 /// A version that has been fetched and rendered for this member.
 #[derive(Debug, Clone)]
-pub(crate) struct Prepared {
+pub(crate) struct PreparedVersion {
     /// Its number, and the name of the manifest as this member has it.
     pub(crate) wanted: Live,
-    pub(crate) manifest: Arc<Spelled>,
+    pub(crate) manifest: Arc<EncodedManifest>,
     /// Chunks that are in no store.
     made: Arc<DigestMap<Arc<Vec<u8>>>>,
-    here: Here,
+    here: LocalBlobs,
     /// Whether everything is on this machine that it needs.
     pub(crate) is_all_here: bool,
     /// Whether some of that may have been left with this machine's voter, unread.
@@ -45,23 +45,23 @@ pub(crate) struct Prepared {
 
 /// Reads blobs from this machine's voter.
 #[derive(Clone)]
-struct Here(Arc<dyn Source>);
+struct LocalBlobs(Arc<dyn Source>);
 
-impl std::fmt::Debug for Here {
+impl std::fmt::Debug for LocalBlobs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Here")
+        f.write_str("LocalBlobs")
     }
 }
 
-impl Here {
+impl LocalBlobs {
     /// Returns the plain bytes of a blob, verified.
-    fn get(&self, digest: Digest) -> Result<Given> {
+    fn get(&self, digest: Digest) -> Result<ChunkBytes> {
         match self.0.read_here(digest) {
             Some(Blob::Frame(bytes)) => {
                 let plain = frame::unpack(digest, bytes.as_slice(), Path::new("this machine's voter"))?;
-                Ok(Given::Proven(Arc::new(plain)))
+                Ok(ChunkBytes::Proven(Arc::new(plain)))
             }
-            Some(Blob::Plain(plain)) => Ok(Given::Claimed(plain)),
+            Some(Blob::Plain(plain)) => Ok(ChunkBytes::Claimed(plain)),
             None => Err(Error::BlobMissing { digest }),
         }
     }
@@ -81,13 +81,13 @@ pub(crate) struct Member {
 
 impl Member {
     /// Fetches what this machine lacks of a version. Cancel safe: what was stored stays.
-    pub(crate) async fn fetch(&self, fetch: &Fetch, want: WantedVersion) -> Result<Prepared, Failure> {
-        let here = Here(Arc::clone(&fetch.source));
+    pub(crate) async fn fetch(&self, fetch: &Fetch, want: WantedVersion) -> Result<PreparedVersion, Failure> {
+        let here = LocalBlobs(Arc::clone(&fetch.source));
         if !render::is_needed(&self.spec) {
             let (manifest, is_all_here) = fetch.version(want).await?;
             let wanted = Live { version: want.number, manifest: want.manifest };
             let (made, relies_on_here) = (Arc::default(), fetch.relies_on_here);
-            return Ok(Prepared { wanted, manifest, made, here, is_all_here, relies_on_here });
+            return Ok(PreparedVersion { wanted, manifest, made, here, is_all_here, relies_on_here });
         }
         let published = fetch.manifest(want).await?;
         let laid = match self.spec.overlays {
@@ -115,7 +115,7 @@ impl Member {
         let cache = Arc::clone(&fetch.cache);
         let (manifest, needs) = blocking(move || {
             crate::manifest::check(&tree)?;
-            let tree = Arc::new(Spelled::new(tree));
+            let tree = Arc::new(EncodedManifest::new(tree));
             let is_held = |digest: Digest| held.contains_key(&digest);
             let mut disk = disk.lock().unwrap_or_else(PoisonError::into_inner);
             let needs = disk.needs(tree.name(), &tree, &is_held, &cache)?;
@@ -124,16 +124,16 @@ impl Member {
         .await?;
         fetch.chunks(needs.fetch.into_iter().filter(|chunk| !made.contains_key(&chunk.digest)).collect()).await?;
         let wanted = Live { version: want.number, manifest: manifest.name() };
-        Ok(Prepared { wanted, manifest, made, here, is_all_here: true, relies_on_here: false })
+        Ok(PreparedVersion { wanted, manifest, made, here, is_all_here: true, relies_on_here: false })
     }
 }
 
-impl Prepared {
+impl PreparedVersion {
     /// Writes the version beside the live one and runs the set's check over it. Blocks. What had no room here is fetched as long as
     /// `goes_on`. The check runs as long as it `is_awaited`; otherwise nothing is staged, and false is returned.
     pub(crate) fn stage(
         &self,
-        opened: &Opened,
+        opened: &OpenSet,
         member: &Member,
         goes_on: &dyn Fn() -> bool,
         is_awaited: &dyn Fn() -> bool,
@@ -141,7 +141,7 @@ impl Prepared {
         let mut disk = opened.disk.lock().unwrap_or_else(PoisonError::into_inner);
         let live = disk.live_files()?;
         let from_live = |digest| match live.as_ref().map(|live| live.read(digest)) {
-            Some(Ok(bytes)) => Ok(Given::Claimed(bytes)),
+            Some(Ok(bytes)) => Ok(ChunkBytes::Claimed(bytes)),
             _ => Err(Error::BlobMissing { digest }),
         };
         let late = |digest| {
@@ -151,13 +151,14 @@ impl Prepared {
             }
             fetch_now(&*self.here.0, &Handle::current(), digest, until, goes_on)
         };
-        let is_missing = |found: &Result<Given>| matches!(found, Err(Error::BlobMissing { .. }));
+        let is_missing = |found: &Result<ChunkBytes>| matches!(found, Err(Error::BlobMissing { .. }));
         let mut source = |digest: Digest| {
             if let Some(bytes) = self.made.get(&digest) {
-                return Ok(Given::Proven(Arc::clone(bytes)));
+                return Ok(ChunkBytes::Proven(Arc::clone(bytes)));
             }
-            let mut found = opened.cache.get(digest).map(Given::Proven);
-            let places: [&dyn Fn(Digest) -> Result<Given>; 3] = [&from_live, &|digest| self.here.get(digest), &late];
+            let mut found = opened.cache.get(digest).map(ChunkBytes::Proven);
+            let places: [&dyn Fn(Digest) -> Result<ChunkBytes>; 3] =
+                [&from_live, &|digest| self.here.get(digest), &late];
             for place in places {
                 if !is_missing(&found) {
                     break;

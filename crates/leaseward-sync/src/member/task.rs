@@ -28,12 +28,12 @@ use leaseward_state::name::SetName;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::cache::{Cache, Room};
+use super::cache::{Cache, MemoryBudget};
 use super::disk::Disk;
 use super::fetch::{Failure, blocking};
 use super::hear::Watch;
-use super::prepare::Prepared;
-use super::witness::Seen;
+use super::prepare::PreparedVersion;
+use super::witness::ChangeAuthors;
 use super::{Claims, Gate, Report, Source, Turn, Wanted, WantedSet, WantedVersion, live_at, secrets};
 use crate::apply::{Live, SetDirs};
 use crate::error::{Error, Result};
@@ -43,19 +43,19 @@ use crate::pace::Pace;
 use crate::render;
 use crate::secret::Keys;
 use crate::template::{Facts, Filler};
-pub(super) use due::Due;
-use staying::Stays;
-use unignored::Noted;
+pub(super) use due::ReloadMarker;
+use staying::RejectionState;
+use unignored::IgnoreRecord;
 use upkeep::is_directory;
 
 /// The open set. Locked on blocking threads only.
 #[derive(Clone)]
-pub(crate) struct Opened {
+pub(crate) struct OpenSet {
     pub(crate) disk: Arc<Mutex<Disk>>,
     pub(crate) cache: Arc<Cache>,
 }
 
-impl Opened {
+impl OpenSet {
     fn with<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Disk) -> Result<T> + Send + 'static,
@@ -79,14 +79,14 @@ pub(crate) struct SetTask {
     pub(crate) parallel: usize,
     pub(crate) reserve: u64,
     /// What the caches of all sets may hold in memory.
-    pub(crate) room: Arc<Room>,
+    pub(crate) room: Arc<MemoryBudget>,
     /// Those of the last attempt.
     pub(crate) terms: Terms,
-    pub(crate) now: Now,
+    pub(crate) now: TaskState,
 }
 
 /// A version whose reload failed here.
-struct Refused {
+struct FailedReload {
     version: WantedVersion,
     /// In which attempt, and made how: other files of it may work.
     terms: Terms,
@@ -97,8 +97,8 @@ struct Refused {
 
 /// The task's mutable state.
 #[derive(Default)]
-pub(crate) struct Now {
-    opened: Option<Opened>,
+pub(crate) struct TaskState {
+    opened: Option<OpenSet>,
     /// What is live; nothing before the set was opened.
     live: Option<Live>,
     /// The published version that is known to be live as this member should have it.
@@ -107,7 +107,7 @@ pub(crate) struct Now {
     attempt: Option<u64>,
     /// What he asked for was called off before it was done, as something else was wanted: it is for the next attempt.
     is_asked_still: bool,
-    refused: Option<Refused>,
+    refused: Option<FailedReload>,
     last: Option<Report>,
     /// The last attempt failed: what this machine was said to hold may have been the reason.
     has_failed: bool,
@@ -119,7 +119,7 @@ pub(crate) struct Now {
     said: Option<String>,
     watch: Option<Watch>,
     /// Who was seen to change something since.
-    seen: Arc<Seen>,
+    seen: Arc<ChangeAuthors>,
     /// Something was heard, and nobody has looked since.
     heard: AtomicBool,
     /// The last look found something else than what is live, or nothing could be found out.
@@ -129,7 +129,7 @@ pub(crate) struct Now {
     /// Why what was changed by hand could not be put right.
     not_repaired: Option<String>,
     /// What stays live while another version is refused.
-    stays: Stays,
+    stays: RejectionState,
     /// How long that lasts where it is.
     repairs: Pace,
     /// Whom everything should belong to, when that was looked at last.
@@ -139,7 +139,7 @@ pub(crate) struct Now {
     /// What programs write themselves, when that was looked at last.
     ignored: Option<Vec<String>>,
     /// What the disk says of that, and of patterns that were forgotten.
-    noted: Noted,
+    noted: IgnoreRecord,
     /// Whether files were made from layers, and from templates, when that was looked at last.
     made_from: Option<(bool, bool)>,
     /// Somebody else is named since: what belongs to the one before is nobody's change by hand.
@@ -169,7 +169,7 @@ enum Outcome {
     NotRepaired(String),
 }
 
-enum Waited {
+enum WakeReason {
     Again,
     Changed,
     Look,
@@ -196,7 +196,7 @@ impl SetTask {
             if want.is_none() {
                 // Who forgot the set forgot what was said of it, too, and nobody looks at it until it is wanted again.
                 (self.now.last, self.now.settled, self.now.astray) = (None, None, true);
-                (self.now.attempt, answered, self.now.stays) = (None, None, Stays::nobodys());
+                (self.now.attempt, answered, self.now.stays) = (None, None, RejectionState::nobodys());
                 (self.now.is_asked_still, self.now.is_gone) = (false, false);
                 self.come_back();
                 self.close().await;
@@ -224,7 +224,7 @@ impl SetTask {
                         self.now.has_failed = false;
                         self.now.stays.nothing_is_refused();
                         if want.live.is_some() {
-                            self.now.stays = Stays::default();
+                            self.now.stays = RejectionState::default();
                             if !self.now.astray {
                                 secrets::forget_if_plain(&self.dirs.state_dir, &want.spec);
                                 self.forget_unignored().await;
@@ -271,14 +271,14 @@ impl SetTask {
             loop {
                 let next_look = look.map(|each| Instant::now() + each);
                 match self.wait(want.as_ref(), again, next_look).await {
-                    Waited::Again => break,
-                    Waited::Changed => {
+                    WakeReason::Again => break,
+                    WakeReason::Changed => {
                         pause = RETRY_FIRST;
                         self.now.stays.nothing_is_refused();
                         break;
                     }
-                    Waited::Ended => return,
-                    Waited::Look => {
+                    WakeReason::Ended => return,
+                    WakeReason::Look => {
                         let Some(want) = &want else { break };
                         self.look_for_directory().await;
                         if had_moved || self.has_moved().await {
@@ -316,7 +316,7 @@ impl SetTask {
     }
 
     /// Waits until something else is wanted, or until it is time to try again or to look.
-    async fn wait(&mut self, want: Option<&WantedSet>, again: Option<Instant>, look: Option<Instant>) -> Waited {
+    async fn wait(&mut self, want: Option<&WantedSet>, again: Option<Instant>, look: Option<Instant>) -> WakeReason {
         let set = &self.set;
         let changed = self.wanted.wait_for(|wanted| wanted.get(set) != want);
         let again = async {
@@ -353,9 +353,9 @@ impl SetTask {
             }
         };
         tokio::select! {
-            changed = changed => if changed.is_ok() { Waited::Changed } else { Waited::Ended },
-            () = again => Waited::Again,
-            () = look => Waited::Look,
+            changed = changed => if changed.is_ok() { WakeReason::Changed } else { WakeReason::Ended },
+            () = again => WakeReason::Again,
+            () = look => WakeReason::Look,
         }
     }
 
@@ -476,7 +476,7 @@ impl SetTask {
         &mut self,
         want: &WantedSet,
         goal: WantedVersion,
-        opened: &Opened,
+        opened: &OpenSet,
         asked: bool,
     ) -> Result<Outcome, Failure> {
         let plain = Live { version: goal.number, manifest: goal.manifest };
@@ -546,9 +546,9 @@ impl SetTask {
 
     /// Returns whether programs have anything to load: not where a version has the files of the live one, as after a rollout that was
     /// taken back before it came here, and these are known to be as they were.
-    async fn is_news(&self, prepared: &Prepared, opened: &Opened) -> bool {
+    async fn is_news(&self, prepared: &PreparedVersion, opened: &OpenSet) -> bool {
         let is_same = self.now.live.is_some_and(|live| live.manifest == prepared.wanted.manifest);
-        if !is_same || self.now.astray || Due::of(&self.dirs).is_noted() {
+        if !is_same || self.now.astray || ReloadMarker::of(&self.dirs).is_noted() {
             return true;
         }
         !opened.with(|disk| disk.drifts(false)).await.is_ok_and(|drifts| drifts.is_empty())

@@ -23,13 +23,13 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::hear::Watched;
+use super::hear::WatchScope;
 use crate::kernel::{handle_of, register};
 use crate::limits::{USERS_NAMED_WITHIN, WATCHES_MAX, WITNESS_RESTS, WITNESSED_MAX, WITNESSES_MAX};
 
 /// The process that changed a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Doer {
+pub(crate) struct ChangeAuthor {
     pid: i32,
     program: String,
     user: u32,
@@ -37,7 +37,7 @@ pub(crate) struct Doer {
     login: Option<u32>,
 }
 
-impl Doer {
+impl ChangeAuthor {
     /// Returns who a process is, as long as it lives.
     fn of(pid: i32) -> Option<Self> {
         let dir = Path::new("/proc").join(pid.to_string());
@@ -59,7 +59,7 @@ impl Doer {
 }
 
 /// Returns the names of all these users that the machine's directory gives in time.
-pub(crate) async fn names(doers: impl Iterator<Item = &Doer>) -> HashMap<u32, String> {
+pub(crate) async fn names(doers: impl Iterator<Item = &ChangeAuthor>) -> HashMap<u32, String> {
     let users: BTreeSet<u32> = doers.flat_map(|doer| doer.login.into_iter().chain([doer.user])).collect();
     let look = |user: u32| Some((user, User::from_uid(Uid::from_raw(user)).ok()??.name));
     let looking = spawn_blocking(move || users.into_iter().filter_map(look).collect());
@@ -68,11 +68,11 @@ pub(crate) async fn names(doers: impl Iterator<Item = &Doer>) -> HashMap<u32, St
 
 /// The last known author of each changed path.
 #[derive(Debug, Default)]
-pub(crate) struct Seen(Mutex<HashMap<String, Doer>>);
+pub(crate) struct ChangeAuthors(Mutex<HashMap<String, ChangeAuthor>>);
 
-impl Seen {
+impl ChangeAuthors {
     /// Returns who changed a path, or put a directory there that it is in: those of which `is_new` says that they do not belong there.
-    pub(crate) fn who(&self, path: &str, is_new: impl Fn(&str) -> bool) -> Option<Doer> {
+    pub(crate) fn who(&self, path: &str, is_new: impl Fn(&str) -> bool) -> Option<ChangeAuthor> {
         let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let above = path.rmatch_indices('/').map(|(end, _)| &path[..end]).take_while(|above| is_new(above));
         std::iter::once(path).chain(above).find_map(|path| seen.get(path).cloned())
@@ -84,7 +84,7 @@ impl Seen {
     }
 
     /// Notes who a process is; of one that has ended, that it was nobody who is known.
-    fn note(&self, path: String, pid: i32, doer: Option<&Doer>) {
+    fn note(&self, path: String, pid: i32, doer: Option<&ChangeAuthor>) {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match doer {
             Some(doer) if seen.len() < WITNESSED_MAX || seen.contains_key(&path) => {
@@ -99,21 +99,21 @@ impl Seen {
 
 /// Records the authors of changes until dropped.
 #[derive(Debug)]
-pub(crate) struct Witness(AbortHandle);
+pub(crate) struct AttributionTask(AbortHandle);
 
-impl Drop for Witness {
+impl Drop for AttributionTask {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-impl Witness {
+impl AttributionTask {
     /// Begins to note in `seen` who changes what is watched. Blocks, and must be called where tokio runs.
     ///
     /// # Errors
     /// Where the kernel names nobody, or does it for many sets already.
-    pub(crate) fn begin(watched: &Watched, seen: Arc<Seen>) -> io::Result<Self> {
-        let seat = Seat::take().ok_or_else(|| io::Error::other("too many sets use fanotify"))?;
+    pub(crate) fn begin(watched: &WatchScope, seen: Arc<ChangeAuthors>) -> io::Result<Self> {
+        let seat = GroupPermit::take().ok_or_else(|| io::Error::other("too many sets use fanotify"))?;
         // The right to unlimited marks is the right to hear of other processes.
         let flags = InitFlags::FAN_CLASS_NOTIF
             | InitFlags::FAN_CLOEXEC
@@ -142,12 +142,12 @@ impl Witness {
                 Err(error) => return Err(error),
             }
         }
-        let ear = Ear(Some((register(group.into())?, seat)));
+        let ear = FanotifyGroup(Some((register(group.into())?, seat)));
         let (heeded, ours) = (Arc::clone(&watched.heeded), std::process::id() as i32);
         let noting = async move {
             while let Ok(told) = ear.hear().await {
-                let mut last: Option<(i32, Option<Doer>)> = None;
-                for Told { directory, name, pid } in events(&told).filter(|told| told.pid != ours) {
+                let mut last: Option<(i32, Option<ChangeAuthor>)> = None;
+                for FanotifyEvent { directory, name, pid } in events(&told).filter(|told| told.pid != ours) {
                     let Some(path) = directories.get(directory).map(|directory| join(directory, name)) else {
                         continue;
                     };
@@ -155,7 +155,7 @@ impl Witness {
                         continue;
                     }
                     if last.as_ref().is_none_or(|(last, _)| *last != pid) {
-                        last = Some((pid, Doer::of(pid)));
+                        last = Some((pid, ChangeAuthor::of(pid)));
                     }
                     seen.note(path, pid, last.as_ref().and_then(|(_, doer)| doer.as_ref()));
                 }
@@ -177,27 +177,27 @@ fn join(directory: &str, name: &[u8]) -> String {
 }
 
 /// Permission to use one of the fanotify groups that a user's processes share.
-struct Seat;
+struct GroupPermit;
 
 static SEATS_TAKEN: AtomicUsize = AtomicUsize::new(0);
 
-impl Seat {
+impl GroupPermit {
     fn take() -> Option<Self> {
         let more = |taken: usize| (taken < WITNESSES_MAX).then_some(taken + 1);
         SEATS_TAKEN.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok().then_some(Self)
     }
 }
 
-impl Drop for Seat {
+impl Drop for GroupPermit {
     fn drop(&mut self) {
         SEATS_TAKEN.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// An open fanotify group. Closing it is slow.
-struct Ear(Option<(AsyncFd<OwnedFd>, Seat)>);
+struct FanotifyGroup(Option<(AsyncFd<OwnedFd>, GroupPermit)>);
 
-impl Ear {
+impl FanotifyGroup {
     /// Returns the next events, as the kernel writes them. Cancel safe.
     async fn hear(&self) -> io::Result<Vec<u8>> {
         let (fd, _) = self.0.as_ref().ok_or(io::ErrorKind::NotConnected)?;
@@ -217,7 +217,7 @@ impl Ear {
     }
 }
 
-impl Drop for Ear {
+impl Drop for FanotifyGroup {
     fn drop(&mut self) {
         let Some(fd) = self.0.take().map(|(fd, seat)| (fd.into_inner(), seat)) else { return };
         if let Ok(runtime) = Handle::try_current() {
@@ -228,7 +228,7 @@ impl Drop for Ear {
 
 /// A fanotify event: a process changed an entry in a directory.
 #[derive(Debug, PartialEq, Eq)]
-struct Told<'a> {
+struct FanotifyEvent<'a> {
     /// The directory's handle.
     directory: &'a [u8],
     name: &'a [u8],
@@ -237,7 +237,7 @@ struct Told<'a> {
 
 /// Returns the events that name a directory and something in it: `fanotify_event_metadata` with one
 /// `fanotify_event_info_fid` each. What is cut off or of another form is passed over.
-fn events(mut told: &[u8]) -> impl Iterator<Item = Told<'_>> {
+fn events(mut told: &[u8]) -> impl Iterator<Item = FanotifyEvent<'_>> {
     let next = move || {
         let length = word(told, offset_of!(libc::fanotify_event_metadata, event_len))? as usize;
         let (event, rest) = told.split_at_checked(length).filter(|_| length > 0)?;
@@ -247,7 +247,7 @@ fn events(mut told: &[u8]) -> impl Iterator<Item = Told<'_>> {
     std::iter::from_fn(next).filter_map(event)
 }
 
-fn event(event: &[u8]) -> Option<Told<'_>> {
+fn event(event: &[u8]) -> Option<FanotifyEvent<'_>> {
     /// Header 4, file system 8; then the handle: length 4, kind 4, bytes.
     const HANDLE: usize = 12;
     let pid = word(event, offset_of!(libc::fanotify_event_metadata, pid))? as i32;
@@ -256,7 +256,7 @@ fn event(event: &[u8]) -> Option<Told<'_>> {
         return None;
     }
     let (directory, name) = info.get(HANDLE..)?.split_at_checked(8 + word(info, HANDLE)? as usize)?;
-    Some(Told { directory, name: name.split(|byte| *byte == 0).next()?, pid })
+    Some(FanotifyEvent { directory, name: name.split(|byte| *byte == 0).next()?, pid })
 }
 
 fn word(bytes: &[u8], at: usize) -> Option<u32> {
@@ -298,10 +298,10 @@ mod tests {
 
     #[test]
     fn who_is_named_is_who_was_there_last_or_put_the_directory_there() {
-        let seen = Seen::default();
+        let seen = ChangeAuthors::default();
         let (vi, sed) = (
-            Doer { pid: 1, program: "vi".into(), user: 0, login: None },
-            Doer { pid: 2, program: "sed".into(), user: 0, login: Some(1_000) },
+            ChangeAuthor { pid: 1, program: "vi".into(), user: 0, login: None },
+            ChangeAuthor { pid: 2, program: "sed".into(), user: 0, login: Some(1_000) },
         );
         let who = |path: &str| seen.who(path, |above| above == "new").map(|doer| doer.program);
         for path in ["d", "new", "d/x"] {

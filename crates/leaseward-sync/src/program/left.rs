@@ -17,12 +17,12 @@ const RUN: &str = "LEASEWARD_RUN";
 
 /// The file that identifies a running hook. Removed on drop.
 #[derive(Debug)]
-pub(super) struct Note {
+pub(super) struct ProcessRecord {
     path: PathBuf,
     run: String,
 }
 
-impl Note {
+impl ProcessRecord {
     /// Notes in a set's directory that a program is about to run. It need not be durable: no program outlives a power cut.
     pub(super) fn write(state_dir: &Path, command: &mut Command) -> Self {
         let mut random = [0; 16];
@@ -50,7 +50,7 @@ impl Note {
     }
 }
 
-impl Drop for Note {
+impl Drop for ProcessRecord {
     fn drop(&mut self) {
         // One that stays names a process that has ended.
         let _ = fs::remove_file(&self.path);
@@ -109,11 +109,11 @@ mod tests {
     use super::*;
 
     /// Starts a program with a child of its own, and returns it once that runs, with its note.
-    fn family(dir: &Path) -> (Child, Pid, Note) {
+    fn family(dir: &Path) -> (Child, Pid, ProcessRecord) {
         use std::os::unix::process::CommandExt as _;
         let mut command = Command::new("sh");
         command.args(["-c", "sleep 300 & echo $! >child.new; mv child.new child; wait"]).current_dir(dir);
-        let note = Note::write(dir, &mut command);
+        let note = ProcessRecord::write(dir, &mut command);
         let leader = command.process_group(0).stdin(Stdio::null()).spawn().unwrap();
         let pid = Pid::from_raw(leader.id() as i32).unwrap();
         assert!(soon(|| dir.join("child").exists()), "it did not start");

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use leaseward_state::config::Digest;
 
-use super::index::{Place, Standing};
+use super::index::{PackState, Place};
 use super::pack::{Table, Writer};
 use super::{BlobStore, name_of};
 use crate::error::{Error, Result};
@@ -18,7 +18,7 @@ use crate::limits::{FLOOR_LOOK_EACH, PACK_BYTES_MAX};
 use crate::space;
 
 /// A pack that is completely written but not yet synced.
-pub(super) struct Written {
+pub(super) struct WrittenPack {
     pub(super) number: u32,
     pub(super) pack: (Table, u64),
     /// What it was written through.
@@ -33,7 +33,7 @@ pub(super) struct Written {
 pub(super) struct Batch<'a> {
     store: &'a BlobStore,
     writing: Option<(u32, Writer<'a>, Vec<Option<Place>>)>,
-    full: Vec<Written>,
+    full: Vec<WrittenPack>,
     floor: u64,
     /// Bytes that may be written before the free space is looked at again.
     checked: usize,
@@ -59,7 +59,7 @@ impl<'a> Batch<'a> {
         }
         if self.writing.is_none() {
             let number = self.store.next.fetch_add(1, Ordering::Relaxed);
-            let standing = if self.store.durable { Standing::Loose } else { Standing::Named };
+            let standing = if self.store.durable { PackState::Loose } else { PackState::Named };
             self.writing = Some((number, Writer::create(&self.store.root, name_of(number, standing))?, Vec::new()));
         }
         let (_, writer, places) = self.writing.as_mut().expect("the writer was created above");
@@ -72,13 +72,13 @@ impl<'a> Batch<'a> {
         if let Some((number, writer, seen)) = self.writing.take() {
             let is_untried = writer.is_untried();
             let (pack, file) = writer.finish()?;
-            self.full.push(Written { number, pack, file, is_untried, seen });
+            self.full.push(WrittenPack { number, pack, file, is_untried, seen });
         }
         Ok(())
     }
 
     /// Hands over every pack, one after another.
-    pub(super) fn finish(mut self, taken: &mut dyn FnMut(Written) -> Result<()>) -> Result<()> {
+    pub(super) fn finish(mut self, taken: &mut dyn FnMut(WrittenPack) -> Result<()>) -> Result<()> {
         self.close()?;
         while let Some(written) = self.full.pop() {
             let number = written.number;
@@ -103,7 +103,7 @@ impl<'a> Batch<'a> {
     fn forget(&self, number: u32) {
         // What cannot be removed now is removed, or found again, when the store is opened again.
         if !self.store.index().packs.contains_key(&number) {
-            for standing in [Standing::Loose, Standing::Named] {
+            for standing in [PackState::Loose, PackState::Named] {
                 let _ = self.store.root.unlink(name_of(number, standing));
             }
         }

@@ -10,7 +10,7 @@ use leaseward_state::config::Digest;
 use tracing::warn;
 
 use super::batch::Batch;
-use super::index::{Place, Standing};
+use super::index::{PackState, Place};
 use super::{BlobStore, name_of};
 use crate::error::{Error, Result};
 use crate::limits::{MOVED_BYTES_MAX, PACK_SMALL_BYTES, PACKS_SMALL_MAX};
@@ -24,11 +24,11 @@ impl BlobStore {
     pub fn compact(&self) -> Result<()> {
         let mut moving = {
             let index = self.index();
-            let packs = || index.packs.values().filter(|pack| pack.standing == Standing::Durable);
+            let packs = || index.packs.values().filter(|pack| pack.standing == PackState::Durable);
             let are_many = packs().filter(|pack| pack.bytes < PACK_SMALL_BYTES).count() > PACKS_SMALL_MAX;
             index.in_packs(|pack| {
                 let is_small = are_many && pack.bytes < PACK_SMALL_BYTES;
-                pack.standing == Standing::Durable && (is_small || pack.needed * 2 < pack.bytes)
+                pack.standing == PackState::Durable && (is_small || pack.needed * 2 < pack.bytes)
             })
         };
         while !moving.is_empty() {
@@ -51,15 +51,15 @@ impl BlobStore {
         // A copy takes the place of one that is durable, so it is durable before.
         batch.finish(&mut |written| {
             if !self.durable {
-                return self.add(&written, Standing::Durable);
+                return self.add(&written, PackState::Durable);
             }
-            let (from, to) = (name_of(written.number, Standing::Loose), name_of(written.number, Standing::Named));
+            let (from, to) = (name_of(written.number, PackState::Loose), name_of(written.number, PackState::Named));
             self.sync_pack(written.number, &written.file)?;
             // The kernel says once that a sync failed: nobody else may ask meanwhile, and hear that all is well.
             let _turn = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
             self.root.rename(&from, &to)?;
-            self.root.sync().inspect_err(|_| self.doubt(&self.standing(Standing::Named)))?;
-            self.add(&written, Standing::Durable)
+            self.root.sync().inspect_err(|_| self.doubt(&self.standing(PackState::Named)))?;
+            self.add(&written, PackState::Durable)
         })
     }
 }

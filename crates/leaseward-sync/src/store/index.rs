@@ -24,7 +24,7 @@ pub(super) struct Place {
 
 /// A pack's progress towards durability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum PackState {
     /// Whole, under a name that a new start forgets.
     Loose,
     /// Synced, under its last name, which may not be durable.
@@ -35,7 +35,7 @@ pub(super) enum Standing {
 
 #[derive(Debug)]
 pub(super) struct Pack {
-    pub(super) standing: Standing,
+    pub(super) standing: PackState,
     /// Bytes of its frames.
     pub(super) bytes: u64,
     /// Bytes of its frames that are somebody's place.
@@ -62,7 +62,7 @@ pub(super) struct Index {
 }
 
 impl Index {
-    pub(super) fn standing(&self, digest: Digest) -> Option<Standing> {
+    pub(super) fn standing(&self, digest: Digest) -> Option<PackState> {
         let place = self.places.get(&digest).filter(|_| !self.damaged.contains(&digest))?;
         Some(self.packs.get(&place.pack)?.standing)
     }
@@ -85,10 +85,10 @@ impl Index {
     pub(super) fn add(
         &mut self,
         number: u32,
-        standing: Standing,
+        standing: PackState,
         (table, bytes): &(Table, u64),
         seen: impl Fn(usize, Option<Place>) -> Option<Place>,
-    ) -> Vec<(u32, Standing)> {
+    ) -> Vec<(u32, PackState)> {
         let mut pack =
             Pack { standing, bytes: *bytes, needed: 0, is_doubtful: false, is_untried: false, file: None, blobs: 0 };
         let (mut offset, mut left) = (0, Vec::new());
@@ -116,7 +116,7 @@ impl Index {
 
     /// Keeps the file of a loose pack open, unless many are.
     pub(super) fn keep_open(&mut self, number: u32, file: &Arc<File>) {
-        if self.packs.get(&number).is_none_or(|pack| pack.standing != Standing::Loose) {
+        if self.packs.get(&number).is_none_or(|pack| pack.standing != PackState::Loose) {
             return;
         }
         let open = self.packs.values().filter(|pack| pack.file.is_some()).count();
@@ -126,13 +126,13 @@ impl Index {
     }
 
     /// Forgets a blob. Returns its pack, if nothing of that is needed any more.
-    pub(super) fn remove(&mut self, digest: Digest) -> Option<(u32, Standing)> {
+    pub(super) fn remove(&mut self, digest: Digest) -> Option<(u32, PackState)> {
         let place = self.places.remove(&digest)?;
         self.damaged.remove(&digest);
         self.leave(place)
     }
 
-    fn leave(&mut self, place: Place) -> Option<(u32, Standing)> {
+    fn leave(&mut self, place: Place) -> Option<(u32, PackState)> {
         let pack = self.packs.get_mut(&place.pack)?;
         pack.needed -= u64::from(place.length);
         pack.blobs -= 1;

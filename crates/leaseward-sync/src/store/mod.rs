@@ -33,8 +33,8 @@ use leaseward_state::config::Digest;
 use rustix::io::Errno;
 use tracing::{info, warn};
 
-use self::batch::{Batch, Written};
-use self::index::{Index, Place, Standing};
+use self::batch::{Batch, WrittenPack};
+use self::index::{Index, PackState, Place};
 use crate::dir::Dir;
 use crate::error::{Error, Result, at};
 use crate::limits::{BLOB_BYTES_MAX, PACK_BYTES_MAX, STORE_FLOOR_BYTES};
@@ -101,7 +101,7 @@ impl BlobStore {
                         "cannot read a blob pack; skipping it until the next start"),
                     Err(error) => return Err(error),
                     // The newest copy of a blob stands: an older one was found damaged, or was about to be removed.
-                    Ok(Some(pack)) => unneeded.extend(index.add(number, Standing::Durable, &pack, |_, before| before)),
+                    Ok(Some(pack)) => unneeded.extend(index.add(number, PackState::Durable, &pack, |_, before| before)),
                     Ok(None) if durable => {
                         let aside = format!("{number:010}.{DAMAGED}");
                         warn!(path = %dir.join(&aside).display(), "blob pack is corrupt; setting it aside");
@@ -162,14 +162,14 @@ impl BlobStore {
     /// Returns whether the blob is here and durable. Does not read it.
     #[must_use]
     pub fn contains(&self, digest: Digest) -> bool {
-        self.index().standing(digest) == Some(Standing::Durable)
+        self.index().standing(digest) == Some(PackState::Durable)
     }
 
     /// Returns those of `digests` that are not here durably, in their order.
     #[must_use]
     pub fn missing(&self, digests: &[Digest]) -> Vec<Digest> {
         let index = self.index();
-        digests.iter().copied().filter(|digest| index.standing(*digest) != Some(Standing::Durable)).collect()
+        digests.iter().copied().filter(|digest| index.standing(*digest) != Some(PackState::Durable)).collect()
     }
 
     /// Returns those of `digests` of which there is not even a loose copy here, in their order.
@@ -258,13 +258,13 @@ impl BlobStore {
             }
         }
         batch.finish(&mut |written| {
-            let standing = if self.durable { Standing::Loose } else { Standing::Durable };
+            let standing = if self.durable { PackState::Loose } else { PackState::Durable };
             self.add(&written, standing)
         })
     }
 
     /// Gives the blobs of a pack that was written their places.
-    fn add(&self, written: &Written, standing: Standing) -> Result<()> {
+    fn add(&self, written: &WrittenPack, standing: PackState) -> Result<()> {
         let mut index = self.index();
         // What another thread put there meanwhile stays: it may be durable already.
         let left = index.add(written.number, standing, &written.pack, |i, _| written.seen[i]);
@@ -277,7 +277,7 @@ impl BlobStore {
 
     /// Removes the files of packs that the index has forgotten. Called with the index held, as a pack may be about to get
     /// another name.
-    fn drop_packs(&self, left: impl IntoIterator<Item = (u32, Standing)>) -> Result<()> {
+    fn drop_packs(&self, left: impl IntoIterator<Item = (u32, PackState)>) -> Result<()> {
         for (number, standing) in left {
             let mut last = self.last_read();
             if last.as_ref().is_some_and(|(last, _)| *last == number) {
@@ -387,7 +387,7 @@ impl BlobStore {
             let (place, name) = {
                 let index = self.index();
                 let place = index.places.get(&digest).copied().ok_or(Error::BlobMissing { digest })?;
-                let standing = index.packs.get(&place.pack).map_or(Standing::Durable, |pack| pack.standing);
+                let standing = index.packs.get(&place.pack).map_or(PackState::Durable, |pack| pack.standing);
                 (place, name_of(place.pack, standing))
             };
             let path = self.root.path().join(&name);
@@ -421,7 +421,7 @@ impl BlobStore {
     }
 
     /// Returns where a blob stands, and what could be read there.
-    fn read(&self, digest: Digest) -> Result<(Place, Found)> {
+    fn read(&self, digest: Digest) -> Result<(Place, PackRead)> {
         let (path, file, place) = self.open_pack(digest)?;
         let mut bytes = vec![0; place.length as usize];
         let read = match file.read_exact_at(&mut bytes, u64::from(place.offset)) {
@@ -436,7 +436,7 @@ impl BlobStore {
 }
 
 /// The path of a pack, and what was read there.
-type Found = Result<(PathBuf, Vec<u8>)>;
+type PackRead = Result<(PathBuf, Vec<u8>)>;
 
 /// Returns the packs of a store's directory and what they hold durably, whoever owns the store: for a look from outside.
 ///
@@ -500,8 +500,8 @@ pub(crate) fn is_damage(error: &Error) -> bool {
 }
 
 /// Returns the file name of a pack.
-fn name_of(number: u32, standing: Standing) -> String {
-    let ending = if standing == Standing::Loose { LOOSE } else { PACK };
+fn name_of(number: u32, standing: PackState) -> String {
+    let ending = if standing == PackState::Loose { LOOSE } else { PACK };
     format!("{number:010}.{ending}")
 }
 

@@ -10,7 +10,7 @@ use std::sync::PoisonError;
 use tracing::{debug, warn};
 
 use super::batch::Batch;
-use super::index::{Pack, Standing};
+use super::index::{Pack, PackState};
 use super::{BlobStore, is_damage, name_of};
 use crate::error::{Error, Result, at};
 use crate::parallel;
@@ -28,7 +28,7 @@ impl BlobStore {
         let _turn = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
         self.write_again(|pack| pack.is_doubtful)?;
         self.compress_in_turn();
-        let loose = self.standing(Standing::Loose);
+        let loose = self.standing(PackState::Loose);
         let open: Vec<_> =
             loose.iter().filter_map(|number| Some((*number, self.index().packs.get(number)?.file.clone()?))).collect();
         if open.len() == loose.len() {
@@ -41,7 +41,7 @@ impl BlobStore {
         for number in loose {
             self.name(number)?;
         }
-        let named = self.standing(Standing::Named);
+        let named = self.standing(PackState::Named);
         if named.is_empty() {
             return Ok(());
         }
@@ -49,7 +49,7 @@ impl BlobStore {
         let mut index = self.index();
         for number in named {
             if let Some(pack) = index.packs.get_mut(&number) {
-                pack.standing = Standing::Durable;
+                pack.standing = PackState::Durable;
             }
         }
         Ok(())
@@ -72,7 +72,7 @@ impl BlobStore {
     }
 
     /// Returns the packs that are so far on their way.
-    pub(super) fn standing(&self, wanted: Standing) -> Vec<u32> {
+    pub(super) fn standing(&self, wanted: PackState) -> Vec<u32> {
         self.index().packs.iter().filter(|(_, pack)| pack.standing == wanted).map(|(number, _)| *number).collect()
     }
 
@@ -107,24 +107,24 @@ impl BlobStore {
                 Err(error) => return Err(error),
             }
         }
-        batch.finish(&mut |written| self.add(&written, Standing::Loose))
+        batch.finish(&mut |written| self.add(&written, PackState::Loose))
     }
 
     pub(super) fn sync_pack(&self, number: u32, file: &File) -> Result<()> {
-        file.sync_data().map_err(at("sync", self.root.path().join(name_of(number, Standing::Loose))))
+        file.sync_data().map_err(at("sync", self.root.path().join(name_of(number, PackState::Loose))))
     }
 
     /// Gives a pack that is synced its last name, unless it is gone.
     pub(super) fn name(&self, number: u32) -> Result<()> {
         let mut index = self.index();
         let Some(pack) = index.packs.get_mut(&number) else { return Ok(()) };
-        self.root.rename(&name_of(number, Standing::Loose), &name_of(number, Standing::Named))?;
-        pack.standing = Standing::Named;
+        self.root.rename(&name_of(number, PackState::Loose), &name_of(number, PackState::Named))?;
+        pack.standing = PackState::Named;
         pack.file = None;
         Ok(())
     }
 }
 
 fn is_uncompressed(pack: &Pack) -> bool {
-    pack.standing == Standing::Loose && pack.is_untried
+    pack.standing == PackState::Loose && pack.is_untried
 }

@@ -43,14 +43,14 @@ impl Filler {
     }
 
     /// Returns it with a lifeline, whose other end is to be held by whoever waits for it.
-    pub(crate) fn tie(&self) -> Result<(Tied, PipeWriter)> {
+    pub(crate) fn tie(&self) -> Result<(TiedFiller, PipeWriter)> {
         let (lifeline, held) = io::pipe().map_err(|error| Error::io("create a pipe for", &self.exe, error))?;
-        Ok((Tied { filler: self.clone(), lifeline }, held))
+        Ok((TiedFiller { filler: self.clone(), lifeline }, held))
     }
 }
 
 /// A renderer that exits when its lifeline pipe closes. The pipe replaces its standard error, so it cannot write there.
-pub(crate) struct Tied {
+pub(crate) struct TiedFiller {
     filler: Filler,
     lifeline: PipeReader,
 }
@@ -95,12 +95,12 @@ fn receive(from: &mut impl Read, will_be: impl Fn(u64) -> io::Result<()>) -> io:
 /// The templates of one version being filled in: by a filler, started for the first one, or without one in this process.
 pub(crate) struct Filling<'a> {
     facts: &'a Facts,
-    filler: Option<&'a Tied>,
+    filler: Option<&'a TiedFiller>,
     running: Option<Running>,
 }
 
 impl<'a> Filling<'a> {
-    pub(crate) fn new(facts: &'a Facts, filler: Option<&'a Tied>) -> Self {
+    pub(crate) fn new(facts: &'a Facts, filler: Option<&'a TiedFiller>) -> Self {
         Self { facts, filler, running: None }
     }
 
@@ -118,7 +118,7 @@ impl<'a> Filling<'a> {
         filled.map_err(|why| Error::unusable(path, format!("cannot render the template: {why}")))
     }
 
-    fn ask(&mut self, filler: &Tied, template: &[u8], is_secret: bool) -> io::Result<Result<Vec<u8>, String>> {
+    fn ask(&mut self, filler: &TiedFiller, template: &[u8], is_secret: bool) -> io::Result<Result<Vec<u8>, String>> {
         let mut running = self.running.take().map_or_else(|| Running::start(filler, self.facts), Ok)?;
         let asked = send(&mut running.input, if is_secret { Kind::Secret } else { Kind::Template }, template);
         let answer = match asked.and_then(|()| receive(&mut running.output, |_| Ok(()))) {
@@ -155,7 +155,7 @@ struct Running {
 }
 
 impl Running {
-    fn start(Tied { filler, lifeline }: &Tied, facts: &Facts) -> io::Result<Self> {
+    fn start(TiedFiller { filler, lifeline }: &TiedFiller, facts: &Facts) -> io::Result<Self> {
         let mut command = Command::new(&filler.exe);
         command.arg0("leaseward").args(&filler.arguments).env_clear().process_group(0);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(lifeline.try_clone()?).spawn()?;

@@ -8,7 +8,7 @@ use leaseward_state::config::spec::Layout;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_sync::limits::GIVEN_WITHIN;
 use leaseward_sync::member::{Blob, Report, WantedVersion};
-use leaseward_sync::{Spelled, delta, digest_of, frame};
+use leaseward_sync::{EncodedManifest, delta, digest_of, frame};
 
 use crate::small_disk::SmallDisk;
 use crate::world::*;
@@ -175,7 +175,7 @@ async fn what_is_no_delta_is_refused_by_name_and_blobs_are_fetched() {
 /// Has the voter answer with the delta between these versions.
 fn give_delta(world: &World, versions: [WantedVersion; 2]) {
     let blob = |name: Digest| world.voter.blobs.lock().unwrap()[&name].clone();
-    let [base, next] = versions.map(|version| Spelled::read(blob(version.manifest)).unwrap());
+    let [base, next] = versions.map(|version| EncodedManifest::read(blob(version.manifest)).unwrap());
     let made = delta::encode(delta::Form::Parts, &base, &next, &|chunk| Ok(blob(chunk.digest)), 1 << 20).unwrap();
     *world.voter.delta.lock().unwrap() = Some(made.expect("it is small"));
 }

@@ -9,7 +9,7 @@ const FILES: usize = 20;
 
 /// What one look at the tree saw.
 #[derive(Debug, PartialEq)]
-enum Seen {
+enum Observation {
     One(String),
     Torn,
     /// The version that was opened is gone already; the reader opens again.
@@ -17,19 +17,19 @@ enum Seen {
 }
 
 /// Opens the directory once and reads every file through it.
-fn look(target: &Path) -> Seen {
-    let Ok(dir) = Dir::open(target) else { return Seen::Missing };
+fn look(target: &Path) -> Observation {
+    let Ok(dir) = Dir::open(target) else { return Observation::Missing };
     let mut seen: Option<String> = None;
     for i in 0..FILES {
         let mut text = String::new();
-        let Ok(mut file) = dir.file(format!("f{i}")) else { return Seen::Missing };
+        let Ok(mut file) = dir.file(format!("f{i}")) else { return Observation::Missing };
         file.read_to_string(&mut text).unwrap();
         if seen.as_ref().is_some_and(|seen| *seen != text) {
-            return Seen::Torn;
+            return Observation::Torn;
         }
         seen = Some(text);
     }
-    Seen::One(seen.unwrap())
+    Observation::One(seen.unwrap())
 }
 
 fn version(n: usize) -> Published {
@@ -48,15 +48,15 @@ fn a_reader_that_opens_the_directory_once_sees_one_version() {
         scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
                 match look(&machine.dirs.target) {
-                    Seen::One(_) => looks.fetch_add(1, Ordering::Relaxed),
-                    Seen::Missing => 0,
-                    Seen::Torn => panic!("two versions in one look"),
+                    Observation::One(_) => looks.fetch_add(1, Ordering::Relaxed),
+                    Observation::Missing => 0,
+                    Observation::Torn => panic!("two versions in one look"),
                 };
             }
         });
         for n in 2..=201 {
             put(&mut applier, n as u64, &version(n)).unwrap();
-            assert_eq!(look(&machine.dirs.target), Seen::One(n.to_string()));
+            assert_eq!(look(&machine.dirs.target), Observation::One(n.to_string()));
         }
         done.store(true, Ordering::Relaxed);
     });
@@ -79,7 +79,7 @@ fn the_look_has_teeth_it_catches_a_writer_that_renames_file_by_file() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for _ in 0..1_000_000 {
-                if look(&target) == Seen::Torn {
+                if look(&target) == Observation::Torn {
                     torn.store(true, Ordering::Relaxed);
                     return;
                 }

@@ -21,11 +21,11 @@ const NAME: &str = "reload-due";
 /// An empty file that is there while a reload runs for which the machine has left its load balancer.
 const OUT: &str = "reload-out";
 
-pub(in crate::member) struct Due {
+pub(in crate::member) struct ReloadMarker {
     state_dir: PathBuf,
 }
 
-impl Due {
+impl ReloadMarker {
     pub(super) fn of(dirs: &SetDirs) -> Self {
         Self::at(dirs.state_dir.clone())
     }

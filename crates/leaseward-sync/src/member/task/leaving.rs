@@ -12,7 +12,7 @@ use leaseward_state::config::spec::SetSpec;
 use tokio::time::Instant;
 
 use super::SetTask;
-use super::due::Due;
+use super::due::ReloadMarker;
 use crate::limits::REPAIR_PAUSE_MAX;
 use crate::member::fetch::blocking;
 use crate::member::{Wanted, WantedSet, WantedVersion, inside};
@@ -27,7 +27,7 @@ impl SetTask {
     /// Gives up waiting for the reload that the last agent died in: it was done, or cannot be.
     pub(super) fn forget_cut_short(&mut self) {
         if std::mem::take(&mut self.now.was_cut_short) {
-            Due::of(&self.dirs).note_out(false);
+            ReloadMarker::of(&self.dirs).note_out(false);
             self.end_turn();
         }
     }
@@ -101,7 +101,7 @@ impl SetTask {
         if self.now.was_of_use {
             return true;
         }
-        let due = Due::of(&self.dirs);
+        let due = ReloadMarker::of(&self.dirs);
         // Nobody is to load it any more where the set has no reload now.
         let is_loaded =
             !due.is_noted() || due.before().is_some() || self.still_wanted(|want| want.spec.reload.is_none());

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use leaseward_state::config::Digest;
 
-use super::{Due, Now, Opened, SetTask};
+use super::{OpenSet, ReloadMarker, SetTask, TaskState};
 use crate::error::{Error, Result};
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
@@ -17,7 +17,7 @@ use crate::member::fetch::{Failure, blocking};
 use crate::member::{WantedSet, secrets};
 use crate::owner::Owners;
 use crate::patterns::Patterns;
-use crate::place::{Leads, resolved};
+use crate::place::{TargetLocation, resolved};
 use crate::program::end_left;
 
 impl SetTask {
@@ -39,22 +39,22 @@ impl SetTask {
     /// Returns whether the set is open, and its path leads elsewhere: the next attempt says so, or opens it anew.
     pub(super) async fn has_moved(&self) -> bool {
         let (Some(opened), target) = (&self.now.opened, self.dirs.target.clone()) else { return false };
-        opened.with(move |disk| Ok(disk.leads(&target))).await.is_ok_and(|leads| leads != Leads::Here)
+        opened.with(move |disk| Ok(disk.leads(&target))).await.is_ok_and(|leads| leads != TargetLocation::Here)
     }
 
     /// Returns the set on its disk, kept as it is wanted.
-    pub(super) async fn open(&mut self, want: &WantedSet) -> Result<Opened, Failure> {
+    pub(super) async fn open(&mut self, want: &WantedSet) -> Result<OpenSet, Failure> {
         let layout = want.spec.layout;
         if let Some(opened) = &self.now.opened {
             let target = self.dirs.target.clone();
             let is_asked = self.now.attempt.is_some_and(|last| last != want.attempt);
             match opened.with(move |disk| Ok((disk.leads(&target), disk.layout() == layout))).await? {
-                (Leads::Here, true) => {
+                (TargetLocation::Here, true) => {
                     let opened = opened.clone();
                     self.keep(want, &opened).await?;
                     return Ok(opened);
                 }
-                (Leads::Astray, _) if !is_asked => {
+                (TargetLocation::Astray, _) if !is_asked => {
                     // It is looked at when it is back.
                     self.now.astray = true;
                     return Err(Error::TargetMoved { path: self.dirs.target.clone() }.into());
@@ -62,10 +62,19 @@ impl SetTask {
                 _ => {}
             }
             // The set is kept in another way from now on, or its path leads elsewhere. The lock goes with the old one.
-            let Now { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, .. } =
+            let TaskState { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, .. } =
                 std::mem::take(&mut self.now);
             // What is live stays so, whether or not it can be kept in the new way.
-            self.now = Now { last, live, attempt, is_asked_still, is_out, was_of_use, served_before, ..Now::default() };
+            self.now = TaskState {
+                last,
+                live,
+                attempt,
+                is_asked_still,
+                is_out,
+                was_of_use,
+                served_before,
+                ..TaskState::default()
+            };
             self.claim().await?;
         }
         let (dirs, reserve, room) = (self.dirs.clone(), self.reserve, Arc::clone(&self.room));
@@ -78,12 +87,12 @@ impl SetTask {
             end_left(&dirs.state_dir);
             let cache = Cache::open(&dirs.state_dir.join("blobs"), reserve, room)?;
             let (live, is_half) = (disk.live(), disk.live().is_none() && disk.last_whole().is_some());
-            Ok((Opened { disk: Arc::new(Mutex::new(disk)), cache: Arc::new(cache) }, live, is_half))
+            Ok((OpenSet { disk: Arc::new(Mutex::new(disk)), cache: Arc::new(cache) }, live, is_half))
         })
         .await?;
         self.now.live = live;
         self.now.was_of_use |= is_half;
-        self.now.was_cut_short = Due::of(&self.dirs).was_cut_short();
+        self.now.was_cut_short = ReloadMarker::of(&self.dirs).was_cut_short();
         // What became of it while nobody had it open is not known.
         self.now.astray = true;
         // An earlier run may have left something.
@@ -93,7 +102,7 @@ impl SetTask {
         Ok(opened)
     }
 
-    async fn keep(&mut self, want: &WantedSet, opened: &Opened) -> Result<()> {
+    async fn keep(&mut self, want: &WantedSet, opened: &OpenSet) -> Result<()> {
         let (ignore, named) = (Patterns::new(&want.spec.ignore)?, want.spec.owner.clone());
         self.note_ignored(want).await?;
         let known = self.now.found.clone();

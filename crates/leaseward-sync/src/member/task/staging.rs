@@ -7,11 +7,11 @@ use std::sync::Arc;
 use leaseward_state::config::SyncState;
 use tokio::time::{Instant, interval_at};
 
-use super::{Opened, Outcome, SetTask, wanted_manifests};
+use super::{OpenSet, Outcome, SetTask, wanted_manifests};
 use crate::error::Error;
 use crate::limits::{PROGRESS_AFTER, PROGRESS_EACH};
-use crate::member::fetch::{Door, Failure, Fetch, blocking};
-use crate::member::prepare::{Member, Prepared};
+use crate::member::fetch::{CacheGate, Failure, Fetch, blocking};
+use crate::member::prepare::{Member, PreparedVersion};
 use crate::member::running::Running;
 use crate::member::{WantedSet, WantedVersion};
 use crate::progress::Progress;
@@ -22,7 +22,7 @@ impl SetTask {
         &mut self,
         want: &WantedSet,
         staged: WantedVersion,
-        opened: &Opened,
+        opened: &OpenSet,
     ) -> Result<Outcome, Failure> {
         if opened.with(|disk| Ok(disk.staged())).await? == Some(staged.number) {
             self.report(SyncState::OnDisk { version: staged.number }).await;
@@ -44,8 +44,8 @@ impl SetTask {
         &mut self,
         want: &WantedSet,
         goal: WantedVersion,
-        opened: &Opened,
-    ) -> Result<Option<Prepared>, Failure> {
+        opened: &OpenSet,
+    ) -> Result<Option<PreparedVersion>, Failure> {
         let keeps = self.now.came_for.replace(goal.manifest).is_some_and(|other| other != goal.manifest);
         let progress = Arc::new(Progress::default());
         let fetch = Fetch {
@@ -57,7 +57,7 @@ impl SetTask {
             // What puts a live version right is tried once, and little: it must not fail for a copy that is gone.
             relies_on_here: !self.now.has_failed && self.now.live.is_none_or(|live| live.version != goal.number),
             keeps: keeps.then(|| wanted_manifests(want)),
-            door: Door::default(),
+            door: CacheGate::default(),
             progress: Arc::clone(&progress),
         };
         let fetched = self.fetch_unless_superseded(want, goal, &fetch, &progress).await;
@@ -77,7 +77,7 @@ impl SetTask {
         goal: WantedVersion,
         fetch: &Fetch,
         progress: &Progress,
-    ) -> Result<Option<Prepared>, Failure> {
+    ) -> Result<Option<PreparedVersion>, Failure> {
         let member = self.member(want);
         let began = Instant::now();
         let mut watching = self.wanted.clone();
@@ -121,14 +121,14 @@ impl SetTask {
     pub(super) async fn stage(
         &mut self,
         want: &WantedSet,
-        prepared: &Prepared,
-        opened: &Opened,
+        prepared: &PreparedVersion,
+        opened: &OpenSet,
     ) -> Result<bool, Failure> {
         self.refuse_to_lose(want, Some(Arc::clone(&prepared.manifest)), opened).await?;
         let (member, prepared, opened) = (self.member(want), prepared.clone(), opened.clone());
         let (running, version) = (member.running.clone(), prepared.wanted.version);
         let (watching, set, want) = (self.wanted.clone(), self.set.clone(), want.clone());
-        let Prepared { is_all_here, relies_on_here, .. } = prepared;
+        let PreparedVersion { is_all_here, relies_on_here, .. } = prepared;
         let staged = blocking(move || {
             let now = || watching.has_changed().ok().and_then(|_| watching.borrow().get(&set).cloned());
             let is_awaited = || now().is_some_and(|now| awaits_check(&now, &want, version));

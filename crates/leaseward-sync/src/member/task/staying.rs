@@ -11,9 +11,9 @@ use std::sync::PoisonError;
 use leaseward_state::config::SyncState;
 use leaseward_state::config::spec::DriftRule;
 
-use super::due::Due;
+use super::due::ReloadMarker;
 use super::switching::stage_again;
-use super::{Opened, SetTask};
+use super::{OpenSet, SetTask};
 use crate::apply::{DriftKind, Live};
 use crate::error::Error;
 use crate::limits::REPAIR_PAUSE_MAX;
@@ -22,7 +22,7 @@ use crate::member::{WantedSet, WantedVersion};
 
 /// The current rejection, and the condition of the version that stays live.
 #[derive(Debug, Default)]
-pub(super) struct Stays {
+pub(super) struct RejectionState {
     /// The version that is refused, and why.
     refusal: Option<(u64, String)>,
     /// What is wrong with the one that stays.
@@ -33,7 +33,7 @@ pub(super) struct Stays {
     is_nobodys: bool,
 }
 
-impl Stays {
+impl RejectionState {
     /// Returns what is known once a set was forgotten.
     pub(super) fn nobodys() -> Self {
         Self { is_nobodys: true, ..Self::default() }
@@ -85,7 +85,7 @@ impl SetTask {
             Err(error) => return tracing::warn!(set = %self.set, %error, "cannot scan for drift"),
         };
         self.now.astray = !drifts.is_empty();
-        let due = Due::of(&self.dirs);
+        let due = ReloadMarker::of(&self.dirs);
         let is_due = want.spec.reload.is_some() && (due.before() == Some(live) || self.now.was_cut_short);
         let is_wrong = !drifts.is_empty() || self.now.live.is_none();
         self.now.stays.wrong = drifts.first().map(|first| {
@@ -138,7 +138,7 @@ impl SetTask {
     }
 
     /// Makes a version that is live, or was before it was put right by half, what it was, and has it loaded.
-    async fn restore(&mut self, want: &WantedSet, goal: WantedVersion, opened: &Opened) -> Result<(), Failure> {
+    async fn restore(&mut self, want: &WantedSet, goal: WantedVersion, opened: &OpenSet) -> Result<(), Failure> {
         let live = Live { version: goal.number, manifest: goal.manifest };
         for is_last in [false, true] {
             self.refuse_to_lose(want, None, opened).await?;

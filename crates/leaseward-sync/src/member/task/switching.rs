@@ -12,16 +12,16 @@ use leaseward_state::config::{Digest, SetStep};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::due::Due;
-use super::{Opened, Outcome, Refused, SetTask};
-use crate::Spelled;
-use crate::apply::{Given, Live};
+use super::due::ReloadMarker;
+use super::{FailedReload, OpenSet, Outcome, SetTask};
+use crate::EncodedManifest;
+use crate::apply::{ChunkBytes, Live};
 use crate::error::{Error, Result};
 use crate::limits::FETCHED_FOR_WAY_BACK_WITHIN;
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
 use crate::member::fetch::{Failure, blocking, fetch_now};
-use crate::member::prepare::Prepared;
+use crate::member::prepare::PreparedVersion;
 use crate::member::prepare::{Member, environment};
 use crate::member::{WantedSet, WantedVersion};
 use crate::pace::Pace;
@@ -33,8 +33,8 @@ impl SetTask {
     pub(super) async fn switch_or_again(
         &mut self,
         want: &WantedSet,
-        (goal, prepared): (WantedVersion, &Prepared),
-        opened: &Opened,
+        (goal, prepared): (WantedVersion, &PreparedVersion),
+        opened: &OpenSet,
     ) -> Result<Outcome, Failure> {
         // Programs have gone on writing while it was checked, and while the machine left its load balancer.
         self.refuse_to_lose(want, Some(Arc::clone(&prepared.manifest)), opened).await?;
@@ -54,7 +54,7 @@ impl SetTask {
 
     /// Makes what is staged live where it has the files of what was loaded: there is nothing to load. If somebody touched them
     /// meanwhile, it all begins anew.
-    pub(super) async fn renumber(&mut self, opened: &Opened) -> Result<Outcome, Failure> {
+    pub(super) async fn renumber(&mut self, opened: &OpenSet) -> Result<Outcome, Failure> {
         let done = opened.with(|disk| disk.switch().map(drop)).await;
         self.now.live = opened.with(|disk| Ok(disk.live())).await?;
         match done {
@@ -67,7 +67,7 @@ impl SetTask {
     }
 
     /// Makes what is staged live and has it loaded; takes it back if that fails.
-    async fn switch(&mut self, want: &WantedSet, goal: WantedVersion, opened: &Opened) -> Result<(), Failure> {
+    async fn switch(&mut self, want: &WantedSet, goal: WantedVersion, opened: &OpenSet) -> Result<(), Failure> {
         self.load(want, goal, opened, true).await
     }
 
@@ -76,10 +76,10 @@ impl SetTask {
         &mut self,
         want: &WantedSet,
         goal: WantedVersion,
-        opened: &Opened,
+        opened: &OpenSet,
         switches: bool,
     ) -> Result<(), Failure> {
-        let (member, working, due) = (self.member(want), opened.clone(), Due::of(&self.dirs));
+        let (member, working, due) = (self.member(want), opened.clone(), ReloadMarker::of(&self.dirs));
         let running = member.running.clone();
         let before = self.now.live.map_or(0, |live| live.version);
         let elsewhere = self.elsewhere(want);
@@ -109,11 +109,11 @@ impl SetTask {
         });
         let done = self.telling(&running, goal.number, done).await;
         if std::mem::take(&mut self.now.was_cut_short) || is_out {
-            Due::of(&self.dirs).note_out(false);
+            ReloadMarker::of(&self.dirs).note_out(false);
         }
         match &done {
             // Not where the version before was loaded in its place.
-            Ok(Err(_)) if is_out && Due::of(&self.dirs).is_noted() => {
+            Ok(Err(_)) if is_out && ReloadMarker::of(&self.dirs).is_noted() => {
                 self.now.in_vain.done();
                 // Counted now: whoever asks after a long pause would take it for something that lasted.
                 self.now.in_vain.undone(Duration::ZERO);
@@ -127,7 +127,7 @@ impl SetTask {
         // What stays is loaded once more; what was taken back is tried again when somebody asks for it.
         if let Error::ReloadFailed { why, stays: false } = &error {
             let (terms, reload) = (self.terms.clone(), want.spec.reload.clone());
-            self.now.refused = Some(Refused { version: goal, terms, reload, why: why.clone() });
+            self.now.refused = Some(FailedReload { version: goal, terms, reload, why: why.clone() });
         }
         self.now.settled = None;
         self.finish(opened, None).await;
@@ -135,7 +135,7 @@ impl SetTask {
     }
 
     /// Returns where what is not on this machine any more comes from, for the way back. It blocks.
-    pub(super) fn elsewhere(&self, want: &WantedSet) -> impl Fn(Digest) -> Result<Given> + Send + 'static {
+    pub(super) fn elsewhere(&self, want: &WantedSet) -> impl Fn(Digest) -> Result<ChunkBytes> + Send + 'static {
         let (source, handle, is_secret) = (Arc::clone(&self.source), Handle::current(), want.spec.key.is_some());
         let until = OnceLock::new();
         move |digest| {
@@ -153,9 +153,9 @@ impl SetTask {
         &mut self,
         want: &WantedSet,
         goal: WantedVersion,
-        opened: &Opened,
+        opened: &OpenSet,
     ) -> Result<Outcome, Failure> {
-        if want.spec.reload.is_some() && Due::of(&self.dirs).is_noted() {
+        if want.spec.reload.is_some() && ReloadMarker::of(&self.dirs).is_noted() {
             tracing::info!(set = %self.set, version = goal.number,
                 "the last reload did not complete; running it again");
             if self.drains(want) && !self.leave_for(goal, want).await {
@@ -182,18 +182,18 @@ fn load(member: &Member, disk: &Disk, version: u64, before: u64) -> Result<(), S
 
 /// Returns the version that a switch may be taken back to. After one that could not be ended that is what it noted: what was live
 /// then may be the version that was to be taken back.
-fn way_back(disk: &Disk, due: &Due) -> Option<(Live, Arc<Spelled>)> {
+fn way_back(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
     let after_half = || noted(disk, due).or_else(|| disk.last_whole()).or_else(|| disk.previous_manifest());
     disk.whole().or_else(after_half)
 }
 
 /// Returns the version that was loaded before the reload that is due.
-fn was_loaded(disk: &Disk, due: &Due) -> Option<(Live, Arc<Spelled>)> {
+fn was_loaded(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
     if due.before().is_some() { noted(disk, due) } else { disk.previous_manifest() }
 }
 
 /// Returns the version that the note names, if it is known here.
-fn noted(disk: &Disk, due: &Due) -> Option<(Live, Arc<Spelled>)> {
+fn noted(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
     let before = due.before()?;
     disk.last_whole().into_iter().chain(disk.previous_manifest()).find(|(live, _)| *live == before)
 }
@@ -201,12 +201,12 @@ fn noted(disk: &Disk, due: &Due) -> Option<(Live, Arc<Spelled>)> {
 /// Puts a version that was live beside what is live now.
 pub(super) fn stage_again(
     disk: &mut Disk,
-    (cache, elsewhere): (&Cache, &dyn Fn(Digest) -> Result<Given>),
-    (version, manifest): &(Live, Arc<Spelled>),
+    (cache, elsewhere): (&Cache, &dyn Fn(Digest) -> Result<ChunkBytes>),
+    (version, manifest): &(Live, Arc<EncodedManifest>),
 ) -> Result<()> {
     // What somebody had changed by hand is on this disk no more as it was published.
     let mut source = |digest| match cache.get(digest) {
-        Ok(got) => Ok(Given::Proven(got)),
+        Ok(got) => Ok(ChunkBytes::Proven(got)),
         Err(_) => elsewhere(digest),
     };
     disk.stage(*version, manifest, &mut source, cache)
@@ -217,9 +217,9 @@ pub(super) fn stage_again(
 fn go_back(
     member: &Member,
     disk: &mut Disk,
-    (cache, elsewhere): (&Cache, &dyn Fn(Digest) -> Result<Given>),
+    (cache, elsewhere): (&Cache, &dyn Fn(Digest) -> Result<ChunkBytes>),
     failed: u64,
-    (before, manifest): (Live, Arc<Spelled>),
+    (before, manifest): (Live, Arc<EncodedManifest>),
 ) -> bool {
     disk.going_back(true);
     let back = stage_again(disk, (cache, elsewhere), &(before, manifest))

@@ -36,7 +36,7 @@ impl Place {
         let scanned = scan(&tree).unwrap();
         let manifest = Arc::clone(scanned.spelled());
         let wanted = Live { version, manifest: manifest.name() };
-        let mut source = |digest| scanned.read(digest).map(|bytes| Given::Proven(Arc::new(bytes)));
+        let mut source = |digest| scanned.read(digest).map(|bytes| ChunkBytes::Proven(Arc::new(bytes)));
         disk.stage(wanted, &manifest, &mut source, &self.cache).unwrap();
         wanted
     }
@@ -62,7 +62,7 @@ impl Place {
 fn the_way_back_from_a_switch_that_could_not_be_ended_leads_to_what_was_live() {
     for is_noted in [true, false] {
         let place = Place::new();
-        let (mut disk, due) = (place.open(), Due::of(&place.dirs));
+        let (mut disk, due) = (place.open(), ReloadMarker::of(&place.dirs));
         place.apply(&mut disk, 1);
         let two = place.apply(&mut disk, 2);
         if is_noted {
@@ -78,7 +78,7 @@ fn the_way_back_from_a_switch_that_could_not_be_ended_leads_to_what_was_live() {
 #[test]
 fn the_way_back_does_not_lead_to_a_version_that_could_only_halfway_be_taken_back() {
     let place = Place::new();
-    let (mut disk, due) = (place.open(), Due::of(&place.dirs));
+    let (mut disk, due) = (place.open(), ReloadMarker::of(&place.dirs));
     let two = place.apply(&mut disk, 2);
     due.note(way_back(&disk, &due).map(|(live, _)| live)).unwrap();
     // Its reload failed.
@@ -90,7 +90,7 @@ fn the_way_back_does_not_lead_to_a_version_that_could_only_halfway_be_taken_back
 #[test]
 fn a_note_is_never_half_of_one() {
     let place = Place::new();
-    let (disk, due) = (place.open(), Due::of(&place.dirs));
+    let (disk, due) = (place.open(), ReloadMarker::of(&place.dirs));
     let live = |version| Live { version, manifest: crate::digest_of(b"any") };
     due.note(Some(live(1))).unwrap();
     let (note, old) = (place.dirs.state_dir.join("reload-due"), place.temp.path().join("old"));

@@ -15,8 +15,8 @@ use leaseward_state::config::Manifest;
 use leaseward_state::config::spec::Layout;
 use rustix::fs::Stat;
 
-use super::{Opened, SetTask};
-use crate::Spelled;
+use super::{OpenSet, SetTask};
+use crate::EncodedManifest;
 use crate::apply::is_as_put;
 use crate::dir::{Dir, Kind, Parents, is_shut, kind};
 use crate::error::{Error, Result, at};
@@ -30,14 +30,14 @@ const NAME: &str = "ignored";
 
 /// The member's record of current and lost `ignore` patterns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Noted {
+pub(super) struct IgnoreRecord {
     /// Tells a set from one that was restored or made anew. An operator's request to look again changes it, too: in doubt files are spared.
     life: String,
     patterns: Vec<String>,
     forgotten: Vec<String>,
 }
 
-impl Noted {
+impl IgnoreRecord {
     fn read(state_dir: &Path) -> Result<Self> {
         let path = state_dir.join(NAME);
         let text = match std::fs::read(&path) {
@@ -72,20 +72,20 @@ impl SetTask {
     pub(super) async fn note_ignored(&mut self, want: &WantedSet) -> Result<()> {
         if self.now.opened.is_none() {
             let state_dir = self.dirs.state_dir.clone();
-            self.now.noted = blocking(move || Noted::read(&state_dir)).await?;
+            self.now.noted = blocking(move || IgnoreRecord::read(&state_dir)).await?;
         }
         self.note(self.now.noted.after(want)).await
     }
 
     /// Nothing of programs is left where the forgotten patterns were: what comes there from now on is a change by hand like any other.
     pub(super) async fn forget_unignored(&mut self) {
-        if let Err(error) = self.note(Noted { forgotten: Vec::new(), ..self.now.noted.clone() }).await {
+        if let Err(error) = self.note(IgnoreRecord { forgotten: Vec::new(), ..self.now.noted.clone() }).await {
             tracing::warn!(set = %self.set, %error,
                 "cannot clear the record of lost ignore patterns; their files stay protected");
         }
     }
 
-    async fn note(&mut self, noted: Noted) -> Result<()> {
+    async fn note(&mut self, noted: IgnoreRecord) -> Result<()> {
         if noted != self.now.noted {
             let state_dir = self.dirs.state_dir.clone();
             self.now.noted = blocking(move || noted.write(&state_dir).map(|()| noted)).await?;
@@ -97,8 +97,8 @@ impl SetTask {
     pub(super) async fn refuse_to_lose(
         &self,
         want: &WantedSet,
-        next: Option<Arc<Spelled>>,
-        opened: &Opened,
+        next: Option<Arc<EncodedManifest>>,
+        opened: &OpenSet,
     ) -> Result<()> {
         if self.now.noted.forgotten.is_empty() {
             return Ok(());
@@ -108,7 +108,7 @@ impl SetTask {
     }
 }
 
-fn refuse_loss(disk: &Disk, next: Option<&Spelled>, forgotten: &[String], ignore: &Patterns) -> Result<()> {
+fn refuse_loss(disk: &Disk, next: Option<&EncodedManifest>, forgotten: &[String], ignore: &Patterns) -> Result<()> {
     let target = disk.target();
     // What is no directory is put right, or refused, for that.
     let Ok(root) = Dir::open(&target) else { return Ok(()) };

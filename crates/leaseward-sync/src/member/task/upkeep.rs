@@ -14,14 +14,14 @@ use leaseward_state::config::{DriftedPath, SyncState};
 use leaseward_state::token::UnixMillis;
 use tokio::time::timeout;
 
-use super::{Opened, Outcome, SetTask, wanted_manifests};
+use super::{OpenSet, Outcome, SetTask, wanted_manifests};
 use crate::apply::{Drift, DriftKind};
 use crate::error::Error;
 use crate::limits::{DRIFTS_REPORTED_MAX, FINISH_AFTER, REPAIR_PAUSE_MAX};
 use crate::member::disk::Disk;
 use crate::member::fetch::{Failure, blocking, drop_leftovers, way_back};
 use crate::member::hear::Watch;
-use crate::member::witness::{Doer, names};
+use crate::member::witness::{ChangeAuthor, names};
 use crate::member::{WantedSet, WantedVersion};
 use crate::patterns::Patterns;
 use crate::render;
@@ -35,7 +35,7 @@ impl SetTask {
     }
 
     /// Does what a switch left to be done. To end a watch takes time, too.
-    pub(super) async fn finish(&self, opened: &Opened, deaf: Option<Watch>) {
+    pub(super) async fn finish(&self, opened: &OpenSet, deaf: Option<Watch>) {
         let finished = opened.with(move |disk| {
             drop(deaf);
             disk.finish()
@@ -111,7 +111,7 @@ impl SetTask {
         &mut self,
         want: &WantedSet,
         goal: WantedVersion,
-        opened: &Opened,
+        opened: &OpenSet,
         (told, all): (&[DriftedPath], u64),
     ) -> Result<(), Failure> {
         let repaired = self.repair(want, goal, opened).await;
@@ -131,7 +131,7 @@ impl SetTask {
         let some = drifts.iter().take(DRIFTS_REPORTED_MAX);
         let some: Vec<_> = some.map(|drift| (drift, self.now.seen.who(&drift.path, extra))).collect();
         let names = names(some.iter().filter_map(|(_, doer)| doer.as_ref())).await;
-        let told = |(drift, doer): (&Drift, Option<Doer>)| {
+        let told = |(drift, doer): (&Drift, Option<ChangeAuthor>)| {
             let word = drift.kind.word();
             DriftedPath {
                 path: drift.path.clone(),
@@ -145,7 +145,7 @@ impl SetTask {
 
     /// Returns why what was changed by hand cannot be everybody's, where the set asks for that. The leader, who takes it, hears
     /// of it, too, but nobody asks him.
-    async fn not_adopted(&self, want: &WantedSet, drifts: &[Drift], opened: &Opened) -> Option<String> {
+    async fn not_adopted(&self, want: &WantedSet, drifts: &[Drift], opened: &OpenSet) -> Option<String> {
         if want.spec.drift != DriftRule::Adopt {
             return None;
         }
@@ -189,7 +189,7 @@ impl SetTask {
         &mut self,
         want: &WantedSet,
         goal: WantedVersion,
-        opened: &Opened,
+        opened: &OpenSet,
     ) -> Result<(), Failure> {
         let said = self.now.last.clone();
         let Some(prepared) = self.fetch(want, goal, opened).await? else { return Ok(()) };
@@ -228,7 +228,7 @@ impl SetTask {
     }
 
     /// Hears of changes from now on; what was heard before was our own. It comes before each look and after each switch.
-    pub(super) async fn listen(&mut self, opened: &Opened) {
+    pub(super) async fn listen(&mut self, opened: &OpenSet) {
         let (seen, before) = (Arc::clone(&self.now.seen), self.now.watch.take());
         let disk = Arc::clone(&opened.disk);
         let watched = blocking(move || {
@@ -274,7 +274,7 @@ impl SetTask {
     }
 
     /// Forgets cached blobs that no longer help. What cannot be removed is tried after the next version.
-    pub(super) async fn clean(&mut self, want: &WantedSet, goal: WantedVersion, opened: &Opened) {
+    pub(super) async fn clean(&mut self, want: &WantedSet, goal: WantedVersion, opened: &OpenSet) {
         let (working, rendered) = (opened.clone(), render::is_needed(&want.spec));
         let cleaned = blocking(move || {
             // What the version was made from is read again, and what was replaced in place is the way back.

@@ -120,9 +120,9 @@ fn what_nobody_took_leaves_nothing_behind() {
         // Also under its last name.
         let mut batch = Batch::new(&store);
         batch.push(digest, &frame, None).unwrap();
-        let fail = |written: Written| {
+        let fail = |written: WrittenPack| {
             let name = |standing| temp.path().join(name_of(written.number, standing));
-            let _ = fs::rename(name(Standing::Loose), name(Standing::Named));
+            let _ = fs::rename(name(PackState::Loose), name(PackState::Named));
             Err(Error::BlobMissing { digest })
         };
         assert!(batch.finish(&mut { fail }).is_err());

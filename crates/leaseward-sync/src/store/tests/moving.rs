@@ -82,7 +82,7 @@ fn a_compaction_that_fails_leaves_everything_where_it_was() {
     store.put_many(&blobs).unwrap();
     blobs[1..].iter().for_each(|(digest, _)| store.remove(*digest).unwrap());
     let number = store.next.load(Ordering::Relaxed);
-    fs::write(temp.path().join(name_of(number, Standing::Named)), "in the way").unwrap();
+    fs::write(temp.path().join(name_of(number, PackState::Named)), "in the way").unwrap();
     assert!(store.compact().is_err());
     assert_eq!((files(&temp, LOOSE).len(), files(&temp, PACK).len()), (0, 1));
     assert!(store.contains(blobs[0].0));

@@ -137,7 +137,7 @@ fn what_could_not_be_settled_is_settled_by_the_next_one() {
     put_plain(&store, &other).unwrap();
     // The second pack cannot get its name.
     let number = *store.index().packs.keys().max().unwrap();
-    let in_the_way = temp.path().join(name_of(number, Standing::Named));
+    let in_the_way = temp.path().join(name_of(number, PackState::Named));
     fs::write(&in_the_way, "").unwrap();
     assert!(store.settle().is_err());
     let all = names(&[one.as_slice(), other.as_slice()].concat());
