@@ -1,25 +1,25 @@
-//! A program that follows a config file: it takes each version that makes sense, and says so.
+//! Watches a config file, applies each valid version and reports the outcome.
 //!
 //! ```text
 //! mkdir limits; echo 'max = 10' > limits/limits.toml; leaseward config publish app --from limits
-//! cargo run -p leaseward --example config_watch -- 127.0.0.1:7421      where the cluster's nodes listen for peers
+//! cargo run -p leaseward --example config_watch -- 127.0.0.1:7421      # a node's peer address
 //! leaseward config monitor app
 //! ```
 
 use leaseward::Cluster;
 use serde::Deserialize;
 
-/// What stands in `limits.toml`.
+/// The content of `limits.toml`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Limits {
     max: u32,
 }
 
-/// Takes new limits, or says why not.
+/// Applies new limits, or returns why they are invalid.
 fn apply(limits: &Limits) -> Result<(), String> {
     if limits.max == 0 {
-        return Err("max is 0: nobody could come in".to_owned());
+        return Err("max must be greater than 0".to_owned());
     }
     println!("at most {} from now on", limits.max);
     Ok(())
@@ -32,12 +32,12 @@ async fn main() -> leaseward::Result<()> {
     let mut limits = cluster.config::<Limits>("app", "limits.toml").await?;
     let mut new = limits.current().clone();
     loop {
-        let said = match apply(&new.value) {
+        let reported = match apply(&new.value) {
             Ok(()) => limits.applied(new.version).await,
             Err(why) => limits.rejected(new.version, why).await,
         };
-        // What the monitor has not heard yet it hears later: no reason to end.
-        if let Err(error) = said {
+        // An undelivered report is retried in the background, so keep running.
+        if let Err(error) = reported {
             eprintln!("v{}: {error}", new.version);
         }
         new = limits.changed().await?;

@@ -1,9 +1,10 @@
-//! What stands on a member's disk becomes the next version of a set, changed by hand or not: when an operator asks for
-//! it, or by itself where the set says so.
+//! Publishes a member's files, drifted or not, as the next version of a config set: on an operator's request, or
+//! automatically if the set's drift policy is `adopt`.
 //!
-//! Must stay true: what the member sends is verified by its name; nothing is adopted that members do not have as it was
-//! published (layers, templates, secrets), since their sources cannot be told from it; a version that somebody published
-//! since is never overwritten.
+//! Invariants:
+//! - Content from the member is verified against its digest.
+//! - Sets with overlays, templates or secrets are never adopted: their sources cannot be derived from a member's files.
+//! - A version published in the meantime is never overwritten.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,15 +38,19 @@ const AGAIN: Duration = Duration::from_secs(5);
 /// its history.
 const PAUSE_MAX: Duration = Duration::from_hours(1);
 
-/// What is not adopted now, from whom and over which version, and when it is tried again.
-type Later = BTreeMap<(SetName, MachineName, u64), Instant>;
+/// Retry times of deferred adoptions, by set, machine and base version.
+type DeferredAdoptions = BTreeMap<(SetName, MachineName, u64), Instant>;
 
 impl QuorumContent {
-    /// Keeps here what stands on a member's disk of a set. Returns the name of its manifest.
+    /// Copies a member's files of a config set into this voter's store, and returns the manifest's digest. Does not
+    /// publish a version.
     ///
     /// # Errors
-    /// [`Error::Failed`]: LW0404 if there is no such set, machine or directory, LW0101 for a set whose members have
-    /// something else than was published, LW0346 if the machine does not answer, or what the machine says.
+    /// [`Error::Failed`] with:
+    /// - `LW0404` if the set, machine or directory does not exist.
+    /// - `LW0101` if the set uses overlays, templates or a key.
+    /// - `LW0346` if the agent does not supply the files.
+    /// - The agent's or the store's own code otherwise.
     pub async fn adopt(&self, set: &SetName, machine: &MachineName) -> Result<Digest> {
         let failed = |code: &str, why: String| Error::Failed { code: code.to_owned(), why };
         let missing = |what: String| failed("LW0404", format!("{what} does not exist"));
@@ -54,12 +59,12 @@ impl QuorumContent {
         let at = state.machine(machine).ok_or_else(|| missing(format!("machine/{machine}")))?;
         if is_made(found) {
             let why = format!(
-                "what members have of config/{set} is made from what was published (overlays, templates or a key): publish \
+                "cannot adopt config/{set}: members render its files (overlays, templates or a key); publish \
                  its sources instead"
             );
             return Err(failed("LW0101", why));
         }
-        let unheard = |why: &str| failed("LW0346", format!("{machine} has its files of config/{set}, and {why}"));
+        let unheard = |why: &str| failed("LW0346", format!("cannot adopt config/{set} from {machine}: {why}"));
         if at.session.is_none() {
             return Err(unheard("its agent is not connected"));
         }
@@ -74,7 +79,7 @@ impl QuorumContent {
         let tell = async |about| match self.replica().told(machine.clone(), about).await {
             Some(Told::Failed { code, why }) => Err(failed(&code, format!("{machine}: {why}"))),
             Some(told) => Ok(told),
-            None => Err(unheard("its agent did not answer in time")),
+            None => Err(unheard("timed out waiting for its agent")),
         };
         let ask = About::Tree { set: set.clone(), ignore: found.spec.ignore.clone(), only, xattrs: found.spec.xattrs };
         let Told::Tree(encoded) = tell(ask).await? else {
@@ -86,14 +91,14 @@ impl QuorumContent {
         while !lacking.is_empty() {
             let digests: Vec<Digest> = lacking.iter().take(PIECES_AT_ONCE).copied().collect();
             let Told::Pieces(pieces) = tell(About::Pieces { set: set.clone(), digests }).await? else {
-                return Err(unheard("it no longer has what it named"));
+                return Err(unheard("its agent no longer has the files that it listed"));
             };
             let came: BTreeSet<Digest> = pieces.iter().map(|(digest, _)| *digest).collect();
             let before = lacking.len();
             self.keep(pieces).await?;
             lacking.retain(|digest| !came.contains(digest));
             if lacking.len() == before {
-                return Err(unheard("it sent other files than it was asked for"));
+                return Err(unheard("its agent did not send the requested chunks"));
             }
         }
         let encoded = manifest::encode(&with_ignored(tree, &newest, &Patterns::new(&found.spec.ignore).map_err(bad)?));
@@ -124,10 +129,10 @@ fn is_made(set: &ConfigSet) -> bool {
     set.spec.overlays || set.spec.templates || set.spec.key.is_some()
 }
 
-/// For each set whose members were seen to make their own files: the revision since which they no longer do, if so.
-type Made = BTreeMap<SetName, Option<Revision>>;
+/// Sets whose files were rendered on members, each with the revision at which that stopped, if it has.
+type RenderedSets = BTreeMap<SetName, Option<Revision>>;
 
-fn note_made(state: &State, made: &mut Made) {
+fn note_made(state: &State, made: &mut RenderedSets) {
     made.retain(|name, _| state.set(name).is_some());
     for (name, set) in state.sets() {
         if is_made(set) {
@@ -140,7 +145,7 @@ fn note_made(state: &State, made: &mut Made) {
 
 /// Returns a set that is to be adopted from a member, if there is one: changed by hand there since its newest version. Not from
 /// whom it is tried later.
-fn drifted(state: &State, later: &Later, made: &Made) -> Option<(SetName, MachineName, u64)> {
+fn drifted(state: &State, later: &DeferredAdoptions, made: &RenderedSets) -> Option<(SetName, MachineName, u64)> {
     for (name, set) in state.sets() {
         if set.spec.drift != DriftRule::Adopt || is_made(set) || set.rollout.is_some() {
             continue;
@@ -172,8 +177,8 @@ pub(crate) async fn run(
     mut reign: watch::Receiver<Option<Term>>,
 ) {
     // With the version that was made last: what comes after another one is another matter.
-    let (mut later, mut paces) = (Later::new(), BTreeMap::<SetName, (u64, Pace)>::new());
-    let mut made = Made::new();
+    let (mut later, mut paces) = (DeferredAdoptions::new(), BTreeMap::<SetName, (u64, Pace)>::new());
+    let mut made = RenderedSets::new();
     loop {
         let state = Arc::clone(&states.borrow_and_update());
         note_made(&state, &mut made);
@@ -186,13 +191,13 @@ pub(crate) async fn run(
                 paces.remove(&set).filter(|(made, _)| *made == head).map_or_else(Pace::default, |(_, pace)| pace);
             if let Some(left) = pace.undone(PAUSE_MAX) {
                 paces.insert(set.clone(), (head, pace));
-                warn!(%set, %machine, ?left, "its files are changed again right after each version: adopted later");
+                warn!(%set, %machine, ?left, "files drift again after every version; delaying adoption");
                 later.insert((set, machine, head), Instant::now() + left);
                 continue;
             }
             match take(&replica, &content, &set, &machine, head).await {
                 Ok(version) => {
-                    info!(%set, %machine, version, "what was changed by hand is everybody's");
+                    info!(%set, %machine, version, "published drifted files as a new version");
                     pace.done();
                     paces.insert(set.clone(), (version, pace));
                     // This node hears of it.
@@ -201,7 +206,7 @@ pub(crate) async fn run(
                     continue;
                 }
                 Err(error) => {
-                    warn!(%set, %machine, %error, "what was changed by hand is not adopted");
+                    warn!(%set, %machine, %error, "failed to adopt drifted files");
                     paces.insert(set.clone(), (head, pace));
                     // It holds nobody else up.
                     later.insert((set, machine, head), Instant::now() + AGAIN);
@@ -233,7 +238,7 @@ async fn take(
     };
     if ignore.other_files(&*content.manifest(named).await?).next().is_none() {
         // A disk that was not mounted, or a slip of somebody's hand: everybody's files would go.
-        let why = format!("nothing is left of config/{set}: publish it from there yourself if that is meant");
+        let why = format!("the member has no files of config/{set}; if that is intended, publish manually");
         return Err(Error::Failed { code: "LW0101".to_owned(), why });
     }
     let ready = content.ready(Some(base), named).await?;
@@ -245,12 +250,12 @@ async fn take(
         bytes: ready.bytes,
         delta: ready.delta,
     };
-    let message = format!("changed by hand on {machine}");
+    let message = format!("adopted drift from {machine}");
     let command = Command::Publish { sets: vec![publish], author: "leaseward".into(), message };
     let committed = replica.propose(command.into()).await.map_err(|error| Error::Unavailable(error.to_string()))?;
     match committed.reply {
         leaseward_state::Reply::Versions(versions) => Ok(versions.first().map_or(0, |(_, number)| *number)),
         leaseward_state::Reply::Refused(refusal) => Err(Error::Refused(refusal)),
-        other => Err(Error::Unavailable(format!("a strange answer: {other:?}"))),
+        other => Err(Error::Unavailable(format!("unexpected response to a publish: {other:?}"))),
     }
 }

@@ -1,10 +1,10 @@
-//! The agent of a machine: its session, its servers, its config sets.
+//! The agent, which holds a machine's session, supervises its servers and syncs its config sets.
 //!
-//! Must stay true: a server runs only under a renewal that a quorum confirmed for exactly its token; the shim, not the
-//! agent, is what ends it in time. An agent that is started again in the same boot goes on with its session and adopts
-//! the shims that live; otherwise it proves that nothing of an earlier run lives before it opens a new session.
-//!
-//! `serving.rs` is what it does while it has a session.
+//! Invariants:
+//! - A server runs only under a renewal that a quorum confirmed for its exact fencing token. The shim, not the agent,
+//!   stops the server at its deadline.
+//! - An agent restarted within the same boot resumes its session and adopts the live shims. Otherwise it stops the
+//!   servers of earlier runs, and collects proofs of their death, before it opens a new session.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -36,15 +36,15 @@ use crate::client::Client;
 use crate::clock::Moment;
 use crate::content::Arrivals;
 use crate::error::{Error, Result};
-use crate::keeper::{Keeper, Standing};
+use crate::keeper::{Keeper, SessionStatus};
 use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX, TTL};
 use crate::opening;
 use crate::questions;
 use crate::readiness::Readiness;
-use crate::resume::{self, Memory};
+use crate::resume::{self, SavedSession};
 use crate::serving::{Ended, Serving};
 use crate::source::FromVoters;
-use crate::turns::Turns;
+use crate::turns::DrainSlots;
 
 /// How long an agent waits for the proof that its servers are dead before it opens a new session without it.
 const SWEEP_WITHIN: Duration = Duration::from_secs(10);
@@ -55,58 +55,63 @@ const OVERDUE_LOOKED_AT_EACH: Duration = Duration::from_millis(100);
 /// The usual [`AgentConfig::renewed_while_stopping`]: the command line waits 5 s for an agent.
 const RENEWED_WHILE_STOPPING: Duration = Duration::from_secs(4);
 
-/// How an agent runs.
+/// The settings of an [`Agent`]. [`AgentConfig::new`] supplies the defaults.
 #[derive(Debug, Clone)]
 pub struct AgentConfig {
-    /// The machine.
+    /// The machine's name in the cluster.
     pub machine: MachineName,
-    /// What the agent remembers.
+    /// Directory for the agent's persistent state.
     pub data: PathBuf,
-    /// Sockets and proofs of running servers; best on a tmpfs. At most 78 bytes long.
+    /// Directory for the sockets and death certificates of servers, preferably on a tmpfs. The path is at most 78 bytes
+    /// long. Default: `run` under `data`.
     pub run_dir: PathBuf,
-    /// Output of servers.
+    /// Directory for server logs. Default: `log` under `data`.
     pub log_dir: PathBuf,
-    /// Where config sets live unless `targets` says otherwise.
+    /// Parent directory of the config sets that are not in `targets`. Default: `config` under `data`.
     pub config_dir: PathBuf,
-    /// Where single config sets live.
+    /// Target directories of individual config sets.
     pub targets: BTreeMap<SetName, PathBuf>,
-    /// The program of the shim.
+    /// Executable of the shim, the process that enforces a server's deadline.
     pub shim_exe: PathBuf,
-    /// Its first arguments.
+    /// Leading arguments of `shim_exe`. Default: `shim`.
     pub shim_arguments: Vec<OsString>,
-    /// Whether shims may use real-time priority, where they are permitted to.
+    /// Whether shims use real-time priority where permitted. Default: `true`.
     pub real_time: bool,
-    /// The session's time to live: after the machine's death its servers wait this long, and a grace.
+    /// The session's TTL. If the machine dies, its servers fail over after this time plus a grace period. Default:
+    /// [`TTL`].
     pub ttl: Duration,
-    /// Free words for placement.
+    /// Labels for placement.
     pub labels: BTreeMap<String, String>,
-    /// The weight of the servers that the machine can run; `None`: any.
+    /// Total weight of the servers that the machine can run. Default: `None`, unlimited.
     pub capacity: Option<u32>,
-    /// Servers that it may start at the same time; 0: any.
+    /// Maximum concurrent server starts; 0 is unlimited. Default: the number of CPUs, at least 2.
     pub start_slots: u32,
-    /// Whether the network fence is used: the kernel stops the packets of addresses whose time is over (level F3).
+    /// Whether the kernel drops the packets of floating addresses after their deadline (fence level F3). Default:
+    /// `false`.
     pub network_fence: bool,
-    /// A device that resets the machine when it is not petted (level F4), and its time-out.
+    /// The watchdog device and its timeout (fence level F4). The device resets the machine unless the agent pets it.
     pub watchdog: Option<(PathBuf, Duration)>,
-    /// Interfaces of floating addresses by subnet, such as `10.0.0.0/24`; others are found by their own subnets.
+    /// Interfaces for floating addresses, by subnet such as `10.0.0.0/24`. Other addresses are matched against the
+    /// interfaces' own subnets.
     pub interfaces: BTreeMap<String, String>,
-    /// Where people reach the machine.
+    /// The machine's address, for operators and fence hooks.
     pub address: String,
-    /// The keys of encrypted config sets that this machine holds.
+    /// Keys that decrypt config sets on this machine.
     pub keys: Keys,
-    /// As [`MemberConfig::filler`].
+    /// The template renderer; see [`MemberConfig::filler`].
     pub filler: Option<Filler>,
-    /// What load balancers are told.
+    /// The readiness state reported to load balancers.
     pub readiness: Arc<Readiness>,
-    /// For so long servers are renewed while a config set comes to its end, after the agent was told to stop. Whoever does that waits a
-    /// little longer: a watchdog is to be asleep by then.
+    /// How long a stopping agent keeps renewing its servers while config sync finishes. The caller should wait a little
+    /// longer than this, so that the watchdog can be disarmed. Default: 4 s.
     pub renewed_while_stopping: Duration,
-    /// What the voter of this process holds, if there is one: what is there or on its way there is not fetched.
+    /// The blob store of a voter in this process, if any. The agent does not fetch blobs that the voter has or is
+    /// receiving.
     pub blobs: Option<Arrivals>,
 }
 
 impl AgentConfig {
-    /// Returns the settings of a machine whose agent keeps everything under `data`.
+    /// Returns the default settings, with all directories under `data`.
     #[must_use]
     pub fn new(machine: MachineName, data: impl Into<PathBuf>, shim_exe: impl Into<PathBuf>) -> Self {
         let data = data.into();
@@ -153,15 +158,18 @@ async fn guard(supervisor: &Supervisor, path: &Path, timeout: Duration) -> Resul
         && counts()
     {
         if !std::mem::replace(&mut said, true) {
-            warn!(%server, watchdog = %path.display(), "its time is over and it is not gone: the watchdog is not opened before");
+            warn!(
+                %server, watchdog = %path.display(),
+                "a server is alive past its deadline; not opening the watchdog until it exits"
+            );
         }
         sleep(OVERDUE_LOOKED_AT_EACH).await;
     }
     let watchdog = Watchdog::open(path, timeout)
-        .map_err(|error| failed("LW0343", format!("the watchdog {}: {error}", path.display())))?;
+        .map_err(|error| failed("LW0343", format!("cannot use watchdog {}: {error}", path.display())))?;
     let weakness = watchdog.weakness();
     if let Some(why) = weakness {
-        warn!(watchdog = %path.display(), why, "LW0343: this watchdog does not earn fence level F4");
+        warn!(watchdog = %path.display(), why, "LW0343: this watchdog does not qualify for fence level F4");
     }
     let resets_within = watchdog.timeout() * 2;
     supervisor.guard(watchdog).await.map_err(closed)?;
@@ -177,14 +185,13 @@ fn with_more(level: FenceLevel, network_fence: bool, watchdog: bool) -> FenceLev
     }
 }
 
-/// A machine that can run many servers cannot start all of them at once (M25): as many as it has processors, and two at
-/// least.
+/// Returns the default limit on concurrent starts: a machine can run more servers than it can start at once.
 fn start_slots() -> u32 {
     let processors = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
     u32::try_from(processors).unwrap_or(u32::MAX).max(2)
 }
 
-/// An agent.
+/// Supervises a machine's servers and syncs its config sets. Call [`Agent::open`], then [`Agent::run`].
 pub struct Agent {
     config: AgentConfig,
     client: Client,
@@ -197,13 +204,16 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Opens the machine: adopts the servers that live, and finds out how surely it can stop them.
+    /// Creates the agent's directories, adopts running servers and detects the machine's fence level. Pass the returned
+    /// servers to [`Agent::run`].
     ///
     /// # Errors
-    /// [`Error::Start`], with a stable code.
+    /// [`Error::Start`]: `LW0600` for an unusable file or directory, `LW0343` for an unusable watchdog, or the code of
+    /// a supervisor or network fence failure.
     pub async fn open(config: AgentConfig, client: Client) -> Result<(Self, Vec<Adopted>)> {
         for dir in [&config.data, &config.run_dir, &config.log_dir, &config.config_dir] {
-            fs::create_dir_all(dir).map_err(|error| failed("LW0600", format!("{}: {error}", dir.display())))?;
+            fs::create_dir_all(dir)
+                .map_err(|error| failed("LW0600", format!("cannot create {}: {error}", dir.display())))?;
         }
         client.known().remember_in(config.data.join("cluster")).map_err(|error| failed("LW0600", error.to_string()))?;
         let boot_id = boot_id().map_err(|error| failed("LW0600", error.to_string()))?;
@@ -240,11 +250,16 @@ impl Agent {
             start_slots: config.start_slots,
             watchdog_ms,
         };
-        info!(machine = %config.machine, fence = %profile.fence, adopted = adopted.len(), "agent is open");
+        info!(machine = %config.machine, fence = %profile.fence, adopted = adopted.len(), "agent started");
         Ok((Self { config, client, boot_id, run_mark, supervisor, events, profile }, adopted))
     }
 
-    /// Runs until `stop` is cancelled. Servers go on then, until their deadlines: the next agent adopts them.
+    /// Runs the agent until `stop` is cancelled. Servers then keep running until their deadlines, so that the next
+    /// agent can adopt them.
+    ///
+    /// # Cancel safety
+    /// Not cancel safe: dropping the future leaves background tasks running. Cancel `stop` and await the future
+    /// instead.
     pub async fn run(mut self, mut adopted: Vec<Adopted>, stop: CancellationToken) {
         let (reports, report_queue) = mpsc::channel(REPORTS_WAITING_MAX);
         let reporter = tokio::spawn(crate::reports::send(self.client.clone(), report_queue));
@@ -255,7 +270,7 @@ impl Agent {
         let (machine, log_dir) = (self.config.machine.clone(), self.config.log_dir.clone());
         let readiness = Arc::clone(&self.config.readiness);
         let drained = tokio::spawn(Arc::clone(&readiness).follow(self.client.another(), machine.clone()));
-        let gate = Arc::new(Turns::new(self.client.another(), machine.clone(), readiness));
+        let gate = Arc::new(DrainSlots::new(self.client.another(), machine.clone(), readiness));
         let answering = tokio::spawn(questions::answer(self.client.another(), machine, log_dir, sync_config.clone()));
         let source = Arc::new(FromVoters::of(&self.client).beside(self.config.blobs.clone()));
         sync_config.facts = Facts { machine: self.config.machine.to_string(), labels: self.config.labels.clone() };
@@ -296,7 +311,7 @@ impl Agent {
             match serving.run(&adopted, &stop).await {
                 Ended::Stopped => break,
                 Ended::SessionOver => {
-                    warn!(machine = %self.config.machine, "the session is over: every server here is stopped");
+                    warn!(machine = %self.config.machine, "session ended; stopping all servers on this machine");
                     adopted = Vec::new();
                 }
             }
@@ -317,13 +332,16 @@ impl Agent {
 
     /// Returns the session of this machine: the one of an earlier run in this boot, or a new one.
     async fn session(&self, adopted: &mut Vec<Adopted>, reports: &mpsc::Sender<Command>) -> Keeper {
-        let memory = Memory::load(&self.memory_path(), &self.boot_id)
+        let memory = SavedSession::load(&self.memory_path(), &self.boot_id)
             .filter(|memory| memory.is_of(&self.config.run_dir, &self.run_mark));
         if let Some(memory) = &memory
             && memory.ttl_ms == self.config.ttl.as_millis() as u64
             && let Some(keeper) = self.resume(memory.session()).await
         {
-            info!(machine = %self.config.machine, session = %keeper.session(), servers = adopted.len(), "session goes on");
+            info!(
+                machine = %self.config.machine, session = %keeper.session(), servers = adopted.len(),
+                "session resumed"
+            );
             if let Some(incarnation) = memory.incarnation() {
                 let open = Command::OpenMachine(self.opening(incarnation, false));
                 tokio::spawn(introduce(self.client.another(), open, keeper.standing(), self.config.ttl));
@@ -332,12 +350,12 @@ impl Agent {
         }
         let (certificates, all) = self.sweep(adopted).await;
         // Without a memory of this boot there may be servers that we cannot find: their proofs may be gone with it.
-        let swept = all && memory.as_ref().is_some_and(Memory::had_session);
+        let swept = all && memory.as_ref().is_some_and(SavedSession::had_session);
         let incarnation = self.incarnation(memory.as_ref());
         let refused = |is_refused| self.config.readiness.set_refused(is_refused);
         let (session, sent) = opening::open(&self.client, self.opening(incarnation.clone(), swept), refused).await;
         if let Err(error) = self.remember(session, &incarnation, self.config.ttl.as_millis() as u64) {
-            warn!(%error, "cannot remember the session; a restart of the agent will end it");
+            warn!(%error, "failed to persist the session; restarting the agent will end it");
         }
         for (server, certificate) in certificates {
             let token = certificate.token;
@@ -378,21 +396,22 @@ impl Agent {
 
     /// Returns how this run calls itself, which is on disk first: if it dies before it hears of its session, the next run follows
     /// it all the same.
-    fn incarnation(&self, memory: Option<&Memory>) -> Incarnation {
-        let mut incarnation = Incarnation { boot_id: self.boot_id.clone(), instance: Memory::next_instance(memory) };
-        let before = memory.map_or(SessionId(0), Memory::session);
+    fn incarnation(&self, memory: Option<&SavedSession>) -> Incarnation {
+        let mut incarnation =
+            Incarnation { boot_id: self.boot_id.clone(), instance: SavedSession::next_instance(memory) };
+        let before = memory.map_or(SessionId(0), SavedSession::session);
         // The session of before has the time to live that it was opened with.
         let ttl_ms = memory.map_or(0, |memory| memory.ttl_ms);
         if let Err(error) = self.remember(before, &incarnation, ttl_ms) {
-            warn!(%error, "cannot remember who asks for a session: it is had once the one before it is over");
+            warn!(%error, "failed to persist the agent's incarnation; waiting for the previous session to end");
             // The next run would give itself the same name.
-            incarnation.instance = Memory::next_instance(None);
+            incarnation.instance = SavedSession::next_instance(None);
         }
         incarnation
     }
 
     fn remember(&self, session: SessionId, incarnation: &Incarnation, ttl_ms: u64) -> io::Result<()> {
-        let memory = Memory {
+        let memory = SavedSession {
             session: session.0,
             boot_id: incarnation.boot_id.clone(),
             instance: format!("{:032x}", incarnation.instance),
@@ -421,11 +440,11 @@ impl Agent {
                 Ok((server, Ok(Ok(certificate)))) => proofs.push((server, certificate)),
                 Ok((_, Ok(Err(leaseward_node::Error::NotHere { .. })))) => {}
                 Ok((server, Ok(Err(error)))) => {
-                    warn!(%server, %error, "its end is not proven");
+                    warn!(%server, %error, "failed to confirm that the server stopped");
                     all = false;
                 }
                 Ok((server, Err(_))) => {
-                    warn!(%server, "its end is not proven in time");
+                    warn!(%server, "timed out confirming that the server stopped");
                     all = false;
                 }
                 Err(_) => all = false,
@@ -437,15 +456,15 @@ impl Agent {
 
 /// Says what the machine is like now: its labels, capacity or fence may be others than those with which the session was opened. Only
 /// while that surely lives: later it would open another one, which nobody renews.
-async fn introduce(client: Client, open: Command, standing: watch::Receiver<Standing>, ttl: Duration) {
+async fn introduce(client: Client, open: Command, standing: watch::Receiver<SessionStatus>, ttl: Duration) {
     while !standing.borrow().over && standing.has_changed().is_ok() {
         if standing.borrow().remaining() > ttl / 2 {
             match client.write_within(open.clone(), ttl / 4).await {
                 Ok(_) => return,
                 Err(error) if error.is_retryable() || error.code() == "LW0603" => {
-                    debug!(%error, "the machine is not introduced yet");
+                    debug!(%error, "failed to update the machine profile; retrying");
                 }
-                Err(error) => return warn!(%error, "the cluster knows this machine as it was"),
+                Err(error) => return warn!(%error, "failed to update the machine profile; the old one still applies"),
             }
         }
         sleep(REPORTED_AGAIN_AFTER).await;

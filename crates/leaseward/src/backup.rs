@@ -1,13 +1,16 @@
-//! Backups: the state and the content of a cluster in one file, and a cluster made of it again.
+//! Backup and restore of a cluster's state and config content, as a single file.
 //!
-//! Must stay true: a file holds one moment of the cluster, every blob that a kept version of that moment names, and a
-//! hash over all of it; what cannot be read whole is not restored. A restored cluster is a new life of the old one
-//! (`leaseward-raft/life.rs`, `leaseward-state/apply/anew.rs`).
-//! Left out on purpose: the servers' own data, keys of encrypted sets, settings of machines, and when backups are made.
+//! Create a backup with [`crate::QuorumContent::backup`], check it with [`verify`] and restore it with [`restore()`].
+//! After the loss of a majority, [`recover()`] works from a surviving node's data directory instead.
 //!
-//! `format.rs` is the file, `write.rs` writes it for a running node (`create.rs`) or a stopped one (`recover.rs`),
-//! `check.rs` reads it, `restore.rs` makes a data directory of it, and
-//! `marks.rs` tells the next restore of that.
+//! Invariants:
+//! - A backup holds the state at one revision, every blob that its retained versions reference, and a hash of the whole
+//!   file.
+//! - A truncated or corrupt backup is never restored.
+//! - A restored cluster is a new generation of the old one.
+//!
+//! Backups exclude the servers' own data, the keys of encrypted sets and machine settings. Scheduling is up to the
+//! caller.
 
 mod check;
 mod create;

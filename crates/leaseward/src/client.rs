@@ -1,7 +1,10 @@
-//! A connection to a cluster: asks any node, and another one when that does not answer.
+//! A low-level client of the peer protocol, with retries and failover between nodes. Most programs use
+//! [`crate::Cluster`] instead.
 //!
-//! Must stay true: a write that is sent again carries its key, so it counts once; a node that is silent costs one
-//! attempt, not the caller's whole patience; who has met a cluster never speaks with an earlier life of it (`known.rs`).
+//! Invariants:
+//! - A retried write carries the same idempotency key, so it is applied at most once.
+//! - An unresponsive node costs one attempt, not the caller's whole timeout.
+//! - A client never returns to an earlier recovery generation of its cluster.
 
 use std::any::Any;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -23,10 +26,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use crate::error::{Error, Result};
-use crate::known::Known;
+use crate::known::ClusterPin;
 use crate::limits::{ATTEMPT, CONNECT_STAGGER, LAST_ATTEMPT_MIN, RETRY_PAUSE, WRITE_WITHIN};
 
-/// A client of a cluster. Clones share its connection.
+/// A client that sends requests to one node at a time, and switches nodes on failure. Clones share the connection.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -40,19 +43,19 @@ struct Shared {
     connection: AsyncMutex<Option<Connection>>,
     instance: u128,
     sequence: AtomicU64,
-    known: Known,
+    known: ClusterPin,
     /// The voter inside this program that it asks, if there is one: it lives as long as somebody asks.
     keeps: OnceLock<Arc<dyn Any + Send + Sync>>,
 }
 
 impl Client {
-    /// Returns a client of the cluster at these peer addresses (`host:port`); connects when it is first asked.
+    /// Creates a client for these peer addresses (`host:port`). It connects on the first request.
     #[must_use]
     pub fn new(addresses: Vec<String>, transport: Transport) -> Self {
-        Self::knowing(Arc::new(Mutex::new(addresses)), transport, Known::default())
+        Self::knowing(Arc::new(Mutex::new(addresses)), transport, ClusterPin::default())
     }
 
-    fn knowing(addresses: Arc<Mutex<Vec<String>>>, transport: Transport, known: Known) -> Self {
+    fn knowing(addresses: Arc<Mutex<Vec<String>>>, transport: Transport, known: ClusterPin) -> Self {
         let shared = Shared {
             transport,
             addresses,
@@ -66,8 +69,7 @@ impl Client {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Returns another client of the same cluster with a connection of its own: what is large must not stand in the
-    /// way of renewals.
+    /// Creates a client of the same cluster with its own connection, so that large transfers do not delay renewals.
     #[must_use]
     pub fn another(&self) -> Self {
         let another =
@@ -89,23 +91,24 @@ impl Client {
     }
 
     /// Returns what it knows of its cluster's life. Clients made from one another share it.
-    pub(crate) fn known(&self) -> &Known {
+    pub(crate) fn known(&self) -> &ClusterPin {
         &self.shared.known
     }
 
-    /// Returns the addresses it knows.
+    /// Returns the known peer addresses.
     #[must_use]
     pub fn addresses(&self) -> Vec<String> {
-        self.shared.addresses.lock().expect("no holder of this lock panics").clone()
+        self.shared.addresses.lock().expect("the lock is not poisoned").clone()
     }
 
-    /// Learns addresses from the members that a node knows, so that the loss of the first ones blinds nobody. Returns those of these members.
+    /// Discovers the cluster's nodes, so that the client survives the loss of its initial addresses. Returns the nodes'
+    /// peer addresses.
     ///
     /// # Errors
     /// As [`Client::status`].
     pub async fn learn(&self) -> Result<Vec<String>> {
         let status = self.status().await?;
-        let mut addresses = self.shared.addresses.lock().expect("no holder of this lock panics");
+        let mut addresses = self.shared.addresses.lock().expect("the lock is not poisoned");
         for node in status.membership.nodes.values() {
             if !addresses.contains(&node.peer_address) {
                 addresses.push(node.peer_address.clone());
@@ -133,7 +136,7 @@ impl Client {
     async fn open_any(&self) -> Result<Connection, CallError> {
         let addresses = self.addresses();
         let turn = self.shared.next.load(Ordering::Relaxed);
-        let mut last = CallError::Broken("no address is known".into());
+        let mut last = CallError::Broken("no node address is configured".into());
         let mut opening = JoinSet::new();
         let mut waiting = (0..addresses.len()).map(|i| (turn + i, addresses[(turn + i) % addresses.len()].clone()));
         let mut next = waiting.next();
@@ -167,8 +170,10 @@ impl Client {
         Err(last)
     }
 
-    /// Gives the connection up: the next question goes to another node. `turn` is whose turn it was ([`Client::turn`]) when the question was
-    /// asked that was in vain: of several such at a time one counts, or they would skip who is well.
+    /// Drops the connection, so that the next request goes to the next node.
+    ///
+    /// `turn` is the value of [`Client::turn`] when the failed request was sent. The call does nothing if the client
+    /// has switched since, so concurrent failures do not skip a healthy node.
     pub async fn rotate(&self, turn: usize) {
         let mut connection = self.shared.connection.lock().await;
         let next = &self.shared.next;
@@ -177,7 +182,11 @@ impl Client {
         }
     }
 
-    /// Asks one node, once. After a silence or a break the next question goes to another node. Cancel safe.
+    /// Sends a request to one node, without retries. `within` limits the wait for the response, excluding the time to
+    /// connect. Cancel safe.
+    ///
+    /// # Errors
+    /// [`CallError`] if connecting or the call fails. After a failed call, the client switches to the next node.
     pub async fn ask_once(&self, ask: &Ask, within: Duration) -> Result<Answer, CallError> {
         self.ask_in_turn(ask, within).await.map(|(answer, _)| answer)
     }
@@ -232,16 +241,17 @@ impl Client {
         answer.map(|answer| (answer, turn))
     }
 
-    /// Returns whose turn it is to be asked: another number once another node is asked.
+    /// Returns a counter that changes when the client switches nodes. See [`Client::rotate`].
     #[must_use]
     pub fn turn(&self) -> usize {
         self.shared.next.load(Ordering::Relaxed)
     }
 
-    /// Asks until some node answers that can: one that knows no leader cannot, nor one that takes no part.
+    /// Sends a request, and retries on other nodes for up to `within`. Skips nodes that have no leader, or are
+    /// quarantined or removed.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] or [`Error::Unknown`] when the time is over; [`Error::Failed`] if a node says no.
+    /// [`Error::Unavailable`] or [`Error::Unknown`] on timeout; [`Error::Failed`] if a node rejects the request.
     pub async fn ask(&self, ask: &Ask, within: Duration) -> Result<Answer> {
         let deadline = Instant::now() + within;
         loop {
@@ -268,15 +278,22 @@ impl Client {
         }
     }
 
-    /// Returns the answer of a command, applied exactly once however often it has to be sent.
+    /// Commits a command and returns its reply. Retries for up to [`WRITE_WITHIN`]; the command is applied at most once
+    /// per call.
     ///
     /// # Errors
-    /// [`Error::Refused`] if the cluster says no; [`Error::Unavailable`] if nothing was done; [`Error::Unknown`].
+    /// - [`Error::Refused`] if the state machine rejects the command.
+    /// - [`Error::Failed`] if a node rejects the request, for example under overload.
+    /// - [`Error::Unavailable`] if there is no leader. The command was not applied.
+    /// - [`Error::Unknown`] if the command may have been applied.
+    ///
+    /// # Cancel safety
+    /// The command may still be applied after the future is dropped. A new call uses a new idempotency key.
     pub async fn write(&self, command: Command) -> Result<Reply> {
         Ok(self.write_within(command, WRITE_WITHIN).await?.reply)
     }
 
-    /// As [`Client::write`], with the caller's patience and the revision of the entry.
+    /// Like [`Client::write`], with a custom timeout. Also returns the revision of the log entry.
     ///
     /// # Errors
     /// As [`Client::write`].
@@ -286,7 +303,7 @@ impl Client {
         let ask = Ask::Propose(Request { key: Some(key), named: false, command });
         let deadline = Instant::now() + within;
         let mut maybe_applied = false;
-        let mut nothing_done = Error::Unavailable("nobody leads".into());
+        let mut nothing_done = Error::Unavailable("no leader".into());
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.ask_heard(&ask, left).await {
@@ -319,11 +336,11 @@ impl Client {
         }
     }
 
-    /// Renews sessions; `None` if no leader could prove itself. Asks one node, once: the caller's next renewal is
-    /// the second attempt.
+    /// Renews sessions through one node, without retries: the caller's next renewal is the retry. Returns `None` if no
+    /// leader could confirm its leadership.
     ///
     /// # Errors
-    /// [`CallError`].
+    /// [`CallError`] if the connection fails, `within` elapses, or the node does not serve renewals.
     pub async fn renew(&self, renewals: Vec<Renewal>, within: Duration) -> Result<Option<Vec<Renewed>>, CallError> {
         match self.ask_in_turn(&Ask::Renew(renewals), within).await? {
             (Answer::Renewed(renewed), turn) => {
@@ -335,15 +352,16 @@ impl Client {
             (other, turn) => {
                 // It is not started yet, or kept out: it may be so for longer than any session lives.
                 self.rotate(turn).await;
-                Err(CallError::Broken(format!("a strange answer: {other:?}")))
+                Err(CallError::Broken(format!("unexpected response to a session renewal: {other:?}")))
             }
         }
     }
 
-    /// Returns what a machine should do, once it differs from what the machine knows, or after ten seconds.
+    /// Long-polls for a machine's orders and config sets. Returns when they change from revision `known`, or after 10
+    /// s.
     ///
     /// # Errors
-    /// [`CallError`].
+    /// [`CallError`] if the node is unreachable or rejects the request.
     pub async fn view(&self, machine: &MachineName, known: Revision) -> Result<MachineView, CallError> {
         let ask = Ask::View { machine: machine.clone(), known };
         match self.ask_in_turn(&ask, Duration::from_secs(12)).await? {
@@ -352,7 +370,7 @@ impl Client {
                 self.rotate(turn).await;
                 Err(CallError::Broken(format!("{code}: {why}")))
             }
-            (other, _) => Err(CallError::Broken(format!("a strange answer: {other:?}"))),
+            (other, _) => Err(CallError::Broken(format!("unexpected response to a poll for orders: {other:?}"))),
         }
     }
 
@@ -366,7 +384,7 @@ impl Client {
             (Answer::Yes(drained), _) => Ok(drained),
             (other, turn) => {
                 self.rotate(turn).await;
-                Err(CallError::Broken(format!("a strange answer: {other:?}")))
+                Err(CallError::Broken(format!("unexpected response to a drain status request: {other:?}")))
             }
         }
     }
@@ -384,7 +402,7 @@ impl Client {
             (Answer::Question(question), _) => Ok(question),
             (other, turn) => {
                 self.rotate(turn).await;
-                Err(CallError::Broken(format!("a strange answer: {other:?}")))
+                Err(CallError::Broken(format!("unexpected response to a poll for agent queries: {other:?}")))
             }
         }
     }
@@ -402,10 +420,10 @@ impl Client {
         self.ask_once(&Ask::Status, within).await.is_ok()
     }
 
-    /// Returns how the connected node is.
+    /// Returns the status of the connected node, or of the next one that responds.
     ///
     /// # Errors
-    /// [`Error`], if no node answers.
+    /// As [`Client::ask`], with a timeout of 3 s.
     pub async fn status(&self) -> Result<NodeStatus> {
         match self.ask(&Ask::Status, ATTEMPT * 2).await? {
             Answer::Status(status) => Ok(*status),
@@ -413,10 +431,10 @@ impl Client {
         }
     }
 
-    /// Returns a blob from whichever node has it, in two rounds at most.
+    /// Fetches a blob from any node, in at most two rounds. Does not verify the bytes against the digest.
     ///
     /// # Errors
-    /// [`Error::Failed`] with `LW0801` if nobody has it.
+    /// [`Error::Failed`] with `LW0801` if no node has the blob, or the last connection error if there was one.
     pub async fn blob(&self, digest: Digest) -> Result<Vec<u8>> {
         let mut last = Error::Failed { code: "LW0801".into(), why: format!("no node has blob {digest}") };
         for _ in 0..2 * self.addresses().len().max(1) {
@@ -440,7 +458,7 @@ fn is_of_one_node(code: &str) -> bool {
 
 /// Returns what it means if no node is of more use.
 fn no_use(code: String, why: String) -> Error {
-    if code == "LW0501" { Error::Unavailable("nobody leads".into()) } else { Error::Failed { code, why } }
+    if code == "LW0501" { Error::Unavailable("no leader".into()) } else { Error::Failed { code, why } }
 }
 
 fn refused_or(committed: Committed) -> Result<Committed> {
@@ -451,7 +469,7 @@ fn refused_or(committed: Committed) -> Result<Committed> {
 }
 
 fn strange(answer: &Answer) -> Error {
-    Error::Failed { code: "LW0701".into(), why: format!("an answer to another question: {answer:?}") }
+    Error::Failed { code: "LW0701".into(), why: format!("unexpected response: {answer:?}") }
 }
 
 #[cfg(test)]

@@ -1,15 +1,17 @@
-//! The clock of a holder: it must never run slow, so it is the fastest of three (rule R1).
+//! The lease holder's clock. It must never run slow, so it takes the fastest of three kernel clocks (rule R1 in
+//! `docs/explanation/leases.md`).
 //!
-//! Must stay true: suspend counts (the boot clock), steering does not slow it (the raw clock), and a step of the wall
-//! clock forwards is believed. Those who grant need the opposite (`leaseward_raft::clock`). A paused virtual machine
-//! stops all three; fencing tokens are the answer to that, and no clock is.
+//! Invariant: elapsed time includes suspend (boot clock), is not slowed by slewing (raw clock), and includes forward
+//! steps (wall clock). The leader needs the opposite: a clock that never runs fast.
+//!
+//! Pausing a virtual machine stops all three clocks. Only fencing tokens protect against that.
 
 use std::time::Duration;
 
 use leaseward_raft::clock::{Which, read};
 use leaseward_raft::rules::{Rule, broken};
 
-/// A moment on the three clocks.
+/// A reading of the raw monotonic, boot and wall clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Moment {
     raw: Duration,
@@ -18,13 +20,13 @@ pub struct Moment {
 }
 
 impl Moment {
-    /// Returns this moment. Takes about a hundred nanoseconds.
+    /// Reads the three clocks. Takes about 100 ns.
     #[must_use]
     pub fn now() -> Self {
         Self { raw: read(Which::Raw), boot: read(Which::Boot), wall: read(Which::Wall) }
     }
 
-    /// Returns how much time may be over since `self` at `later`: the most that any clock says.
+    /// Returns the longest time that any of the clocks measured from `self` to `later`. Saturates at zero.
     #[must_use]
     pub fn until(&self, later: &Self) -> Duration {
         let raw = later.raw.saturating_sub(self.raw);
@@ -36,14 +38,14 @@ impl Moment {
         raw.max(boot).max(wall)
     }
 
-    /// Returns how much time may be over since this moment.
+    /// Returns the longest time that any of the clocks has measured since this reading.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.until(&Self::now())
     }
 }
 
-/// Until when a holder may believe in its session.
+/// The period during which a holder may consider its session valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
     sent: Moment,
@@ -51,21 +53,21 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Returns the validity that follows from the answer to a renewal *sent* at `sent` for a time to live `ttl`:
-    /// until `sent + ttl·(1-r)/(1+r)` on this clock (rule R1; r is [`crate::limits::CLOCK_RATE_ERROR`]).
+    /// Returns the validity given by an acknowledged renewal that was *sent* at `sent`. It ends at
+    /// `sent + ttl·(1-r)/(1+r)`, where `r` is [`crate::limits::CLOCK_RATE_ERROR`] (rule R1).
     #[must_use]
     pub fn from_send(sent: Moment, ttl: Duration) -> Self {
         let r = if broken(Rule::R1Margin) { 0.0 } else { crate::limits::CLOCK_RATE_ERROR };
         Self { sent, span: ttl.mul_f64((1.0 - r) / (1.0 + r)) }
     }
 
-    /// Returns how long it lasts at `now`; zero if it is over.
+    /// Returns the time left at `now`, or zero after expiry.
     #[must_use]
     pub fn remaining_at(&self, now: &Moment) -> Duration {
         self.span.saturating_sub(self.sent.until(now))
     }
 
-    /// Returns how long it still lasts; zero if it is over.
+    /// Returns the time left, or zero after expiry.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.remaining_at(&Moment::now())

@@ -1,4 +1,4 @@
-//! What a program holds: a cluster, the same way whether it is embedded or far away.
+//! The entry point of the library: one handle for both remote and embedded clusters.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,8 +23,10 @@ use crate::lease::Lease;
 use crate::limits::{ATTEMPT, TTL, WRITE_WITHIN};
 use crate::voter::Voter;
 
-/// A cluster. Clones share it. The node inside this program, if it is one, ends once nothing of it is held any more: neither a clone, nor a
-/// request, a lease or a config file that came from it.
+/// A handle to a cluster, from [`Cluster::connect`] or [`Cluster::builder`]. Clones share the connection.
+///
+/// An embedded node runs until the last clone, and every [`LeaseRequest`], [`Lease`] and [`ConfigWatch`] created from
+/// one, is dropped.
 #[derive(Clone)]
 pub struct Cluster {
     client: Client,
@@ -34,17 +36,20 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Returns the cluster at these peer addresses, `host:port` separated by commas, on this machine: connections are not encrypted, and
-    /// do not leave it. Connects when first asked.
+    /// Connects to a cluster on this machine and discovers its nodes. `addresses` is a comma-separated list of peer
+    /// addresses (`host:port`).
+    ///
+    /// Connections are not encrypted, so other machines are refused; see [`Cluster::connect_plain`]. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if no node answers there.
+    /// [`Error::Unavailable`] or [`Error::Unknown`] if no node responds within 3 s; [`Error::Failed`] if a node rejects
+    /// the client.
     pub async fn connect(addresses: &str) -> Result<Self> {
         Self::connect_by(addresses, Transport::PlainLoopback).await
     }
 
-    /// As [`Cluster::connect`], to anywhere. You answer for the network: whoever listens there reads everything, and whoever is there may
-    /// ask anything.
+    /// Like [`Cluster::connect`], but allows other machines. Use it only on a trusted network: any host there can read
+    /// the traffic and send requests to the peer port.
     ///
     /// # Errors
     /// As [`Cluster::connect`].
@@ -59,22 +64,22 @@ impl Cluster {
         Ok(Self { client, voter: None, name: program_name() })
     }
 
-    /// Returns a builder of a cluster node inside this program.
+    /// Returns a builder for a node embedded in this process.
     #[must_use]
     pub fn builder() -> Builder {
         Builder::default()
     }
 
-    /// Returns the cluster behind a client.
+    /// Wraps an existing client, without contacting the cluster.
     #[must_use]
     pub fn with_client(client: Client) -> Self {
         Self { client, voter: None, name: program_name() }
     }
 
-    /// Returns a request for a lease.
+    /// Builds a request for the named lease. Nothing is sent until you call a method such as [`LeaseRequest::acquire`].
     ///
     /// # Errors
-    /// [`Error::Name`] if it cannot be a lease's name.
+    /// [`Error::Name`] if `name` is not a valid lease name.
     pub fn lease(&self, name: impl Into<String>) -> Result<LeaseRequest> {
         Ok(LeaseRequest {
             client: self.client.clone(),
@@ -89,49 +94,59 @@ impl Cluster {
         })
     }
 
-    /// Returns a config file that this program follows, typed. The ending of its name says how it is read: `.toml` or
-    /// `.json`. Its newest version counts as applied, unless the program says otherwise; from then on the program stands in
-    /// `leaseward config monitor`.
+    /// Loads `file` from the config set `set`, parses it as `T`, and watches it for changes. The extension selects the
+    /// format: `.toml` or `.json`.
     ///
-    /// A program is no machine: it gets the file as it was published for all, and the version that everybody has. While a
-    /// rollout is under way that is the one before; a pin of a machine is not about programs, one of all members is.
+    /// The program appears in `leaseward config monitor`. The initial version counts as applied unless the program
+    /// rejects it.
+    ///
+    /// Programs get the file as published, without overlays. During a rollout they stay on the previous version. A pin
+    /// of all members applies to them; a pin of one machine does not.
     ///
     /// ```no_run
     /// # #[derive(Debug, serde::Deserialize)] struct Limits { max: u32 }
     /// # fn apply(_: &Limits) -> Result<(), String> { Ok(()) }
     /// # async fn program() -> leaseward::Result<()> {
-    /// let cluster = leaseward::Cluster::connect("127.0.0.1:7421,127.0.0.1:7422,127.0.0.1:7423").await?;
+    /// let cluster = leaseward::Cluster::connect("127.0.0.1:7421,127.0.0.1:7423,127.0.0.1:7425").await?;
     /// let mut limits = cluster.config::<Limits>("app", "limits.toml").await?;
     /// let mut new = limits.current().clone();
     /// loop {
-    ///     let said = match apply(&new.value) {
+    ///     let reported = match apply(&new.value) {
     ///         Ok(()) => limits.applied(new.version).await,         // green in the sync monitor
     ///         Err(why) => limits.rejected(new.version, why).await, // red, with this text
     ///     };
-    ///     said.ok(); // an outage: it is heard later
+    ///     reported.ok(); // during an outage, the report is retried in the background
     ///     new = limits.changed().await?; // only versions that parse arrive here
     /// }
     /// # }
     /// ```
     ///
-    /// Cancel safe: nothing is followed then.
-    ///
     /// # Errors
-    /// [`Error::Config`]: LW0101 if nobody knows how to read such a file, LW0404 if the set, a version for everybody or the
-    /// file does not exist, LW0815 if the newest version does not parse, LW0808 if the file is too large, LW0814 for a set
-    /// with templates or a key. A version that is refused so stands in the monitor for ten seconds, in the ledger for
-    /// longer. [`Error::Name`]; [`Error::Unavailable`] and others if the cluster does not answer.
+    /// [`Error::Config`] with:
+    /// - `LW0101` if the path is invalid or the extension is unsupported.
+    /// - `LW0404` if the set or file does not exist, or no version has finished rolling out.
+    /// - `LW0808` if the file exceeds [`crate::limits::CONFIG_FILE_BYTES_MAX`].
+    /// - `LW0814` if the set uses templates or a key.
+    /// - `LW0815` if the file does not parse or is not a regular file.
+    ///
+    /// A version rejected this way shows in the monitor for 10 s, and stays in the event history.
+    ///
+    /// [`Error::Name`] for an invalid set name. [`Error::Unavailable`], [`Error::Unknown`] or [`Error::Failed`] if the
+    /// cluster cannot supply the file.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: no watch is started.
     pub async fn config<T: DeserializeOwned>(&self, set: &str, file: &str) -> Result<ConfigWatch<T>> {
         ConfigWatch::start(&self.client, &self.name, set, file).await
     }
 
-    /// Returns the client of the framed protocol.
+    /// Returns the underlying client of the peer protocol.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Returns the voter inside this program, if there is one.
+    /// Returns the embedded voter, if this handle came from [`Builder::start`].
     #[must_use]
     pub fn voter(&self) -> Option<&Arc<Voter>> {
         self.voter.as_ref()
@@ -145,7 +160,7 @@ fn program_name() -> String {
     format!("{} (pid {})", name.unwrap_or_else(|| "program".into()), std::process::id())
 }
 
-/// Builds a node inside this program.
+/// Configures and starts an embedded node. [`Builder::data_dir`] and [`Builder::listen`] are required.
 #[derive(Debug, Clone, Default)]
 pub struct Builder {
     name: Option<String>,
@@ -158,59 +173,64 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Names the node.
+    /// Sets the node's name, which is also the default owner of its leases. Default: the program's name and process ID.
     #[must_use]
     pub fn node(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// Says where its data lives.
+    /// Sets the node's data directory. Required.
     #[must_use]
     pub fn data_dir(mut self, path: impl Into<PathBuf>) -> Self {
         self.data = Some(path.into());
         self
     }
 
-    /// Says where it listens for peers.
+    /// Sets the address on which the node listens for peers and clients. Required.
     #[must_use]
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.listen = Some(address);
         self
     }
 
-    /// Says where the others reach it, `host:port`. Default: where it listens, which must be one address then.
+    /// Sets the address (`host:port`) at which other nodes reach this one. Default: the listen address. Required if
+    /// that is a wildcard such as `0.0.0.0`.
     #[must_use]
     pub fn advertise(mut self, address: impl Into<String>) -> Self {
         self.advertise = Some(address.into());
         self
     }
 
-    /// Names nodes of the cluster to join; without any it begins a new one.
+    /// Sets the peer addresses (`host:port`) of the cluster to join. Without peers, a new node bootstraps its own
+    /// cluster.
     #[must_use]
     pub fn peers<S: Into<String>>(mut self, peers: impl IntoIterator<Item = S>) -> Self {
         self.peers = peers.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Uses short timeouts, for nodes next to each other and for tests.
+    /// Uses short Raft timeouts, for low-latency networks and tests: a 50 ms heartbeat and a 200 to 400 ms election
+    /// timeout.
     #[must_use]
     pub fn fast(mut self) -> Self {
         self.fast = true;
         self
     }
 
-    /// Lets connections leave this machine, which are not encrypted: as [`Cluster::connect_plain`].
+    /// Allows unencrypted connections with other machines. See [`Cluster::connect_plain`] for the risk.
     #[must_use]
     pub fn plain(mut self) -> Self {
         self.plain = true;
         self
     }
 
-    /// Starts the node and waits until it takes part. Patient where it joins: the cluster may be starting, too.
+    /// Starts the node and waits until it participates in the cluster. A joining node keeps retrying, since its peers
+    /// may also be starting.
     ///
     /// # Errors
-    /// [`Error::Start`], with a stable code: LW0603 if its data directory went back in time, or was copied.
+    /// [`Error::Start`], with a code such as `LW0104` if a required setting is missing, or `LW0603` if the data
+    /// directory was rolled back or copied.
     pub async fn start(self) -> Result<Cluster> {
         let missing = |what: &str| Error::Start { code: "LW0104".into(), why: format!("the builder needs {what}") };
         let listen = self.listen.ok_or_else(|| missing("listen()"))?;
@@ -220,7 +240,7 @@ impl Builder {
         match self.advertise {
             Some(address) => settings.advertise = address,
             None if listen.ip().is_unspecified() => {
-                return Err(missing("advertise(): nobody reaches it at its listen()"));
+                return Err(missing("advertise(), because listen() is a wildcard address"));
             }
             None => {}
         }
@@ -249,7 +269,12 @@ impl Builder {
 }
 
 /// Waits until the session that was granted a lease is believed in for longer than `least`.
-async fn until_believed(keeper: &Keeper, token: FencingToken, least: Duration, deadline: Option<Instant>) -> Waited {
+async fn until_believed(
+    keeper: &Keeper,
+    token: FencingToken,
+    least: Duration,
+    deadline: Option<Instant>,
+) -> WaitOutcome {
     let mut standing = keeper.standing();
     let late = async {
         match deadline {
@@ -260,10 +285,10 @@ async fn until_believed(keeper: &Keeper, token: FencingToken, least: Duration, d
     };
     tokio::select! {
         now = standing.wait_for(|now| now.over || now.remaining() > least) => match now {
-            Ok(now) if !now.over => Waited::Granted(token),
-            _ => Waited::SessionOver,
+            Ok(now) if !now.over => WaitOutcome::Granted(token),
+            _ => WaitOutcome::SessionOver,
         },
-        () = late => Waited::Late,
+        () = late => WaitOutcome::Late,
     }
 }
 
@@ -273,8 +298,8 @@ const LINE_AGAIN_AFTER: Duration = Duration::from_millis(250);
 /// Whoever gives up waits so long until the cluster knows.
 const LEFT_WITHIN: Duration = Duration::from_secs(1);
 
-/// What came of standing in line.
-enum Turn {
+/// The outcome of one attempt to acquire a lease.
+enum AcquireOutcome {
     Came(Box<Lease>),
     /// The time to wait is over.
     Late,
@@ -282,14 +307,14 @@ enum Turn {
     SessionOver,
 }
 
-/// What came of waiting for a grant.
-enum Waited {
+/// The outcome of waiting for a grant.
+enum WaitOutcome {
     Granted(FencingToken),
     Late,
     SessionOver,
 }
 
-/// A request for a lease.
+/// The options for acquiring a lease, from [`Cluster::lease`]. Each acquisition opens its own session.
 #[derive(Clone)]
 pub struct LeaseRequest {
     client: Client,
@@ -304,62 +329,75 @@ pub struct LeaseRequest {
 }
 
 impl LeaseRequest {
-    /// Leaves the queue as soon as `given_up` is cancelled: waiting ends with [`Error::NotGranted`] within about a second, and nobody waits for this
-    /// session. Without it, the place in the queue lasts until the session ends.
+    /// Stops waiting when `given_up` is cancelled. A queued request then leaves the queue and fails with
+    /// [`Error::NotGranted`] within about a second. A dropped future, by contrast, stays queued until its session
+    /// expires.
     #[must_use]
     pub fn until_cancelled(mut self, given_up: CancellationToken) -> Self {
         self.given_up = given_up;
         self
     }
 
-    /// Sets the time to live: after a crash, others wait this long. Default 3 s, floor 200 ms.
+    /// Sets the time to live: how long other clients wait after this holder crashes. Default: 3 s. The cluster accepts
+    /// 200 ms to 24 h.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
     }
 
-    /// Sets how much time stopping takes: `lost` fires this long before the lease can be granted again. Default: a
-    /// quarter of the time to live.
+    /// Sets how long the holder needs to stop its work. [`Lease::lost`] completes this long before the lease can expire
+    /// and be granted again. Default: a quarter of the TTL.
+    ///
+    /// Keep it well below three quarters of the TTL, or the lease is lost between two renewals.
     #[must_use]
     pub fn stop_budget(mut self, budget: Duration) -> Self {
         self.stop_budget = Some(budget);
         self
     }
 
-    /// Sets the place in the queue: higher goes first.
+    /// Sets the priority in the queue; higher goes first. Default: 0.
     #[must_use]
     pub fn priority(mut self, priority: i32) -> Self {
         self.priority = priority;
         self
     }
 
-    /// Sets how long nobody gets the lease after it expired, for effects that may still be on their way.
+    /// Sets how long the lease stays unavailable after it expires, so that in-flight writes can finish. Default: zero.
     #[must_use]
     pub fn lock_delay(mut self, delay: Duration) -> Self {
         self.lock_delay = delay;
         self
     }
 
-    /// Adds a note for people who look at the lease.
+    /// Adds a metadata entry, for operators who inspect the lease.
     #[must_use]
     pub fn meta(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.meta.insert(key.into(), value.into());
         self
     }
 
-    /// Sets what the holder calls itself. Default: the program and its process id.
+    /// Sets the holder's name in `leaseward lease ls`. Default: the embedded node's name, or the program's name and
+    /// process ID.
     #[must_use]
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.owner = owner.into();
         self
     }
 
-    /// Waits for the lease, however long it takes: also through outages, once the cluster has answered. Whoever was cut off for longer than
-    /// the time to live stands at the end of the queue again. Dropping the future leaves the queue when the session ends.
+    /// Waits for the lease, with no timeout.
+    ///
+    /// Once queued, the request survives outages. If it is disconnected for longer than the TTL, it loses its place and
+    /// queues again.
     ///
     /// # Errors
-    /// [`Error`], if the cluster does not answer at first, or says no.
+    /// - [`Error::Unavailable`] or [`Error::Unknown`] if the cluster does not respond to the first request.
+    /// - [`Error::Refused`] or [`Error::Failed`] if the request is rejected, for example for a TTL out of range.
+    /// - [`Error::NotGranted`] if the token given to [`LeaseRequest::until_cancelled`] is cancelled.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the renewals. The session keeps its place, or a lease granted meanwhile, until the TTL
+    /// expires. Use [`LeaseRequest::until_cancelled`] to leave sooner.
     pub async fn acquire(self) -> Result<Lease> {
         match self.acquire_until(None).await? {
             Some(lease) => Ok(lease),
@@ -367,18 +405,20 @@ impl LeaseRequest {
         }
     }
 
-    /// Waits for the lease at most this long.
+    /// Like [`LeaseRequest::acquire`], but gives up after `within`. The call can take longer if the cluster is slow: it
+    /// allows at least one full attempt, and up to 1 s to leave the queue.
     ///
     /// # Errors
-    /// [`Error::NotGranted`] when the time is over; otherwise as [`LeaseRequest::acquire`].
+    /// [`Error::NotGranted`] on timeout; otherwise as [`LeaseRequest::acquire`].
     pub async fn acquire_timeout(self, within: Duration) -> Result<Lease> {
         self.acquire_until(Some(Instant::now() + within)).await?.ok_or(Error::NotGranted)
     }
 
-    /// Takes the lease if nobody has it.
+    /// Acquires the lease without queueing. Returns `None` if the lease is held, is in its lock delay, or the grant
+    /// could not be confirmed in time. Cancel safety is as for [`LeaseRequest::acquire`].
     ///
     /// # Errors
-    /// [`Error`], if the cluster does not answer or says no.
+    /// As [`Client::write`].
     pub async fn try_acquire(self) -> Result<Option<Lease>> {
         match self.acquire_until(Some(Instant::now())).await {
             Err(Error::Refused(leaseward_state::Refusal::Held { .. } | leaseward_state::Refusal::Delayed { .. })) => {
@@ -392,9 +432,9 @@ impl LeaseRequest {
         let mut stood_in_line = false;
         loop {
             match self.stand_in_line(deadline).await {
-                Ok(Turn::Came(lease)) => return Ok(Some(*lease)),
-                Ok(Turn::Late) => return Ok(None),
-                Ok(Turn::SessionOver) => stood_in_line = true,
+                Ok(AcquireOutcome::Came(lease)) => return Ok(Some(*lease)),
+                Ok(AcquireOutcome::Late) => return Ok(None),
+                Ok(AcquireOutcome::SessionOver) => stood_in_line = true,
                 Err(error) if stood_in_line && error.is_retryable() => sleep(LINE_AGAIN_AFTER).await,
                 Err(error) => return Err(error),
             }
@@ -404,7 +444,7 @@ impl LeaseRequest {
         }
     }
 
-    async fn stand_in_line(&self, deadline: Option<Instant>) -> Result<Turn> {
+    async fn stand_in_line(&self, deadline: Option<Instant>) -> Result<AcquireOutcome> {
         let ttl_ms = self.ttl.as_millis() as u64;
         let holder = format!("{:016x}", random::unique() as u64);
         let acquire = Acquire {
@@ -419,7 +459,8 @@ impl LeaseRequest {
         // Rule R1 holds for the opening too: the clock is read before it is sent.
         let sent = Moment::now();
         let command = Command::AcquireOpening { name: self.owner.clone(), ttl_ms, acquire };
-        let strange = || Error::Failed { code: "LW0701".into(), why: "a strange answer".into() };
+        let strange =
+            || Error::Failed { code: "LW0701".into(), why: "unexpected response while acquiring a lease".into() };
         // Whoever waits for so long only does not wait for an outage, either.
         let patience = match deadline {
             Some(deadline) if deadline > Instant::now() => (deadline - Instant::now()).clamp(ATTEMPT, WRITE_WITHIN),
@@ -434,34 +475,34 @@ impl LeaseRequest {
         let session = *session;
         let keeper = Keeper::start(self.client.clone(), session, self.ttl, sent);
         let mut waited = match reply {
-            Reply::Granted { grant, .. } => Waited::Granted(grant.token),
+            Reply::Granted { grant, .. } => WaitOutcome::Granted(grant.token),
             _ => self.wait_for_grant(&keeper, deadline).await?,
         };
         let budget = self.stop_budget.unwrap_or(self.ttl / 4);
-        if let Waited::Granted(token) = waited {
+        if let WaitOutcome::Granted(token) = waited {
             // If the answer came late, the lease is had only once a renewal says for how long.
             waited = tokio::select! {
                 waited = until_believed(&keeper, token, budget.min(self.ttl * 3 / 4), deadline) => waited,
-                () = self.given_up.cancelled() => Waited::Late,
+                () = self.given_up.cancelled() => WaitOutcome::Late,
             };
         }
         let token = match waited {
-            Waited::Granted(token) => token,
-            Waited::Late => {
+            WaitOutcome::Granted(token) => token,
+            WaitOutcome::Late => {
                 let client = self.client.clone();
                 let leaving = tokio::spawn(async move { client.write(Command::EndSession { session }).await });
                 // Whoever gave up may be about to exit, and would get the lease all the same.
                 timeout(LEFT_WITHIN, leaving).await.ok();
-                return Ok(Turn::Late);
+                return Ok(AcquireOutcome::Late);
             }
-            Waited::SessionOver => return Ok(Turn::SessionOver),
+            WaitOutcome::SessionOver => return Ok(AcquireOutcome::SessionOver),
         };
         let lease = Lease::new(self.client.clone(), keeper, self.lease.clone(), token, budget);
-        Ok(Turn::Came(Box::new(lease)))
+        Ok(AcquireOutcome::Came(Box::new(lease)))
     }
 
     /// The answers to renewals say what the session holds; the grant shows up there.
-    async fn wait_for_grant(&self, keeper: &Keeper, deadline: Option<Instant>) -> Result<Waited> {
+    async fn wait_for_grant(&self, keeper: &Keeper, deadline: Option<Instant>) -> Result<WaitOutcome> {
         let mut standing = keeper.standing();
         // Often enough that a waiter's turn is not wasted, seldom enough that waiting costs the leader nothing.
         let look = (keeper.ttl() / 16).clamp(Duration::from_millis(20), Duration::from_millis(250));
@@ -469,20 +510,20 @@ impl LeaseRequest {
             {
                 let now = standing.borrow_and_update();
                 if let Some(token) = now.held.get(&self.lease) {
-                    return Ok(Waited::Granted(*token));
+                    return Ok(WaitOutcome::Granted(*token));
                 }
                 if now.over {
-                    return Ok(Waited::SessionOver);
+                    return Ok(WaitOutcome::SessionOver);
                 }
             }
             if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                return Ok(Waited::Late);
+                return Ok(WaitOutcome::Late);
             }
             let wake = Instant::now() + look;
             tokio::select! {
                 changed = standing.changed() => if changed.is_err() { return Err(Error::Unknown) },
                 () = sleep_until(deadline.map_or(wake, |deadline| wake.min(deadline))) => keeper.renew_now(),
-                () = self.given_up.cancelled() => return Ok(Waited::Late),
+                () = self.given_up.cancelled() => return Ok(WaitOutcome::Late),
             }
         }
     }

@@ -1,14 +1,13 @@
-//! A config file that a program follows in its memory, typed: each version that parses, in order, and a word back about
-//! each of them.
+//! Typed, in-memory watches of config files. Start one with [`crate::Cluster::config`].
 //!
-//! Must stay true: what does not parse, or is not what its name says, never reaches the program; what the program has
-//! stays as it is until it takes the next one; the monitor shows what the program said, and no more than that.
-//! `follow.rs` hears of versions, `newest.rs` has them fetched in the background, `format.rs` reads them, `words.rs` (pure) knows what was said of which, `reporter.rs`
-//! says it.
+//! Invariants:
+//! - Content that does not parse or does not match its digest never reaches the program.
+//! - Versions arrive in order, and the current value changes only when the program takes the next one.
+//! - The config monitor shows only what the program reported.
 //!
-//! A program is no machine. It gets what was published for all: no layers, and no set with templates or a key. It gets
-//! the version that everybody has: while a rollout is under way that is the one before. A pin of one machine is not about
-//! it; a pin of all members is.
+//! A program is not a machine. It gets the file as published, without overlays, and cannot watch a set with templates
+//! or a key. During a rollout it stays on the previous version. A pin of all members applies to it; a pin of one
+//! machine does not.
 
 mod follow;
 mod format;
@@ -28,21 +27,21 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
-use self::follow::{Follow, Found};
+use self::follow::{FileFollower, FileLookup};
 use self::format::Format;
-use self::newest::{Arrived, Newest};
+use self::newest::{FetchedVersion, Prefetcher};
 use self::reporter::{Reporter, leave_word};
-use self::words::Words;
+use self::words::VersionTracker;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::limits::{ATTEMPT, CONFIG_RETRY, REASON_CHARS_MAX, WRITE_WITHIN};
 
-/// A version of a config file, as a program got it.
+/// One parsed version of a config file. Clones share the value.
 #[derive(Debug)]
 pub struct ConfigVersion<T> {
-    /// Its number in the set.
+    /// The version number of the config set.
     pub version: u64,
-    /// What it says.
+    /// The parsed content.
     pub value: Arc<T>,
 }
 
@@ -52,27 +51,27 @@ impl<T> Clone for ConfigVersion<T> {
     }
 }
 
-/// A config file that this program follows, from [`crate::Cluster::config`].
+/// A watch of one config file, from [`crate::Cluster::config`].
 ///
-/// While it lives, the program stands in `leaseward config monitor`, under a session that is renewed in the background.
-/// When it is dropped, or the program dies, it stands there no more: at once, or when the session has run out.
+/// The program appears in `leaseward config monitor` under a session that is renewed in the background. The entry
+/// disappears when the watch is dropped, or [`crate::limits::PROGRAM_TTL`] after the program dies.
 pub struct ConfigWatch<T> {
-    newest: Newest,
+    newest: Prefetcher,
     format: Format,
     current: ConfigVersion<T>,
     /// The content that the program got last.
     content: Digest,
     /// The content that could not be read last, and why.
     unreadable: Option<(Digest, String)>,
-    words: Words,
-    about: About,
+    words: VersionTracker,
+    about: WatchTarget,
     reporter: Reporter,
     /// The entry that made the set.
     life: Revision,
 }
 
-/// What a version has for the program.
-enum News<T> {
+/// How a version changes the watched file.
+enum FileUpdate<T> {
     /// The file that it knows.
     Unchanged,
     /// Another file, by its name.
@@ -90,14 +89,14 @@ impl<T: fmt::Debug> fmt::Debug for ConfigWatch<T> {
     }
 }
 
-/// Which file of which set.
+/// The watched set and file.
 #[derive(Debug, Clone)]
-struct About {
+struct WatchTarget {
     set: SetName,
     file: String,
 }
 
-impl About {
+impl WatchTarget {
     fn says(&self, applied: u64, rejected: Option<RejectedVersion>) -> ProgramReport {
         let rejected = rejected.map(|rejected| RejectedVersion { why: cut(&rejected.why), ..rejected });
         ProgramReport { set: self.set.clone(), file: self.file.clone(), applied, rejected }
@@ -106,15 +105,15 @@ impl About {
 
 impl<T: DeserializeOwned> ConfigWatch<T> {
     pub(crate) async fn start(client: &Client, name: &str, set: &str, file: &str) -> Result<Self> {
-        let about = About { set: SetName::new(set)?, file: file.to_owned() };
+        let about = WatchTarget { set: SetName::new(set)?, file: file.to_owned() };
         let format = Format::of(file)?;
         check_path(file).map_err(|bad| Error::Config { code: "LW0101", why: bad.to_string() })?;
         // What is awaited for seconds must not stand in the way of the program's leases, nor be given up with them.
         let client = client.another();
         if let Err(error) = client.learn().await {
-            debug!(%error, "the other nodes are not known yet");
+            debug!(%error, "failed to discover the other nodes");
         }
-        let mut follow = Follow::new(client.clone(), about.set.clone(), about.file.clone());
+        let mut follow = FileFollower::new(client.clone(), about.set.clone(), about.file.clone());
         let (view, order) = first(&follow, &about.set).await?;
         let (content, value) = match first_value(&mut follow, format, &view, order).await? {
             Ok(first) => first,
@@ -122,7 +121,7 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
                 let rejected = Some(RejectedVersion { version: order.number, why: why.clone() });
                 let word = leave_word(&client, name, about.says(0, rejected));
                 if !matches!(timeout(ATTEMPT, word).await, Ok(Ok(()))) {
-                    debug!(set, file, "the monitor does not hear that the first version is refused");
+                    debug!(set, file, "failed to report the rejection of the initial version");
                 }
                 let why = format!("config/{set} v{} {file}: {why}", order.number);
                 return Err(Error::Config { code, why });
@@ -130,31 +129,36 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
         };
         follow.done(&view);
         let current = ConfigVersion { version: order.number, value: Arc::new(value) };
-        let words = Words::beginning(order.number);
+        let words = VersionTracker::beginning(order.number);
         let reporter = Reporter::start(client, name.to_owned(), about.says(words.works_with(), words.refused()));
-        let newest = Newest::start(follow);
+        let newest = Prefetcher::start(follow);
         Ok(Self { newest, format, current, content, unreadable: None, words, about, reporter, life: view.created })
     }
 
-    /// Waits for the next version whose file is another one and parses, and returns it. Versions that came meanwhile are
-    /// passed over: it is the newest. One that cannot be read is refused in this program's name, with the parser's words;
-    /// one with the same file counts as applied if the program works with that file. Both happen while this waits.
+    /// Waits until the file changes and parses, and returns the newest version. Intermediate versions are skipped.
+    /// Report the outcome with [`ConfigWatch::applied`] or [`ConfigWatch::rejected`].
     ///
-    /// However long the cluster is away, it waits. A set that is forgotten is waited for, too.
+    /// While this call waits, it reports unreadable versions as rejected, with the parser's message. It reports a
+    /// version with an unchanged file as applied, if the program has applied that file.
     ///
-    /// Cancel safe: what was not returned is returned by the next call. Versions are fetched in the background, however short each wait is.
+    /// The wait continues through outages, and after the set is deleted.
     ///
     /// # Errors
-    /// [`Error::Failed`] if the cluster speaks another protocol than this program.
+    /// [`Error::Failed`] with `LW0703` if the cluster uses an incompatible protocol version.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: the next call returns any pending version. Versions are fetched in the background, so short waits
+    /// in a `select!` also make progress.
     pub async fn changed(&mut self) -> Result<ConfigVersion<T>> {
         loop {
-            let Arrived { life, version, file } = self.newest.next().await?;
+            let FetchedVersion { life, version, file } = self.newest.next().await?;
             let is_another = std::mem::replace(&mut self.life, life) != life;
             if is_another {
                 // What was said of the other one is forgotten with it.
                 self.words.begin_anew();
             }
-            let news = file.map_or_else(|why| News::Refused(None, why), |(digest, bytes)| self.read(digest, &bytes));
+            let news =
+                file.map_or_else(|why| FileUpdate::Refused(None, why), |(digest, bytes)| self.read(digest, &bytes));
             let new = self.take(version, news);
             self.reporter.say(self.about.says(self.words.works_with(), self.words.refused()), is_another);
             if let Some(new) = new {
@@ -164,69 +168,72 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
     }
 
     /// Returns what a file has for the program.
-    fn read(&self, digest: Digest, bytes: &[u8]) -> News<T> {
+    fn read(&self, digest: Digest, bytes: &[u8]) -> FileUpdate<T> {
         if digest == self.content {
-            return News::Unchanged;
+            return FileUpdate::Unchanged;
         }
         let known = self.unreadable.as_ref().filter(|(unreadable, _)| *unreadable == digest);
         match known.map_or_else(|| self.format.read(bytes), |(_, why)| Err(why.clone())) {
-            Ok(value) => News::New(digest, value),
-            Err(why) => News::Refused(Some(digest), why),
+            Ok(value) => FileUpdate::New(digest, value),
+            Err(why) => FileUpdate::Refused(Some(digest), why),
         }
     }
 
     /// Takes a version. Returns it if it is for the program.
-    fn take(&mut self, version: u64, news: News<T>) -> Option<ConfigVersion<T>> {
+    fn take(&mut self, version: u64, news: FileUpdate<T>) -> Option<ConfigVersion<T>> {
         match news {
-            News::Unchanged => {
+            FileUpdate::Unchanged => {
                 self.words.unchanged(version);
                 None
             }
-            News::Refused(digest, why) => {
+            FileUpdate::Refused(digest, why) => {
                 self.unreadable = digest.map(|digest| (digest, why.clone()));
                 self.refuse(version, why);
                 None
             }
-            News::New(digest, value) => {
+            FileUpdate::New(digest, value) => {
                 self.words.give(version);
                 self.content = digest;
                 self.current = ConfigVersion { version, value: Arc::new(value) };
-                info!(set = %self.about.set, file = self.about.file, version, "a new version is here");
+                info!(set = %self.about.set, file = self.about.file, version, "received a new config version");
                 Some(self.current.clone())
             }
         }
     }
 
     fn refuse(&mut self, version: u64, why: String) {
-        warn!(set = %self.about.set, file = self.about.file, version, why, "a version is refused");
+        warn!(set = %self.about.set, file = self.about.file, version, why, "rejected a config version");
         self.words.unreadable(version, why);
     }
 }
 
 impl<T> ConfigWatch<T> {
-    /// Returns the version that this program got last: from [`crate::Cluster::config`], or from
-    /// [`ConfigWatch::changed`].
+    /// Returns the version last delivered by [`crate::Cluster::config`] or [`ConfigWatch::changed`], even if the
+    /// program rejected it.
     #[must_use]
     pub fn current(&self) -> &ConfigVersion<T> {
         &self.current
     }
 
-    /// Says that this program works with a version, and waits until the cluster knows. The first one counts as applied
-    /// without a word. A version that is older than the last one spoken of, or that this program never got, is passed over.
+    /// Reports that the program applied `version`, and waits until the cluster records it. Idempotent.
     ///
-    /// Idempotent. Cancel safe: what is said is said, also when nobody waits for it, and again after an outage.
+    /// The initial version needs no report. A version older than the last one reported, or not yet delivered, is
+    /// ignored.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if the cluster has not heard it within ten seconds; it is said on. [`Error::Refused`] if it
-    /// is not heard at all: LW0105 where too many programs follow the set, LW0404 if the set is forgotten. The program
-    /// may go on in any case.
+    /// The watch remains usable after either error:
+    /// - [`Error::Unavailable`] after 10 s without an acknowledgement. The report is retried in the background.
+    /// - [`Error::Refused`] with `LW0105` if too many programs watch the set, or `LW0404` if the set was deleted.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: after the first poll, the report is sent even if the future is dropped, and again after an outage.
     pub async fn applied(&mut self, version: u64) -> Result<()> {
         self.words.applied(version);
         self.say().await
     }
 
-    /// Says that this program does not take a version, and why, and waits until the cluster knows. The first 1,000
-    /// characters of the reason are shown. Otherwise as [`ConfigWatch::applied`].
+    /// Reports that the program rejected `version`. The monitor shows the first 1,000 characters of `why`. Otherwise
+    /// like [`ConfigWatch::applied`], including cancel safety.
     ///
     /// # Errors
     /// As [`ConfigWatch::applied`].
@@ -240,28 +247,28 @@ impl<T> ConfigWatch<T> {
         self.reporter.heard().await
     }
 
-    /// Follows the file no more, and waits until the monitor knows: for a program that ends right after. Dropping it does
-    /// the same in the background.
+    /// Stops watching and waits for the program's removal from the monitor. Call it before exiting: dropping the watch
+    /// does the same, but in the background. Cancel safe.
     pub async fn close(self) {
         self.reporter.close().await;
     }
 }
 
 /// Returns the set as it is now, and the version for programs.
-async fn first(follow: &Follow, set: &SetName) -> Result<(SetView, VersionOrder)> {
+async fn first(follow: &FileFollower, set: &SetName) -> Result<(SetView, VersionOrder)> {
     let view = follow.now().await?;
     let missing = |why: String| Error::Config { code: "LW0404", why };
     match view.version {
         Some(order) => Ok((view, order)),
         None if view.revision.0 == 0 => Err(missing(format!("config/{set} does not exist"))),
-        None => Err(missing(format!("config/{set} has no version for everybody yet"))),
+        None => Err(missing(format!("config/{set} has no fully rolled out version yet"))),
     }
 }
 
 /// Returns the first value with the name of its file, or why there is none. What is not to be had yet is tried again for a
 /// while.
 async fn first_value<T: DeserializeOwned>(
-    follow: &mut Follow,
+    follow: &mut FileFollower,
     format: Format,
     view: &SetView,
     order: VersionOrder,
@@ -270,8 +277,8 @@ async fn first_value<T: DeserializeOwned>(
     let mut pause = CONFIG_RETRY.0;
     loop {
         let fetched = match follow.find(view, order.manifest).await {
-            Ok(Found::Unusable(code, why)) => return Ok(Err((code, why))),
-            Ok(Found::File(file)) => follow.fetch(&file).await.map(|bytes| (file.digest, bytes)),
+            Ok(FileLookup::Unusable(code, why)) => return Ok(Err((code, why))),
+            Ok(FileLookup::File(file)) => follow.fetch(&file).await.map(|bytes| (file.digest, bytes)),
             Err(error) => Err(error),
         };
         match fetched {

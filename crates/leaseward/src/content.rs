@@ -1,14 +1,8 @@
-//! The content of config sets on the voters: kept here, and on a quorum before anybody may name it.
+//! Stores config content on voters, and replicates it before a version may reference it.
 //!
-//! Must stay true: no committed manifest names a blob that a quorum of voters does not hold durably, or hold durably what
-//! it is made of: the entry with the version's delta, and the blobs of the version that it builds on. So what is
-//! published goes into its entry, or is put on a quorum first, and the proof is asked for again before the commit.
-//!
-//! `publication.rs` enforces that for every entry point.
-//! `ready.rs` prepares a commit, `quorum.rs` gives voters what is too large for it, `forward.rs` begins with that early, `held.rs` knows what may
-//! build on deltas alone, `deltas.rs` gives members what changed, `catch_up.rs` makes what was committed and forgets what nothing names,
-//! `arrivals.rs` has them wait for each other, within bounds, rather than bring the same blob, `room.rs` keeps a full disk from fetching in vain,
-//! `elsewhere.rs` reads what that has no room for, `patience.rs` waits longer where the link is slow, `recent.rs` keeps manifests as they were read.
+//! Invariant: for every blob of a committed manifest, a quorum of voters durably holds either the blob or the means to
+//! rebuild it: the log entry with the version's delta, and the base version's blobs. Published content therefore
+//! travels in its log entry or reaches a quorum first. This is checked again before the commit, for every entry point.
 
 mod arrivals;
 mod catch_up;
@@ -45,15 +39,15 @@ use tracing::warn;
 pub use self::arrivals::Arrivals;
 use self::deltas::Deltas;
 use self::forward::Backlogs;
-use self::held::Held;
-use self::patience::Patience;
-use self::promises::Promises;
+use self::held::DurableRevision;
+use self::patience::FetchTimeout;
+use self::promises::GcPins;
 use self::publication::Prepared;
-use self::quorum::Givings;
-pub use self::ready::Ready;
+use self::quorum::OutgoingTransfers;
+pub use self::ready::PreparedVersion;
 pub(crate) use self::ready::make as apply_delta;
-use self::recent::Recent;
-use self::room::Room;
+use self::recent::ManifestCache;
+use self::room::DiskFullBackoff;
 use crate::error::{Error, Result};
 use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN, PROMISED_FOR, SENDINGS_AT_ONCE};
 
@@ -63,7 +57,7 @@ const PEER_WITHIN: Duration = Duration::from_secs(30);
 /// A node's own content store, as the wire asks for it.
 pub(crate) struct LocalBlobs {
     store: Arc<BlobStore>,
-    promises: Arc<Promises>,
+    promises: Arc<GcPins>,
     deltas: Arc<Deltas>,
     arrivals: Arrivals,
     published: watch::Receiver<Published>,
@@ -94,7 +88,7 @@ impl Blobs for LocalBlobs {
                 Ok(Ok(bytes)) => Some(bytes),
                 Ok(Err(error)) => {
                     if error.code() != "LW0801" {
-                        warn!(%digest, %error, "a blob cannot be read");
+                        warn!(%digest, %error, "failed to read a blob");
                     }
                     self.asked.notify_one();
                     None
@@ -173,7 +167,7 @@ fn read_frames(store: &BlobStore, digests: &[Digest]) -> (Frames, Vec<Digest>) {
             }
             Err(error) => {
                 if error.code() != "LW0801" {
-                    warn!(%digest, %error, "a blob cannot be read");
+                    warn!(%digest, %error, "failed to read a blob");
                 }
                 lacking.push(*digest);
             }
@@ -192,32 +186,34 @@ fn answered(
     }
 }
 
-/// Which blobs other voters are asked for.
+/// Which blobs to request from other voters.
 #[derive(Clone, Copy)]
-enum Asked {
+enum FetchScope {
     All,
     /// A giver may take some over at any time.
     NotGiven,
 }
 
-/// The content of the cluster, seen from one voter.
+/// One voter's access to the cluster's config content, from [`crate::voter::Voter::content`]. Clones share state.
+///
+/// Content consists of blobs addressed by digest: manifests, which list the files of a version, and file chunks.
 #[derive(Clone)]
 pub struct QuorumContent {
     replica: Replica,
     store: Arc<BlobStore>,
-    promises: Arc<Promises>,
+    promises: Arc<GcPins>,
     /// For how long content that no version names stays.
     kept_for: Duration,
     deltas: Arc<Deltas>,
     /// Told when somebody asks for what is not here yet.
     asked: Arc<Notify>,
-    recent: Arc<Recent>,
-    held: Arc<Held>,
+    recent: Arc<ManifestCache>,
+    held: Arc<DurableRevision>,
     prepared: Arc<Prepared>,
-    room: Arc<Room>,
-    patience: Arc<Patience>,
+    room: Arc<DiskFullBackoff>,
+    patience: Arc<FetchTimeout>,
     backlogs: Arc<Backlogs>,
-    givings: Arc<Givings>,
+    givings: Arc<OutgoingTransfers>,
     arrivals: Arrivals,
     /// The revision up to which all was made here that can be, or was waited for in vain.
     made_up_to: Arc<AtomicU64>,
@@ -228,7 +224,7 @@ pub struct QuorumContent {
 }
 
 impl QuorumContent {
-    /// Returns the content seen from this voter.
+    /// Creates a handle for a replica and its blob store. Starts no background tasks.
     #[must_use]
     pub fn new(replica: Replica, store: Arc<BlobStore>) -> Self {
         Self {
@@ -252,7 +248,7 @@ impl QuorumContent {
         }
     }
 
-    /// Sets for how long content that no version names stays.
+    /// Sets how long unreferenced content is protected from garbage collection. Default: [`PROMISED_FOR`].
     #[must_use]
     pub fn keeping(self, kept_for: Duration) -> Self {
         Self { kept_for, ..self }
@@ -275,13 +271,13 @@ impl QuorumContent {
         &self.replica
     }
 
-    /// Returns this voter's own store.
+    /// Returns this voter's local blob store.
     #[must_use]
     pub fn store(&self) -> &Arc<BlobStore> {
         &self.store
     }
 
-    /// Returns that store with what is on its way there, for a member in this process.
+    /// Returns the local store with its incoming transfers, for [`crate::AgentConfig::blobs`].
     #[must_use]
     pub fn arrivals(&self) -> &Arrivals {
         &self.arrivals
@@ -299,8 +295,10 @@ impl QuorumContent {
         }
     }
 
-    /// Returns which of these blobs this voter lacks. What it has, it keeps for an hour at least. Waits where it may block:
-    /// whoever gives a pack its name has the store's index meanwhile, on a disk that may stall.
+    /// Returns the digests that this voter lacks, and pins the others against garbage collection, for an hour by
+    /// default.
+    ///
+    /// Runs on a blocking thread, because a writer may hold the store's index while the disk stalls.
     pub async fn lacking(&self, digests: &[Digest]) -> Vec<Digest> {
         let (promises, wanted) = (Arc::clone(&self.promises), digests.to_vec());
         let look = move |store: &BlobStore| {
@@ -310,7 +308,8 @@ impl QuorumContent {
         self.with(look).await.unwrap_or_else(|_| digests.to_vec())
     }
 
-    /// Keeps blobs in their stored form, verified. They are not durable yet: a crash of this voter forgets them.
+    /// Verifies and stores blobs given in their stored form. They are not yet durable: a crash of this voter loses
+    /// them.
     ///
     /// # Errors
     /// [`Error::Failed`] with the store's code.
@@ -319,11 +318,11 @@ impl QuorumContent {
         self.with(move |store| store.put_loose(&frames)).await
     }
 
-    /// Returns a blob, from here or from another voter, verified. A fetched one is kept. What was committed and is yet to
-    /// be made is waited for.
+    /// Returns a verified blob. A missing one is fetched from another node and stored. Waits up to [`MADE_WITHIN`] if
+    /// the blob has yet to be built from a committed delta.
     ///
     /// # Errors
-    /// [`Error::Failed`], with `LW0801` if nobody has it.
+    /// [`Error::Failed`], with `LW0801` if no reachable node has the blob.
     pub async fn get(&self, digest: Digest) -> Result<Vec<u8>> {
         match self.get_now(digest).await {
             Err(error) if error.code() == "LW0801" => {
@@ -372,10 +371,10 @@ impl QuorumContent {
         }
     }
 
-    /// Returns a manifest, from here or from another voter.
+    /// Returns a parsed manifest, fetched from another node if necessary.
     ///
     /// # Errors
-    /// As [`QuorumContent::get`], and [`Error::Failed`] for what is no manifest or may be on no disk.
+    /// As [`QuorumContent::get`], and [`Error::Failed`] if the blob is not a valid manifest.
     pub async fn manifest(&self, digest: Digest) -> Result<Arc<Spelled>> {
         self.manifest_beside(digest, None).await
     }
@@ -404,10 +403,10 @@ impl QuorumContent {
     /// Fetches blobs from the other voters, many at a time and from each of them. They are kept, and not durable yet.
     /// Returns those that nobody gave.
     async fn fetch(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
-        self.fetch_those(digests, Asked::All).await
+        self.fetch_those(digests, FetchScope::All).await
     }
 
-    async fn fetch_those(&self, digests: Vec<Digest>, asked: Asked) -> Result<Vec<Digest>> {
+    async fn fetch_those(&self, digests: Vec<Digest>, asked: FetchScope) -> Result<Vec<Digest>> {
         if digests.is_empty() {
             return Ok(digests);
         }
@@ -441,7 +440,7 @@ impl QuorumContent {
     /// As [`QuorumContent::fetch`]; what another voter is giving this one is waited for instead.
     async fn fetch_unless_given(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         let _wanted = self.arrivals.want(&digests);
-        let left = self.fetch_those(digests, Asked::NotGiven).await?;
+        let left = self.fetch_those(digests, FetchScope::NotGiven).await?;
         self.fetch(self.arrivals.after_givers(left).await).await
     }
 
@@ -455,13 +454,13 @@ impl QuorumContent {
         Ok(self.lacking(&missing).await)
     }
 
-    async fn fetch_some(&self, order: &[NodeId], mut left: Vec<Digest>, asked: Asked) -> Result<Vec<Digest>> {
+    async fn fetch_some(&self, order: &[NodeId], mut left: Vec<Digest>, asked: FetchScope) -> Result<Vec<Digest>> {
         for id in order {
             let mut here = left.clone();
             while !here.is_empty() {
                 let _asked = match asked {
-                    Asked::All => self.arrivals.ask(&here),
-                    Asked::NotGiven => self.arrivals.ask_unless_given(&mut here).await,
+                    FetchScope::All => self.arrivals.ask(&here),
+                    FetchScope::NotGiven => self.arrivals.ask_unless_given(&mut here).await,
                 };
                 if here.is_empty() {
                     break;
@@ -473,7 +472,7 @@ impl QuorumContent {
                 let all = frames.len();
                 let frames: Frames = frames.into_iter().filter(|(digest, _)| wanted.contains(digest)).collect();
                 if frames.len() < all {
-                    warn!(node = id, "a voter gave what nobody asked for: refused");
+                    warn!(node = id, "discarded unrequested blobs from a voter");
                 }
                 if frames.is_empty() {
                     break;
@@ -483,7 +482,7 @@ impl QuorumContent {
                     if error.code() != "LW0802" {
                         return Err(error);
                     }
-                    warn!(node = id, %error, "a voter gave wrong bytes: refused");
+                    warn!(node = id, %error, "rejected a corrupt blob from a voter");
                     break;
                 }
                 here.retain(|digest| !got.contains(digest) && !lacking.contains(digest));
@@ -518,7 +517,7 @@ fn unreadable(store: &BlobStore, mut digests: Vec<Digest>) -> Vec<Digest> {
 }
 
 fn nobody_has(missing: &[Digest], all: usize, first: Digest) -> Error {
-    let why = format!("{} of {all} blobs are on no voter that answers, first: {first}", missing.len());
+    let why = format!("{} of {all} blobs were not found on any reachable voter, first: {first}", missing.len());
     Error::Failed { code: "LW0801".into(), why }
 }
 

@@ -1,4 +1,4 @@
-//! What can go wrong for a program that uses the library.
+//! The library's error types.
 
 use std::fmt;
 
@@ -6,59 +6,59 @@ use leaseward_raft::net::connection::CallError;
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{BadName, FencingToken, LeaseName, Refusal};
 
-/// What can go wrong.
+/// An error from this library. [`Error::code`] identifies its page in `leaseward explain`.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// No node answers, or nobody leads.
-    #[error("the cluster does not answer: {0}")]
+    /// No node is reachable, or the cluster has no leader or quorum (`LW0501`).
+    #[error("the cluster is unavailable: {0}")]
     Unavailable(String),
-    /// The answer did not come in time; the outcome is unknown.
-    #[error("no answer in time; the outcome is unknown")]
+    /// The request timed out (`LW0502`). A write may have been applied, or may still be.
+    #[error("timed out waiting for the cluster; the outcome is unknown")]
     Unknown,
-    /// The cluster says no.
+    /// The replicated state machine rejected the command.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// A node says no before it asks the cluster.
+    /// The request failed outside the state machine, for example through overload or missing content.
     #[error("{code}: {why}")]
     Failed {
-        /// The stable code.
+        /// The stable error code.
         code: String,
         /// The reason.
         why: String,
     },
-    /// The lease was not to be had in time.
-    #[error("not granted in time")]
+    /// The wait for a lease timed out or was cancelled (`LW0202`).
+    #[error("the lease was not granted: the wait timed out or was cancelled")]
     NotGranted,
-    /// The lease is lost.
+    /// A held lease was lost (`LW0201`).
     #[error(transparent)]
     Lost(#[from] LeaseLost),
-    /// What the cluster has of a config file cannot be used by this program.
+    /// A config file cannot be watched. [`crate::Cluster::config`] lists the codes.
     #[error("{code}: {why}")]
     Config {
-        /// The stable code.
+        /// The stable error code.
         code: &'static str,
         /// The reason.
         why: String,
     },
-    /// A name is not allowed.
+    /// A name is invalid (`LW0101`).
     #[error(transparent)]
     Name(#[from] BadName),
-    /// This node cannot start.
+    /// A node, agent or remote manager failed to start.
     #[error("{code}: {why}")]
     Start {
-        /// The stable code.
+        /// The stable error code.
         code: String,
         /// The reason.
         why: String,
     },
 }
 
-/// A result of this library.
+/// A result whose error type defaults to this library's.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// Returns the stable code of the error's page.
+    /// Returns the stable error code, such as `LW0501`. Match on it instead of the message.
     #[must_use]
     pub fn code(&self) -> &str {
         match self {
@@ -73,7 +73,9 @@ impl Error {
         }
     }
 
-    /// Returns whether trying again is the thing to do.
+    /// Returns whether the failure is temporary: an outage, a timeout, a lease not granted, overload or a full disk.
+    ///
+    /// This includes [`Error::Unknown`], after which repeating a write may apply it twice.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -98,7 +100,7 @@ impl From<CallError> for Error {
 impl From<NotCommitted> for Error {
     fn from(error: NotCommitted) -> Self {
         match error {
-            NotCommitted::NoLeader => Self::Unavailable("nobody leads".into()),
+            NotCommitted::NoLeader => Self::Unavailable("no leader".into()),
             NotCommitted::Unknown => Self::Unknown,
             NotCommitted::Overloaded(why) => match why.split_once(": ") {
                 Some((code, why)) if code.starts_with("LW") => Self::Failed { code: code.into(), why: why.into() },
@@ -108,36 +110,36 @@ impl From<NotCommitted> for Error {
     }
 }
 
-/// Why a lease is lost. Each is told before another holder can exist.
+/// Why a lease was lost. The loss is reported before another holder can exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LostReason {
-    /// It could not be renewed in time, by the holder's own clock.
+    /// The lease was not renewed in time by the holder's clock, or the runtime that renewed it shut down.
     Expired,
-    /// The cluster says that somebody took it away or that its session is over.
+    /// The cluster reported that the lease was revoked or its session ended.
     Revoked,
-    /// The program gave it back or dropped it.
+    /// The program released or dropped the lease.
     Released,
 }
 
 impl fmt::Display for LostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Expired => "it could not be renewed in time",
-            Self::Revoked => "the cluster took it away",
-            Self::Released => "it was given back",
+            Self::Expired => "renewal timed out",
+            Self::Revoked => "revoked by the cluster",
+            Self::Released => "released by the holder",
         })
     }
 }
 
-/// A lease is lost.
+/// The loss of a lease. The holder must stop the work that the lease protects.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("lease {lease} (token {token}) is lost: {reason}")]
 pub struct LeaseLost {
-    /// The lease.
+    /// The name of the lease.
     pub lease: LeaseName,
-    /// The token that is over.
+    /// The fencing token, which must not be used again.
     pub token: FencingToken,
-    /// Why.
+    /// The cause of the loss.
     pub reason: LostReason,
 }

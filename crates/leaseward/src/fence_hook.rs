@@ -1,9 +1,13 @@
-//! Fence hooks: on the leader's node, for copies whose death is not proven.
+//! Runs fence hooks on the leader for server instances whose death is unconfirmed.
 //!
-//! Must stay true: a proof is proposed only after the hook of exactly that copy succeeded in this reign, and under this
-//! reign's term. A hook may run twice, also on two nodes: it gets the same operation id, and switching off what is off
-//! is no harm. While failover is paused no hook begins, nor while many machines were lost at once: they may be well, and only
-//! not heard. Left out on purpose: the grace, which goes on meanwhile; whichever is first counts.
+//! Invariants:
+//! - A proof of death is proposed only after that exact instance's hook succeeded under the current leadership, and
+//!   carries that term.
+//! - A hook may run twice, even on two nodes. It gets the same operation ID, and powering off a machine twice is
+//!   harmless.
+//! - No hook starts while failover is paused, or while many machines are lost at once: they may only be partitioned.
+//!
+//! The grace period runs independently. Whichever finishes first allows the failover.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,9 +27,9 @@ use tracing::{info, warn};
 /// A hook that failed is tried again after this.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// A copy whose death a hook is to prove.
+/// A server instance to fence.
 #[derive(Debug, Clone)]
-struct Lost {
+struct LostInstance {
     server: ServerName,
     token: FencingToken,
     machine: MachineName,
@@ -86,15 +90,19 @@ pub(crate) async fn run(
     }
 }
 
-fn lost(state: &State) -> Vec<Lost> {
+fn lost(state: &State) -> Vec<LostInstance> {
     let of = |(name, server): (&ServerName, &leaseward_state::server::Server)| match &server.placement {
-        Placement::Expired(expired) if expired.fence.is_none() && state.pause_of(server).is_none() => Some(Lost {
-            server: name.clone(),
-            token: expired.token,
-            machine: expired.machine.clone(),
-            address: state.machine(&expired.machine).map_or_else(String::new, |known| known.profile.address.clone()),
-            hook: server.spec.hooks.get(&HookStep::Fence)?.clone(),
-        }),
+        Placement::Expired(expired) if expired.fence.is_none() && state.pause_of(server).is_none() => {
+            Some(LostInstance {
+                server: name.clone(),
+                token: expired.token,
+                machine: expired.machine.clone(),
+                address: state
+                    .machine(&expired.machine)
+                    .map_or_else(String::new, |known| known.profile.address.clone()),
+                hook: server.spec.hooks.get(&HookStep::Fence)?.clone(),
+            })
+        }
         _ => None,
     };
     state.servers().filter_map(of).collect()
@@ -102,12 +110,12 @@ fn lost(state: &State) -> Vec<Lost> {
 
 async fn fence(
     propose: impl Propose,
-    lost: Lost,
+    lost: LostInstance,
     term: Term,
     name: String,
     dir: PathBuf,
 ) -> (ServerName, FencingToken) {
-    let Lost { server, token, machine, address, hook } = lost;
+    let LostInstance { server, token, machine, address, hook } = lost;
     let environment = [
         ("LEASEWARD_SERVER", server.to_string()),
         ("LEASEWARD_MACHINE", machine.to_string()),
@@ -117,15 +125,15 @@ async fn fence(
         ("LEASEWARD_OPERATION_ID", format!("{server}:{token}:fence")),
     ];
     let environment = environment.map(|(key, value)| (key.to_owned(), value)).into();
-    warn!(%server, %machine, %token, "running the fence hook of a lost copy");
+    warn!(%server, %machine, %token, "running the fence hook for a lost instance");
     match run_fence(&server, &hook, environment, &dir).await {
-        Err(why) => warn!(%server, %machine, why, "the fence hook proved nothing; trying again"),
+        Err(why) => warn!(%server, %machine, why, "fence hook failed; retrying"),
         Ok(()) => {
             info!(%server, %machine, %token, "the fence hook succeeded");
             let proof = FenceProof::Hook(name);
             let command = Command::ProveDead { server: server.clone(), token, proof, term };
             if let Err(error) = propose.propose_internal(command.into()).await {
-                warn!(%server, %error, "the proof is not committed; trying again");
+                warn!(%server, %error, "failed to commit the fence hook's result; retrying");
             }
         }
     }

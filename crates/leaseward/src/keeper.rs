@@ -1,8 +1,9 @@
-//! Keeps a session alive, and knows until when it may be believed (rule R1).
+//! Session keepalive: renews a session and tracks how long it is valid (rule R1 in `docs/explanation/leases.md`).
 //!
-//! Must stay true: validity counts from the *sending* of the renewal that was answered, on the holder's clock. What
-//! the cluster says of the session's leases is taken from the same answer, so it was true at a moment within the
-//! validity. When the cluster says that the session is over, it is over at once.
+//! Invariants:
+//! - Validity counts from when the acknowledged renewal was *sent*, on the holder's clock.
+//! - The list of leases comes from the same response, so it was accurate at some point within the validity.
+//! - When the cluster reports that the session has ended, it is invalid immediately.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,37 +21,40 @@ use crate::client::Client;
 use crate::clock::{Moment, Validity};
 use crate::limits::RENEWALS_PER_TTL;
 
-/// What is known of a session.
+/// The holder's latest view of its session.
 #[derive(Debug, Clone)]
-pub struct Standing {
-    /// Until when it may be believed.
+pub struct SessionStatus {
+    /// How long the holder may consider the session valid.
     pub validity: Validity,
-    /// The cluster said that it is over.
+    /// Whether the cluster reported that the session has ended.
     pub over: bool,
-    /// Its leases with their tokens, as the last answer that spoke of them said.
+    /// The session's leases and fencing tokens, from the last response that listed them.
     pub held: Arc<BTreeMap<LeaseName, FencingToken>>,
-    /// The entry that changed them last.
+    /// The revision at which `held` last changed.
     pub held_revision: Revision,
-    /// The revision of the machine's orders, if it is a machine's session.
+    /// For a machine's session, the revision of its orders.
     pub orders: Revision,
-    /// Answered renewals so far.
+    /// Number of acknowledged renewals.
     pub renewals: u64,
 }
 
-impl Standing {
-    /// Returns how long it may still be believed; zero if it is over.
+#[doc(hidden)]
+pub use SessionStatus as Standing;
+
+impl SessionStatus {
+    /// Returns the remaining validity, or zero if the session has expired or ended.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         if self.over { Duration::ZERO } else { self.validity.remaining() }
     }
 }
 
-/// Keeps a session alive for as long as it lives itself.
+/// Renews a session in the background. Dropping it stops the renewals and lets the session expire.
 #[derive(Debug)]
 pub struct Keeper {
     session: SessionId,
     ttl: Duration,
-    standing: watch::Receiver<Standing>,
+    standing: watch::Receiver<SessionStatus>,
     now: Arc<Notify>,
     task: JoinHandle<()>,
 }
@@ -62,10 +66,14 @@ impl Drop for Keeper {
 }
 
 impl Keeper {
-    /// Starts to keep a session whose opening, or last answered renewal, was sent at `sent`.
+    /// Starts renewing `session`, which was opened with `ttl`. `sent` must have been read *before* sending the request
+    /// that opened or last renewed the session.
+    ///
+    /// # Panics
+    /// If called outside a Tokio runtime.
     #[must_use]
     pub fn start(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
-        let standing = Standing {
+        let standing = SessionStatus {
             validity: Validity::from_send(sent, ttl),
             over: false,
             held: Arc::default(),
@@ -79,21 +87,21 @@ impl Keeper {
         Self { session, ttl, standing, now, task }
     }
 
-    /// Returns the session.
+    /// Returns the session ID.
     #[must_use]
     pub fn session(&self) -> SessionId {
         self.session
     }
 
-    /// Returns its time to live.
+    /// Returns the session's time to live.
     #[must_use]
     pub fn ttl(&self) -> Duration {
         self.ttl
     }
 
-    /// Returns what is known of it, as it goes on.
+    /// Subscribes to the session's status. Local expiry sends no update: check [`SessionStatus::remaining`].
     #[must_use]
-    pub fn standing(&self) -> watch::Receiver<Standing> {
+    pub fn standing(&self) -> watch::Receiver<SessionStatus> {
         self.standing.clone()
     }
 
@@ -102,12 +110,13 @@ impl Keeper {
         self.task.abort_handle()
     }
 
-    /// Renews at once instead of at the next turn. Cancel safe.
+    /// Triggers a renewal ahead of schedule, without waiting for the response.
     pub fn renew_now(&self) {
         self.now.notify_one();
     }
 
-    /// Renews and waits for the answer. Returns false if none came within `within`. Cancel safe.
+    /// Waits for the response to a renewal sent after this call, and returns `false` if none arrives within `within`.
+    /// Also returns `true` if the session has ended: check [`SessionStatus::over`]. Cancel safe.
     pub async fn renewed(&self, within: Duration) -> bool {
         let mut standing = self.standing.clone();
         let before = standing.borrow_and_update().renewals;
@@ -130,7 +139,13 @@ impl Keeper {
 /// The shortest time that an answer to a renewal gets, however short the time to live is.
 const ANSWERED_WITHIN_MIN: Duration = Duration::from_millis(100);
 
-async fn keep(client: Client, session: SessionId, ttl: Duration, publish: watch::Sender<Standing>, now: Arc<Notify>) {
+async fn keep(
+    client: Client,
+    session: SessionId,
+    ttl: Duration,
+    publish: watch::Sender<SessionStatus>,
+    now: Arc<Notify>,
+) {
     let period = ttl / RENEWALS_PER_TTL;
     loop {
         // Rule R1: the clock is read before the question leaves.
@@ -154,13 +169,13 @@ async fn keep(client: Client, session: SessionId, ttl: Duration, publish: watch:
                     });
                 }
                 Some(Renewed::Over) | None => {
-                    warn!(%session, "the cluster says that the session is over");
+                    warn!(%session, "the cluster reports that the session has ended");
                     publish.send_modify(|standing| standing.over = true);
                     return;
                 }
             },
-            Ok(None) => debug!(%session, "no leader could prove itself"),
-            Err(error) => debug!(%session, %error, "a renewal was not answered"),
+            Ok(None) => debug!(%session, "session renewal failed: no confirmed leader"),
+            Err(error) => debug!(%session, %error, "session renewal failed"),
         }
         let answered = publish.borrow().validity.remaining() > ttl.saturating_sub(period);
         let retry = if answered { next } else { Instant::now() + (period / 8).min(Duration::from_millis(50)) };

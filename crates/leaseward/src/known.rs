@@ -1,8 +1,8 @@
-//! Which life of its cluster a client knows: the first one that it met, and later ones of the same cluster.
+//! Pins a client to the first cluster that it reaches, and to later recovery generations of that cluster.
 //!
-//! Must stay true: it never goes back to an earlier life, and never to another cluster, whoever answers at its addresses;
-//! so a cluster that was restored beside the living one takes its members over once, and they do not come and go. An
-//! agent remembers across its own restarts.
+//! Invariant: a client never switches to an earlier generation or another cluster, whatever responds at its addresses.
+//! A cluster restored next to the running one therefore takes over its members once, without flapping. An agent
+//! persists the pin across restarts.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -18,9 +18,9 @@ use tracing::{info, warn};
 /// That somebody else answers is told so often, however often it is met.
 const TOLD_EACH: Duration = Duration::from_secs(60);
 
-/// The life that a client knows. Clones share it.
+/// The cluster and generation that a client is bound to. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Known(Arc<Mutex<Inner>>);
+pub(crate) struct ClusterPin(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -31,7 +31,7 @@ struct Inner {
     told: Option<Instant>,
 }
 
-impl Known {
+impl ClusterPin {
     /// Remembers in this file, and what it says.
     ///
     /// # Errors
@@ -45,7 +45,7 @@ impl Known {
         match fs::read_to_string(&file) {
             Ok(text) => {
                 let wrong =
-                    |_| io::Error::new(io::ErrorKind::InvalidData, format!("{} names no cluster", file.display()));
+                    |_| io::Error::new(io::ErrorKind::InvalidData, format!("invalid cluster ID in {}", file.display()));
                 let cluster = u128::from_str_radix(text.trim(), 16).map_err(wrong)?;
                 // Whoever wrote it may have died before its name was durable: the next start must not go back.
                 sync_names(&file)?;
@@ -74,21 +74,24 @@ impl Known {
             Some(Meeting::Same) => return Ok(()),
             None | Some(Meeting::Later) => {
                 if meeting.is_some() {
-                    info!(cluster = format!("{cluster:032x}"), "the cluster was restored from a backup: going with it");
+                    info!(
+                        cluster = format!("{cluster:032x}"),
+                        "the cluster was restored from a backup; switching to the new generation"
+                    );
                 }
                 // Before anything is asked of it: an agent that is started again must not go back.
                 if let Some(file) = &inner.file
                     && let Err(error) = write(file, cluster)
                 {
-                    warn!(%error, file = %file.display(), "cannot remember the cluster");
-                    return Err(CallError::Broken(format!("cannot remember the cluster: {error}")));
+                    warn!(%error, file = %file.display(), "failed to persist the cluster ID");
+                    return Err(CallError::Broken(format!("failed to persist the cluster ID: {error}")));
                 }
                 inner.cluster = Some(cluster);
                 inner.told = None;
                 return Ok(());
             }
-            Some(Meeting::Earlier) => "the cluster as it was before it was restored answers there",
-            Some(Meeting::Foreign) => "another cluster answers there",
+            Some(Meeting::Earlier) => "the node belongs to a generation from before the cluster was restored",
+            Some(Meeting::Foreign) => "the node belongs to another cluster",
         };
         if inner.told.is_none_or(|told| told.elapsed() >= TOLD_EACH) {
             inner.told = Some(Instant::now());
@@ -133,7 +136,7 @@ mod tests {
         let twin = first.restored(Generation(1), 5);
         let stranger = Life::first(0x78 << 64 | 3);
 
-        let known = Known::default();
+        let known = ClusterPin::default();
         known.remember_in(file.clone()).unwrap();
         assert!(known.meet(first.id()).is_ok(), "whoever comes first");
         assert!(known.meet(stranger.id()).is_err());
@@ -146,13 +149,15 @@ mod tests {
         }
         assert!(known.is_of(second.id()) && !known.is_of(first.id()));
 
-        let again = Known::default();
+        let again = ClusterPin::default();
         again.remember_in(file.clone()).unwrap();
         assert!(again.meet(first.id()).is_err(), "back after a restart");
         assert!(again.meet(second.id()).is_ok());
         let broken = |_: &Path| Err(io::Error::from_raw_os_error(5));
-        Known::default().remember_with(file.clone(), broken).expect_err("what may be gone tomorrow is not believed");
+        ClusterPin::default()
+            .remember_with(file.clone(), broken)
+            .expect_err("what may be gone tomorrow is not believed");
         fs::write(&file, "nonsense").unwrap();
-        assert!(Known::default().remember_in(file).is_err());
+        assert!(ClusterPin::default().remember_in(file).is_err());
     }
 }

@@ -1,9 +1,13 @@
-//! A lease that this program holds.
+//! A lease held by this program.
 //!
-//! Must stay true: [`Lease::lost`] fires a stop budget before anybody else can get the lease, whether or not the
-//! network answers; [`Lease::check`] reads the clock each time, because a timer that fires late is no check. What no
-//! library can promise is that a machine is not paused between a check and the act it guards: the fencing token is
-//! for that, and whoever is acted upon must look at it. A loss is final, and every method reports it alike.
+//! Invariants:
+//! - [`Lease::lost`] completes one stop budget before the lease can expire and be granted again, even if the network is
+//!   down.
+//! - [`Lease::check`] reads the clock on every call, because timers can fire late.
+//! - A loss is final, and every method reports it consistently.
+//!
+//! A machine can pause between a check and the action that it guards. No library can prevent that, so the protected
+//! resource must check the fencing token.
 
 mod tenure;
 
@@ -19,10 +23,13 @@ use tokio_util::sync::CancellationToken;
 use self::tenure::Tenure;
 use crate::client::Client;
 use crate::error::{LeaseLost, LostReason, Result};
-use crate::keeper::{Keeper, Standing};
+use crate::keeper::{Keeper, SessionStatus};
 
-/// A lease, renewed in the background while it lives. Dropping it gives it back as well as it can.
-#[must_use = "a lease is given back when it is dropped"]
+/// An exclusive lease, renewed in the background. Acquire one through [`crate::Cluster::lease`].
+///
+/// Dropping it releases the lease in the background, on a best-effort basis. Call [`Lease::release`] before exiting, or
+/// the next holder may have to wait for the TTL.
+#[must_use = "a lease is released when it is dropped"]
 #[derive(Debug)]
 pub struct Lease {
     inner: Arc<Inner>,
@@ -58,40 +65,41 @@ impl Lease {
         Self { inner: Arc::new(Inner { client, keeper, tenure, released: false.into(), runtime: Handle::current() }) }
     }
 
-    /// Returns the fencing token: send it along with every effect.
+    /// Returns the fencing token. Send it with every write, so that the protected resource can reject earlier holders.
     #[must_use]
     pub fn token(&self) -> FencingToken {
         self.inner.tenure.token
     }
 
-    /// Returns the name.
+    /// Returns the name of the lease.
     #[must_use]
     pub fn name(&self) -> &LeaseName {
         &self.inner.tenure.lease
     }
 
-    /// Returns the session that keeps it.
+    /// Returns the ID of the session that holds the lease.
     #[must_use]
     pub fn session(&self) -> SessionId {
         self.inner.keeper.session()
     }
 
-    /// Returns what is known of its session, as it goes on: for those who pass the deadline on.
+    /// Subscribes to the session's status, for example to pass the deadline to another process.
     #[must_use]
-    pub fn standing(&self) -> watch::Receiver<Standing> {
+    pub fn standing(&self) -> watch::Receiver<SessionStatus> {
         self.inner.keeper.standing()
     }
 
-    /// Returns how long it may still be believed if no further renewal is answered; zero once it is lost.
+    /// Returns how long the lease stays valid without another renewal, including the stop budget. Returns zero once the
+    /// lease is lost.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.inner.tenure.check().unwrap_or_default()
     }
 
-    /// Returns whether the lease is held at this moment. Reads the clock; cheap enough for a hot loop.
+    /// Checks that the lease is still held. Reads the clock and sends no request, so it is cheap enough for a hot loop.
     ///
     /// # Errors
-    /// [`LeaseLost`], from the moment at which [`Lease::lost`] fires.
+    /// [`LeaseLost`], from the moment at which [`Lease::lost`] would complete.
     pub fn check(&self) -> Result<(), LeaseLost> {
         self.inner.tenure.check().map(drop)
     }
@@ -104,16 +112,19 @@ impl Lease {
         self.inner.tenure.cancelled.clone()
     }
 
-    /// Waits until the lease is lost, or its stop budget is all that is left. It is not renewed after that.
-    /// Cancel safe.
+    /// Waits until the lease is lost, or only its stop budget remains. The lease is not renewed after that. Cancel
+    /// safe.
     pub async fn lost(&self) -> LeaseLost {
         self.inner.tenure.until_lost().await
     }
 
-    /// Runs `work` for as long as the lease is held; drops it when the lease is lost.
+    /// Runs `work` while the lease is held, and drops it if the lease is lost. Does not release the lease afterwards.
     ///
     /// # Errors
-    /// [`LeaseLost`] if the lease was lost before the work ended, also if the work blocked and could not be dropped.
+    /// [`LeaseLost`] if the lease was lost before `work` finished, even if `work` blocked and ran to completion.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops `work`. The lease stays held.
     pub async fn hold<F: Future>(&self, work: F) -> Result<F::Output, LeaseLost> {
         tokio::select! {
             biased;
@@ -122,10 +133,14 @@ impl Lease {
         }
     }
 
-    /// Gives the lease back: the next one gets it at once.
+    /// Releases the lease, so that the next waiter gets it immediately. Stop the protected work first.
     ///
     /// # Errors
-    /// [`crate::Error`] if the cluster does not answer; it is tried once more then, and the lease ends with its session at the latest.
+    /// As [`Client::write`]. The release is then retried once in the background; at the latest, the lease expires with
+    /// its session.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future drops the lease, which releases it in the background.
     pub async fn release(self) -> Result<()> {
         let inner = &self.inner;
         inner.tenure.end(LostReason::Released);

@@ -1,14 +1,100 @@
-//! Exclusive leases with fencing tokens, failover of servers, versioned config on every machine's disk: the library
-//! that a host program embeds, and that the `leaseward` binary is made of.
+//! Exclusive leases with fencing tokens, server failover and versioned config, on embedded Raft.
 //!
-//! To find your way: [`Cluster`] is what a program holds. A lease's life is `client.rs` (asks any node) →
-//! `keeper.rs` (renews a session and knows until when it may be believed) → `lease.rs` (what the program holds).
-//! A config file that a program follows is `config_watch.rs`.
-//! A machine's life is `agent.rs` (session, orders, config sets). A voter's life is `voter.rs`.
-//! Machines that are reached by ssh are in `remote.rs`.
+//! Use this crate to connect a Rust program to a Leaseward cluster, or to run a cluster node inside the program.
+//! Either way, start with [`Cluster`]. The `leaseward` binary is built on this crate.
 //!
-//! Must stay true: a holder stops believing before anybody else can get its lease, by its own clock, whether or not
-//! the network answers. This crate reads no environment and installs no log subscriber.
+//! The crate needs Linux and a Tokio runtime. It reads no environment variables. It logs through `tracing` and
+//! installs no subscriber.
+//!
+//! # Hold a lease
+//!
+//! A lease has at most one holder at a time. It is renewed in the background, and expires after its time to live (TTL)
+//! if the holder crashes or is partitioned. To try this example, start a local cluster with
+//! `leaseward dev --no-demo --port 7420`.
+//!
+//! ```no_run
+//! use leaseward::{Cluster, FencingToken};
+//!
+//! async fn run_batch(token: FencingToken) {
+//!     // Send the token with every write.
+//!     println!("running under token {token}");
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> leaseward::Result<()> {
+//!     // Peer addresses, not those of the HTTP API.
+//!     let cluster = Cluster::connect("127.0.0.1:7421,127.0.0.1:7423,127.0.0.1:7425").await?;
+//!     let lease = cluster.lease("batch/nightly")?.acquire().await?;
+//!     // Cancels the work and returns an error if the lease is lost.
+//!     lease.hold(run_batch(lease.token())).await?;
+//!     lease.release().await
+//! }
+//! ```
+//!
+//! The holder detects an expiry on its own clock before the cluster can grant the lease again, even if the network is
+//! down. A machine can still pause between a check and the write that the check guards. Each grant therefore has a
+//! [`FencingToken`] greater than that of the grant before. The protected resource must reject tokens lower than the
+//! highest that it has seen.
+//!
+//! # Watch a config file
+//!
+//! A config set is a versioned directory tree, published with `leaseward config publish`. [`Cluster::config`] parses
+//! one TOML or JSON file of a set into your type and delivers updates.
+//!
+//! ```no_run
+//! #[derive(serde::Deserialize)]
+//! struct Limits {
+//!     max: u32,
+//! }
+//!
+//! # async fn example(cluster: leaseward::Cluster) -> leaseward::Result<()> {
+//! let mut limits = cluster.config::<Limits>("app", "limits.toml").await?;
+//! println!("max = {}", limits.current().value.max);
+//! loop {
+//!     let new = limits.changed().await?;
+//!     println!("max = {}", new.value.max);
+//!     // Shown by `leaseward config monitor`. Retried in the background during an outage.
+//!     limits.applied(new.version).await.ok();
+//! }
+//! # }
+//! ```
+//!
+//! # Embed a node
+//!
+//! The first node bootstraps the cluster. Further nodes join it with [`Builder::peers`].
+//!
+//! ```no_run
+//! # async fn example() -> leaseward::Result<()> {
+//! let cluster = leaseward::Cluster::builder()
+//!     .node("n1")
+//!     .data_dir("/var/lib/myapp/leaseward")
+//!     .listen(std::net::SocketAddr::from(([127, 0, 0, 1], 7421)))
+//!     .start()
+//!     .await?;
+//! let lease = cluster.lease("scheduler")?.acquire().await?;
+//! # lease.release().await
+//! # }
+//! ```
+//!
+//! Peer connections are not encrypted, so they are limited to this machine by default. On a trusted network, lift that
+//! limit with [`Builder::plain`] or [`Cluster::connect_plain`].
+//!
+//! # Handle errors
+//!
+//! Every [`Error`] has a stable [code](Error::code), such as `LW0501`. `leaseward explain LW0501` prints its cause and
+//! fix. [`Error::is_retryable`] identifies temporary failures. After [`Error::Unknown`], a write may have been applied.
+//!
+//! # Other components
+//!
+//! | Task | Use |
+//! |---|---|
+//! | Supervise servers and sync config sets on a machine | [`Agent`] |
+//! | Start a node with custom Raft settings | [`voter::Voter`] |
+//! | Send commands or renew sessions directly | [`client::Client`], [`keeper::Keeper`] |
+//! | Verify or restore a backup, or recover from a lost majority | [`backup`] |
+//! | Answer load balancer health checks | [`readiness`] |
+//! | Manage machines over SSH | [`remote`] |
+//! | Look up a timeout or size limit | [`limits`] |
 
 mod adopt;
 pub mod agent;
@@ -39,7 +125,9 @@ pub mod voter;
 pub use agent::{Agent, AgentConfig};
 pub use cluster::{Builder, Cluster, LeaseRequest};
 pub use config_watch::{ConfigVersion, ConfigWatch};
-pub use content::{Arrivals, QuorumContent, Ready};
+#[doc(hidden)]
+pub use content::PreparedVersion as Ready;
+pub use content::{Arrivals, PreparedVersion, QuorumContent};
 pub use error::{Error, LeaseLost, LostReason, Result};
 pub use lease::Lease;
 pub use leaseward_state::{FencingToken, LeaseName, MachineName, ServerName, SetName};

@@ -1,7 +1,7 @@
-//! Opening a machine's session: asked again and again until the cluster answers.
+//! Opens a machine's session, retrying until the cluster grants it.
 //!
-//! Must stay true (rule R1): a question without an answer may have opened the session, and the next one is answered
-//! with it: its time began then. So it is believed from the first question on, however often it had to be asked.
+//! Invariant (rule R1): validity counts from the first attempt. An unanswered request may have opened the session, and
+//! a retry then returns that same session.
 
 use std::time::Duration;
 
@@ -29,13 +29,13 @@ pub(crate) async fn open(client: &Client, open: OpenMachine, refused: impl Fn(bo
         refused(matches!(answer, Err(Error::Refused(_))));
         let why = match answer {
             Ok(Reply::Session(session)) => return (session, sent),
-            Ok(other) => format!("a strange answer: {other:?}"),
+            Ok(other) => format!("unexpected response: {other:?}"),
             Err(error) => error.to_string(),
         };
         if said == why {
-            debug!(why, "still no session");
+            debug!(why, "still cannot open a session; retrying");
         } else {
-            warn!(why, "no session yet; trying again");
+            warn!(why, "cannot open a session; retrying");
             said = why;
         }
         sleep(pause).await;

@@ -1,7 +1,9 @@
-//! What people ask this machine: its agent looks into the file, and says the answer.
+//! Answers agent queries for this machine's server logs and config files.
 //!
-//! Must stay true: renewals, orders and content have other connections, and nothing here keeps them waiting; an answer
-//! is bounded; a node that does not know the question costs nothing but a new try.
+//! Invariants:
+//! - Queries have their own connection, and never delay renewals, orders or content.
+//! - Results are bounded in size.
+//! - A node that does not support queries costs only a retry.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,13 +31,13 @@ const AGAIN: Duration = Duration::from_millis(250);
 
 /// Answers questions to a machine, one after the other, until it is dropped.
 pub(crate) async fn answer(client: Client, machine: MachineName, log_dir: PathBuf, sets: MemberConfig) {
-    let mut here = Here { log_dir, sets, scanned: BTreeMap::new() };
+    let mut here = QueryHandler { log_dir, sets, scanned: BTreeMap::new() };
     loop {
         let question = match client.question(&machine, ASKED_ABOUT_WITHIN + LATE).await {
             Ok(Some(question)) => question,
             Ok(None) => continue,
             Err(error) => {
-                debug!(%error, "nobody could be asked for questions");
+                debug!(%error, "failed to poll for agent queries");
                 sleep(AGAIN).await;
                 continue;
             }
@@ -49,21 +51,21 @@ pub(crate) async fn answer(client: Client, machine: MachineName, log_dir: PathBu
         here = back;
         // A node that did not hear the answer asks again.
         if let Err(error) = client.answered(question.id, told).await {
-            debug!(%error, "an answer was not heard");
+            debug!(%error, "failed to send an agent query result");
             sleep(AGAIN).await;
         }
     }
 }
 
-/// What this machine can be asked about.
-struct Here {
+/// Answers queries from this machine's log and config directories.
+struct QueryHandler {
     log_dir: PathBuf,
     sets: MemberConfig,
     /// What was asked for last of each set: its pieces are asked for next.
     scanned: BTreeMap<SetName, Scanned>,
 }
 
-impl Here {
+impl QueryHandler {
     fn look(&mut self, about: About) -> Told {
         match about {
             About::Printed { server, lines } => printed(&self.log_dir, &server, lines),
@@ -74,11 +76,11 @@ impl Here {
 
     fn tree(&mut self, set: SetName, ignore: &[String], only: Option<&[String]>, xattrs: bool) -> Told {
         if let Some(note) = self.sets.note_of_secrets(&set) {
-            let why = "were opened with a key, and would stand readable on every voter: publish them from a directory";
+            let why = "are decrypted and would be readable on every voter: publish them from a directory";
             let note = note.display();
             return failed(
                 "LW0101",
-                format!("its files of config/{set} {why}, or remove {note} there if no secret is left"),
+                format!("the files of config/{set} {why}, or remove {note} on the machine if no secret is left"),
             );
         }
         let target = self.sets.dirs(&set).target;
@@ -94,7 +96,7 @@ impl Here {
                 Told::Tree(text.into())
             }
             Err(error) if !target.exists() => {
-                debug!(%set, %error, "asked for a set that is not here");
+                debug!(%set, %error, "the queried config set is not on this machine");
                 Told::NotHere
             }
             Err(error) => failed(error.code(), error.to_string()),

@@ -1,11 +1,14 @@
-//! Whether this machine should get requests, as load balancers ask: HAProxy's agent check and an HTTP probe, on one port.
+//! Tells load balancers whether to send traffic to this machine. One port serves both HAProxy's agent check and HTTP
+//! probes.
 //!
-//! Must stay true: a machine says `drain` from the moment that a set asks it to leave until that set lets it come back,
-//! and as long as an operator drains it, whoever starts its agent again meanwhile; a new machine
-//! says it until it has heard what it is to have, and has it; one that serves goes on when it is given another set, until that asks it to
-//! leave; who waits for its sessions to end begins to count
-//! only after each load balancer that asks has heard of it (`readiness/checkers.rs`).
-//! Left out on purpose: which sets ask for it, and when (`leaseward-sync`); whose turn it is (`turns.rs`).
+//! Invariants:
+//! - The machine reports `drain` while a config set holds it out of service or an operator drains it, even across agent
+//!   restarts.
+//! - A new machine reports `drain` until it knows and has its config sets.
+//! - A serving machine that is assigned another set stays in service until that set requests a drain.
+//! - The wait for client connections starts only after every probing load balancer has seen the drain.
+//!
+//! Config sync decides when a set needs a drain. Drain slots decide which machine goes next.
 
 mod checkers;
 mod sessions;
@@ -45,10 +48,11 @@ const SETS_ASK_WITHIN: Duration = Duration::from_secs(1);
 /// do not know the question.
 const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
-/// Whether this machine should get requests.
+/// A machine's readiness for traffic. Share it with the agent through [`crate::AgentConfig::readiness`], and answer
+/// probes with [`Readiness::serve`].
 #[derive(Debug)]
 pub struct Readiness {
-    now: Mutex<Now>,
+    now: Mutex<ReadinessState>,
     /// Ports of this machine whose connections are the sessions that are waited for.
     ports: Vec<u16>,
     /// Whether anybody can ask at all.
@@ -66,7 +70,7 @@ pub struct Readiness {
 }
 
 #[derive(Debug, Default)]
-struct Now {
+struct ReadinessState {
     /// Sets that asked the machine to leave.
     out: BTreeSet<SetName>,
     /// Sets that the machine was given while it served.
@@ -98,8 +102,11 @@ struct Now {
 }
 
 impl Readiness {
-    /// Returns a machine that is ready, if it is not a new one, or drained if it was when its agent ended. `ports` are those that its servers listen on;
-    /// `asked` says whether load balancers can ask; `data` is the agent's directory.
+    /// Loads the readiness state from the agent's directory `data`. A new machine starts as not ready, and a drained
+    /// one stays drained.
+    ///
+    /// A drain waits for connections to the local TCP `ports` to close. Set `asked` if load balancers can probe this
+    /// machine.
     #[must_use]
     pub fn new(ports: Vec<u16>, asked: bool, data: &Path) -> Arc<Self> {
         let (drained_at, introduced_at) = (data.join("drained"), data.join("introduced"));
@@ -110,24 +117,24 @@ impl Readiness {
             (read_sets(&added_at).unwrap_or_default(), read_sets(&known_at).filter(|_| introduced));
         let bare_at = data.join("bare");
         let bare = read_sets(&bare_at).unwrap_or_default();
-        let now = Now {
+        let now = ReadinessState {
             drained: drained_at.exists().then(Instant::now),
             introduced,
             added,
             known_before,
             out_before: &bare | &cut_short(&data.join("sync")),
             bare,
-            ..Now::default()
+            ..ReadinessState::default()
         };
         Arc::new(Self { now: Mutex::new(now), ports, asked, drained_at, introduced_at, added_at, known_at, bare_at })
     }
 
-    fn now(&self) -> MutexGuard<'_, Now> {
+    fn now(&self) -> MutexGuard<'_, ReadinessState> {
         // A panic while it was held cannot leave it half-changed.
         self.now.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns why requests should go elsewhere, if they should; `set` asks for one set only.
+    /// Returns why the machine is not ready, or `None` if it is. With `set`, other config sets are ignored.
     #[must_use]
     pub fn why_not(&self, set: Option<&str>) -> Option<String> {
         let now = self.now();
@@ -135,10 +142,10 @@ impl Readiness {
             return Some("the machine is drained".to_owned());
         }
         if now.is_refused {
-            return Some("the cluster refuses this machine a session: its config may be old".to_owned());
+            return Some("the cluster refused this machine's session; its config may be stale".to_owned());
         }
         if !now.introduced || now.sets_ask_until.is_some_and(|until| until > Instant::now()) {
-            return Some("the machine is new and has yet to hear what it is to have".to_owned());
+            return Some("the machine is new and is waiting for its config sets".to_owned());
         }
         let out = now.out.union(&now.out_before);
         let out: Vec<&str> = match set {
@@ -146,10 +153,10 @@ impl Readiness {
             Some(set) => out.chain(&now.lacking).map(SetName::as_str).filter(|out| *out == set).take(1).collect(),
         };
         if !out.is_empty() {
-            return Some(format!("config is on its way: {}", out.join(", ")));
+            return Some(format!("config update in progress: {}", out.join(", ")));
         }
         set.filter(|set| now.gone.iter().any(|gone| gone.as_str() == *set))
-            .map(|set| format!("the directory of {set} is gone"))
+            .map(|set| format!("the directory of config set {set} is missing"))
     }
 
     /// As [`leaseward_sync::member::Gate::is_gone`].
@@ -178,12 +185,16 @@ impl Readiness {
         match std::fs::write(&self.introduced_at, "") {
             Ok(()) => self.now().sets_ask_until = None,
             Err(error) => {
-                debug!(path = %self.introduced_at.display(), %error, "the next agent will take this for a new machine");
+                debug!(
+                    path = %self.introduced_at.display(), %error,
+                    "failed to persist readiness; the machine will count as new after a restart"
+                );
             }
         }
     }
 
-    /// Says which sets this machine is to have from now on. Each other one lets it come back by itself: it may be in a reload.
+    /// Records the config sets assigned to this machine. A removed set must still end its own drain, since it may be
+    /// reloading.
     pub fn has<'a>(&self, sets: impl Iterator<Item = &'a SetName>) {
         let known: BTreeSet<SetName> = sets.cloned().collect();
         let mut now = self.now();
@@ -234,12 +245,12 @@ impl Readiness {
             let known = self.now().drained.is_some();
             match client.is_drained(&machine, known).await {
                 Ok(drained) if drained != known => {
-                    info!(drained, "load balancers are told whether this machine is drained");
+                    info!(drained, "drain status changed; reporting it to load balancers");
                     self.set_drained(drained);
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    debug!(%error, "nobody says whether this machine is drained");
+                    debug!(%error, "failed to poll the drain status");
                     sleep(ASKED_AGAIN_AFTER).await;
                 }
             }
@@ -266,7 +277,7 @@ impl Readiness {
             return;
         }
         let _stays_out = Arc::clone(&self.now().stopping);
-        info!("servers stop once load balancers have heard of the drain, and sessions have ended");
+        info!("waiting for load balancers and client connections to drain before stopping servers");
         let left = async {
             while !self.now().checkers.all_stay_away() {
                 sleep(SESSIONS_LOOK_EACH).await;
@@ -282,7 +293,10 @@ impl Readiness {
         if let Err(error) = kept
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            warn!(path = %self.drained_at.display(), %error, "the next agent here will not know at once whether it is drained");
+            warn!(
+                path = %self.drained_at.display(), %error,
+                "failed to persist the drain status; it may be stale after a restart"
+            );
         }
     }
 
@@ -291,14 +305,17 @@ impl Readiness {
         self.now().known.as_ref().is_none_or(|known| known.iter().any(|known| known.as_str() == set))
     }
 
-    /// Answers load balancers until it is dropped.
+    /// Answers probes until the future is dropped.
+    ///
+    /// `GET /readyz` and `GET /readyz?set=NAME` return 200, or 503 with the reason; an unknown set returns 404. A
+    /// connection without an HTTP request gets the agent check's `ready up` or `drain`.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
         let slots = Arc::new(Semaphore::new(CHECKS_AT_ONCE));
         loop {
             let (stream, from) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    debug!(%error, "a load balancer could not be accepted");
+                    debug!(%error, "failed to accept a load balancer connection");
                     sleep(Duration::from_millis(100)).await;
                     continue;
                 }
@@ -341,7 +358,7 @@ impl Readiness {
                     self.now().checkers.told(Checker::Http(from, about), why.is_some());
                 }
                 let (status, body) = match why {
-                    _ if !known => ("404 Not Found", "ask for /readyz\n".to_owned()),
+                    _ if !known => ("404 Not Found", "not found; use /readyz\n".to_owned()),
                     None if set.is_some_and(|set| !self.knows(set)) => {
                         let set = set.unwrap_or_default();
                         ("404 Not Found", format!("this machine has no set {set}: see leaseward config ls\n"))
@@ -427,7 +444,7 @@ impl Readiness {
             return;
         }
         if first {
-            info!(%set, "this machine leaves its load balancer");
+            info!(%set, "draining this machine for a config update");
         }
         timeout(within, self.is_left_for(set)).await.ok();
     }
@@ -435,7 +452,7 @@ impl Readiness {
     /// Puts the machine back, as far as this set is concerned.
     pub(crate) fn come_back(&self, set: &SetName) {
         if self.now().out.remove(set) {
-            info!(%set, "this machine is ready for its load balancer");
+            info!(%set, "config set no longer keeps this machine drained");
         }
         self.note_bare();
     }
@@ -444,7 +461,7 @@ impl Readiness {
 fn write_sets(path: &Path, sets: &BTreeSet<SetName>) {
     let names: Vec<&str> = sets.iter().map(SetName::as_str).collect();
     if let Err(error) = std::fs::write(path, names.join("\n")) {
-        warn!(path = %path.display(), %error, "the next agent here will not know at once whether the machine is ready");
+        warn!(path = %path.display(), %error, "failed to persist readiness; it may be stale after a restart");
     }
 }
 

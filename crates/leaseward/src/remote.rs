@@ -1,15 +1,12 @@
-//! Machines that are reached by the system's ssh.
+//! Manages machines through the system's SSH client, in one of two modes:
+//! - With Leaseward on the remote machine, a normal agent runs there. [`near`] runs `ssh` and connects to the voters,
+//!   and [`far`] tunnels the agent's connections through that stream.
+//! - Without it, [`control`] holds the machine's session locally and calls a remote control script.
 //!
-//! Two ways. With our program on the far machine, `far.rs` is an ordinary agent there whose connections to the voters
-//! are carried through the ssh stream; `near.rs` runs ssh and opens them here. Without it, `control.rs` runs the
-//! machine's session here and asks a control script there.
-//!
-//! To find your way: `sentinel.rs` (what a noisy login prints is skipped) → `frame.rs` (what goes over the stream) →
-//! `mux.rs` (many connections over one stream) → `near.rs`, `far.rs`.
-//!
-//! Must stay true: carrying gives nobody a right. The far agent renews its own session through the stream, so losing
-//! ssh means losing the lease, and its shims end its servers by the kernel's timers. A far side names voters by number
-//! only: it cannot make the near side connect to anything else.
+//! Invariants:
+//! - The tunnel grants no authority. The remote agent renews its own session, so losing SSH means losing its leases,
+//!   and its shims stop the servers by kernel timers.
+//! - The remote end selects voters by index, so it cannot make the local end connect to anything else.
 
 pub mod control;
 pub mod far;

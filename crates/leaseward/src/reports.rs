@@ -1,7 +1,8 @@
-//! What a machine says of its servers and config sets, on its way to the cluster.
+//! Delivers a machine's server and config reports to the cluster.
 //!
-//! Must stay true: a report is sent until it has an answer, and none overtakes one of its kind; a node of an earlier release is sent what
-//! it can read.
+//! Invariants:
+//! - A report is retried until it gets a response. Reports of the same kind stay in order.
+//! - A node of an earlier release gets a form that it can decode.
 
 use leaseward_state::Command;
 use leaseward_state::apply::feature::REPORTS_NAME_TERMS;
@@ -17,14 +18,14 @@ use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX};
 /// place, comes first at a leader with too much to do, and waits behind nothing that does not.
 pub(crate) async fn send(client: Client, mut queue: mpsc::Receiver<Command>) {
     let (others, mut waiting) = mpsc::channel(REPORTS_WAITING_MAX);
-    let mut beside = Courier::new(client.another());
+    let mut beside = ReportSender::new(client.another());
     let of_others = async {
         while let Some(command) = waiting.recv().await {
             beside.deliver(&command).await;
         }
     };
     let of_servers = async move {
-        let mut first = Courier::new(client);
+        let mut first = ReportSender::new(client);
         while let Some(command) = queue.recv().await {
             match command {
                 Command::ReportServer { .. } => first.deliver(&command).await,
@@ -38,13 +39,13 @@ pub(crate) async fn send(client: Client, mut queue: mpsc::Receiver<Command>) {
     tokio::join!(of_servers, of_others);
 }
 
-struct Courier {
+struct ReportSender {
     client: Client,
     /// The last report that named its terms was taken so.
     takes_terms: bool,
 }
 
-impl Courier {
+impl ReportSender {
     fn new(client: Client) -> Self {
         Self { client, takes_terms: false }
     }
@@ -54,16 +55,16 @@ impl Courier {
             match self.write(command).await {
                 Ok(()) => return,
                 Err(Error::Refused(refusal)) => {
-                    debug!(command = command.name(), %refusal, "a report came too late");
+                    debug!(command = command.name(), %refusal, "the cluster refused an outdated report");
                     return;
                 }
                 // Nobody rescues a server whose end was never told: its machine lives. LW0603: until somebody replaces that node.
                 Err(error) if error.is_retryable() || error.code() == "LW0603" => {
-                    warn!(%error, "a report is not delivered yet");
+                    warn!(%error, "failed to deliver a report; retrying");
                     sleep(REPORTED_AGAIN_AFTER).await;
                 }
                 Err(error) => {
-                    warn!(%error, "a report is not accepted");
+                    warn!(%error, "report was rejected; dropping it");
                     return;
                 }
             }
@@ -153,7 +154,9 @@ mod tests {
                 state: SyncState::Applied,
                 terms: Box::new(Terms::of(0, &SetSpec::default(), &BTreeMap::new())),
             };
-            timeout(Duration::from_secs(20), Courier::new(client).deliver(&report)).await.expect("it is delivered");
+            timeout(Duration::from_secs(20), ReportSender::new(client).deliver(&report))
+                .await
+                .expect("it is delivered");
             assert_eq!(*node.proposed.lock().unwrap(), expected, "{reads} in a cluster at {level}");
         }
     }

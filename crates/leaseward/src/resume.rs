@@ -1,6 +1,8 @@
-//! The agent's memory of its session, so that an agent that is started again goes on instead of losing its servers.
+//! Persists the agent's session, so that a restarted agent resumes it and keeps its servers.
 //!
-//! Must stay true: it counts only in the same boot; the directory is one process's alone (the supervisor's lock).
+//! Invariants:
+//! - The record is valid only within the same boot.
+//! - The supervisor's lock restricts the directory to one process.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -11,9 +13,9 @@ use leaseward_state::SessionId;
 use leaseward_state::session::Incarnation;
 use serde::{Deserialize, Serialize};
 
-/// What an agent remembers.
+/// The session record on the agent's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Memory {
+pub(crate) struct SavedSession {
     pub(crate) session: u64,
     pub(crate) boot_id: String,
     pub(crate) instance: String,
@@ -25,7 +27,7 @@ pub(crate) struct Memory {
     pub(crate) run_mark: Option<String>,
 }
 
-impl Memory {
+impl SavedSession {
     /// Returns how the next run calls itself ([`leaseward_state::session::Incarnation::follows`]).
     pub(crate) fn next_instance(memory: Option<&Self>) -> u128 {
         let last = memory.and_then(|memory| u128::from_str_radix(&memory.instance, 16).ok());

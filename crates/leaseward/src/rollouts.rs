@@ -1,8 +1,9 @@
-//! The leader's loop that brings new versions of config sets to their members, step by step.
+//! The leader's loop that rolls out config versions to members, step by step.
 //!
-//! Must stay true: it acts only in a reign, and what it proposes carries the term of that reign; it reacts to the state,
-//! so the next leader goes on where this one stopped. What must have proven itself for a while is counted anew by a new
-//! leader: that is never too short.
+//! Invariants:
+//! - It acts only while this node leads, and its proposals carry that term.
+//! - It works from the replicated state, so the next leader resumes where this one stopped.
+//! - A new leader restarts soak timers, so they are never cut short.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,8 +20,8 @@ use tracing::{info, warn};
 /// A step that was not committed is planned again after this.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// Since when each rollout is quiet after which of its steps.
-type Quiet = BTreeMap<SetName, (Revision, Instant)>;
+/// For each rollout: its last step, and when it became stable after that step.
+type SoakTimers = BTreeMap<SetName, (Revision, Instant)>;
 
 /// Runs until the state is no longer published. Cancel safe.
 pub(crate) async fn run(
@@ -28,7 +29,7 @@ pub(crate) async fn run(
     mut states: watch::Receiver<Arc<State>>,
     mut reign: watch::Receiver<Option<Term>>,
 ) {
-    let mut quiet = Quiet::new();
+    let mut quiet = SoakTimers::new();
     let mut reigned = None;
     loop {
         let term = *reign.borrow_and_update();
@@ -45,9 +46,9 @@ pub(crate) async fn run(
                 let words = words(&step);
                 let command = Command::StepRollout { set: set.clone(), version, step, term };
                 match propose.propose_internal(command.into()).await {
-                    Ok(_) => info!(%set, version, step = words, "rollout"),
+                    Ok(_) => info!(%set, version, step = words, "rollout step committed"),
                     Err(error) => {
-                        warn!(%set, version, %error, "a step of a rollout is not committed; it is planned again");
+                        warn!(%set, version, %error, "failed to commit a rollout step; retrying");
                         again = Some(AGAIN);
                     }
                 }
@@ -72,7 +73,7 @@ fn words(step: &RolloutStep) -> &'static str {
 }
 
 /// Returns the steps to take now, and when to look again if nothing changes.
-fn plan(state: &State, quiet: &mut Quiet, now: Instant) -> (Vec<(SetName, u64, RolloutStep)>, Option<Duration>) {
+fn plan(state: &State, quiet: &mut SoakTimers, now: Instant) -> (Vec<(SetName, u64, RolloutStep)>, Option<Duration>) {
     let mut steps = Vec::new();
     let mut again: Option<Duration> = None;
     let mut leaves = false;

@@ -1,11 +1,12 @@
-//! What an agent does while it has a session: carries out orders, extends deadlines, reports.
+//! The agent's main loop during a session: carries out orders, extends deadlines and reports status.
 //!
-//! Must stay true: orders are compared with what runs, so a lost or repeated one costs nothing; a server is started
-//! only after an answer to a renewal, sent after the order was seen, that names its token; deadlines are extended by
-//! nothing but answered renewals, of tokens that the session holds. Before anybody hears that nothing of a copy runs
-//! here, nothing is started under its token any more: a start that was ordered earlier may still be on its way. When
-//! the session cannot be renewed, servers get the stop signal a stop budget before their deadline; the kernel ends what
-//! is left at the deadline.
+//! Invariants:
+//! - Orders are reconciled with what is running, so a lost or repeated order is harmless.
+//! - A server starts only after a renewal, sent after the order was seen, is acknowledged with its token.
+//! - Only acknowledged renewals extend deadlines, and only for tokens that the session holds.
+//! - A token is retired before its instance is reported gone, because an earlier start may still be in flight.
+//! - If the session cannot be renewed, servers get the stop signal one stop budget before their deadline. The kernel
+//!   kills what remains at the deadline.
 
 mod leaving;
 mod outcomes;
@@ -35,8 +36,8 @@ use tracing::{debug, info, warn};
 
 use crate::agent::AgentConfig;
 use crate::client::Client;
-use crate::keeper::{Keeper, Standing};
-use sets::{Needed, Sets};
+use crate::keeper::{Keeper, SessionStatus};
+use sets::{SetAvailability, Sets};
 use views::follow_views;
 
 /// A grant that an order names must show up in an answer within this; else the order is stale.
@@ -105,9 +106,9 @@ enum Step {
     },
 }
 
-/// What is known here of the servers.
+/// The agent's record of the servers on this machine.
 #[derive(Default)]
-struct Here {
+struct LocalServers {
     running: BTreeMap<ServerName, (FencingToken, ServerSpec)>,
     busy: BTreeSet<ServerName>,
     /// Those that we end ourselves: their end is no failure.
@@ -120,7 +121,7 @@ struct Here {
     /// Those that are to stop, and whether load balancers and sessions let them.
     leaving: BTreeMap<(ServerName, FencingToken), bool>,
     /// Starts that were not possible yet.
-    put_off: BTreeMap<ServerName, PutOff>,
+    put_off: BTreeMap<ServerName, DeferredStart>,
     /// The copies elsewhere for whose loss we make ready, or are ready.
     prepared: BTreeMap<ServerName, FencingToken>,
     /// Those whose addresses we keep an eye on; ended when it is dropped.
@@ -132,15 +133,15 @@ struct Here {
     sets: Sets,
 }
 
-/// A start that is tried again: under which token, since when, when next, and how long it was waited for last.
-struct PutOff {
+/// A start that is waiting for a retry, with its token and backoff state.
+struct DeferredStart {
     token: FencingToken,
     since: Instant,
     until: Instant,
     pause: Duration,
 }
 
-impl Here {
+impl LocalServers {
     /// Notes that a server's end under a token was reported, or one under a greater token was.
     fn ended(&mut self, server: &ServerName, token: FencingToken) {
         let last = self.ended.entry(server.clone()).or_insert(token);
@@ -154,14 +155,15 @@ impl Here {
         let longer = || before.map_or(START_AGAIN, |before| (before.pause * 2).min(AGAIN));
         let (now, pause) = (Instant::now(), pause.unwrap_or_else(longer));
         let since = before.map_or(now, |before| before.since);
-        self.put_off.insert(order.server.clone(), PutOff { token: order.token, since, until: now + pause, pause });
+        self.put_off
+            .insert(order.server.clone(), DeferredStart { token: order.token, since, until: now + pause, pause });
         since
     }
 }
 
 impl Serving<'_> {
     pub(crate) async fn run(mut self, adopted: &[Adopted], stop: &CancellationToken) -> Ended {
-        let mut here = Here::default();
+        let mut here = LocalServers::default();
         self.tell_again(&mut here).await;
         for server in adopted {
             here.running.insert(server.server.clone(), (server.token, server.spec.clone()));
@@ -257,7 +259,7 @@ impl Serving<'_> {
     }
 
     /// Compares what is ordered with what runs, and closes the gap in the background.
-    fn reconcile(&self, view: &MachineView, here: &mut Here, steps: &mut JoinSet<Step>) {
+    fn reconcile(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
         if view.revision == Revision(0) {
             return;
         }
@@ -291,7 +293,7 @@ impl Serving<'_> {
                         }
                     }
                     Some((token, _)) if *token == order.token => {
-                        info!(server = %order.server, "its specification changed: it is restarted in place");
+                        info!(server = %order.server, "server spec changed; restarting in place");
                         let mode = StopMode::Graceful { grace: Duration::from_millis(spec.stop_grace_ms) };
                         self.stop(here, steps, &order.server, *token, mode, false);
                     }
@@ -330,8 +332,8 @@ impl Serving<'_> {
     }
 
     /// Looks who is connected to floating addresses, so that their next owner can wake them.
-    fn look_for_clients(&self, here: &mut Here, steps: &mut JoinSet<Step>) {
-        let Here { running, clients, .. } = here;
+    fn look_for_clients(&self, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
+        let LocalServers { running, clients, .. } = here;
         clients.retain(|server, _| running.contains_key(server));
         for (server, (token, spec)) in running {
             let wakes = spec.addresses.iter().filter(|address| address.tickle);
@@ -351,7 +353,7 @@ impl Serving<'_> {
     }
 
     /// Has the supervisor leave alone what an operator paused, and nothing else: not what was paused in an earlier session, either.
-    fn hold(&self, view: &MachineView, here: &mut Here, steps: &mut JoinSet<Step>) {
+    fn hold(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
         let paused = |order: &&Order| matches!(order.action, Action::Run { paused: true, .. });
         let held: BTreeSet<_> = view.orders.iter().filter(paused).map(|order| order.server.clone()).collect();
         if here.held.as_ref() == Some(&held) {
@@ -362,13 +364,13 @@ impl Serving<'_> {
         steps.spawn(async move {
             let paused: Vec<_> = held.iter().map(ToString::to_string).collect();
             if supervisor.hold(held).await.is_ok() && !paused.is_empty() {
-                info!(servers = paused.join(", "), "paused servers are left as they are");
+                info!(servers = paused.join(", "), "leaving paused servers unchanged");
             }
             Step::Told
         });
     }
 
-    fn start(&self, view: &MachineView, here: &mut Here, steps: &mut JoinSet<Step>, order: &Order) {
+    fn start(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>, order: &Order) {
         let Action::Run { spec, clients, .. } = &order.action else { return };
         let put_off = here.put_off.get(&order.server).filter(|put_off| put_off.token == order.token);
         let put_off = put_off.map(|put_off| put_off.until);
@@ -381,15 +383,15 @@ impl Serving<'_> {
             self.reports.try_send(command).ok();
         };
         let needed = here.sets.needed_by(view, order, spec);
-        if let Needed::Awaited { set, is_new } = &needed {
+        if let SetAvailability::Awaited { set, is_new } = &needed {
             if *is_new {
-                say(format!("waits for config/{set}"));
+                say(format!("waiting for config/{set}"));
             }
             return;
         }
         here.busy.insert(order.server.clone());
         here.starting.insert(order.server.clone(), order.token);
-        if let Needed::Missing(why) = needed {
+        if let SetAvailability::Missing(why) = needed {
             let outcome = Err(leaseward_node::Error::Launch { server: order.server.to_string(), why });
             steps.spawn(std::future::ready(Step::Started { order: order.clone(), outcome }));
             return;
@@ -409,7 +411,7 @@ impl Serving<'_> {
 
     fn stop(
         &self,
-        here: &mut Here,
+        here: &mut LocalServers,
         steps: &mut JoinSet<Step>,
         server: &ServerName,
         token: FencingToken,
@@ -436,20 +438,20 @@ impl Serving<'_> {
     }
 
     /// Says once more how config sets are: a session is new because the machine was away, and perhaps forgotten meanwhile.
-    async fn tell_again(&self, here: &mut Here) {
+    async fn tell_again(&self, here: &mut LocalServers) {
         let reports: Vec<Report> = self.told.values().cloned().collect();
         for report in reports {
             self.tell(report, here).await;
         }
     }
 
-    async fn synced(&mut self, report: Report, here: &mut Here) {
-        info!(set = %report.set, applied = report.applied, state = ?report.state, "config set");
+    async fn synced(&mut self, report: Report, here: &mut LocalServers) {
+        info!(set = %report.set, applied = report.applied, state = ?report.state, "config set status");
         self.told.insert(report.set.clone(), report.clone());
         self.tell(report, here).await;
     }
 
-    async fn tell(&self, report: Report, here: &mut Here) {
+    async fn tell(&self, report: Report, here: &mut LocalServers) {
         here.sets.heard_of(&report);
         let machine = self.config.machine.clone();
         let Report { set, applied, state, terms } = report;
@@ -457,10 +459,13 @@ impl Serving<'_> {
     }
 
     /// The session could not be renewed: servers hear of it while there is time to end well.
-    fn stop_in_time(&self, here: &mut Here, steps: &mut JoinSet<Step>, left: Duration) {
+    fn stop_in_time(&self, here: &mut LocalServers, steps: &mut JoinSet<Step>, left: Duration) {
         let running: Vec<_> = here.running.iter().map(|(server, (token, _))| (server.clone(), *token)).collect();
         for (server, token) in running {
-            warn!(%server, left_ms = left.as_millis() as u64, "the session is not renewed: stopping in time");
+            warn!(
+                %server, left_ms = left.as_millis() as u64,
+                "cannot renew the session; stopping the server before its deadline"
+            );
             let mode = StopMode::InTime { grace: left.mul_f64(0.8) };
             self.stop(here, steps, &server, token, mode, true);
         }
@@ -497,7 +502,7 @@ fn preparing(spec: &ServerSpec) -> Option<String> {
 /// Starts a server once an answered renewal names its token.
 async fn start_granted(
     supervisor: &Supervisor,
-    mut standing: watch::Receiver<Standing>,
+    mut standing: watch::Receiver<SessionStatus>,
     order: &Order,
     spec: ServerSpec,
     clients: Vec<Connection>,
@@ -510,7 +515,7 @@ async fn start_granted(
         Ok(Err(_)) | Err(_) => BootInstant::now(),
     };
     if let Err(why) = supervisor.end_preparation(&order.server).await {
-        warn!(server = %order.server, why, "its preparation goes on");
+        warn!(server = %order.server, why, "failed to cancel the failover preparation");
     }
     let (server, token) = (order.server.clone(), order.token);
     supervisor.start(StartOrder { server, spec, token, deadline, clients }).await.map(drop)
@@ -519,7 +524,7 @@ async fn start_granted(
 /// Has nothing started under a token any more, before somebody hears so. What an agent before this one began counts, too.
 async fn retire(supervisor: &Supervisor, server: &ServerName, token: FencingToken) {
     if let Err(error) = supervisor.retire(server, token).await {
-        warn!(%server, %token, %error, "only this agent knows that nothing is started under it any more");
+        warn!(%server, %token, %error, "failed to persist the token's retirement");
     }
 }
 
@@ -527,13 +532,13 @@ async fn retire(supervisor: &Supervisor, server: &ServerName, token: FencingToke
 /// of the end was late, and the token's end is yet to come.
 async fn retire_if_over(supervisor: &Supervisor, server: &ServerName, token: FencingToken) -> bool {
     supervisor.retire_if_over(server, token).await.unwrap_or_else(|error| {
-        warn!(%server, %token, %error, "only this agent knows that nothing is started under it any more");
+        warn!(%server, %token, %error, "failed to persist the token's retirement");
         true
     })
 }
 
 /// Extends the deadlines of everything that runs under a token that the session holds, by answered renewals only.
-async fn extend_deadlines(supervisor: Supervisor, mut standing: watch::Receiver<Standing>) {
+async fn extend_deadlines(supervisor: Supervisor, mut standing: watch::Receiver<SessionStatus>) {
     while standing.changed().await.is_ok() {
         let (held, deadline) = {
             let standing = standing.borrow_and_update();
@@ -547,11 +552,11 @@ async fn extend_deadlines(supervisor: Supervisor, mut standing: watch::Receiver<
             Ok(outcomes) => {
                 for (server, outcome) in outcomes {
                     if let Err(error) = outcome {
-                        debug!(%server, %error, "its deadline was not extended");
+                        debug!(%server, %error, "failed to extend the server's deadline");
                     }
                 }
             }
-            Err(error) => warn!(%error, "deadlines cannot be extended"),
+            Err(error) => warn!(%error, "failed to extend server deadlines"),
         }
     }
 }
@@ -566,7 +571,7 @@ mod tests {
     async fn a_start_that_is_not_possible_is_put_off_for_longer_each_time_and_anew_for_each_token() {
         let server = ServerName::new("pay").expect("a name");
         let order = |token| Order { server: server.clone(), token: FencingToken(token), action: Action::Kill };
-        let mut here = Here::default();
+        let mut here = LocalServers::default();
         let mut left = |order: &Order, pause| {
             here.put_off(order, pause);
             here.put_off[&server].until - Instant::now()

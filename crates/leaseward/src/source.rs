@@ -1,9 +1,12 @@
-//! The voters as a member's source of content: the nearest first, all of them in turn where several are as near.
+//! Fetches a member's config content from the voters: local ones first, and round-robin among equals.
 //!
-//! Must stay true: what is large travels over connections of its own; a voter that lacks something costs one question, one
-//! that is silent about a second and then nothing until it was heard again, one that is dead no time at all; one that gave
-//! something else than it was asked for is asked last for a minute; the next one is asked. A voter that is slow is left for
-//! one that may be quicker; where all are slow it is this machine's link, and none is left as long as bytes come. Whoever gets the bytes verifies them.
+//! Invariants:
+//! - Large transfers use their own connections. The caller verifies the bytes.
+//! - After a failure, the next voter is tried. A voter that lacks a blob costs one request, and a dead one costs no
+//!   time. An unresponsive one costs about a second, then nothing until it responds again.
+//! - A voter that returned wrong content is tried last for a minute.
+//! - A slow voter is abandoned for one that may be faster. If all are slow, the local link is the cause, and a transfer
+//!   continues while bytes arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -85,7 +88,7 @@ impl Voter {
 
     fn fell_silent(&self) {
         if self.silence().replace(Instant::now() + SILENT_LOOK_EACH).is_none() {
-            info!(voter = self.address, "it is silent: the other voters are asked first");
+            info!(voter = self.address, "voter is not responding; preferring other voters");
         }
     }
 
@@ -98,8 +101,8 @@ impl Voter {
             let voter = Arc::clone(self);
             tokio::spawn(async move {
                 match voter.ask(&Ask::Ping, ATTEMPT, &[]).await {
-                    Ok(_) => info!(voter = voter.address, "it is heard again"),
-                    Err(error) => debug!(voter = voter.address, %error, "it is still silent"),
+                    Ok(_) => info!(voter = voter.address, "voter is responding again"),
+                    Err(error) => debug!(voter = voter.address, %error, "voter is still not responding"),
                 }
             });
         }
@@ -108,10 +111,7 @@ impl Voter {
 
     fn refuse(&self, why: &str) {
         if self.refusal().replace(Instant::now() + REFUSED_FOR).is_none() {
-            warn!(
-                voter = self.address,
-                why, "it gives something else than it is asked for: the other voters are asked first"
-            );
+            warn!(voter = self.address, why, "voter returned wrong content; preferring other voters");
         }
     }
 
@@ -186,8 +186,8 @@ impl FromVoters {
     }
 }
 
-/// What a voter's answer has of the blobs that it was asked for.
-enum Answered {
+/// The requested blobs in a voter's response, or why there are none.
+enum FetchOutcome {
     Blobs(Vec<(Digest, Blob)>),
     /// Nothing, as may be.
     Lacks(String),
@@ -195,22 +195,22 @@ enum Answered {
     Wrong(&'static str),
 }
 
-fn wanted(digests: &[Digest], answer: Answer) -> Answered {
+fn wanted(digests: &[Digest], answer: Answer) -> FetchOutcome {
     let wanted: BTreeSet<Digest> = digests.iter().copied().collect();
     match answer {
         Answer::Frames { frames, lacking } => {
             let given = frames.into_iter().filter(|(digest, _)| wanted.contains(digest));
             let given: Vec<_> = given.map(|(digest, frame)| (digest, Blob::Frame(frame))).collect();
             match given.is_empty() {
-                false => Answered::Blobs(given),
+                false => FetchOutcome::Blobs(given),
                 true if lacking.iter().any(|digest| wanted.contains(digest)) => {
-                    Answered::Lacks("it does not have it".to_owned())
+                    FetchOutcome::Lacks("blob not found".to_owned())
                 }
-                true => Answered::Wrong("it gives nothing of what it was asked for"),
+                true => FetchOutcome::Wrong("returned none of the requested blobs"),
             }
         }
-        Answer::Failed { code, why } => Answered::Lacks(format!("{code}: {why}")),
-        _ => Answered::Wrong("it answers another question"),
+        Answer::Failed { code, why } => FetchOutcome::Lacks(format!("{code}: {why}")),
+        _ => FetchOutcome::Wrong("unexpected response"),
     }
 }
 
@@ -220,7 +220,7 @@ impl Source for FromVoters {
             let digests = [digest];
             self.fetch_many(&digests, 0).await?.given.pop().map(|(_, blob)| blob).ok_or_else(|| FetchError {
                 digest,
-                why: "nobody gives it".into(),
+                why: "no voter returned the blob".into(),
                 is_answered: true,
             })
         })
@@ -235,9 +235,9 @@ impl Source for FromVoters {
                     Ok(answer) => {
                         answers += 1;
                         match wanted(digests, answer) {
-                            Answered::Blobs(given) => return Ok(GivenBy { who: voter.address.clone(), given }),
-                            Answered::Lacks(why) => why,
-                            Answered::Wrong(why) => {
+                            FetchOutcome::Blobs(given) => return Ok(GivenBy { who: voter.address.clone(), given }),
+                            FetchOutcome::Lacks(why) => why,
+                            FetchOutcome::Wrong(why) => {
                                 voter.refuse(why);
                                 why.to_owned()
                             }
@@ -270,7 +270,8 @@ impl Source for FromVoters {
     fn read_here(&self, digest: Digest) -> Option<Blob> {
         let read = self.here.as_ref()?.store().get_stored(digest);
         // It was collected since, or is damaged: others are asked.
-        let frame = read.inspect_err(|error| debug!(%digest, %error, "the voter here cannot give it")).ok()?;
+        let frame =
+            read.inspect_err(|error| debug!(%digest, %error, "failed to read a blob from the local voter")).ok()?;
         Some(Blob::Frame(frame.into()))
     }
 
@@ -539,7 +540,7 @@ mod tests {
         }
         let alone = source(&[&lying]);
         let error = alone.fetch_many(&wanted, 0).await.unwrap_err();
-        assert!(error.why.contains(&lying) && error.why.contains("nothing of what it was asked for"), "{error}");
+        assert!(error.why.contains(&lying) && error.why.contains("none of the requested blobs"), "{error}");
         serving.iter().for_each(tokio::task::JoinHandle::abort);
         // Wrong bytes are seen by whoever verifies them; and nothing is refused for ever.
         both.refuse(&honest, "its content has another name");

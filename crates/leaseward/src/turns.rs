@@ -1,10 +1,13 @@
-//! Machines take turns to be out of their load balancers, whatever makes them leave: a rollout, another try after a refusal, a pin, a
-//! restore.
+//! Drain slots, which limit how many machines leave their load balancers at once for a config change: a rollout, a
+//! retry after a rejection, a pin or a restore.
 //!
-//! Must stay true: a machine that serves leaves for a config set only while it holds a lease `config-drain/N`, of which there are as many as
-//! the set allows machines to be out; it holds one for all its sets, and until its load balancers have heard that it is back. Whoever dies gives
-//! it up with his session, and whoever was not heard comes back.
-//! Left out on purpose: who goes first, and whether a version goes on at all (`leaseward-sync/rollout.rs`).
+//! Invariants:
+//! - A serving machine drains for a config set only while it holds a lease `config-drain/N`. There are as many of these
+//!   as the set allows machines to be out of service.
+//! - One slot covers all of a machine's sets, and is held until its load balancers have seen it return.
+//! - A dead machine loses its slot with its session. A disconnected one returns to service.
+//!
+//! The rollout planner decides the order of machines, and whether a version proceeds.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -25,35 +28,39 @@ use crate::lease::Lease;
 use crate::limits::{CHECKER_GONE, TURN_AGAIN_AFTER, TURN_GRACE, TURNS_TRIED_MAX};
 use crate::readiness::Readiness;
 
-/// A machine's place in its load balancers, among the other machines.
-pub(crate) struct Turns {
-    asker: Asker,
+/// Acquires drain slots and updates this machine's readiness.
+pub(crate) struct DrainSlots {
+    asker: SlotRequester,
     readiness: Arc<Readiness>,
     /// The turn that a set of this machine has.
-    held: Mutex<Weak<Held>>,
+    held: Mutex<Weak<HeldSlot>>,
 }
 
-/// A turn of this machine.
-struct Held {
+/// A drain slot that this machine holds.
+struct HeldSlot {
     lost: CancellationToken,
     _over: DropGuard,
 }
 
-impl Turn for Held {
+impl Turn for HeldSlot {
     fn lost(&self) -> Leaving<'_> {
         Box::pin(self.lost.cancelled())
     }
 }
 
 #[derive(Clone)]
-struct Asker {
+struct SlotRequester {
     cluster: Cluster,
     machine: MachineName,
 }
 
-impl Turns {
+impl DrainSlots {
     pub(crate) fn new(client: Client, machine: MachineName, readiness: Arc<Readiness>) -> Self {
-        Self { asker: Asker { cluster: Cluster::with_client(client), machine }, readiness, held: Mutex::default() }
+        Self {
+            asker: SlotRequester { cluster: Cluster::with_client(client), machine },
+            readiness,
+            held: Mutex::default(),
+        }
     }
 
     async fn take(&self, set: &SetName, most: u32) -> Option<Arc<dyn Turn>> {
@@ -76,21 +83,21 @@ impl Turns {
             timeout(CHECKER_GONE, readiness.is_known_to_be_back()).await.ok();
             drop(lease);
         });
-        let turn = Arc::new(Held { lost: has_come.await.ok()?, _over: ends });
+        let turn = Arc::new(HeldSlot { lost: has_come.await.ok()?, _over: ends });
         *held = Arc::downgrade(&turn);
         Some(turn)
     }
 }
 
-impl Asker {
+impl SlotRequester {
     /// Waits for one of `most` leases, through outages, too; `None` once it is `over`.
     async fn wait(&self, most: u32, over: &CancellationToken) -> Option<Lease> {
         let mut is_said = false;
         while !over.is_cancelled() {
             match self.acquire(most, over).await {
                 Ok(lease) => return Some(lease),
-                Err(error) if is_said || over.is_cancelled() => debug!(%error, "no turn"),
-                Err(error) => warn!(%error, "no turn to leave the load balancer yet: the version waits"),
+                Err(error) if is_said || over.is_cancelled() => debug!(%error, "cannot acquire a drain slot"),
+                Err(error) => warn!(%error, "cannot acquire a drain slot; delaying the config update"),
             }
             is_said = true;
             sleep(TURN_AGAIN_AFTER).await;
@@ -125,7 +132,7 @@ impl Asker {
     }
 }
 
-impl Gate for Turns {
+impl Gate for DrainSlots {
     fn lacks(&self, set: &SetName) -> bool {
         self.readiness.lacks(set)
     }

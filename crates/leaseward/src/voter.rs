@@ -1,4 +1,4 @@
-//! A voter: a replica, its content store, and the master that runs while it leads.
+//! A cluster node: a Raft replica, its content store, and the failover and rollout loops that run while it leads.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use crate::error::{Error, Result};
 use crate::limits::PROMISED_FOR;
 use crate::{adopt, fence_hook, rollouts};
 
-/// A voter of a cluster.
+/// A running cluster node. [`crate::Builder`] starts one with the common settings. Dropping it aborts its background
+/// tasks.
 pub struct Voter {
     replica: Replica,
     content: Arc<QuorumContent>,
@@ -30,19 +31,19 @@ pub struct Voter {
 }
 
 impl Voter {
-    /// Starts a voter. Returns once it listens ([`Replica::ready`] says when it takes part).
+    /// Starts a voter and returns once it listens. [`Replica::ready`] waits until it participates in the cluster.
     ///
     /// # Errors
-    /// [`Error::Start`], with a stable code.
+    /// [`Error::Start`] if the data directory cannot be opened or the replica fails to start.
     pub async fn start(settings: Settings, start: Start) -> Result<Self> {
         Self::start_keeping(settings, start, PROMISED_FOR).await
     }
 
-    /// As [`Voter::start`]; content that no version names stays for `content_kept` (and less than twice as long). A
-    /// publication that takes longer may have to send again what it sent first.
+    /// Like [`Voter::start`], but pins unreferenced content for `content_kept` (and less than twice that). A publish
+    /// that takes longer may have to resend its first blobs.
     ///
     /// # Errors
-    /// [`Error::Start`], with a stable code.
+    /// As [`Voter::start`].
     pub async fn start_keeping(settings: Settings, start: Start, content_kept: Duration) -> Result<Self> {
         let store = open_store(&settings.data.join("blobs"))?;
         let settings_data = settings.data.clone();
@@ -52,7 +53,7 @@ impl Voter {
         let fences = settings_data.join("fence");
         std::fs::create_dir_all(&fences).map_err(|error| Error::Start {
             code: "LW0600".to_owned(),
-            why: format!("{}: {error}", fences.display()),
+            why: format!("cannot create {}: {error}", fences.display()),
         })?;
         let content = QuorumContent::new(replica.clone(), store).keeping(content_kept);
         let shared = Arc::new(content.clone());
@@ -64,19 +65,19 @@ impl Voter {
         Ok(Self { replica, content: shared, _tasks: tasks })
     }
 
-    /// Returns the replica.
+    /// Returns the Raft replica.
     #[must_use]
     pub fn replica(&self) -> &Replica {
         &self.replica
     }
 
-    /// Returns the content seen from this voter.
+    /// Returns this voter's handle to config content and backups.
     #[must_use]
     pub fn content(&self) -> &QuorumContent {
         &self.content
     }
 
-    /// Stops the voter. What is acknowledged is durable already.
+    /// Stops the replica. Acknowledged writes are already durable.
     pub async fn stop(&self) {
         self.replica.stop().await;
     }
@@ -135,7 +136,10 @@ impl NodeManager for Agents {
         tokio::spawn(async move {
             let taken = states.wait_for(|state| !is_waiting(state, &order));
             if tokio::time::timeout(leaseward_failover::limits::ORDER_TAKEN_WITHIN, taken).await.is_err() {
-                warn!(%machine, server = %order.server, token = %order.token, "LW0330: the agent has not taken its order yet");
+                warn!(
+                    %machine, server = %order.server, token = %order.token,
+                    "LW0330: timed out waiting for the agent to act on its order"
+                );
             }
         });
     }

@@ -1,8 +1,8 @@
-//! Reading a whole backup: does it hold what it says, and everything that a cluster needs?
+//! Verifies that a backup is intact and complete.
 //!
-//! Must stay true: it holds if and only if a restore of it would: records that make a state, every manifest that a kept
-//! version names, every chunk that those name, each of them the bytes that its name says. Names are kept in memory, bytes
-//! are not.
+//! Invariant: verification accepts exactly the content that a restore accepts. The records must form a valid state.
+//! Every manifest of a retained version, and every chunk of those manifests, must be present and match its digest.
+//! Digests stay in memory; blob contents do not.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -17,31 +17,31 @@ use leaseward_sync::{frame, manifest};
 
 use super::format::{BackupError, Head, Part, Reader};
 
-/// What a backup that is whole holds.
+/// A summary of a verified backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Contents {
-    /// What it says of itself.
+    /// The backup's header.
     pub head: Head,
-    /// Records of the state.
+    /// Number of state records.
     pub records: u64,
-    /// Config sets.
+    /// Number of config sets.
     pub sets: u64,
-    /// Versions of them.
+    /// Number of config versions, across all sets.
     pub versions: u64,
-    /// Servers.
+    /// Number of servers.
     pub servers: u64,
-    /// Leases that somebody held.
+    /// Number of leases that were held.
     pub leases: u64,
-    /// Manifests and chunks.
+    /// Number of blobs (manifests and chunks).
     pub blobs: u64,
-    /// Their plain bytes.
+    /// Uncompressed size of the blobs, in bytes.
     pub bytes: u64,
 }
 
-/// Reads a backup to its end and checks all of it. Blocks.
+/// Reads and verifies a whole backup. Blocks the calling thread.
 ///
 /// # Errors
-/// [`BackupError`], with the first thing that is wrong.
+/// [`BackupError`] for the first problem found.
 pub fn verify(file: &Path) -> Result<Contents, BackupError> {
     inspect(file).map(|(contents, _)| contents)
 }
@@ -51,7 +51,7 @@ pub fn verify(file: &Path) -> Result<Contents, BackupError> {
 /// # Errors
 /// As [`verify`].
 pub fn inspect(file: &Path) -> Result<(Contents, Vec<(SetName, u64)>), BackupError> {
-    let named = |error| BackupError::Io(std::io::Error::other(format!("{}: {error}", file.display())));
+    let named = |error| BackupError::Io(std::io::Error::other(format!("cannot open {}: {error}", file.display())));
     read(BufReader::with_capacity(1 << 20, File::open(file).map_err(named)?), file, |_| Ok(())).map(
         |(contents, state)| (contents, state.omitted_versions().map(|(set, number)| (set.clone(), number)).collect()),
     )
@@ -71,7 +71,7 @@ pub(super) fn read(
     while let Some(part) = reader.next()? {
         match part {
             Part::Record(record) if state.is_none() => records.push(*record),
-            Part::Record(_) => return Err(BackupError::NotWhole("a record stands among the blobs".into())),
+            Part::Record(_) => return Err(BackupError::NotWhole("a state record follows the blobs".into())),
             Part::Blob(digest, stored) => {
                 if state.is_none() {
                     let whole = whole_state(std::mem::take(&mut records), &head)?;
@@ -104,8 +104,7 @@ pub(super) fn read(
     needed.extend(manifests_of(&state));
     let missing: Vec<_> = needed.difference(&found).collect();
     if let Some(first) = missing.first() {
-        let why =
-            format!("{} of {} blobs that its versions name are missing, first: {first}", missing.len(), needed.len());
+        let why = format!("{} of {} referenced blobs are missing, first: {first}", missing.len(), needed.len());
         return Err(BackupError::NotWhole(why));
     }
     let contents = Contents {
@@ -131,7 +130,7 @@ fn whole_state(records: Vec<(RecordKey, Record)>, head: &Head) -> Result<State, 
     if (state.revision(), state.generation(), state.feature_level()) != says
         || Life::of(head.cluster).generation() != head.generation
     {
-        return Err(BackupError::NotWhole("its head and its records contradict each other".into()));
+        return Err(BackupError::NotWhole("the header and the records contradict each other".into()));
     }
     Ok(state)
 }

@@ -1,8 +1,10 @@
-//! Making a backup on a voter, piece by piece, while the cluster goes on.
+//! Streams a backup from a running voter.
 //!
-//! Must stay true: it is one moment of the state, as new as the question; nothing that this moment names is collected here on the
-//! way, however long that is; memory holds a few pieces and the names of blobs, whatever the
-//! size; it needs no room on this disk. An error ends the stream without its end, so nobody takes it for whole.
+//! Invariants:
+//! - The backup is one snapshot of the state, at least as recent as the request unless a stale backup was requested.
+//! - This voter does not garbage-collect the snapshot's blobs, however long the backup takes.
+//! - The stream needs no disk space. Memory holds only a few buffers and the blob digests.
+//! - An error ends the stream without its trailer, so a partial backup never passes verification.
 
 use std::cell::OnceCell;
 use std::io::{self, Write};
@@ -28,25 +30,26 @@ const PIECE_BYTES: usize = 256 << 10;
 /// Pieces that wait for who reads them.
 const PIECES_WAITING: usize = 4;
 
-/// A backup on its way.
+/// A backup being streamed. Dropping it cancels the backup.
 #[derive(Debug)]
 pub struct Backup {
-    /// The last revision that is in it.
+    /// The last revision included.
     pub revision: Revision,
-    /// Its bytes, piece by piece. An error is the last one.
+    /// The bytes of the backup file, in order. An error is the last item, and means that the file is incomplete.
     pub pieces: mpsc::Receiver<io::Result<Vec<u8>>>,
 }
 
 impl QuorumContent {
-    /// Returns a backup of the cluster as it is now. Dropping it ends the making of it.
+    /// Starts a backup of the cluster's current state. Later failures arrive through [`Backup::pieces`].
     ///
     /// # Errors
-    /// [`crate::Error::Unavailable`] if nobody leads.
+    /// [`crate::Error::Unavailable`] if there is no leader.
     pub async fn backup(&self) -> Result<Backup> {
         Ok(self.backup_of(self.replica().read().await?.state, true))
     }
 
-    /// As [`QuorumContent::backup`]. Without a leader it holds what is in this node's log, which may lack the latest writes.
+    /// Like [`QuorumContent::backup`], but falls back to this node's log if no leader responds within 1 s. The backup
+    /// may then lack the latest writes.
     ///
     /// # Errors
     /// [`Error::Failed`] if the log cannot be read.
@@ -67,9 +70,9 @@ impl QuorumContent {
         tokio::task::spawn_blocking(move || {
             let pieces = Pieces { send: send.clone(), piece: Vec::new() };
             match write(pieces, cluster, &state, &source).and_then(Pieces::flush_last) {
-                Ok(()) => info!(%revision, "made a backup"),
+                Ok(()) => info!(%revision, "backup created"),
                 Err(error) => {
-                    warn!(%revision, %error, "a backup was not made");
+                    warn!(%revision, %error, "backup failed");
                     send.blocking_send(Err(error)).ok();
                 }
             }
@@ -144,7 +147,7 @@ struct Pieces {
 impl Pieces {
     fn send(&mut self) -> io::Result<()> {
         let piece = std::mem::take(&mut self.piece);
-        let gone = |_| io::Error::new(io::ErrorKind::BrokenPipe, "nobody takes the backup any more");
+        let gone = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the receiver closed the backup stream");
         self.send.blocking_send(Ok(piece)).map_err(gone)
     }
 

@@ -1,9 +1,11 @@
-//! The file: one zstd stream of envelopes. First the head, then each record of the state, then each blob in its stored
-//! form, then the end with the counts. Behind the stream stands the blake3 hash of every byte before it.
+//! The backup file format: a zstd stream of envelopes, followed by the BLAKE3 hash of all preceding bytes. The
+//! envelopes are the header, the state records, the blobs in stored form, and a trailer with the counts.
 //!
-//! Must stay true: nothing of it is believed before its checksum, nothing is restored before the end was read and its
-//! hash is right; the reader allocates no more than a bound for a hostile file. A stored form: it grows by versions of
-//! the envelopes only.
+//! Invariants:
+//! - An envelope is used only after its checksum is verified. Nothing is restored until the trailer and hash are
+//!   verified.
+//! - Allocations are bounded, even for a hostile file.
+//! - The format is persistent, and changes only through new envelope versions.
 
 use std::io::{self, Read, Write};
 
@@ -26,20 +28,20 @@ const DIGEST_BYTES: usize = 32;
 /// Blobs are compressed already; records compress well at any level.
 const ZSTD_LEVEL: i32 = 1;
 
-/// What a backup says of itself.
+/// The header of a backup file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// The version of the program that wrote it.
+    /// The Leaseward version that wrote the backup.
     pub version: String,
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: u128,
-    /// How often it was restored by then.
+    /// The cluster's recovery generation, which increases with each restore.
     pub generation: Generation,
-    /// The last revision that is in it.
+    /// The last revision included.
     pub revision: Revision,
-    /// What a node must be able to read.
+    /// The feature level that a node must support to restore the backup.
     pub feature_level: u32,
-    /// When it was made, by the wall clock of the voter that made it.
+    /// Creation time, by the wall clock of the node that wrote the backup.
     pub at: UnixMillis,
 }
 
@@ -50,25 +52,25 @@ struct End {
     blobs: u64,
 }
 
-/// Why a backup cannot be used.
+/// A failure to read, verify or restore a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The operating system refused.
+    /// An I/O error (`LW0600`, or `LW0605` for a full disk).
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// It is cut off, changed, or lacks something.
-    #[error("the backup is not whole: {0}")]
+    /// The file is truncated, corrupt or lacks content (`LW0615`).
+    #[error("the backup is truncated or corrupt: {0}")]
     NotWhole(String),
-    /// It was made by a newer version.
+    /// A newer Leaseward version wrote the backup (`LW0601`).
     #[error("the backup was made by a newer version: {0}")]
     Newer(String),
-    /// It cannot be restored as it was asked for.
+    /// The restore request is invalid, for example its generation is too low (`LW0104`).
     #[error("{0}")]
     Unfit(String),
-    /// The directory cannot be made a voter's.
+    /// A data directory cannot be used.
     #[error("{why}")]
     Directory {
-        /// The stable code.
+        /// The stable error code.
         code: String,
         /// The reason.
         why: String,
@@ -76,7 +78,7 @@ pub enum BackupError {
 }
 
 impl BackupError {
-    /// Returns the stable code.
+    /// Returns the stable error code, for `leaseward explain`.
     #[must_use]
     pub fn code(&self) -> &str {
         match self {
@@ -192,7 +194,7 @@ impl<R: Read> Read for Hashed<R> {
     }
 }
 
-const WRONG_HASH: &str = "its hash is wrong: it was changed or cut off";
+const WRONG_HASH: &str = "hash mismatch";
 
 /// A part of a backup.
 #[derive(Debug)]
@@ -231,21 +233,21 @@ impl<'a> Reader<'a> {
                 self.blobs += 1;
                 let (digest, frame) = payload
                     .split_first_chunk::<DIGEST_BYTES>()
-                    .ok_or_else(|| BackupError::NotWhole("a blob has no name".into()))?;
+                    .ok_or_else(|| BackupError::NotWhole("a blob has no digest".into()))?;
                 Ok(Some(Part::Blob(Digest(*digest), frame.to_vec())))
             }
             code if code == END.code => {
                 let end: End = codec::decode(END.name, &payload).map_err(not_whole)?;
                 if (end.records, end.blobs) != (self.records, self.blobs) {
-                    return Err(BackupError::NotWhole("its counts are wrong".into()));
+                    return Err(BackupError::NotWhole("the record or blob count does not match the trailer".into()));
                 }
                 // Here the hash is looked at.
                 match self.from.read(&mut [0]).map_err(cut)? {
                     0 => Ok(None),
-                    _ => Err(BackupError::NotWhole("something stands behind its end".into())),
+                    _ => Err(BackupError::NotWhole("unexpected data after the trailer".into())),
                 }
             }
-            other => Err(BackupError::NotWhole(format!("a part of the unknown kind {other:#x}"))),
+            other => Err(BackupError::NotWhole(format!("unknown envelope kind {other:#x}"))),
         }
     }
 
@@ -266,8 +268,8 @@ fn cut(error: io::Error) -> BackupError {
         return BackupError::Io(error);
     }
     match error.kind() {
-        io::ErrorKind::UnexpectedEof => BackupError::NotWhole("it ends early".into()),
+        io::ErrorKind::UnexpectedEof => BackupError::NotWhole("unexpected end of file".into()),
         io::ErrorKind::InvalidData => BackupError::NotWhole(error.to_string()),
-        _ => BackupError::NotWhole(format!("it does not decompress: {error}")),
+        _ => BackupError::NotWhole(format!("decompression failed: {error}")),
     }
 }

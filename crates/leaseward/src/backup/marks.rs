@@ -1,7 +1,9 @@
-//! What a restore leaves beside its backup for the next one: an empty file that names the cluster and the generation.
+//! Restore markers: empty files next to a backup that tell later restores which generations of the cluster are taken.
 //!
-//! Must stay true: a mark is durable before its life can be started; none is ever removed here.
-//! Left out on purpose: restores from other directories, and those that run at one time. The operator names a generation then.
+//! Invariant: a marker is durable before its generation can start, and is never removed here.
+//!
+//! Markers do not cover concurrent restores or restores from other directories. The operator specifies the generation
+//! then.
 
 use std::fs::{self, File};
 use std::io;

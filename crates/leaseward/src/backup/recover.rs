@@ -39,11 +39,16 @@ pub struct Recovered {
     pub divergence: Option<String>,
 }
 
-/// Makes `to` the data directory of the first voter of a new generation, from the data directory of a stopped node.
-/// `at_least` and `generation` are those of [`restore()`]. Not cancel safe: `to` must be emptied then.
+/// Recovers from a lost majority. Reads the data directory `from` of a stopped node, and creates `to` for the first
+/// voter of a new generation. Leaves a backup, `recovery.lwb`, in `from`.
+///
+/// See [`restore()`] for `at_least` and `generation`.
 ///
 /// # Errors
-/// [`BackupError`], with `LW0606` if the node still runs.
+/// [`BackupError`], with `LW0606` if the node is still running.
+///
+/// # Cancel safety
+/// Not cancel safe: empty `to` before retrying.
 pub async fn recover(
     from: PathBuf,
     to: PathBuf,

@@ -1,8 +1,9 @@
-//! A data directory for the first voter of a restored cluster.
+//! Restores a backup into the data directory of a new generation's first voter.
 //!
-//! Must stay true: all of the backup was read and found whole before the directory can be started; what it names is
-//! durable by then. It cannot be started before every copy of a server that the old life may have started after the
-//! backup is at its deadline, provided that the old life had ended when the restore began: nobody else knows of them.
+//! Invariants:
+//! - The directory becomes startable only after the whole backup is verified and its content is durable.
+//! - It also waits out the deadline of every server instance that the old generation may have started after the backup,
+//!   as the new one has no record of them. This assumes that the old generation stopped before the restore began.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -29,28 +30,36 @@ use crate::limits::TTL;
 /// The longest grace that a master adds without a certificate, where the operator says nothing (fence level F1).
 const GRACE: Duration = Duration::from_secs(2);
 
-/// A cluster that can be started.
+/// The result of a restore: a cluster that is ready to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {
-    /// What was in the backup.
+    /// A summary of the backup.
     pub contents: Contents,
-    /// The new cluster.
+    /// The new cluster ID.
     pub cluster: u128,
-    /// How often it was restored by now.
+    /// The new recovery generation.
     pub generation: Generation,
-    /// The revision with which it begins.
+    /// The revision at which the new generation starts.
     pub revision: Revision,
-    /// The mark that it left beside the backup, by which the next restore from that directory goes on above this one; or why it left none.
+    /// The path of the marker written next to the backup, or why it could not be written. The marker makes the next
+    /// restore from that directory choose a higher generation.
     pub mark: Result<PathBuf, String>,
 }
 
-/// Makes `dir` the data directory of the first voter of a cluster with what is in the backup. Durable when it returns.
-/// Takes as long as a copy of a server may live by what is in the backup, and `at_least` so long, for what came after it:
-/// not cancel safe, `dir` must be emptied then. `generation`: one above that of the cluster's last life. Without it, one above
-/// the backup's and above each restore of the cluster that left its mark in the backup's directory, as this one does.
+/// Restores the backup `file` into the empty directory `dir`, for the first voter of a new generation. The directory is
+/// durable on return. Stop the old cluster first.
+///
+/// The call waits until the old cluster's servers must have stopped, judging by the TTLs and grace periods in the
+/// backup. `at_least` is a minimum for that wait, to cover settings changed after the backup.
+///
+/// `generation` must be higher than the cluster's latest one. `None` picks the next one after the backup's and after
+/// every restore marker in the backup's directory.
 ///
 /// # Errors
-/// [`BackupError`]; `dir` cannot be started then, and must be emptied unless it was refused.
+/// [`BackupError`]. `dir` is then not startable. Empty it before retrying, unless the restore refused to use it.
+///
+/// # Cancel safety
+/// Not cancel safe: empty `dir` before retrying.
 pub async fn restore(
     file: PathBuf,
     dir: PathBuf,
@@ -82,24 +91,25 @@ fn next_generation(own: Generation, marks: &Marks, asked: Option<Generation>) ->
     let unfit = |why| Err(BackupError::Unfit(why));
     match (asked, marks.last()) {
         (Some(asked), _) if asked.0 <= own.0 => {
-            unfit(format!("the backup is of generation {}: {} is not above it", own.0, asked.0))
+            unfit(format!("the generation must be higher than the backup's ({}); got {}", own.0, asked.0))
         }
         (Some(asked), Ok(Some(last))) if asked.0 <= last.0 => unfit(format!(
-            "the cluster was restored as generation {} already: name a greater one, or remove {} if that life was never used",
+            "the cluster was already restored as generation {}: specify a higher one, or remove {} if that \
+             generation was never used",
             last.0,
             marks.of(last).display()
         )),
         (Some(asked), _) => Ok(asked),
         (None, Ok(last)) => Ok(Generation(last.map_or(own.0, |last| last.0.max(own.0)).saturating_add(1))),
         (None, Err(error)) => {
-            unfit(format!("earlier restores cannot be looked for beside the backup ({error}): name a generation"))
+            unfit(format!("cannot search the backup's directory for earlier restores ({error}): specify a generation"))
         }
     }
 }
 
 fn next_life(state: &State, generation: Generation) -> Result<State, BackupError> {
     state.anew_as(generation, UnixMillis(wall_millis())).ok_or_else(|| {
-        BackupError::Unfit(format!("tokens have no room for generation {} after this backup", generation.0))
+        BackupError::Unfit(format!("generation {} is out of range for fencing tokens after this backup", generation.0))
     })
 }
 
@@ -114,11 +124,11 @@ struct Unpacked {
 
 /// Checks all of the backup, and puts its blobs into the content store of `dir`.
 fn unpack(file: &Path, dir: &Path, generation: Option<Generation>) -> Result<Unpacked, BackupError> {
-    let named = |error| BackupError::Io(std::io::Error::other(format!("{}: {error}", file.display())));
+    let named = |error| BackupError::Io(std::io::Error::other(format!("cannot open {}: {error}", file.display())));
     let open = || Ok::<_, BackupError>(BufReader::with_capacity(1 << 20, File::open(file).map_err(named)?));
     if file.metadata().map_err(named)?.file_type().is_fifo() {
         return Err(BackupError::Unfit(format!(
-            "{} is a pipe, and a backup is read twice: put it into a file",
+            "{} is a pipe, but a restore reads the backup twice: save it to a file first",
             file.display()
         )));
     }
@@ -126,7 +136,7 @@ fn unpack(file: &Path, dir: &Path, generation: Option<Generation>) -> Result<Unp
     let (contents, state) = read(open()?, file, |_| Ok(()))?;
     if contents.head.feature_level > FEATURE_LEVEL {
         let why =
-            format!("its feature level is {}, and this release reads {FEATURE_LEVEL}", contents.head.feature_level);
+            format!("it needs feature level {}; this release supports {FEATURE_LEVEL}", contents.head.feature_level);
         return Err(BackupError::Newer(why));
     }
     let marks = Marks::beside(file, Life::of(contents.head.cluster));

@@ -1,4 +1,4 @@
-//! A backup holds what was put into it, or is refused: cut off, changed, or with something left out.
+//! Tests that a backup round-trips, and that a truncated, modified or incomplete one is rejected.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -111,7 +111,7 @@ fn a_backup_that_is_cut_off_anywhere_or_has_any_bit_changed_is_refused() {
 fn what_lacks_something_is_refused_though_its_hash_is_right() {
     let mut lacks_chunk = sample();
     lacks_chunk.blobs.remove(&digest_of(b"one"));
-    refused(&lacks_chunk.written(|_| {}), "1 of 3 blobs that its versions name are missing");
+    refused(&lacks_chunk.written(|_| {}), "1 of 3 referenced blobs are missing");
 
     let mut lacks_manifest = sample();
     lacks_manifest.blobs.retain(|_, bytes| !bytes.starts_with(b"leaseward manifest"));
@@ -119,7 +119,7 @@ fn what_lacks_something_is_refused_though_its_hash_is_right() {
 
     let mut wrong_name = sample();
     wrong_name.blobs.insert(digest_of(b"one"), b"two".to_vec());
-    refused(&wrong_name.written(|_| {}), "has another name");
+    refused(&wrong_name.written(|_| {}), "digest mismatch");
 
     refused(&sample().written(|head| head.revision = Revision(2)), "contradict");
     refused(&sample().written(|head| head.generation = Generation(2)), "contradict");

@@ -60,7 +60,10 @@ fn restorable(state: &State, source: &impl Source) -> io::Result<State> {
         match read_version(source, version, &mut DigestSet::default(), &mut |_, _| Ok(())) {
             Ok(()) => {}
             Err(ReadError::Lost(why)) => {
-                warn!(version = version.number, manifest = %version.manifest, why, "LW0801: the backup omits a config version");
+                warn!(
+                    version = version.number, manifest = %version.manifest, why,
+                    "LW0801: the backup omits a config version"
+                );
                 lost.insert(version.manifest);
             }
             Err(ReadError::Failed(error)) => return Err(error),

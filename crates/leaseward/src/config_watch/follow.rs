@@ -1,8 +1,10 @@
-//! One file of a config set, as the cluster has it for programs: hears of versions and fetches the file.
+//! Long-polls for new versions of a config set, and fetches the watched file.
 //!
-//! Must stay true: every byte is verified by its name; what is held in memory is bounded, whatever a voter sends; idle, it
-//! asks once in ten seconds, and a voter that is silent is left for the one with which renewals are exchanged.
-//! Left out on purpose: layers. A program gets the file as it was published for all; links are not followed.
+//! Invariants:
+//! - All content is verified against its digest. Memory use is bounded, whatever a voter sends.
+//! - An idle watch sends one request every 10 s. It leaves an unresponsive voter for the one that serves its renewals.
+//!
+//! Overlays are not applied, and symlinks are not followed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -27,9 +29,9 @@ use crate::source::FromVoters;
 /// How often it is looked whether renewals go to another node by now. Nothing is asked for it.
 const LOOK_EACH: Duration = Duration::from_millis(250);
 
-/// What a version has for a program.
+/// The result of looking up the watched path in a version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum FileLookup {
     /// The file.
     File(FileAt),
     /// Nothing that it could use, with code and reason.
@@ -45,7 +47,7 @@ pub(crate) struct FileAt {
 }
 
 /// Follows one file.
-pub(crate) struct Follow {
+pub(crate) struct FileFollower {
     client: Client,
     source: FromVoters,
     set: SetName,
@@ -54,12 +56,12 @@ pub(crate) struct Follow {
     /// The newest that was ever known: of a set that is gone nothing is, and a voter that is behind still has it.
     newest: Revision,
     /// The manifest that was looked at last, and what it has: a set changes more often than its content.
-    looked_at: Option<(Digest, Found)>,
+    looked_at: Option<(Digest, FileLookup)>,
     /// The file that was fetched last.
     fetched: Option<(Digest, Arc<Vec<u8>>)>,
 }
 
-impl Follow {
+impl FileFollower {
     pub(crate) fn new(client: Client, set: SetName, path: String) -> Self {
         let source = FromVoters::of(&client);
         Self { client, source, set, path, known: Revision(0), newest: Revision(0), looked_at: None, fetched: None }
@@ -77,11 +79,11 @@ impl Follow {
         let ask = Ask::Set { set: self.set.clone(), known: None };
         match self.client.ask(&ask, WRITE_WITHIN).await? {
             Answer::Set(view) => Ok(view),
-            other => Err(Error::Failed { code: "LW0701".into(), why: format!("a strange answer: {other:?}") }),
+            other => Err(Error::Failed { code: "LW0701".into(), why: format!("unexpected response: {other:?}") }),
         }
     }
 
-    /// Waits until the set is another one than what was [`Follow::done`] with. Cancel safe.
+    /// Waits until the set is another one than what was [`FileFollower::done`] with. Cancel safe.
     ///
     /// # Errors
     /// [`Error::Failed`] if the cluster refuses to speak with this program.
@@ -104,16 +106,16 @@ impl Follow {
                         pause = CONFIG_RETRY.0;
                         continue;
                     }
-                    debug!(set = %self.set, "a voter has not heard that the set is gone");
+                    debug!(set = %self.set, "voter is behind and still has the deleted set");
                     self.client.rotate(turn).await;
                 }
                 // It speaks another protocol, and will tomorrow. Other refusals are those of a node that stops.
                 Err(CallError::Refused { code, why }) if code == "LW0703" => return Err(Error::Failed { code, why }),
                 Ok(other) => {
-                    debug!(set = %self.set, ?other, "a voter cannot say what programs should have");
+                    debug!(set = %self.set, ?other, "unexpected response to a poll for config versions");
                     self.client.rotate(turn).await;
                 }
-                Err(error) => debug!(set = %self.set, %error, "no voter says what programs should have"),
+                Err(error) => debug!(set = %self.set, %error, "failed to poll for config versions"),
             }
             sleep(pause).await;
             pause = (pause * 2).min(CONFIG_RETRY.1);
@@ -138,12 +140,11 @@ impl Follow {
     ///
     /// # Errors
     /// [`Error::Failed`] if nobody gives its manifest now.
-    pub(crate) async fn find(&mut self, view: &SetView, version: Digest) -> Result<Found> {
+    pub(crate) async fn find(&mut self, view: &SetView, version: Digest) -> Result<FileLookup> {
         if view.spec.templates || view.spec.key.is_some() {
-            let what =
-                if view.spec.key.is_some() { "is encrypted" } else { "is filled in from templates on each machine" };
-            let why = format!("config/{} {what}: a program would get what nobody else has", self.set);
-            return Ok(Found::Unusable("LW0814", why));
+            let what = if view.spec.key.is_some() { "is encrypted" } else { "uses templates" };
+            let why = format!("config/{} {what}, so programs cannot watch it; move the file to a plain set", self.set);
+            return Ok(FileLookup::Unusable("LW0814", why));
         }
         if let Some((digest, found)) = &self.looked_at
             && *digest == version
@@ -152,7 +153,7 @@ impl Follow {
         }
         let found = match manifest::decode(&self.blob(version).await?) {
             Ok(tree) => look(&tree, &self.path),
-            Err(error) => Found::Unusable(error.code(), error.to_string()),
+            Err(error) => FileLookup::Unusable(error.code(), error.to_string()),
         };
         self.looked_at = Some((version, found.clone()));
         Ok(found)
@@ -168,7 +169,7 @@ impl Follow {
         }
         let pieces = self.blobs(file.chunks.iter().map(|chunk| chunk.digest).collect(), CONFIG_FILE_BYTES_MAX).await?;
         let bytes = joined(file, &pieces).map(Arc::new).ok_or_else(|| {
-            let why = format!("the pieces of `{}` in config/{} do not make it", self.path, self.set);
+            let why = format!("the chunks of `{}` in config/{} do not match the manifest", self.path, self.set);
             Error::Failed { code: "LW0802".into(), why }
         })?;
         self.fetched = Some((file.digest, Arc::clone(&bytes)));
@@ -191,7 +192,7 @@ impl Follow {
             let asked = self.source.fetch_many(some, turn).await;
             let GivenBy { who, given } = asked.map_err(|error| failed("LW0801", error.to_string()))?;
             if given.is_empty() {
-                return Err(failed("LW0801", format!("{who} gives nothing of it")));
+                return Err(failed("LW0801", format!("{who} returned none of the requested blobs")));
             }
             for (digest, blob) in given {
                 match opened(digest, blob) {
@@ -200,14 +201,14 @@ impl Follow {
                         if all > bytes_max {
                             return Err(failed(
                                 "LW0808",
-                                format!("it is longer than the {bytes_max} bytes it may have"),
+                                format!("the content exceeds the limit of {bytes_max} bytes"),
                             ));
                         }
                         got.insert(digest, bytes);
                     }
                     Err(error) => {
                         // Another voter may have a good copy.
-                        debug!(set = %self.set, %error, "a voter gave wrong bytes: refused");
+                        debug!(set = %self.set, %error, "rejected a corrupt blob from a voter");
                         self.source.refuse(&who, &error.to_string());
                         turn += 1;
                         if turn > CORRUPT_TRIES {
@@ -240,27 +241,27 @@ fn opened(digest: Digest, blob: Blob) -> leaseward_sync::Result<Vec<u8>> {
         Blob::Frame(bytes) => frame::unpack(digest, bytes.as_slice(), origin),
         Blob::Plain(bytes) if digest_of(&bytes) == digest => Ok(bytes),
         Blob::Plain(_) => {
-            let why = "its content has another name";
+            let why = "digest mismatch";
             Err(leaseward_sync::Error::BlobCorrupt { path: origin.to_owned(), digest, why })
         }
     }
 }
 
 /// Returns what a tree has at a path for a program.
-fn look(tree: &Manifest, path: &str) -> Found {
+fn look(tree: &Manifest, path: &str) -> FileLookup {
     match tree.entries.iter().find(|entry| entry.path == path).map(|entry| &entry.node) {
-        Some(ManifestNode::File { size, .. }) if *size > CONFIG_FILE_BYTES_MAX => Found::Unusable(
+        Some(ManifestNode::File { size, .. }) if *size > CONFIG_FILE_BYTES_MAX => FileLookup::Unusable(
             "LW0808",
-            format!("`{path}` has {size} bytes; a program follows a file of at most {CONFIG_FILE_BYTES_MAX}"),
+            format!("`{path}` has {size} bytes; the limit for a watched file is {CONFIG_FILE_BYTES_MAX}"),
         ),
         Some(ManifestNode::File { size, digest, chunks, .. }) => {
-            Found::File(FileAt { digest: *digest, size: *size, chunks: chunks.clone() })
+            FileLookup::File(FileAt { digest: *digest, size: *size, chunks: chunks.clone() })
         }
-        Some(ManifestNode::Directory { .. }) => Found::Unusable("LW0815", format!("`{path}` is a directory")),
+        Some(ManifestNode::Directory { .. }) => FileLookup::Unusable("LW0815", format!("`{path}` is a directory")),
         Some(ManifestNode::Symlink { target }) => {
-            Found::Unusable("LW0815", format!("`{path}` is a link to `{target}`: follow that file"))
+            FileLookup::Unusable("LW0815", format!("`{path}` is a symlink to `{target}`: watch that file instead"))
         }
-        None => Found::Unusable("LW0404", format!("it has no file `{path}`")),
+        None => FileLookup::Unusable("LW0404", format!("the version has no file `{path}`")),
     }
 }
 
@@ -290,9 +291,9 @@ mod tests {
                 at("link.toml", ManifestNode::Symlink { target: "d/a.toml".into() }),
             ],
         };
-        assert!(matches!(look(&tree, "d/a.toml"), Found::File(found) if found.digest == digest));
+        assert!(matches!(look(&tree, "d/a.toml"), FileLookup::File(found) if found.digest == digest));
         for (path, code) in [("d", "LW0815"), ("link.toml", "LW0815"), ("large.toml", "LW0808"), ("a.toml", "LW0404")] {
-            assert!(matches!(look(&tree, path), Found::Unusable(found, _) if found == code), "{path}");
+            assert!(matches!(look(&tree, path), FileLookup::Unusable(found, _) if found == code), "{path}");
         }
     }
 

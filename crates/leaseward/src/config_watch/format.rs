@@ -1,6 +1,6 @@
-//! How a config file is read: by the ending of its name.
+//! Parses a config file according to its extension.
 //!
-//! Must stay true: what cannot be read is said in one line, with the place, for whoever looks at the monitor.
+//! Invariant: a parse error is a single line with the position, so that it fits the config monitor.
 
 use serde::de::DeserializeOwned;
 
@@ -25,14 +25,14 @@ impl Format {
             Some("json") => Ok(Self::Json),
             _ => Err(Error::Config {
                 code: "LW0101",
-                why: format!("`{file}`: nobody here can read it; files that end in .toml and .json are known"),
+                why: format!("cannot parse `{file}`: only .toml and .json files are supported"),
             }),
         }
     }
 
     /// Returns what a file says, or in one line why it says nothing.
     pub(crate) fn read<T: DeserializeOwned>(self, bytes: &[u8]) -> Result<T, String> {
-        let text = std::str::from_utf8(bytes).map_err(|error| format!("it is not UTF-8: {error}"))?;
+        let text = std::str::from_utf8(bytes).map_err(|error| format!("the file is not UTF-8: {error}"))?;
         match self {
             Self::Toml => toml::from_str(text).map_err(|error| {
                 let place = error.span().map_or_else(String::new, |span| place(text, span.start));
@@ -87,7 +87,7 @@ mod tests {
             ("a.toml", b"max = \n", "string values must be quoted, expected literal string at line 1 column 7"),
             ("a.toml", b"min = 1\n", "unknown field `min`, expected `max` at line 1 column 1"),
             ("a.toml", b"\"two\\nlines\" = 1\n", "unknown field `two lines`, expected `max` at line 1 column 1"),
-            ("a.toml", b"max = \xff\n", "it is not UTF-8: invalid utf-8 sequence of 1 bytes from index 6"),
+            ("a.toml", b"max = \xff\n", "the file is not UTF-8: invalid utf-8 sequence of 1 bytes from index 6"),
             ("a.json", b"{\"max\": -1}", "invalid value: integer `-1`, expected u32 at line 1 column 10"),
             ("a.json", b"{\"max\": 1", "EOF while parsing an object at line 1 column 9"),
             ("a.json", b"", "EOF while parsing a value at line 1 column 0"),

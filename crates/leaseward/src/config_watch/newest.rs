@@ -1,7 +1,8 @@
-//! The newest version of a followed file, fetched in the background.
+//! Fetches the newest version of a watched file in the background.
 //!
-//! Must stay true: it gets on whether or not the program waits, so one that waits for moments only, in a `select!`, gets its versions too;
-//! what was fetched is withdrawn as soon as a later state of the set is heard of.
+//! Invariants:
+//! - Fetching does not depend on the program waiting, so short waits in a `select!` also receive versions.
+//! - A fetched version is withdrawn as soon as a later state of the set is known.
 
 use std::sync::Arc;
 
@@ -13,12 +14,12 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
-use super::follow::{Follow, Found};
+use super::follow::{FileFollower, FileLookup};
 use crate::error::{Error, Result};
 use crate::limits::CONFIG_RETRY;
 
-/// What a version has at the followed path.
-pub(super) struct Arrived {
+/// The watched file in one version of its set.
+pub(super) struct FetchedVersion {
     /// The entry that made the set.
     pub(super) life: Revision,
     pub(super) version: u64,
@@ -29,19 +30,19 @@ pub(super) struct Arrived {
 /// What there is for the program, until it takes it.
 #[derive(Default)]
 struct Latest {
-    arrived: Option<Arrived>,
+    arrived: Option<FetchedVersion>,
     /// Why the cluster does not speak with it.
     refused: Option<Error>,
 }
 
-/// Fetches until it is dropped.
-pub(super) struct Newest {
+/// Fetches new versions until dropped.
+pub(super) struct Prefetcher {
     latest: watch::Sender<Latest>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl Newest {
-    pub(super) fn start(follow: Follow) -> Self {
+impl Prefetcher {
+    pub(super) fn start(follow: FileFollower) -> Self {
         let latest = watch::Sender::new(Latest::default());
         Self { _task: AbortOnDropHandle::new(tokio::spawn(fetch_on(follow, latest.clone()))), latest }
     }
@@ -49,8 +50,8 @@ impl Newest {
     /// Waits for a version that has not been returned yet, or for the same one in a set that has changed otherwise. Cancel safe.
     ///
     /// # Errors
-    /// As [`Follow::news`], which is tried on.
-    pub(super) async fn next(&self) -> Result<Arrived> {
+    /// As [`FileFollower::news`], which is tried on.
+    pub(super) async fn next(&self) -> Result<FetchedVersion> {
         let mut told = self.latest.subscribe();
         loop {
             let mut taken = Latest::default();
@@ -67,7 +68,7 @@ impl Newest {
     }
 }
 
-async fn fetch_on(mut follow: Follow, tell: watch::Sender<Latest>) {
+async fn fetch_on(mut follow: FileFollower, tell: watch::Sender<Latest>) {
     let mut pause = CONFIG_RETRY.0;
     loop {
         let view = match follow.news().await {
@@ -86,10 +87,10 @@ async fn fetch_on(mut follow: Follow, tell: watch::Sender<Latest>) {
                 pause = CONFIG_RETRY.0;
             }
             Err(error) => {
-                debug!(set = %follow.set(), %error, "a version is not to be had yet");
+                debug!(set = %follow.set(), %error, "failed to fetch a config version; retrying");
                 sleep(pause).await;
                 if pause >= CONFIG_RETRY.1 {
-                    warn!(set = %follow.set(), %error, "a version is not to be had");
+                    warn!(set = %follow.set(), %error, "still cannot fetch a config version; retrying");
                 }
                 pause = (pause * 2).min(CONFIG_RETRY.1);
             }
@@ -98,11 +99,11 @@ async fn fetch_on(mut follow: Follow, tell: watch::Sender<Latest>) {
 }
 
 /// Returns what the version of a view has for the program, if there is one.
-async fn fetch(follow: &mut Follow, view: &SetView) -> Result<Option<Arrived>> {
+async fn fetch(follow: &mut FileFollower, view: &SetView) -> Result<Option<FetchedVersion>> {
     let Some(order) = view.version else { return Ok(None) };
     let file = match follow.find(view, order.manifest).await? {
-        Found::File(file) => Ok((file.digest, follow.fetch(&file).await?)),
-        Found::Unusable(_, why) => Err(why),
+        FileLookup::File(file) => Ok((file.digest, follow.fetch(&file).await?)),
+        FileLookup::Unusable(_, why) => Err(why),
     };
-    Ok(Some(Arrived { life: view.created, version: order.number, file }))
+    Ok(Some(FetchedVersion { life: view.created, version: order.number, file }))
 }

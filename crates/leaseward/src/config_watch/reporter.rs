@@ -1,7 +1,8 @@
-//! Says in the sync monitor how far a program is: under a session that it keeps, in the background.
+//! Reports a program's config status to the monitor, in the background and under its own session.
 //!
-//! Must stay true: what was said last is what is shown, however long the cluster was away; a session that ended is
-//! followed by another one; what is no longer followed is shown no longer.
+//! Invariants:
+//! - The monitor ends up showing the latest report, however long an outage lasts.
+//! - A session that ends is replaced. A closed watch disappears from the monitor.
 
 use leaseward_state::config::program::ProgramReport;
 use leaseward_state::{Command, Refusal, Reply, SessionId};
@@ -16,32 +17,32 @@ use crate::error::{Error, Result};
 use crate::keeper::Keeper;
 use crate::limits::{CONFIG_RETRY, PROGRAM_TTL, WRITE_WITHIN};
 
-/// What is to be said, counted from 1.
+/// The report to send, with a sequence number that starts at 1.
 #[derive(Debug, Clone)]
-struct Said {
+struct PendingReport {
     step: u64,
     report: ProgramReport,
 }
 
-/// What became of what was said last.
+/// The cluster's response to the latest report.
 #[derive(Debug, Clone)]
-struct Heard {
+struct ReportAck {
     step: u64,
     refused: Option<Refusal>,
 }
 
 /// Says how far a program is, until it is dropped.
 pub(crate) struct Reporter {
-    said: watch::Sender<Said>,
-    heard: watch::Receiver<Heard>,
+    said: watch::Sender<PendingReport>,
+    heard: watch::Receiver<ReportAck>,
     task: JoinHandle<()>,
 }
 
 impl Reporter {
     /// Starts to say it.
     pub(crate) fn start(client: Client, name: String, report: ProgramReport) -> Self {
-        let (said, to_say) = watch::channel(Said { step: 1, report });
-        let (tell, heard) = watch::channel(Heard { step: 0, refused: None });
+        let (said, to_say) = watch::channel(PendingReport { step: 1, report });
+        let (tell, heard) = watch::channel(ReportAck { step: 0, refused: None });
         let task = tokio::spawn(keep_saying(client, name, to_say, tell));
         Self { said, heard, task }
     }
@@ -51,7 +52,7 @@ impl Reporter {
         self.said.send_if_modified(|said| {
             let is_new = again || said.report != report;
             if is_new {
-                *said = Said { step: said.step + 1, report };
+                *said = PendingReport { step: said.step + 1, report };
             }
             is_new
         });
@@ -63,7 +64,7 @@ impl Reporter {
     /// [`Error::Refused`] if it is not heard; [`Error::Unavailable`] if it is not heard yet.
     pub(crate) async fn heard(&self) -> Result<()> {
         let (step, mut heard) = (self.said.borrow().step, self.heard.clone());
-        let late = || Error::Unavailable("the word is not heard yet; it is said again".into());
+        let late = || Error::Unavailable("timed out reporting the config status; retrying in the background".into());
         match timeout(WRITE_WITHIN, heard.wait_for(|heard| heard.step >= step)).await {
             Ok(Ok(heard)) => heard.refused.clone().map_or(Ok(()), |refusal| Err(refusal.into())),
             Ok(Err(_)) | Err(_) => Err(late()),
@@ -87,7 +88,7 @@ async fn open(client: &Client, name: &str) -> Result<SessionId> {
     let ttl_ms = PROGRAM_TTL.as_millis() as u64;
     match client.write(Command::OpenSession { name: name.to_owned(), ttl_ms }).await? {
         Reply::Session(session) => Ok(session),
-        other => Err(Error::Failed { code: "LW0701".into(), why: format!("a strange answer: {other:?}") }),
+        other => Err(Error::Failed { code: "LW0701".into(), why: format!("unexpected response: {other:?}") }),
     }
 }
 
@@ -99,7 +100,12 @@ enum Ended {
     Over,
 }
 
-async fn keep_saying(client: Client, name: String, mut said: watch::Receiver<Said>, tell: watch::Sender<Heard>) {
+async fn keep_saying(
+    client: Client,
+    name: String,
+    mut said: watch::Receiver<PendingReport>,
+    tell: watch::Sender<ReportAck>,
+) {
     loop {
         let sent = Moment::now();
         let opened = tokio::select! {
@@ -114,10 +120,10 @@ async fn keep_saying(client: Client, name: String, mut said: watch::Receiver<Sai
                     client.write(Command::EndSession { session }).await.ok();
                     return;
                 }
-                debug!(%session, "the session of a watch is over: opening another one");
+                debug!(%session, "config watch session ended; opening a new one");
             }
             Err(error) => {
-                warn!(%error, "the monitor does not hear of this program yet");
+                warn!(%error, "failed to open a session for config status reports; retrying");
                 tokio::select! {
                     () = sleep(CONFIG_RETRY.1) => {}
                     () = gone(&mut said) => return,
@@ -128,7 +134,7 @@ async fn keep_saying(client: Client, name: String, mut said: watch::Receiver<Sai
 }
 
 /// Waits until nobody is there any more who would say something.
-async fn gone(said: &mut watch::Receiver<Said>) {
+async fn gone(said: &mut watch::Receiver<PendingReport>) {
     while said.changed().await.is_ok() {}
 }
 
@@ -136,22 +142,22 @@ async fn gone(said: &mut watch::Receiver<Said>) {
 async fn under(
     client: &Client,
     keeper: &Keeper,
-    said: &mut watch::Receiver<Said>,
-    tell: &watch::Sender<Heard>,
+    said: &mut watch::Receiver<PendingReport>,
+    tell: &watch::Sender<ReportAck>,
 ) -> Ended {
     let (session, mut standing) = (keeper.session(), keeper.standing());
     loop {
-        let Said { step, report } = said.borrow_and_update().clone();
+        let PendingReport { step, report } = said.borrow_and_update().clone();
         match client.write(Command::ReportProgram { session, step, report }).await {
-            Ok(_) => drop(tell.send_replace(Heard { step, refused: None })),
+            Ok(_) => drop(tell.send_replace(ReportAck { step, refused: None })),
             Err(Error::Refused(Refusal::NoSession { .. })) => return Ended::Over,
             Err(Error::Refused(refusal)) => {
                 // Said again it would be refused again, each time with an entry of the log: the next word is awaited.
-                debug!(%session, %refusal, "what a program says is refused");
-                tell.send_replace(Heard { step, refused: Some(refusal) });
+                debug!(%session, %refusal, "config status report was rejected");
+                tell.send_replace(ReportAck { step, refused: Some(refusal) });
             }
             Err(error) => {
-                debug!(%session, %error, "what a program says is not heard yet");
+                debug!(%session, %error, "failed to send a config status report");
                 if said.has_changed().is_err() {
                     return Ended::Gone;
                 }

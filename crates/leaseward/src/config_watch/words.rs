@@ -1,21 +1,22 @@
-//! What a program was given, what it said, and what the monitor hears of it. Pure.
+//! Tracks which versions a program received, applied and rejected. Does no I/O.
 //!
-//! Must stay true: a word about a version that is older than the last one the program spoke of changes nothing; versions
-//! with the same file are one version to the program, and what it says counts for all of them.
+//! Invariants:
+//! - A report on a version older than the last one reported is ignored.
+//! - Versions with an identical file are one version to the program, and its report covers all of them.
 
 use leaseward_state::config::program::RejectedVersion;
 
-/// What the program says of what it was given last.
+/// The program's verdict on the last version delivered.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Word {
+enum Verdict {
     None,
     Applied,
     Rejected(String),
 }
 
-/// What was given and said.
+/// The versions delivered to a program, and its verdicts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Words {
+pub(crate) struct VersionTracker {
     /// The number under which the program got its newest file.
     handed: u64,
     /// The first version with that file, by the numbers that count now.
@@ -23,7 +24,7 @@ pub(crate) struct Words {
     /// The newest version with that file.
     same: u64,
     /// What it says of it.
-    word: Word,
+    word: Verdict,
     /// The newest version that it spoke of.
     spoke_of: u64,
     /// What it works with until it says that it works with the newest.
@@ -32,14 +33,14 @@ pub(crate) struct Words {
     refused: Option<RejectedVersion>,
 }
 
-impl Words {
+impl VersionTracker {
     /// Returns the words of a program that begins with a version: it works with it until it says otherwise.
     pub(crate) fn beginning(version: u64) -> Self {
         Self {
             handed: version,
             given: version,
             same: version,
-            word: Word::Applied,
+            word: Verdict::Applied,
             spoke_of: 0,
             before: 0,
             refused: None,
@@ -50,7 +51,7 @@ impl Words {
     pub(crate) fn give(&mut self, version: u64) {
         self.look_back(version);
         (self.before, self.handed) = (self.works_with(), version);
-        (self.given, self.same, self.word, self.refused) = (version, version, Word::None, None);
+        (self.given, self.same, self.word, self.refused) = (version, version, Verdict::None, None);
     }
 
     /// The set is another one: its numbers say nothing of what was given before. A version of it follows.
@@ -77,7 +78,7 @@ impl Words {
         let Some(version) = self.heard_as(version) else { return };
         self.spoke_of = version;
         let works_with = if version == self.given {
-            self.word = Word::Applied;
+            self.word = Verdict::Applied;
             self.same
         } else {
             self.before = version;
@@ -91,7 +92,7 @@ impl Words {
         let Some(version) = self.heard_as(version) else { return };
         self.spoke_of = version;
         if version == self.given {
-            self.word = Word::Rejected(why);
+            self.word = Verdict::Rejected(why);
         } else if self.refused.as_ref().is_none_or(|refused| refused.version <= version) {
             self.refused = Some(RejectedVersion { version, why });
         }
@@ -115,14 +116,14 @@ impl Words {
 
     /// Returns the version that the program works with; 0 if none.
     pub(crate) fn works_with(&self) -> u64 {
-        if self.word == Word::Applied { self.same } else { self.before }
+        if self.word == Verdict::Applied { self.same } else { self.before }
     }
 
     /// Returns the newest version that is refused, if it is newer than what the program works with.
     pub(crate) fn refused(&self) -> Option<RejectedVersion> {
         let by_program = match &self.word {
-            Word::Rejected(why) => Some(RejectedVersion { version: self.same, why: why.clone() }),
-            Word::None | Word::Applied => None,
+            Verdict::Rejected(why) => Some(RejectedVersion { version: self.same, why: why.clone() }),
+            Verdict::None | Verdict::Applied => None,
         };
         self.refused.clone().into_iter().chain(by_program).max_by_key(|refused| refused.version)
     }
@@ -133,7 +134,7 @@ mod tests {
     use super::*;
 
     /// What the monitor hears: what it works with, and what is refused.
-    fn heard(words: &Words) -> (u64, Option<(u64, String)>) {
+    fn heard(words: &VersionTracker) -> (u64, Option<(u64, String)>) {
         (words.works_with(), words.refused().map(|refused| (refused.version, refused.why)))
     }
 
@@ -143,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_program_applies_one_version_and_refuses_the_next() {
-        let mut words = Words::beginning(1);
+        let mut words = VersionTracker::beginning(1);
         assert_eq!(heard(&words), (1, None));
         words.give(2);
         assert_eq!(heard(&words), (1, None));
@@ -165,7 +166,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_read_is_refused_without_the_program() {
-        let mut words = Words::beginning(1);
+        let mut words = VersionTracker::beginning(1);
         words.unreadable(2, "line 1".into());
         assert_eq!(heard(&words), (1, refused(2, "line 1")));
         words.give(3);
@@ -178,7 +179,7 @@ mod tests {
 
     #[test]
     fn versions_with_the_same_file_are_one() {
-        let mut words = Words::beginning(1);
+        let mut words = VersionTracker::beginning(1);
         words.unchanged(2);
         assert_eq!(heard(&words), (2, None));
         words.give(3);
@@ -194,7 +195,7 @@ mod tests {
 
     #[test]
     fn what_it_began_with_can_be_refused_too() {
-        let mut words = Words::beginning(7);
+        let mut words = VersionTracker::beginning(7);
         words.rejected(7, "no".into());
         assert_eq!(heard(&words), (0, refused(7, "no")));
         words.applied(7);
@@ -203,7 +204,7 @@ mod tests {
 
     #[test]
     fn a_late_word_about_an_older_version_is_heard_if_none_was_said_of_a_newer_one() {
-        let mut words = Words::beginning(1);
+        let mut words = VersionTracker::beginning(1);
         words.give(2);
         words.give(3);
         words.applied(2);
@@ -217,7 +218,7 @@ mod tests {
 
     #[test]
     fn another_set_of_the_same_name_begins_anew() {
-        let mut words = Words::beginning(2);
+        let mut words = VersionTracker::beginning(2);
         words.begin_anew();
         words.unchanged(5);
         assert_eq!(heard(&words), (5, None), "it works with the same file");
@@ -232,7 +233,7 @@ mod tests {
 
     #[test]
     fn what_was_said_of_a_file_outlasts_a_pin_to_a_version_that_cannot_be_read() {
-        let mut words = Words::beginning(2);
+        let mut words = VersionTracker::beginning(2);
         words.unreadable(1, "x".into());
         assert_eq!(heard(&words), (0, refused(1, "x")));
         words.unchanged(2);
@@ -246,7 +247,7 @@ mod tests {
 
     #[test]
     fn a_word_counts_for_its_file_whatever_number_that_has_by_now() {
-        let mut words = Words::beginning(2);
+        let mut words = VersionTracker::beginning(2);
         words.unchanged(1);
         words.rejected(2, "no".into());
         assert_eq!(heard(&words), (0, refused(1, "no")), "everybody is pinned to an older one");
@@ -259,7 +260,7 @@ mod tests {
 
     #[test]
     fn numbers_that_go_back_begin_anew() {
-        let mut words = Words::beginning(8);
+        let mut words = VersionTracker::beginning(8);
         words.give(2);
         assert_eq!(heard(&words), (0, None), "what it works with has no number any more");
         words.applied(8);

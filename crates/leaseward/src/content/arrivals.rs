@@ -1,10 +1,14 @@
-//! What is on its way to this voter, so that it is not brought once more.
+//! Tracks blobs in transit to this voter, to avoid duplicate transfers.
 //!
-//! A quorum does not wait for a slow voter. That one learns of a version while it is still being given it, and so does its member: all three
-//! would bring the same blobs.
-//! Must stay true: this saves bytes and proves nothing; the store alone says what is here. Whoever waits goes on without it when the
-//! giver is quiet for [`GIVER_QUIET_MAX`], or nothing that he waits for came for [`ARRIVAL_STALLED_MAX`].
-//! Left out on purpose: two voters that give the same blobs at one time.
+//! A quorum does not wait for a slow voter, so that voter and its member can learn of a version while another voter is
+//! still pushing it. All three would otherwise transfer the same blobs.
+//!
+//! Invariants:
+//! - This only saves bandwidth. The store alone determines which blobs are present.
+//! - A waiter gives up when the sender is idle for [`GIVER_QUIET_MAX`], or no awaited blob arrives for
+//!   [`ARRIVAL_STALLED_MAX`].
+//!
+//! Concurrent pushes of the same blobs from two voters are not deduplicated.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,18 +29,18 @@ use crate::limits::{
     ARRIVAL_LOOK_EACH, ARRIVAL_STALLED_MAX, GIVER_BYTES_MIN, GIVER_QUIET_MAX, GIVER_WAITS_MAX, VOTER_ASKS_WITHIN,
 };
 
-/// A voter's store, and what is on its way into it. Clones share it.
+/// A voter's blob store and its incoming transfers, from [`crate::QuorumContent::arrivals`]. Clones share state.
 #[derive(Clone)]
 pub struct Arrivals {
     store: Arc<BlobStore>,
-    coming: Arc<Mutex<Coming>>,
+    coming: Arc<Mutex<IncomingTransfers>>,
     /// What came through the log.
     published: Option<watch::Receiver<Published>>,
 }
 
 #[derive(Default)]
-struct Coming {
-    given: BTreeMap<NodeId, Given>,
+struct IncomingTransfers {
+    given: BTreeMap<NodeId, IncomingPush>,
     /// What this voter is going to have in one way or another.
     wanted: Claims,
     /// What it has asked for in questions that are not answered yet.
@@ -49,8 +53,8 @@ type Claims = Vec<Claim>;
 /// Blobs that this voter sees to, until it is dropped.
 pub(super) type Claim = Arc<DigestSet>;
 
-/// What another voter was told is missing, and so gives.
-struct Given {
+/// The blobs that another voter is pushing because this one reported them missing.
+struct IncomingPush {
     digests: DigestSet,
     heard: BytesHeard,
     /// Its questions that wait for this voter.
@@ -59,7 +63,7 @@ struct Given {
     stirred: (Instant, u64),
 }
 
-impl Given {
+impl IncomingPush {
     fn goes_on(&mut self) -> bool {
         if self.at_work > 0 || self.heard.bytes() - self.stirred.1 >= GIVER_BYTES_MIN {
             self.stirred = (Instant::now(), self.heard.bytes());
@@ -68,20 +72,20 @@ impl Given {
     }
 }
 
-impl Coming {
+impl IncomingTransfers {
     fn gives_any(&self, digests: &[Digest]) -> bool {
         self.given.values().any(|given| has_any(&given.digests, digests))
     }
 }
 
-/// A question of a giver, who is not quiet until it is dropped. That of a client means nothing.
-pub(super) struct Giving<'a> {
+/// Marks a pushing voter as active while its request is handled. Has no effect for clients.
+pub(super) struct PushGuard<'a> {
     of: &'a Arrivals,
     node: Option<NodeId>,
 }
 
-impl Giving<'_> {
-    fn with(&self, change: impl FnOnce(&mut Given)) {
+impl PushGuard<'_> {
+    fn with(&self, change: impl FnOnce(&mut IncomingPush)) {
         let mut coming = self.of.coming();
         self.node.and_then(|node| coming.given.get_mut(&node)).map(change);
     }
@@ -107,7 +111,7 @@ impl Giving<'_> {
     }
 }
 
-impl Drop for Giving<'_> {
+impl Drop for PushGuard<'_> {
     fn drop(&mut self) {
         self.with(|given| given.at_work -= 1);
     }
@@ -139,7 +143,7 @@ impl Arrivals {
     }
 
     /// Returns what is coming; of a giver that is quiet, nothing.
-    fn coming(&self) -> MutexGuard<'_, Coming> {
+    fn coming(&self) -> MutexGuard<'_, IncomingTransfers> {
         let mut coming = self.coming.lock().unwrap_or_else(PoisonError::into_inner);
         coming.given.retain(|_, given| given.goes_on());
         coming.wanted.retain(|claim| Arc::strong_count(claim) > 1);
@@ -148,14 +152,14 @@ impl Arrivals {
     }
 
     /// Notes that somebody waits for this voter.
-    pub(super) fn giving(&self, from: Option<Giver>) -> Giving<'_> {
+    pub(super) fn giving(&self, from: Option<Giver>) -> PushGuard<'_> {
         let node = from.map(|Giver { node, heard }| {
             let stirred = (Instant::now(), heard.bytes());
-            let first = Given { digests: DigestSet::default(), heard, at_work: 0, stirred };
+            let first = IncomingPush { digests: DigestSet::default(), heard, at_work: 0, stirred };
             self.coming().given.entry(node).or_insert(first).at_work += 1;
             node
         });
-        Giving { of: self, node }
+        PushGuard { of: self, node }
     }
 
     /// Notes that this voter is going to have these: its member waits for them.
@@ -261,7 +265,7 @@ mod tests {
         (temp, arrivals, [b"a", b"b"].map(|blob| digest_of(blob)))
     }
 
-    fn giving(arrivals: &Arrivals, node: NodeId) -> Giving<'_> {
+    fn giving(arrivals: &Arrivals, node: NodeId) -> PushGuard<'_> {
         arrivals.giving(Some(Giver { node, heard: BytesHeard::default() }))
     }
 

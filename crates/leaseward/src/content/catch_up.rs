@@ -1,8 +1,9 @@
-//! What was committed is made here, from its delta or from the other voters; what nothing names any more is removed.
+//! Builds committed versions from deltas or fetches them from other voters, and garbage-collects unreferenced blobs.
 //!
-//! Must stay true: a voter that was away serves nothing that it does not have, and says that its content is complete only
-//! when it is, durably. A blob is removed only after a read of the state that is as new as now, by a voter that has read every kept
-//! manifest, if none of them names it and it was not promised to anybody lately.
+//! Invariants:
+//! - A lagging voter serves only what it has. It reports its content complete only once that content is durable.
+//! - A blob is removed only after a linearizable read of the state and a read of every retained manifest, and only if
+//!   it is neither referenced nor pinned.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::Ordering;
@@ -22,19 +23,19 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use super::QuorumContent;
-use super::promises::Promises;
+use super::promises::GcPins;
 use super::ready::make;
 use crate::error::Result;
 use crate::limits::{COLLECT_EACH, DELTA_WITHIN, MAKE_AFTER, MAKE_AFTER_MEMBERS, SETTLE_AFTER};
 
-/// A version by its set, its number and its manifest.
-type Seen = BTreeSet<(SetName, u64, Digest)>;
+/// Versions, each identified by set, number and manifest digest.
+type VersionKeys = BTreeSet<(SetName, u64, Digest)>;
 
 impl QuorumContent {
     /// Makes and fetches what committed versions name, and removes what none does, until it is dropped.
     pub(crate) async fn catch_up(self) {
         let mut published = self.replica.published();
-        let mut seen = Seen::new();
+        let mut seen = VersionKeys::new();
         let (mut unsettled, mut losses) = (None, 0);
         let started = Instant::now();
         let mut collect_at = started + self.kept_for;
@@ -81,7 +82,7 @@ impl QuorumContent {
                         self.replica.has_content_of(state.revision());
                     }
                     Err(error) => {
-                        warn!(%error, "content cannot be made durable");
+                        warn!(%error, "failed to sync config content to disk");
                         sleep(Duration::from_secs(1)).await;
                     }
                 }
@@ -103,13 +104,13 @@ impl QuorumContent {
     async fn collect_and_say(&self) {
         match self.collect().await {
             Ok(0) => {}
-            Ok(removed) => info!(removed, "removed blobs that no version names"),
-            Err(error) => warn!(%error, "nothing is collected now"),
+            Ok(removed) => info!(removed, "removed unreferenced blobs"),
+            Err(error) => warn!(%error, "blob garbage collection failed"),
         }
     }
 
     /// Waits while all that is new can be made of what is here, for a moment, and until somebody asks for it.
-    async fn let_members_go_first(&self, published: &mut watch::Receiver<Published>, seen: &Seen) {
+    async fn let_members_go_first(&self, published: &mut watch::Receiver<Published>, seen: &VersionKeys) {
         let mut until = Instant::now() + MAKE_AFTER;
         let latest = until + MAKE_AFTER_MEMBERS;
         while can_wait(&published.borrow_and_update().state, seen) {
@@ -127,9 +128,9 @@ impl QuorumContent {
     }
 
     /// Makes or fetches what kept versions name. Returns whether everything is here; it may not be durable yet.
-    async fn complete(&self, state: &State, seen: &mut Seen) -> bool {
+    async fn complete(&self, state: &State, seen: &mut VersionKeys) -> bool {
         let mut complete = true;
-        let (mut kept, mut givers) = (Seen::new(), self.others());
+        let (mut kept, mut givers) = (VersionKeys::new(), self.others());
         for (name, set) in state.sets() {
             // Ascending, so that what a delta builds on is here before it.
             for version in set.versions.values() {
@@ -147,7 +148,9 @@ impl QuorumContent {
                     let base = base.filter(|base| kept.contains(base)).map(|(_, _, manifest)| manifest);
                     match self.version(version, base).await {
                         Ok(0) => {}
-                        Ok(blobs) => debug!(set = %name, version = version.number, blobs, "content is here"),
+                        Ok(blobs) => {
+                            debug!(set = %name, version = version.number, blobs, "config version content is complete")
+                        }
                         Err(error) => {
                             complete = false;
                             if error.code() == "LW0605"
@@ -156,7 +159,10 @@ impl QuorumContent {
                                 self.room.lacks(version.manifest, spare);
                             }
                             if self.said_to_lack().insert((version.manifest, error.code().to_owned())) {
-                                warn!(set = %name, version = version.number, %error, "content is not here yet");
+                                warn!(
+                                    set = %name, version = version.number, %error,
+                                    "config version content is missing; retrying"
+                                );
                             }
                             continue;
                         }
@@ -167,7 +173,7 @@ impl QuorumContent {
         }
         *seen = kept;
         if complete && !std::mem::take(&mut *self.said_to_lack()).is_empty() {
-            info!("no content is lacking here any more");
+            info!("all config content is present again");
         }
         self.made_up_to.fetch_max(state.revision().0, Ordering::Release);
         complete
@@ -202,7 +208,7 @@ impl QuorumContent {
             if let Some(delta) = given
                 && let Err((code, why)) = self.local().put_delta(None, delta).await
             {
-                info!(%set, node = id, code, why, "a delta does not fit what is here: fetching");
+                info!(%set, node = id, code, why, "failed to apply a delta; fetching blobs instead");
             }
             // Where one voter finds no delta, the next one would work in vain, too.
             return;
@@ -222,7 +228,9 @@ impl QuorumContent {
                 Ok(made) if base.is_some() => return Ok(made),
                 // It made what is new, and the base may lack what is not.
                 Ok(made) => came = made,
-                Err(error) => info!(version = version.number, %error, "a delta does not fit what is here: fetching"),
+                Err(error) => {
+                    info!(version = version.number, %error, "failed to apply a delta; fetching blobs instead")
+                }
             }
         }
         if version.delta.is_none() {
@@ -303,7 +311,7 @@ fn manifests(state: &State) -> BTreeSet<Digest> {
 
 /// Returns whether a member that kept pace until now is yet to apply something that is new here. Whoever is off, or has another
 /// version for other reasons, is not waited for each time.
-fn members_are_busy(state: &State, seen: &Seen) -> bool {
+fn members_are_busy(state: &State, seen: &VersionKeys) -> bool {
     let news = |(name, set): (&SetName, &ConfigSet)| {
         let is_seen = |version: &&Arc<Version>| seen.contains(&(name.clone(), version.number, version.manifest));
         let complete = set.versions.values().rev().find(is_seen).map_or(0, |version| version.number);
@@ -316,7 +324,7 @@ fn members_are_busy(state: &State, seen: &Seen) -> bool {
 /// Returns whether there is news, and all of it can be made later of what is complete here: its deltas are in the log, and
 /// so are those that they build on. The state forgets old versions with their deltas, so at most half of those that a set
 /// keeps may wait.
-fn can_wait(state: &State, seen: &Seen) -> bool {
+fn can_wait(state: &State, seen: &VersionKeys) -> bool {
     let mut is_news = false;
     for (name, set) in state.sets() {
         let (mut base, mut waiting) = (None, 0);
@@ -345,7 +353,7 @@ fn sweep(
     store: &BlobStore,
     named: &BTreeSet<Digest>,
     mut needed: HashSet<Digest>,
-    promises: &Promises,
+    promises: &GcPins,
 ) -> leaseward_sync::Result<usize> {
     needed.extend(named);
     for digest in named {
@@ -398,7 +406,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_a_kept_version_names_stays_and_the_rest_goes_when_nobody_was_promised_it() {
         let temp = tempfile::tempdir().unwrap();
-        let (store, promises, hour) = (BlobStore::open(temp.path()).unwrap(), Promises::default(), PROMISED_FOR);
+        let (store, promises, hour) = (BlobStore::open(temp.path()).unwrap(), GcPins::default(), PROMISED_FOR);
         let (kept, dropped, asked) = (put(&store, "kept"), put(&store, "dropped"), put(&store, "asked for"));
         let named = BTreeSet::from([kept[0]]);
         promises.grow(hour, Instant::now());
@@ -431,7 +439,7 @@ mod tests {
     #[test]
     fn a_damaged_pack_stands_aside_until_all_that_is_needed_is_here_again() {
         let temp = tempfile::tempdir().unwrap();
-        let promises = Promises::default();
+        let promises = GcPins::default();
         let store = BlobStore::open(temp.path()).unwrap();
         let (kept, needed) = (put(&store, "kept"), put(&store, "needed, too"));
         let named = BTreeSet::from([kept[0], needed[0]]);
@@ -458,7 +466,7 @@ mod tests {
     #[test]
     fn a_kept_version_that_is_not_here_or_damaged_stops_everything() {
         let temp = tempfile::tempdir().unwrap();
-        let (store, promises) = (BlobStore::open(temp.path()).unwrap(), Promises::default());
+        let (store, promises) = (BlobStore::open(temp.path()).unwrap(), GcPins::default());
         let (kept, other) = (put(&store, "kept"), put(&store, "other"));
         let missing = Digest([9; 32]);
         assert_eq!(

@@ -1,5 +1,5 @@
-//! Stories of content among three voters: collection needs a quorum, and takes nothing that a version may name meanwhile;
-//! what few versions keep is enough to make the newest one of.
+//! Tests garbage collection with three voters: it needs a quorum, spares blobs that a new version may reference, and
+//! leaves enough to rebuild the newest version when few are retained.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -144,14 +144,14 @@ async fn a_voter_whose_disk_is_full_does_not_ask_again_until_it_has_more_room() 
     let store = Arc::new(BlobStore::open(&voters.dir.path().join("full")).unwrap().with_floor(u64::MAX));
     let full = QuorumContent { store, ..roomy.clone() };
     let was_asked = async || timeout(Duration::ZERO, giver.asked.notified()).await.is_ok();
-    assert!(!full.complete(&state, &mut Seen::new()).await);
+    assert!(!full.complete(&state, &mut VersionKeys::new()).await);
     // It notes who asks for what it lacks.
     giver.store.remove(names[0]).unwrap();
     was_asked().await;
-    assert!(!full.complete(&state, &mut Seen::new()).await);
+    assert!(!full.complete(&state, &mut VersionKeys::new()).await);
     assert!(!was_asked().await, "what it is given is thrown away");
     put(&giver.store, "it does not fit");
-    assert!(roomy.complete(&state, &mut Seen::new()).await, "the same voter, with more room");
+    assert!(roomy.complete(&state, &mut VersionKeys::new()).await, "the same voter, with more room");
     voters.stop().await;
 }
 
@@ -291,7 +291,7 @@ async fn a_delta_that_was_taken_is_no_proof_that_a_voter_holds_the_version() {
     let voters = Voters::serving(3, serving).await;
     let [base, next] = [1, 2].map(|seed| put_noise(&voters.contents[0].store, seed)[0]);
     let refused = voters.contents[0].ready(Some(Some((1, base))), next).await.unwrap_err();
-    assert!(refused.to_string().contains("no quorum of voters keeps the content"), "{refused}");
+    assert!(refused.to_string().contains("failed to store the content on a majority of voters"), "{refused}");
     voters.stop().await;
 }
 

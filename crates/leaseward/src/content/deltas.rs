@@ -1,6 +1,6 @@
-//! What members are given that have one version and should have another: the committed delta, or one that is made here.
+//! Serves deltas to members that change versions: the committed delta, or one computed on demand.
 //!
-//! Must stay true: memory for one delta at a time, and a few that were made; a member that gets none fetches blobs.
+//! Invariant: memory holds one delta in progress and a few cached ones. A member that gets no delta fetches blobs.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,12 +24,12 @@ const KNOWN_WITHIN: Duration = Duration::from_secs(1);
 /// Deltas that were made and are kept: members that were away ask for the same ones, one after another.
 const MADE_KEPT: usize = 4;
 
-type Made = ((Digest, Digest), Option<SharedBytes>);
+type CachedDelta = ((Digest, Digest), Option<SharedBytes>);
 
 /// Makes deltas.
 pub(super) struct Deltas {
     turns: Arc<Semaphore>,
-    made: Mutex<VecDeque<Made>>,
+    made: Mutex<VecDeque<CachedDelta>>,
 }
 
 impl Default for Deltas {
@@ -80,7 +80,7 @@ impl Deltas {
             let made = make(&store, form, base, next).map(|made| made.map(SharedBytes::from));
             made.inspect(|made| deltas.remember((base, next), made.clone()))
         });
-        made.await.ok()?.inspect_err(|error| debug!(%set, %error, "no delta for a member")).ok()?
+        made.await.ok()?.inspect_err(|error| debug!(%set, %error, "failed to compute a delta for a member")).ok()?
     }
 
     /// Keeps the delta between two manifests for members that ask, or that there is none.
@@ -92,7 +92,7 @@ impl Deltas {
         }
     }
 
-    fn made(&self) -> std::sync::MutexGuard<'_, VecDeque<Made>> {
+    fn made(&self) -> std::sync::MutexGuard<'_, VecDeque<CachedDelta>> {
         self.made.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,6 +1,6 @@
-//! Reading what other nodes hold, where this voter cannot keep it: its disk is full.
+//! Reads blobs from other nodes without storing them, for a voter whose disk is full.
 //!
-//! Must stay true: nothing is kept; what is returned was asked for, and is what its name says.
+//! Invariant: every blob returned was requested and matches its digest.
 
 use std::path::Path;
 
@@ -28,7 +28,7 @@ impl QuorumContent {
             let mut left: DigestSet = asked.iter().copied().collect();
             let verified = self.with(move |_| {
                 frames.retain(|(digest, bytes)| {
-                    frame::verify(*digest, bytes.as_slice(), Path::new("what a node gave")).is_ok()
+                    frame::verify(*digest, bytes.as_slice(), Path::new("a peer's response")).is_ok()
                         && left.remove(digest)
                 });
                 Ok(frames)
@@ -48,7 +48,7 @@ impl QuorumContent {
     pub(super) async fn manifest_elsewhere(&self, name: Digest) -> Result<Manifest> {
         let frames = self.frames_elsewhere(&[name]).await?;
         let (_, bytes) = frames.first().ok_or_else(|| nobody_has(&[name], 1, name))?;
-        let plain = frame::unpack(name, bytes.as_slice(), Path::new("what a node gave"));
+        let plain = frame::unpack(name, bytes.as_slice(), Path::new("a peer's response"));
         plain.and_then(|plain| manifest::decode(&plain)).map_err(failed)
     }
 }

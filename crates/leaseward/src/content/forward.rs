@@ -1,7 +1,9 @@
-//! Giving other voters the blobs of a version while its publisher still sends the rest.
+//! Forwards a version's blobs to other voters while the publisher is still uploading.
 //!
-//! Must stay true: this saves time and proves nothing; the proof is asked for before the commit (`quorum.rs`). No upload waits for it,
-//! and what waits for a slow voter are names, so many at most. No blob is sent both from here and for the commit.
+//! Invariants:
+//! - This only saves time. Durability on a quorum is confirmed separately, before the commit.
+//! - Uploads never wait for forwarding. A slow voter's backlog is a bounded list of digests.
+//! - No blob is both forwarded and sent for the commit.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -59,8 +61,8 @@ impl Backlogs {
 }
 
 impl QuorumContent {
-    /// Begins to give the other voters these blobs, which are kept here, and returns at once. For content that replaces nothing: of an edit
-    /// they are better given the delta. What does not arrive is sent before the commit.
+    /// Starts sending locally stored blobs to the other voters in the background. Blobs that do not arrive are sent
+    /// before the commit. Use it for new content only: edits are cheaper as a delta.
     pub fn forward(&self, digests: &[Digest]) {
         for id in self.others() {
             let mut all = self.backlogs.all();
@@ -78,7 +80,7 @@ impl QuorumContent {
             let _sending = sending.lock().await;
             let Some(digests) = self.backlogs.next(id) else { return };
             if let Err(error) = self.forward_now(id, &digests).await {
-                debug!(node = id, %error, "blobs are not forwarded");
+                debug!(node = id, %error, "failed to forward blobs");
                 self.backlogs.all().remove(&id);
                 return;
             }

@@ -1,11 +1,12 @@
-//! Whether a version may be built upon another one by its delta alone.
+//! Decides whether a version may be committed as a delta alone.
 //!
-//! Must stay true: of the versions that are kept when the next one has come, a quorum of voters holds one durably, or the
-//! log holds it whole; what is newer follows from it by the deltas that are kept with it. Otherwise a set that keeps few
-//! versions could forget, within the moments in which voters make and sync what was committed, all that its newest one
-//! is made of: a power cut of all voters would leave deltas upon nothing.
-//! A `keep_versions` that is made smaller is committed under the same rule, and only upon the version for which it was found
-//! to hold: what is published next was looked at after that version, and keeps one more.
+//! Invariant: of the versions still retained after the next publish, one is durable on a quorum or complete in the log,
+//! and the newer ones follow from it by retained deltas. Otherwise a set with a short history could drop the base of
+//! its newest version while voters are still building and syncing it. A power loss on all voters would leave deltas
+//! without a base.
+//!
+//! Lowering `keep_versions` follows the same rule, and commits only on top of the version that was checked. The next
+//! publish is checked after that version, and retains one more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,11 +24,11 @@ use super::QuorumContent;
 use crate::error::Result;
 use crate::limits::{ATTEMPT, HELD_LOOK_EACH, HELD_WITHIN};
 
-/// Up to which revision a quorum of these voters held all content durably when it was asked last.
+/// The last known revision up to which a quorum of these voters durably holds all content.
 #[derive(Debug, Default)]
-pub(super) struct Held(Mutex<(Vec<BTreeSet<NodeId>>, Revision)>);
+pub(super) struct DurableRevision(Mutex<(Vec<BTreeSet<NodeId>>, Revision)>);
 
-impl Held {
+impl DurableRevision {
     /// Returns it, if the same nodes vote now: another quorum may lack what that one held.
     fn by(&self, membership: &Membership) -> Revision {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -55,10 +56,12 @@ impl QuorumContent {
         self.is_held(needed).await
     }
 
-    /// Makes sure that a set may keep so few versions from its newest one on: one of those that stay when the next one has
-    /// come is on a quorum then, or in the log whole. Returns the number of the newest one; it holds for that one only.
+    /// Makes it safe to reduce a set's history to `keep` versions. On return, one of the versions that survive the next
+    /// publish is durable on a quorum or complete in the log.
     ///
-    /// Waits a moment for the voters, which make and sync what was committed; after that the newest version goes to a quorum.
+    /// Waits up to [`HELD_WITHIN`] for voters to build and sync committed versions, then replicates the newest one
+    /// itself. Returns the newest version's number, or 0 if the set does not exist. The guarantee holds only for that
+    /// version.
     ///
     /// # Errors
     /// As [`QuorumContent::make_quorum`] and [`QuorumContent::manifest`].
@@ -179,7 +182,7 @@ mod tests {
     fn what_other_voters_held_is_not_known_of_these() {
         let of =
             |voters: &[NodeId]| Membership { voters: vec![voters.iter().copied().collect()], nodes: BTreeMap::new() };
-        let held = Held::default();
+        let held = DurableRevision::default();
         held.note(&of(&[1]), Revision(50));
         assert_eq!((held.by(&of(&[1])), held.by(&of(&[1, 2, 3]))), (Revision(50), Revision(0)));
         held.note(&of(&[1]), Revision(40));

@@ -1,4 +1,4 @@
-//! Versions whose deltas are in the log, and whose content a voter has yet to make.
+//! Tests versions whose deltas are committed but whose content a voter has not built yet.
 
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::spec::SetSpec;
@@ -29,7 +29,7 @@ impl World {
     }
 
     /// Returns what `seen` says of the versions up to this number.
-    fn seen(&self, most: u64) -> Seen {
+    fn seen(&self, most: u64) -> VersionKeys {
         let state = self.state();
         let versions = state.set(&set()).unwrap().versions.values();
         versions.filter(|v| v.number <= most).map(|v| (set(), v.number, v.manifest)).collect()
@@ -92,9 +92,9 @@ async fn a_delta_upon_what_is_not_complete_here_makes_nothing_complete() {
     let (content, all) = (world.content(), world.seen(3));
     // This voter was away: it has the first version but for one blob, and of the others what the log says.
     world.forget(&[two[0], two[2], three[0], three[2], shared]);
-    let mut seen = Seen::new();
+    let mut seen = VersionKeys::new();
     assert!(!content.complete(&state, &mut seen).await);
-    assert_eq!(seen, Seen::new(), "what builds upon it lacks the same blob");
+    assert_eq!(seen, VersionKeys::new(), "what builds upon it lacks the same blob");
     assert!(content.store.get(three[2]).is_ok(), "though what is new was made");
     content.store.put_many(&[(shared, b"shared".to_vec())]).unwrap();
     assert!(content.complete(&state, &mut seen).await);
@@ -107,7 +107,7 @@ async fn a_delta_upon_what_is_not_complete_here_makes_nothing_complete() {
     assert!([three[0], three[2], first].iter().all(|digest| content.store.get(*digest).is_ok()));
     content.manifest(one).await.unwrap();
     world.forget(&[one]);
-    assert!(!content.complete(&state, &mut Seen::new()).await, "nobody can make this one");
+    assert!(!content.complete(&state, &mut VersionKeys::new()).await, "nobody can make this one");
     world.stop().await;
 }
 
@@ -211,7 +211,7 @@ async fn what_was_committed_and_is_yet_to_be_made_is_not_said_to_be_missing() {
         timeout(Duration::ZERO, maker.asked.notified()).await.ok();
         let making = tokio::spawn(async move {
             maker.asked.notified().await;
-            maker.complete(&state, &mut Seen::new()).await
+            maker.complete(&state, &mut VersionKeys::new()).await
         });
         let done = match read {
             "a blob" | "a blob of a manifest that came" => content.get(names[1]).await.map(drop),

@@ -1,6 +1,7 @@
-//! How long this voter waits for blobs that it asked another one for.
+//! An adaptive timeout for fetching blobs from another voter.
 //!
-//! Must stay true: however slow its link, it waits long enough in the end, within a bound; who is silent is not waited for anyway.
+//! Invariant: the timeout grows, up to a limit, until it suffices for a slow link. Unresponsive peers are detected
+//! separately.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -15,11 +16,11 @@ use tokio::time::Instant;
 use super::{PEER_WITHIN, QuorumContent};
 use crate::limits::FLOWING_WITHIN;
 
-/// How many answers were late since a large one was quick.
+/// Counts the timeouts since the last large, fast response. Each one doubles the timeout.
 #[derive(Debug, Default)]
-pub(super) struct Patience(AtomicU32);
+pub(super) struct FetchTimeout(AtomicU32);
 
-impl Patience {
+impl FetchTimeout {
     /// Returns what `ask` is answered; it is told how long to wait.
     async fn with<F: Future<Output = Result<Answer, CallError>>>(&self, ask: impl FnOnce(Duration) -> F) -> F::Output {
         let (began, times) = (Instant::now(), 2u32.saturating_pow(self.0.load(Ordering::Relaxed)));
@@ -55,7 +56,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_link_is_waited_for_ever_longer_until_it_is_quick_again() {
-        let patience = Patience::default();
+        let patience = FetchTimeout::default();
         let comes = async |takes, bytes| {
             let answer = Answer::Frames { frames: vec![(Digest([0; 32]), vec![0; bytes].into())], lacking: Vec::new() };
             let ask = async |within| timeout(within, sleep(takes)).await.map(|()| answer).or(Err(CallError::Timeout));

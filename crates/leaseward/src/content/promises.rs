@@ -1,7 +1,9 @@
-//! Blobs that somebody was told are here, though no version may name them yet.
+//! Garbage collection pins for blobs that were reported present but may not be referenced yet.
 //!
-//! Must stay true: what was promised stays for an hour, by a clock that nobody sets; a blob is looked at for removal under
-//! the same lock. What an earlier run promised is unknown, so nothing is removed in the first hour.
+//! Invariants:
+//! - A pin lasts for the retention period, an hour by default, on a monotonic clock. Pinning and removal take the same
+//!   lock.
+//! - Pins are lost on restart, so nothing is removed during the first retention period.
 
 use std::collections::HashSet;
 use std::sync::{Mutex, PoisonError};
@@ -10,19 +12,19 @@ use std::time::Duration;
 use leaseward_state::config::Digest;
 use tokio::time::Instant;
 
-/// What was promised lately. Bounded by what is asked for in two such times.
+/// Recently pinned blobs. Bounded by the requests of two retention periods.
 #[derive(Default)]
-pub(super) struct Promises(Mutex<Kept>);
+pub(super) struct GcPins(Mutex<PinGenerations>);
 
 #[derive(Default)]
-struct Kept {
+struct PinGenerations {
     /// Since then `young` is gathered; nothing before the first promise.
     since: Option<Instant>,
     young: HashSet<Digest>,
     old: HashSet<Digest>,
 }
 
-impl Promises {
+impl GcPins {
     /// Promises that these stay for a while, if they are here.
     pub(super) fn keep<'a>(&self, digests: impl IntoIterator<Item = &'a Digest>) {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -53,7 +55,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_promise_lasts_its_time_and_not_twice() {
-        let (promises, hour) = (Promises::default(), Duration::from_secs(3600));
+        let (promises, hour) = (GcPins::default(), Duration::from_secs(3600));
         let digest = Digest([1; 32]);
         promises.grow(hour, Instant::now());
         tokio::time::advance(hour * 9 / 10).await;

@@ -16,16 +16,16 @@ use leaseward_sync::publication::check_encrypted;
 use tokio::time::Instant;
 
 use super::ready::make;
-use super::{QuorumContent, Ready};
+use super::{PreparedVersion, QuorumContent};
 use crate::error::{Error, Result};
 use crate::limits::{PREPARED_FOR, PREPARED_MAX};
 
 /// The recent results of [`QuorumContent::ready`], oldest first.
 #[derive(Default)]
-pub(super) struct Prepared(Mutex<VecDeque<(Instant, Digest, Ready)>>);
+pub(super) struct Prepared(Mutex<VecDeque<(Instant, Digest, PreparedVersion)>>);
 
 impl Prepared {
-    fn recent(&self) -> MutexGuard<'_, VecDeque<(Instant, Digest, Ready)>> {
+    fn recent(&self) -> MutexGuard<'_, VecDeque<(Instant, Digest, PreparedVersion)>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         while all.len() > PREPARED_MAX || all.front().is_some_and(|(at, ..)| at.elapsed() > PREPARED_FOR) {
             all.pop_front();
@@ -33,11 +33,11 @@ impl Prepared {
         all
     }
 
-    pub(super) fn insert(&self, manifest: Digest, ready: Ready) {
+    pub(super) fn insert(&self, manifest: Digest, ready: PreparedVersion) {
         self.recent().push_back((Instant::now(), manifest, ready));
     }
 
-    fn take(&self, publish: &PublishSet) -> Option<Ready> {
+    fn take(&self, publish: &PublishSet) -> Option<PreparedVersion> {
         let mut all = self.recent();
         let at = all
             .iter()
@@ -70,7 +70,7 @@ impl QuorumContent {
     }
 
     /// Puts all of a version on a quorum. A delta that the caller brought only supplies content.
-    async fn prepare_whole(&self, publish: &mut PublishSet) -> Result<Ready> {
+    async fn prepare_whole(&self, publish: &mut PublishSet) -> Result<PreparedVersion> {
         let state = self.replica.read().await?.state;
         if let Some(delta) = publish.delta.take() {
             publish.parent.get_or_insert(delta.base);

@@ -1,7 +1,9 @@
-//! Putting content on a quorum of voters, beside the log.
+//! Replicates content to a quorum of voters, outside the Raft log.
 //!
-//! Must stay true: a voter counts once it has said of each blob that it holds it durably, however the blob got there. A blob goes
-//! to each voter once, unless a commit cannot wait for an earlier one: within a delta, or in its stored form and many at a time.
+//! Invariants:
+//! - A voter counts towards the quorum once it confirms that every blob is durable, however the blobs arrived.
+//! - A blob is sent to each voter once, in a delta or a batch of stored blobs, unless a commit cannot wait for an
+//!   earlier transfer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -56,11 +58,11 @@ impl Change {
     }
 }
 
-/// What each voter is being given for commits, in their order. A slow one is behind by several, and each names what is new in those before.
+/// The transfers to each voter, in commit order. A slow voter has several, and later ones overlap earlier ones.
 #[derive(Default)]
-pub(super) struct Givings(Mutex<BTreeMap<NodeId, Vec<watch::Receiver<DigestSet>>>>);
+pub(super) struct OutgoingTransfers(Mutex<BTreeMap<NodeId, Vec<watch::Receiver<DigestSet>>>>);
 
-impl Givings {
+impl OutgoingTransfers {
     /// Waits until none of these is being given to a voter for an earlier commit, as long as for one of its answers if a quorum
     /// does without it. Later ones wait for what is in the set that is returned, until that is dropped.
     async fn after_others(&self, id: NodeId, digests: &[Digest], has_quorum: &AtomicBool) -> watch::Sender<DigestSet> {
@@ -86,11 +88,12 @@ impl Givings {
 }
 
 impl QuorumContent {
-    /// Makes sure that a quorum of voters holds these blobs durably, this one included. Waits a moment for the others,
-    /// too: every voter should have everything before somebody asks it.
+    /// Makes these blobs durable on a quorum that includes this voter. Also waits briefly for the other voters, so that
+    /// they can serve the blobs; slower transfers continue in the background.
     ///
     /// # Errors
-    /// [`Error::Failed`] with `LW0801` if this voter lacks one, [`Error::Unavailable`] if no quorum keeps them.
+    /// [`Error::Failed`] with `LW0801` if this voter cannot obtain a blob, or with the store's code.
+    /// [`Error::Unavailable`] if too few voters store the blobs.
     pub async fn make_quorum(&self, digests: &[Digest]) -> Result<()> {
         self.make_quorum_by(None, digests).await
     }
@@ -122,7 +125,9 @@ impl QuorumContent {
                 Some(Err(_)) => {}
                 None => {
                     let why = held.into_iter().map(|(id, why)| format!("; node {id}: {why}")).collect::<String>();
-                    return Err(Error::Unavailable(format!("no quorum of voters keeps the content{why}")));
+                    return Err(Error::Unavailable(format!(
+                        "failed to store the content on a majority of voters{why}"
+                    )));
                 }
             }
         }
@@ -170,7 +175,7 @@ impl QuorumContent {
         {
             match self.replica.ask(id, Purpose::Bulk, &Ask::PutDelta(change.delta.clone()), PEER_WITHIN).await? {
                 Answer::Done => missing = self.missing_at(id, &missing).await?,
-                other => debug!(node = id, error = %refused(other), "a delta does not fit there: sending blobs"),
+                other => debug!(node = id, error = %refused(other), "voter failed to apply a delta; sending blobs"),
             }
         }
         if !missing.is_empty() {
@@ -245,7 +250,7 @@ fn joined(done: Option<Result<Result<()>, tokio::task::JoinError>>) -> Result<()
 fn refused(answer: Answer) -> Error {
     match answer {
         Answer::Failed { code, why } => Error::Failed { code, why },
-        other => Error::Failed { code: "LW0701".into(), why: format!("a strange answer: {other:?}") },
+        other => Error::Failed { code: "LW0701".into(), why: format!("unexpected response: {other:?}") },
     }
 }
 
@@ -257,7 +262,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_on_its_way_for_an_earlier_commit_is_waited_for_unless_a_quorum_may_need_that_voter() {
-        let (givings, [a, b]) = (Givings::default(), [1, 2].map(|byte| Digest([byte; 32])));
+        let (givings, [a, b]) = (OutgoingTransfers::default(), [1, 2].map(|byte| Digest([byte; 32])));
         let waits = async |id, digest, has_quorum| {
             let began = Instant::now();
             givings.after_others(id, &[digest], &AtomicBool::new(has_quorum)).await;

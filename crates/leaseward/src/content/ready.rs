@@ -1,8 +1,10 @@
-//! What must be so before a version may be committed.
+//! Prepares a config version for its commit.
 //!
-//! Must stay true: it is ready with a delta that fits its entry, upon the newest version, where a quorum will be able to make
-//! that one whatever is forgotten (`held.rs`), or with every blob on a quorum of voters. Either way this voter has read the manifest and has every blob that the newest version does not name.
-//! Left out on purpose: deltas upon older versions.
+//! Invariant: a prepared version either has every blob on a quorum, or has a delta that fits its log entry. The delta's
+//! base is the newest version, which a quorum must be able to rebuild after older ones are dropped. In both cases this
+//! voter has parsed the manifest and holds every blob that the newest version lacks.
+//!
+//! Deltas against older versions are not supported.
 
 use std::sync::Arc;
 
@@ -21,31 +23,38 @@ use super::{QuorumContent, nobody_has};
 use crate::error::Result;
 use crate::limits::MADE_PACK_BYTES;
 
-/// A version that may be committed.
+/// A config version that is safe to commit, from [`QuorumContent::ready`].
 #[derive(Debug, Clone)]
-pub struct Ready {
-    /// Regular files in it.
+pub struct PreparedVersion {
+    /// Number of regular files.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of the files, in bytes.
     pub bytes: u64,
-    /// What makes it out of the newest version. Without it, a quorum of voters holds every blob.
+    /// The delta from the newest version, for the log entry. If `None`, a quorum of voters holds every blob.
     pub delta: Option<InlineDelta>,
 }
 
 impl QuorumContent {
-    /// Makes a version ready to be committed upon `base`, the newest one with its manifest; `Some(None)` if the set has
-    /// none. With `None`, its content is put on a quorum whatever its size.
+    /// Validates `manifest` and prepares it for a commit, as an inline delta or by replicating its blobs. `base` is one
+    /// of:
+    /// - `Some(Some((number, digest)))`: the set's newest version and its manifest.
+    /// - `Some(None)`: the set has no version yet.
+    /// - `None`: replicate all content to a quorum, whatever its size.
     ///
     /// # Errors
-    /// [`Error::Failed`](crate::Error::Failed) with `LW0801` if nobody has a blob, or with what is wrong with the
-    /// manifest; [`Error::Unavailable`](crate::Error::Unavailable) if no quorum keeps them.
-    pub async fn ready(&self, base: Option<Option<(u64, Digest)>>, manifest: Digest) -> Result<Ready> {
+    /// [`Error::Failed`](crate::Error::Failed) if a blob is missing (`LW0801`) or the manifest is invalid;
+    /// [`Error::Unavailable`](crate::Error::Unavailable) if too few voters store the blobs.
+    pub async fn ready(&self, base: Option<Option<(u64, Digest)>>, manifest: Digest) -> Result<PreparedVersion> {
         let ready = self.prepare(base, manifest).await?;
         self.prepared.insert(manifest, ready.clone());
         Ok(ready)
     }
 
-    pub(super) async fn prepare(&self, base: Option<Option<(u64, Digest)>>, manifest: Digest) -> Result<Ready> {
+    pub(super) async fn prepare(
+        &self,
+        base: Option<Option<(u64, Digest)>>,
+        manifest: Digest,
+    ) -> Result<PreparedVersion> {
         let old = base.flatten().map(|(_, old)| old);
         // Most of the new one is as it is there. If it is not here, nobody waits for it.
         let beside = match old {
@@ -63,7 +72,11 @@ impl QuorumContent {
             if change.fits_entry() {
                 self.fits(next, beside).await?;
                 let base = base.flatten().map_or(0, |(number, _)| number);
-                return Ok(Ready { files, bytes, delta: Some(InlineDelta { base, bytes: change.delta.clone() }) });
+                return Ok(PreparedVersion {
+                    files,
+                    bytes,
+                    delta: Some(InlineDelta { base, bytes: change.delta.clone() }),
+                });
             }
             self.deltas.remember((change.base, manifest), Some(change.delta.clone()));
         }
@@ -78,7 +91,7 @@ impl QuorumContent {
         named.extend(next.chunk_names().into_iter().filter(|name| !first.contains(name)));
         self.make_quorum_by(change.map(Arc::new), &named).await?;
         self.fits(next, beside).await?;
-        Ok(Ready { files, bytes, delta: None })
+        Ok(PreparedVersion { files, bytes, delta: None })
     }
 
     /// Refuses a manifest that says something wrong of its blobs, once they are here.
@@ -94,7 +107,7 @@ impl QuorumContent {
             Some((number, digest)) => match self.manifest(digest).await {
                 Ok(old) => (number, old),
                 Err(error) => {
-                    warn!(version = number, %error, "the newest version cannot be built upon");
+                    warn!(version = number, %error, "cannot read the newest version; publishing without a delta");
                     return Ok(None);
                 }
             },
@@ -133,7 +146,7 @@ impl QuorumContent {
         match self.with(encode).await {
             Ok(bytes) => Ok(bytes.map(|bytes| Change { base, fresh, plain_bytes, delta: bytes.into() })),
             Err(error) => {
-                debug!(version = number, %error, "no delta upon the newest version");
+                debug!(version = number, %error, "failed to compute a delta from the newest version");
                 Ok(None)
             }
         }
@@ -161,7 +174,7 @@ pub(crate) fn make(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_s
         Spelled::read_named(store.get(delta.base())?, delta.base(), None)?
     };
     if delta.next() != next {
-        return Err(leaseward_sync::Error::BadDelta { why: "it is for another version".to_owned() });
+        return Err(leaseward_sync::Error::BadDelta { why: "the delta is for another version".to_owned() });
     }
     let put = |blobs: Vec<(Digest, Vec<u8>)>| store.put_plain(blobs.iter().map(|(name, bytes)| (*name, &bytes[..])));
     let (mut waiting, mut bytes, mut blobs) = (Vec::new(), 0, 1);

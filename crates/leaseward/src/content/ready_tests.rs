@@ -1,4 +1,4 @@
-//! Manifests that somebody wrote by hand.
+//! Tests the validation of manifests that a client constructed itself.
 
 use leaseward_state::config::{Chunk, Manifest, ManifestEntry, ManifestNode};
 use leaseward_sync::digest_of;
@@ -30,7 +30,7 @@ async fn a_manifest_that_says_something_wrong_of_its_blobs_is_refused() {
     }
     let base = Some(Some((1, first)));
     let refused = content.ready(base, of_one_file(&[(known, 4), (other, 4)], live)).await.unwrap_err();
-    assert!(refused.to_string().contains("that of another file"), "members would keep what they have: {refused}");
+    assert!(refused.to_string().contains("belongs to another file"), "members would keep what they have: {refused}");
     let elsewhere = of_one_file(&[(put(b"max"), 3), (put(b" 1000"), 5)], live);
     content.ready(base, elsewhere).await.expect("it is the same file, cut elsewhere");
     content.store.remove(known).unwrap();

@@ -1,7 +1,7 @@
-//! Manifests that a voter keeps as it read them: the next version builds on one, and an export asks for one with each of its files.
+//! A cache of parsed manifests. The next version builds on one, and an export needs one for each file.
 //!
-//! Must stay true: the two that were used last stay whatever their size, as a diff reads two versions in turn; the others have
-//! [`RECENT_ENTRIES_MAX`] paths together at most.
+//! Invariant: the two most recently used stay cached whatever their size, because a diff alternates between two
+//! versions. The others hold at most [`RECENT_ENTRIES_MAX`] paths in total.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,14 +12,14 @@ use leaseward_sync::Spelled;
 use crate::limits::{RECENT_ENTRIES_MAX, RECENT_KEPT};
 
 #[derive(Default)]
-pub(super) struct Recent {
+pub(super) struct ManifestCache {
     /// The one that was used last stands first.
     kept: Mutex<VecDeque<Arc<Spelled>>>,
     /// Held by whoever takes one apart: many ask for the same one at once.
     reading: Mutex<()>,
 }
 
-impl Recent {
+impl ManifestCache {
     /// Returns a manifest, if it is kept. Waits for nobody who reads one.
     pub(super) fn get(&self, name: Digest) -> Option<Arc<Spelled>> {
         let mut kept = self.kept();
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     /// Has a manifest of so many paths read, and returns its name.
-    fn read(recent: &Recent, paths: usize) -> Digest {
+    fn read(recent: &ManifestCache, paths: usize) -> Digest {
         let entry = |i| ManifestEntry { path: format!("{i:06}"), node: ManifestNode::Directory { mode: 0o755 } };
         let tree = Spelled::new(Manifest { entries: (0..paths).map(entry).collect(), xattrs: None });
         recent.read(tree.text().to_vec(), tree.name(), None).unwrap().name()
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn one_that_is_in_use_stays_while_others_come_and_go() {
-        let recent = Recent::default();
+        let recent = ManifestCache::default();
         let (used, unused) = (read(&recent, 0), read(&recent, 1));
         for other in 0..RECENT_KEPT {
             read(&recent, 2 + other);
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn of_very_large_ones_two_stay() {
-        let recent = Recent::default();
+        let recent = ManifestCache::default();
         let names = [1, 2, 3].map(|more| read(&recent, RECENT_ENTRIES_MAX + more));
         assert_eq!(names.map(|name| recent.get(name).is_some()), [false, true, true]);
     }

@@ -1,7 +1,7 @@
-//! Which versions a voter's disk had no room for: what it fetches of them is thrown away.
+//! Delays refetching versions that did not fit on this voter's disk, since the data would be discarded.
 //!
-//! Must stay true: this saves bytes and proves nothing; a version is tried again as soon as there is more room, and after [`FULL_FOR`]
-//! whatever the disk says.
+//! Invariant: this only saves bandwidth. A version is retried as soon as free space grows, and after [`FULL_FOR`] in
+//! any case.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,11 +11,11 @@ use tokio::time::Instant;
 
 use crate::limits::{FULL_FOR, ROOM_MORE_BYTES};
 
-/// When each did not fit, by its manifest, and how many bytes were spare then.
+/// By manifest: when the version did not fit, and the free bytes at that time.
 #[derive(Default)]
-pub(super) struct Room(Mutex<BTreeMap<Digest, (Instant, u64)>>);
+pub(super) struct DiskFullBackoff(Mutex<BTreeMap<Digest, (Instant, u64)>>);
 
-impl Room {
+impl DiskFullBackoff {
     /// Notes that a version does not fit where so many bytes are spare.
     pub(super) fn lacks(&self, manifest: Digest, spare: u64) {
         self.lately().insert(manifest, (Instant::now(), spare));

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{LeaseLost, LostReason};
-use crate::keeper::{Keeper, Standing};
+use crate::keeper::{Keeper, SessionStatus};
 
 /// The runtime's timer does not count a suspend, so the clock is read at least this often.
 const CHECK_EACH: Duration = Duration::from_millis(250);
@@ -23,7 +23,7 @@ pub(super) struct Tenure {
     pub(super) token: FencingToken,
     pub(super) cancelled: CancellationToken,
     stop_budget: Duration,
-    standing: watch::Receiver<Standing>,
+    standing: watch::Receiver<SessionStatus>,
     renewals: AbortHandle,
     lost: OnceLock<LostReason>,
 }

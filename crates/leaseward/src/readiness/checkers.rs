@@ -1,7 +1,10 @@
-//! What the load balancers that ask have made of the answers.
+//! Infers from probe responses whether each load balancer still sends traffic.
 //!
-//! Must stay true: none is taken to have acted before it does so by its usual settings; one that asks no more is waited for by nobody.
-//! Left out on purpose: telling apart several that ask in the same way from one address.
+//! Invariants:
+//! - A load balancer is not assumed to react sooner than it would with default settings.
+//! - One that stops probing is not waited for.
+//!
+//! Load balancers that send the same probe from the same address count as one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -30,7 +33,7 @@ impl Checker {
 }
 
 #[derive(Debug)]
-struct Heard {
+struct ProbeHistory {
     at: Instant,
     /// What it was told last, and how often in a row.
     drain: bool,
@@ -41,7 +44,7 @@ struct Heard {
 
 /// Those who have asked lately.
 #[derive(Debug, Default)]
-pub(super) struct Checkers(BTreeMap<Checker, Heard>);
+pub(super) struct Checkers(BTreeMap<Checker, ProbeHistory>);
 
 impl Checkers {
     pub(super) fn told(&mut self, checker: Checker, drain: bool) {
@@ -49,10 +52,10 @@ impl Checkers {
         let before = self.0.get(&checker);
         let times = before.filter(|heard| heard.drain == drain).map_or(1, |heard| heard.times.saturating_add(1));
         let has_drained = drain || before.is_some_and(|heard| heard.has_drained);
-        self.0.insert(checker, Heard { at: Instant::now(), drain, times, has_drained });
+        self.0.insert(checker, ProbeHistory { at: Instant::now(), drain, times, has_drained });
     }
 
-    fn asking(&self) -> impl Iterator<Item = (&Checker, &Heard)> {
+    fn asking(&self) -> impl Iterator<Item = (&Checker, &ProbeHistory)> {
         self.0.iter().filter(|(_, heard)| heard.at.elapsed() < CHECKER_GONE)
     }
 
@@ -69,7 +72,7 @@ impl Checkers {
         self.asking().all(Self::stays_away)
     }
 
-    fn stays_away((checker, heard): (&Checker, &Heard)) -> bool {
+    fn stays_away((checker, heard): (&Checker, &ProbeHistory)) -> bool {
         heard.drain && heard.times >= checker.acts_after().0
     }
 

@@ -1,6 +1,6 @@
-//! The sessions that a machine waits for before it leaves: connections to its ports, as the kernel lists them.
+//! Counts the client connections that a drain waits for, from the kernel's TCP tables.
 //!
-//! Must stay true: a connection counts as long as somebody may wait for an answer on it.
+//! Invariant: a connection counts for as long as its client may be waiting for a response.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! What load balancers are told, and what a machine waits for before it leaves them.
+//! Tests probe responses, and what a draining machine waits for.
 
 use super::*;
 use crate::limits::{CHECKER_GONE, PROBES_TO_FALL};

@@ -1,15 +1,13 @@
-//! A machine without our program: a control script there, asked by ssh; the machine's session is kept here.
+//! Manages a machine without Leaseward, by calling a control script over SSH. This process holds the machine's session.
 //!
-//! To find your way: `question.rs` (what is asked, how the answer is told from noise) → `ask.rs` (runs ssh) →
-//! `tend.rs` (the life of one server under one token) → `manage.rs` (session, orders, reports) → `memory.rs` (what may
-//! live there).
+//! Invariants:
+//! - The fence level is F0. Nothing stops a server at its deadline; it is only asked to stop, if SSH still works.
+//! - No response means *unknown*, never *dead*. A report frees the lease only if the script said that nothing runs.
+//!   Otherwise the leader waits for the configured grace period.
+//! - No death certificate is issued, since that needs evidence from the kernel.
 //!
-//! Must stay true: this is level F0. Nothing ends a server at its deadline: it is asked to end, if ssh still reaches
-//! it. So no answer is *unknown*, never *dead*: only a script that said that nothing runs makes a report that frees the
-//! lease, and without it the master waits for the operator's grace. No certificate is ever made here: that
-//! is the kernel's word, and here is only a script's.
-//!
-//! Left out on purpose: health checks, addresses, mounts, hooks and config sets. The script's `status` is the check.
+//! Health checks, addresses, mounts, hooks and config sets are not supported. The script's `status` serves as the
+//! health check.
 
 mod ask;
 mod manage;
@@ -25,26 +23,26 @@ use leaseward_state::MachineName;
 
 use crate::remote::ssh::Ssh;
 
-/// A machine with a control script.
+/// The settings of a machine managed through a control script.
 #[derive(Debug, Clone)]
 pub struct ControlConfig {
-    /// The machine.
+    /// The machine's name in the cluster.
     pub machine: MachineName,
-    /// How it is reached.
+    /// How to connect to the machine.
     pub ssh: Ssh,
-    /// The script there: called as `CONTROL start|stop|kill|status SERVER [COMMAND…]`.
+    /// The remote script, called as `CONTROL start|stop|kill|status SERVER [COMMAND…]`.
     pub control: String,
-    /// What is remembered here; keep it.
+    /// Local directory that records the session and the servers that may be running. It must persist across restarts.
     pub data: PathBuf,
-    /// The session's time to live. Once ssh has not answered for this long, the session is not renewed any more.
+    /// The session's TTL. Renewals stop once SSH has not responded for this long.
     pub ttl: Duration,
-    /// From one look at a server to the next.
+    /// Interval between status checks of a server.
     pub poll: Duration,
-    /// Free words for placement; `manager=ssh` is added.
+    /// Labels for placement; `manager=ssh` is added.
     pub labels: BTreeMap<String, String>,
-    /// The weight of the servers that the machine can run; `None`: any.
+    /// Total weight of the servers that the machine can run; `None` is unlimited.
     pub capacity: Option<u32>,
-    /// Servers that it may start at the same time; 0: any.
+    /// Maximum concurrent server starts; 0 is unlimited.
     pub start_slots: u32,
 }
 

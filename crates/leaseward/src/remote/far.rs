@@ -1,8 +1,10 @@
-//! The far side: gives an agent the voters through standard input and output.
+//! The remote end of an SSH tunnel: connects an agent to the voters over standard input and output.
 //!
-//! Must stay true: the agent's connections go to listeners of this process, on loopback, that take connections of this
-//! user only; each is carried to a voter. When the stream ends or is silent, this process ends: the shims end the
-//! servers at their deadlines, neither earlier nor later, unless another agent comes before that and adopts them.
+//! Invariants:
+//! - The agent connects to loopback listeners in this process, which accept only the same user. Each connection is
+//!   tunnelled to a voter.
+//! - When the stream closes or times out, the remote agent's process exits. The shims stop the servers exactly at their
+//!   deadlines, unless another agent adopts them first.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -27,17 +29,17 @@ use crate::remote::sentinel::STREAM;
 /// Listeners: as many as there may be voters. The near side knows them by number, however many there are.
 const VOTERS: u8 = 9;
 
-/// A stream to the near side.
+/// The remote end of an SSH tunnel, after the handshake.
 pub struct Far<R, W> {
     stream: Stream<R, W>,
     machine: MachineName,
 }
 
-/// A far side opens nothing for others.
+/// Refuses every connection request: the remote end never dials for its peer.
 #[derive(Clone)]
-struct Nobody;
+struct NoDialer;
 
-impl Dial for Nobody {
+impl Dial for NoDialer {
     type Connection = Box<dyn Duplex>;
 
     async fn dial(&self, _voter: u8) -> io::Result<Box<dyn Duplex>> {
@@ -50,10 +52,12 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin + Send + 'static,
 {
-    /// Says the sentinel, and learns which machine this is. Nothing else may write to `write`.
+    /// Writes the start marker and performs the handshake, which supplies the machine's name. Nothing else may write to
+    /// `write`.
     ///
     /// # Errors
-    /// [`Error::Start`] with `LW0371` or `LW0372` if nobody answers, or somebody else.
+    /// [`Error::Start`] with `LW0371` if the stream closes or times out, or `LW0372` if the handshake is malformed.
+    /// [`Error::Name`] if the machine name is invalid.
     pub async fn greet(read: R, mut write: W) -> Result<Self> {
         let failed = |why: String| match why.split_once(": ") {
             Some((code, why)) if code.starts_with("LW") => Error::Start { code: code.into(), why: why.into() },
@@ -68,23 +72,28 @@ where
         let hello = FarHello { version: env!("CARGO_PKG_VERSION").to_owned() };
         let hello = serde_json::to_vec(&hello).unwrap_or_default();
         let near = stream.greet(hello, SENTINEL_WITHIN).await.map_err(|over| failed(over.to_string()))?;
-        let near: NearHello =
-            serde_json::from_slice(&near).map_err(|error| failed(format!("LW0372: its greeting: {error}")))?;
+        let near: NearHello = serde_json::from_slice(&near)
+            .map_err(|error| failed(format!("LW0372: invalid ssh tunnel handshake: {error}")))?;
         Ok(Self { stream, machine: MachineName::new(near.machine)? })
     }
 
-    /// Returns the machine that the near side says this is.
+    /// Returns the machine name received in the handshake.
     pub fn machine(&self) -> &MachineName {
         &self.machine
     }
 
-    /// Returns a client that reaches the voters through the stream, and what carries it: to be polled until the stream
-    /// is over, or silent for `silence`. Its output says why, with a code.
+    /// Returns a client that reaches the voters through the tunnel, and the future that drives the tunnel.
+    ///
+    /// Poll the future while the client is in use; dropping it closes the tunnel. It completes, with an error code and
+    /// reason, when the stream ends or receives nothing for `silence`.
     ///
     /// # Errors
-    /// [`Error::Start`] if this process may not listen on loopback.
+    /// [`Error::Start`] with `LW0600` if this process cannot listen on loopback.
     pub async fn client(self, silence: Duration) -> Result<(Client, impl Future<Output = String>)> {
-        let failed = |error: io::Error| Error::Start { code: "LW0600".into(), why: format!("loopback: {error}") };
+        let failed = |error: io::Error| Error::Start {
+            code: "LW0600".into(),
+            why: format!("cannot listen on loopback: {error}"),
+        };
         let (accept, accepted) = mpsc::channel(usize::from(VOTERS));
         let mut listeners = JoinSet::new();
         let mut addresses = Vec::new();
@@ -96,7 +105,7 @@ where
         let client = Client::new(addresses, Transport::PlainLoopback);
         let carried = async move {
             let _listeners = listeners;
-            carry(self.stream, accepted, None::<Nobody>, silence).await.to_string()
+            carry(self.stream, accepted, None::<NoDialer>, silence).await.to_string()
         };
         Ok((client, carried))
     }
@@ -111,9 +120,9 @@ async fn listen(listener: TcpListener, voter: u8, accept: mpsc::Sender<Accepted<
                     return;
                 }
             }
-            Ok((_, from)) => warn!(%from, "another user's connection is refused"),
+            Ok((_, from)) => warn!(%from, "refused a connection from another user"),
             Err(error) => {
-                debug!(%error, "cannot accept");
+                debug!(%error, "failed to accept a connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }

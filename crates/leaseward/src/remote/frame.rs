@@ -1,7 +1,8 @@
-//! What goes over a carried stream: frames, each `length u32, kind u8, channel u32, bytes`, little endian.
+//! The SSH tunnel's frame format: `length u32, kind u8, channel u32, bytes`, little endian.
 //!
-//! Must stay true: a length is checked before anything is kept for it; a frame that is not understood ends the stream,
-//! and never this program.
+//! Invariants:
+//! - A length is validated before memory is allocated for it.
+//! - An invalid frame closes the stream, and never ends the process.
 
 use crate::limits::PIECE_BYTES_MAX;
 
@@ -27,14 +28,14 @@ pub(crate) enum Frame {
     Ping,
 }
 
-/// Why a stream cannot be read any further.
+/// A protocol violation that makes the rest of the stream unreadable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Broken {
-    #[error("LW0372: a frame of {0} bytes; {max} are allowed", max = HEAD + PIECE_BYTES_MAX)]
+    #[error("LW0372: invalid ssh tunnel frame of {0} bytes (maximum {max})", max = HEAD + PIECE_BYTES_MAX)]
     Length(u32),
-    #[error("LW0372: a frame of kind {0} that is not understood")]
+    #[error("LW0372: unknown or malformed ssh tunnel frame of kind {0}")]
     Kind(u8),
-    #[error("LW0372: channel {0} is used against the rules")]
+    #[error("LW0372: protocol violation on ssh tunnel channel {0}")]
     Rules(u32),
 }
 
@@ -49,7 +50,7 @@ impl Frame {
             Self::Credit { channel, bytes } => (5, *channel, &bytes.to_le_bytes()),
             Self::Ping => (6, 0, &[]),
         };
-        let length = u32::try_from(HEAD + bytes.len()).expect("pieces are short");
+        let length = u32::try_from(HEAD + bytes.len()).expect("frame payloads are bounded");
         [&length.to_le_bytes(), [kind].as_slice(), &channel.to_le_bytes(), bytes].concat()
     }
 

@@ -1,8 +1,10 @@
-//! Many connections over one stream.
+//! Multiplexes connections over one stream.
 //!
-//! Must stay true: whoever reads the stream never waits for a slow connection, so a large transfer does not hold
-//! renewals up; each connection has a window, so nothing piles up; frames of a connection that is over are late, not
-//! wrong. A stream that breaks the rules, ends or falls silent ends everything that it carries, and nothing else.
+//! Invariants:
+//! - The reader never waits for a slow connection, so a large transfer cannot delay renewals.
+//! - Each connection has a flow control window, which bounds buffering.
+//! - Late frames for a closed connection are ignored.
+//! - A protocol violation, end of stream or timeout closes the stream's connections and affects nothing else.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -20,14 +22,14 @@ use tracing::debug;
 use crate::limits::{CARRIED_MAX, FRAMES_TO_SSH_MAX, PIECE_BYTES_MAX, PING_EVERY, WINDOW_BYTES};
 use crate::remote::frame::{Broken, Decoder, Frame};
 
-/// Why a stream is over.
+/// Why a tunnel closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Over {
-    #[error("LW0371: the other side ended it")]
+pub(crate) enum CloseReason {
+    #[error("LW0371: the peer closed the ssh tunnel")]
     Ended,
-    #[error("LW0371: silent for {0:?}")]
+    #[error("LW0371: ssh tunnel timed out after {0:?} without data")]
     Silent(Duration),
-    #[error("LW0371: {0}")]
+    #[error("LW0371: ssh tunnel failed: {0}")]
     Lost(String),
     #[error(transparent)]
     Broken(#[from] Broken),
@@ -45,8 +47,8 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Stream<R, W> {
     /// Tells who we are and returns who is there, as JSON.
     ///
     /// # Errors
-    /// [`Over`], if something else comes, or nothing.
-    pub(crate) async fn greet(&mut self, hello: Vec<u8>, within: Duration) -> Result<Vec<u8>, Over> {
+    /// [`CloseReason`], if something else comes, or nothing.
+    pub(crate) async fn greet(&mut self, hello: Vec<u8>, within: Duration) -> Result<Vec<u8>, CloseReason> {
         let exchange = async {
             self.write.write_all(&Frame::Hello(hello).encode()).await.map_err(lost)?;
             self.write.flush().await.map_err(lost)?;
@@ -54,22 +56,22 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Stream<R, W> {
             loop {
                 match self.decoder.next()? {
                     Some(Frame::Hello(hello)) => return Ok(hello),
-                    Some(_) => return Err(Over::Broken(Broken::Rules(0))),
+                    Some(_) => return Err(CloseReason::Broken(Broken::Rules(0))),
                     None => {}
                 }
                 match self.read.read(&mut piece).await.map_err(lost)? {
-                    0 => return Err(Over::Ended),
+                    0 => return Err(CloseReason::Ended),
                     read => self.decoder.feed(&piece[..read]),
                 }
             }
         };
-        tokio::time::timeout(within, exchange).await.unwrap_or(Err(Over::Silent(within)))
+        tokio::time::timeout(within, exchange).await.unwrap_or(Err(CloseReason::Silent(within)))
     }
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "it is given to map_err")]
-fn lost(error: io::Error) -> Over {
-    Over::Lost(error.to_string())
+fn lost(error: io::Error) -> CloseReason {
+    CloseReason::Lost(error.to_string())
 }
 
 /// What becomes of a wish for a connection to the voter of a number.
@@ -112,7 +114,7 @@ pub(crate) async fn carry<R, W, C, D>(
     mut accepted: mpsc::Receiver<Accepted<C>>,
     dial: Option<D>,
     silence: Duration,
-) -> Over
+) -> CloseReason
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin + Send + 'static,
@@ -144,7 +146,7 @@ where
         }
         tokio::select! {
             read = read.read(&mut piece) => match read {
-                Ok(0) => return Over::Ended,
+                Ok(0) => return CloseReason::Ended,
                 Ok(read) => {
                     heard = Instant::now();
                     decoder.feed(&piece[..read]);
@@ -163,9 +165,9 @@ where
             // A full queue is a sign of life too, if it gets through.
             _ = pings.tick() => drop(outward.try_send(Frame::Ping)),
             written = &mut writer => {
-                return Over::Lost(written.map_or_else(|error| error.to_string(), |error| error.to_string()));
+                return CloseReason::Lost(written.map_or_else(|error| error.to_string(), |error| error.to_string()));
             }
-            () = sleep_until(heard + silence) => return Over::Silent(silence),
+            () = sleep_until(heard + silence) => return CloseReason::Silent(silence),
         }
     }
 }
@@ -265,7 +267,7 @@ fn start<C: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
             tokio::try_join!(outgoing, incoming)
         };
         if let Err(error) = outcome.await {
-            debug!(channel, %error, "a carried connection broke");
+            debug!(channel, %error, "tunnelled connection failed");
             // Never after two ends: the other side may have bytes to pass on, which this would cut off.
             outward.send(Frame::Close { channel }).await.ok();
         }
@@ -309,7 +311,7 @@ async fn receive_bytes(
     while let Some(Inward::Data(bytes)) = queue.recv().await {
         write.write_all(&bytes).await?;
         unpaid.fetch_sub(bytes.len(), Ordering::Relaxed);
-        let count = u32::try_from(bytes.len()).expect("pieces are short");
+        let count = u32::try_from(bytes.len()).expect("frame payloads are bounded");
         outward.send(Frame::Credit { channel, bytes: count }).await.ok();
     }
     write.shutdown().await

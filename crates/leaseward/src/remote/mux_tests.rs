@@ -1,4 +1,4 @@
-//! Connections over a stream in memory: both sides are ours, or one is played frame by frame.
+//! Tests multiplexing over an in-memory stream, against a real peer or scripted frames.
 
 use tokio::io::{DuplexStream, ReadHalf, WriteHalf, duplex};
 use tokio::time::timeout;
@@ -57,7 +57,7 @@ async fn connect(accept: &mpsc::Sender<Accepted<DuplexStream>>, voter: u8) -> Du
 }
 
 /// Plays the other side of a near side.
-async fn told(frames: &[u8]) -> (Over, Vec<Frame>) {
+async fn told(frames: &[u8]) -> (CloseReason, Vec<Frame>) {
     let (near, far) = duplex(1_000_000);
     let near = tokio::spawn(carry(stream(near), nobody(), Some(Echo), SILENCE));
     let (mut read, mut write) = split(far);
@@ -139,17 +139,17 @@ async fn late_frames_are_no_mistake_and_silence_is_the_end() {
         Frame::Open { channel: 8, voter: 9 },
     ];
     let (over, answers) = told(&late.iter().flat_map(Frame::encode).collect::<Vec<_>>()).await;
-    assert_eq!(over, Over::Silent(SILENCE));
+    assert_eq!(over, CloseReason::Silent(SILENCE));
     assert_eq!(answers, [Frame::Close { channel: 8 }]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_breaks_the_rules_ends_the_stream() {
     let open = Frame::Open { channel: 1, voter: 9 };
-    let rules = Over::Broken(Broken::Rules(1));
+    let rules = CloseReason::Broken(Broken::Rules(1));
     assert_eq!(told(&[open.encode(), open.encode()].concat()).await.0, rules, "opened twice");
-    assert_eq!(told(&[0xff; 4]).await.0, Over::Broken(Broken::Length(u32::MAX)));
-    assert_eq!(told(&Frame::Hello(Vec::new()).encode()).await.0, Over::Broken(Broken::Rules(0)));
+    assert_eq!(told(&[0xff; 4]).await.0, CloseReason::Broken(Broken::Length(u32::MAX)));
+    assert_eq!(told(&Frame::Hello(Vec::new()).encode()).await.0, CloseReason::Broken(Broken::Rules(0)));
     let credit = Frame::Credit { channel: 1, bytes: 1 };
     assert_eq!(told(&[open.encode(), credit.encode()].concat()).await.0, rules, "more than was sent");
     let mut flood = open.encode();
@@ -160,7 +160,7 @@ async fn what_breaks_the_rules_ends_the_stream() {
     let many = (0..=u32::try_from(CARRIED_MAX).expect("few"))
         .flat_map(|channel| Frame::Open { channel, voter: 0 }.encode())
         .collect::<Vec<_>>();
-    assert_eq!(told(&many).await.0, Over::Broken(Broken::Rules(64)));
+    assert_eq!(told(&many).await.0, CloseReason::Broken(Broken::Rules(64)));
 
     // A near side opens nothing on a far one.
     let (near, far) = duplex(1_000);

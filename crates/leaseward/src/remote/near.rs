@@ -1,8 +1,9 @@
-//! The near side: runs ssh, and opens the connections to the voters that the far agent asks for.
+//! The local end of an SSH tunnel: runs `ssh` and connects the remote agent to the voters.
 //!
-//! Must stay true: it connects to voters of this cluster and to nothing else; it decides nothing and renews nothing. A
-//! stream that is silent or not understood is dropped and made anew; a far agent that comes back within its time to
-//! live goes on with its servers.
+//! Invariants:
+//! - It connects only to this cluster's voters. It makes no decisions and renews no sessions.
+//! - A stream that times out or is malformed is reconnected. A remote agent that returns within its TTL keeps its
+//!   servers.
 
 use std::io;
 use std::process::ExitStatus;
@@ -21,7 +22,7 @@ use tracing::{debug, info, warn};
 use crate::client::Client;
 use crate::limits::{NOISE_BYTES_MAX, SENTINEL_WITHIN, SILENCE, SSH_AGAIN};
 use crate::remote::frame::Decoder;
-use crate::remote::mux::{Accepted, Dial, Over, Stream, carry};
+use crate::remote::mux::{Accepted, CloseReason, Dial, Stream, carry};
 use crate::remote::sentinel::{STREAM, Scanner};
 use crate::remote::ssh::Ssh;
 
@@ -39,14 +40,14 @@ pub(crate) struct FarHello {
     pub(crate) version: String,
 }
 
-/// A machine with our program on it.
+/// An SSH tunnel to a machine that has Leaseward installed.
 #[derive(Debug, Clone)]
-pub struct Carried {
-    /// The machine.
+pub struct SshTunnel {
+    /// The machine's name in the cluster.
     pub machine: MachineName,
-    /// How it is reached.
+    /// How to connect to the machine.
     pub ssh: Ssh,
-    /// What is run there; a forced command in `authorized_keys` has the last word.
+    /// The command that starts the remote agent. A forced command in `authorized_keys` overrides it.
     pub command: String,
 }
 
@@ -68,8 +69,12 @@ impl Dial for Voters {
     }
 }
 
-impl Carried {
-    /// Keeps the machine connected until `stop` is cancelled. `client` knows the voters; nothing is asked through it.
+#[doc(hidden)]
+pub use SshTunnel as Carried;
+
+impl SshTunnel {
+    /// Keeps the tunnel open until `stop` is cancelled. Logs failures and reconnects with backoff. `client` only
+    /// supplies the voters' addresses.
     pub async fn run(self, client: Client, transport: Transport, stop: CancellationToken) {
         let mut pause = SSH_AGAIN.0;
         let mut last = String::new();
@@ -101,19 +106,20 @@ impl Carried {
     async fn once(&self, client: &Client, transport: Transport) -> String {
         let mut child = match self.ssh.command(&self.command).spawn() {
             Ok(child) => child,
-            Err(error) => return format!("LW0373: ssh cannot be started: {error}"),
+            Err(error) => return format!("LW0373: cannot start ssh: {error}"),
         };
         let (Some(write), Some(mut read), Some(errors)) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {
-            return "LW0373: ssh has no pipes".to_owned();
+            return "LW0373: cannot open pipes to ssh".to_owned();
         };
         let words = tokio::spawn(follow_errors(errors, self.machine.clone()));
         let decoder = match timeout(SENTINEL_WITHIN, skip_noise(&mut read)).await {
             Ok(Ok(decoder)) => decoder,
             Ok(Err(why)) => return failed(&why, child, words).await,
             Err(_) => {
-                let why = format!("our program did not speak within {} s", SENTINEL_WITHIN.as_secs());
+                let why =
+                    format!("timed out after {} s waiting for the remote agent to start", SENTINEL_WITHIN.as_secs());
                 return failed(&why, child, words).await;
             }
         };
@@ -132,7 +138,9 @@ impl Carried {
             Err(over) => over,
         };
         match over {
-            Over::Ended => failed("the far side ended", child, words).await.replacen("LW0370", "LW0371", 1),
+            CloseReason::Ended => {
+                failed("the remote agent closed the tunnel", child, words).await.replacen("LW0370", "LW0371", 1)
+            }
             over => over.to_string(),
         }
     }
@@ -145,7 +153,9 @@ async fn skip_noise(read: &mut (impl AsyncRead + Unpin)) -> Result<Decoder, Stri
     loop {
         let count = read.read(&mut piece).await.map_err(|error| error.to_string())?;
         let rest = match count {
-            0 => return Err(format!("the login ended before our program spoke; it said: {:?}", scanner.noise())),
+            0 => {
+                return Err(format!("ssh closed before the remote agent started; login output: {:?}", scanner.noise()));
+            }
             count => scanner.feed(&piece[..count]),
         };
         match rest {
@@ -157,7 +167,9 @@ async fn skip_noise(read: &mut (impl AsyncRead + Unpin)) -> Result<Decoder, Stri
             Ok(None) => {}
             Err(_) => {
                 let noise = scanner.noise();
-                return Err(format!("more than {NOISE_BYTES_MAX} bytes before our program spoke: … {noise:?}"));
+                return Err(format!(
+                    "the login printed more than {NOISE_BYTES_MAX} bytes before the remote agent started: … {noise:?}"
+                ));
             }
         }
     }
@@ -172,7 +184,7 @@ async fn failed(why: &str, mut child: Child, words: tokio::task::JoinHandle<Stri
         Ok(Err(_)) | Err(_) => String::new(),
     };
     let said = timeout(Duration::from_millis(500), words).await.ok().and_then(Result::ok).unwrap_or_default();
-    let said = if said.is_empty() { said } else { format!("; ssh said: {said}") };
+    let said = if said.is_empty() { said } else { format!("; ssh stderr: {said}") };
     format!("LW0370: {why}{exit}{said}")
 }
 
@@ -180,7 +192,7 @@ async fn failed(why: &str, mut child: Child, words: tokio::task::JoinHandle<Stri
 pub(crate) fn exit_words(status: ExitStatus) -> String {
     match status.code() {
         Some(255) => "; ssh failed (255)".to_owned(),
-        Some(code) => format!("; the far side exited with {code}"),
+        Some(code) => format!("; the remote command exited with {code}"),
         None => "; ssh was killed".to_owned(),
     }
 }
@@ -191,7 +203,7 @@ async fn follow_errors(read: impl AsyncRead + Unpin, machine: MachineName) -> St
     let mut last = String::new();
     while let Some(line) = lines.next().await {
         if !line.trim().is_empty() {
-            info!(%machine, "far: {line}");
+            info!(%machine, "remote: {line}");
             last = line;
         }
     }

@@ -1,9 +1,7 @@
-//! Finds the line after which a stream is ours.
+//! Finds the marker line that starts a tunnel, after any banners that login scripts print.
 //!
-//! Login scripts greet, warn and tell fortunes before the program that was asked for says its first word.
-//!
-//! Must stay true: what comes before the sentinel is skipped, wherever reads cut it, and is bounded; not a byte after
-//! it is lost.
+//! Invariant: output before the marker is bounded and skipped, however reads split it. No byte after the marker is
+//! lost.
 
 use crate::limits::NOISE_BYTES_MAX;
 

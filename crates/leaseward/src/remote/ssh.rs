@@ -1,21 +1,21 @@
-//! The system's ssh: how it is called.
+//! Invokes the system's SSH client.
 //!
-//! Must stay true: it never asks anybody anything (no password, no unknown host key); a network that swallows packets
-//! is noticed; it dies with whoever called it. Keys, known hosts and everything else are its own configuration's.
+//! Invariant: `ssh` never prompts for a password or host key, detects a network that drops packets, and is killed when
+//! its owner drops it. Keys, known hosts and all other settings come from its own configuration.
 
 use std::ffi::OsString;
 use std::process::Stdio;
 
 use tokio::process::Command;
 
-/// How a machine is reached.
+/// The SSH settings for one machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ssh {
-    /// The program; `ssh` on the path.
+    /// The SSH executable. Default: `ssh` on the `PATH`.
     pub program: OsString,
-    /// As ssh takes it: a host, `user@host`, or a name of its configuration. It must always mean the same machine.
+    /// A host, `user@host`, or an alias from the SSH configuration. It must always refer to the same machine.
     pub destination: String,
-    /// More options, such as `-i` and a key. They win over ours.
+    /// Extra arguments, such as `-i` and a key file. They override Leaseward's options.
     pub options: Vec<String>,
 }
 
@@ -24,7 +24,7 @@ const OPTIONS: [&str; 5] =
     ["BatchMode=yes", "ConnectTimeout=5", "ServerAliveInterval=1", "ServerAliveCountMax=3", "ClearAllForwardings=yes"];
 
 impl Ssh {
-    /// Returns a machine that is reached by the system's ssh with no more options.
+    /// Returns settings that use the system's `ssh` with no extra options.
     #[must_use]
     pub fn new(destination: impl Into<String>) -> Self {
         Self { program: "ssh".into(), destination: destination.into(), options: Vec::new() }

@@ -1,6 +1,8 @@
-//! What became of the steps that were carried out, and what happened to servers meanwhile: noted here, and told.
+//! Records and reports the results of background steps and supervisor events.
 //!
-//! Must stay true: whatever ends a copy is told under its token, once; an end that we brought about is no failure.
+//! Invariants:
+//! - The end of an instance is reported once, under its token.
+//! - A stop that the agent initiated is not a failure.
 
 use std::time::Duration;
 
@@ -12,11 +14,11 @@ use leaseward_state::server::ServerStatus;
 use leaseward_state::{Command, FencingToken, ServerName};
 use tracing::{debug, info, warn};
 
-use super::{Here, Serving, Step};
+use super::{LocalServers, Serving, Step};
 use crate::limits::REPORTS_WAITING_MAX;
 
 impl Serving<'_> {
-    pub(super) async fn step_done(&self, step: Step, here: &mut Here) {
+    pub(super) async fn step_done(&self, step: Step, here: &mut LocalServers) {
         match step {
             Step::Told => {}
             Step::Left { server, token } => drop(here.leaving.insert((server, token), true)),
@@ -25,8 +27,8 @@ impl Serving<'_> {
                     return;
                 }
                 match &lacking {
-                    None => info!(%server, %token, "ready to take it over"),
-                    Some(what) => warn!(%server, %token, what, "could not take it over"),
+                    None => info!(%server, %token, "ready to take over the server"),
+                    Some(what) => warn!(%server, %token, what, "failed to prepare for failover"),
                 }
                 let machine = self.config.machine.clone();
                 self.reports.send(Command::ReportPrepared { machine, server, token, lacking }).await.ok();
@@ -61,17 +63,23 @@ impl Serving<'_> {
                         | leaseward_node::Error::StaleToken { .. }
                         | leaseward_node::Error::Io { .. }),
                     ) => {
-                        warn!(server = %order.server, token = %order.token, %error, "cannot be started here");
+                        warn!(
+                            server = %order.server, token = %order.token, %error,
+                            "cannot start server on this machine"
+                        );
                         let report = ServerReport::NotStarted { why: error.to_string() };
                         self.report(here, order.server, order.token, report).await;
                     }
                     Err(error @ leaseward_node::Error::Retired { .. }) => {
                         // An agent before this one was about to say so.
-                        info!(server = %order.server, token = %order.token, %error, "nothing of it is here");
+                        info!(
+                            server = %order.server, token = %order.token, %error,
+                            "token is retired; reporting the server absent"
+                        );
                         self.report(here, order.server, order.token, ServerReport::Absent).await;
                     }
                     Err(leaseward_node::Error::Hook { outcome: HookOutcome::TryLater, why, .. }) => {
-                        debug!(server = %order.server, why, "it is to be tried later");
+                        debug!(server = %order.server, why, "a hook asked to retry the start later");
                         here.put_off(&order, Some(TRY_LATER_PAUSE));
                     }
                     Err(
@@ -85,19 +93,25 @@ impl Serving<'_> {
                             _ => spec.stop_grace_ms + hooks.map(|(_, hook)| hook.timeout_ms).sum::<u64>(),
                         };
                         if since.elapsed() > Duration::from_millis(spec.start_timeout_ms.saturating_add(stop_ms)) {
-                            warn!(server = %order.server, token = %order.token, %error, "cannot be started here");
+                            warn!(
+                                server = %order.server, token = %order.token, %error,
+                                "cannot start server on this machine"
+                            );
                             here.put_off.remove(&order.server);
                             let report = ServerReport::NotStarted { why: error.to_string() };
                             self.report(here, order.server, order.token, report).await;
                         }
                     }
                     Err(error @ leaseward_node::Error::Hook { .. }) => {
-                        warn!(server = %order.server, token = %order.token, %error, "cannot be started here");
+                        warn!(
+                            server = %order.server, token = %order.token, %error,
+                            "cannot start server on this machine"
+                        );
                         let report = ServerReport::NotStarted { why: error.to_string() };
                         self.report(here, order.server, order.token, report).await;
                     }
                     Err(error) => {
-                        debug!(server = %order.server, %error, "not started yet");
+                        debug!(server = %order.server, %error, "cannot start server yet; retrying");
                         here.put_off(&order, None);
                     }
                 }
@@ -117,17 +131,17 @@ impl Serving<'_> {
                         if report && self.knows(token) {
                             self.report(here, server, token, ServerReport::Absent).await;
                         } else if report {
-                            debug!(%server, %token, "not found; what an earlier session left must be proven or waited for");
+                            debug!(%server, %token, "server of an earlier session not found; cannot confirm its death");
                             here.ended(&server, token);
                         }
                     }
-                    Err(error) => warn!(%server, %token, %error, "not stopped yet"),
+                    Err(error) => warn!(%server, %token, %error, "failed to stop server; retrying"),
                 }
             }
         }
     }
 
-    pub(super) async fn happened(&self, event: NodeEvent, here: &mut Here) {
+    pub(super) async fn happened(&self, event: NodeEvent, here: &mut LocalServers) {
         let NodeEvent { server, token, attempt, what } = event;
         let ours = here.ending.contains(&(server.clone(), token));
         let is_end = matches!(
@@ -138,7 +152,7 @@ impl Serving<'_> {
                 | Happened::DeadlinePassed { .. }
         );
         if is_end && !ours && !super::retire_if_over(self.supervisor, &server, token).await {
-            debug!(%server, %token, attempt, "the end of an earlier run: the next one is under way");
+            debug!(%server, %token, attempt, "ignoring the exit of an earlier run; a new run has started");
             return;
         }
         let report = match what {
@@ -146,7 +160,7 @@ impl Serving<'_> {
                 ServerReport::Status { status: ServerStatus::Starting { pid }, restarts: attempt }
             }
             Happened::Ready { pid } => {
-                info!(%server, %token, pid, "running");
+                info!(%server, %token, pid, "server is running");
                 ServerReport::Status { status: ServerStatus::Running { pid }, restarts: attempt }
             }
             Happened::Unhealthy { why } => {
@@ -154,7 +168,7 @@ impl Serving<'_> {
                 ServerReport::Status { status: ServerStatus::Unhealthy { pid, why }, restarts: attempt }
             }
             Happened::Exited { exit, restarts_in: Some(wait), .. } => {
-                warn!(%server, %token, %exit, ?wait, "ended; it is restarted in place");
+                warn!(%server, %token, %exit, ?wait, "server exited; restarting in place");
                 ServerReport::Crashed { restarts: attempt + 1, why: exit.to_string() }
             }
             _ if is_end && ours => return,
@@ -163,22 +177,22 @@ impl Serving<'_> {
                 ServerReport::Dead { certificate, failure: Some(exit.to_string()) }
             }
             Happened::NeverBegan { certificate } => {
-                info!(%server, %token, "the agent before this one ended while it brought it up");
+                info!(%server, %token, "the previous agent exited while starting the server");
                 here.running.remove(&server);
                 ServerReport::Dead { certificate, failure: None }
             }
             Happened::GaveUp { why, certificate } => {
-                warn!(%server, %token, why, "given up on this machine");
+                warn!(%server, %token, why, "giving up on running the server on this machine");
                 here.running.remove(&server);
                 ServerReport::Dead { certificate, failure: Some(why) }
             }
             Happened::DeadlinePassed { certificate } => {
-                warn!(%server, %token, "ended by its deadline");
+                warn!(%server, %token, "server was killed at its deadline");
                 here.running.remove(&server);
                 ServerReport::Dead { certificate, failure: None }
             }
             Happened::Stuck { step, why } => {
-                warn!(%server, %token, step = step.name(), why, "dead, and something is in the way of giving it up");
+                warn!(%server, %token, step = step.name(), why, "server is dead, but releasing its resources failed");
                 let status = ServerStatus::Stuck { step: step.name().to_owned(), why };
                 ServerReport::Status { status, restarts: attempt }
             }
@@ -196,7 +210,7 @@ impl Serving<'_> {
         token.revision() > self.keeper.session().opened()
     }
 
-    async fn report(&self, here: &mut Here, server: ServerName, token: FencingToken, report: ServerReport) {
+    async fn report(&self, here: &mut LocalServers, server: ServerName, token: FencingToken, report: ServerReport) {
         if matches!(report, ServerReport::Dead { .. } | ServerReport::NotStarted { .. } | ServerReport::Absent) {
             here.ended(&server, token);
             super::retire(self.supervisor, &server, token).await;

@@ -1,6 +1,6 @@
-//! Making ready for servers that other machines may lose.
+//! Prepares this machine as a failover target for servers on unreachable machines.
 //!
-//! Must stay true: each copy is made ready for once, and nothing goes on for one that nobody needs any more.
+//! Invariant: preparation runs once per instance, and is cancelled when no longer needed.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,11 @@ use leaseward_state::order::{Action, Order};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use super::{Here, Serving, Step};
+use super::{LocalServers, Serving, Step};
 
 impl Serving<'_> {
     /// Makes ready for servers whose machines are not heard, each copy once; ends what nobody needs any more.
-    pub(super) fn prepare(&self, view: &MachineView, here: &mut Here, steps: &mut JoinSet<Step>) {
+    pub(super) fn prepare(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
         let mut wanted = BTreeMap::new();
         for order in &view.orders {
             if let Action::Prepare { spec } = &order.action {
@@ -27,7 +27,10 @@ impl Serving<'_> {
                     let watch = here.watched.entry(order.server.clone()).or_default();
                     watch.spawn(async move { supervisor.keep_an_eye_on(&spec).await });
                 }
-                info!(server = %order.server, token = %order.token, "its machine is not heard: making ready here");
+                info!(
+                    server = %order.server, token = %order.token,
+                    "the server's machine is unreachable; preparing for failover"
+                );
                 steps.spawn(async move {
                     let Order { server, token, .. } = order;
                     let lacking = supervisor.prepare(&server, &spec, token).await.err();
@@ -41,7 +44,7 @@ impl Serving<'_> {
             let supervisor = self.supervisor.clone();
             steps.spawn(async move {
                 if let Err(why) = supervisor.end_preparation(&server).await {
-                    warn!(%server, why, "its preparation goes on");
+                    warn!(%server, why, "failed to cancel the failover preparation");
                 }
                 Step::Told
             });

@@ -1,7 +1,9 @@
-//! Whether a server has the config sets that it needs (M18).
+//! Decides whether a server has the config sets that it needs to start.
 //!
-//! Must stay true: no server starts without a copy of each, unless an operator pins what is there; an older copy will do if the newest does not come in time; no server waits for
-//! ever, as it might run elsewhere.
+//! Invariants:
+//! - A server needs a local version of each set, unless an operator pinned the current files.
+//! - An older version suffices if the newest does not arrive in time.
+//! - The wait is bounded, because the server might be able to run elsewhere.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,19 +26,19 @@ pub(super) struct Sets {
     applied: BTreeMap<SetName, u64>,
     /// Why no version is to be expected.
     refused: BTreeMap<SetName, String>,
-    waiting: BTreeMap<ServerName, Waited>,
+    waiting: BTreeMap<ServerName, ConfigWait>,
 }
 
-/// Under which token a server waits, since when, and for which set it did so last.
-struct Waited {
+/// A server's wait for config: its token, the start time and the set last awaited.
+struct ConfigWait {
     token: FencingToken,
     since: Instant,
     set: SetName,
 }
 
-/// How it stands with the sets of a server.
+/// Whether a server's config sets are available.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Needed {
+pub(super) enum SetAvailability {
     Here,
     /// This one is waited for; `is_new` the first time that it is.
     Awaited {
@@ -51,29 +53,31 @@ impl Sets {
     pub(super) fn heard_of(&mut self, report: &Report) {
         if report.state.is_gone() {
             self.applied.remove(&report.set);
-            self.refused.insert(report.set.clone(), "its directory is gone".to_owned());
+            self.refused.insert(report.set.clone(), "its directory is missing".to_owned());
             return;
         }
         if report.applied > 0 {
             self.applied.insert(report.set.clone(), report.applied);
         }
         match &report.state {
-            SyncState::Rejected { why, .. } => self.refused.insert(report.set.clone(), format!("it is refused: {why}")),
+            SyncState::Rejected { why, .. } => {
+                self.refused.insert(report.set.clone(), format!("the version was rejected: {why}"))
+            }
             _ => self.refused.remove(&report.set),
         };
     }
 
     /// Returns whether a server can start. Its time runs from the first question under its token.
-    pub(super) fn needed_by(&mut self, view: &MachineView, order: &Order, spec: &ServerSpec) -> Needed {
+    pub(super) fn needed_by(&mut self, view: &MachineView, order: &Order, spec: &ServerSpec) -> SetAvailability {
         if spec.needs_sets.is_empty() {
-            return Needed::Here;
+            return SetAvailability::Here;
         }
         self.waiting.retain(|server, waited| {
             view.orders.iter().any(|order| (&order.server, order.token) == (server, waited.token))
         });
         let waited = self.waiting.get(&order.server);
         let since = waited.map_or_else(Instant::now, |waited| waited.since);
-        let mut needed = Needed::Here;
+        let mut needed = SetAvailability::Here;
         for set in spec.needs_sets.iter().filter_map(|name| SetName::new(name.clone()).ok()) {
             let given = view.sets.get(&set);
             let wanted = given.and_then(|given| given.live).map(|live| live.number);
@@ -84,22 +88,26 @@ impl Sets {
                 _ if given.is_some_and(|given| given.live.is_none() && given.staged.is_none()) => continue,
                 _ if since.elapsed() < SETS_WITHIN => None,
                 (Some(_), _) => {
-                    warn!(server = %order.server, %set, "an older copy of its config set has to do");
+                    warn!(server = %order.server, %set, "timed out waiting for config; starting with an older version");
                     continue;
                 }
-                (None, _) if given.is_none() => Some("there is no version of it for this machine".to_owned()),
+                (None, _) if given.is_none() => Some("no version is assigned to this machine".to_owned()),
                 (None, Some(why)) => Some(why.clone()),
                 // A large one takes its time, and a first one may wait for its turn.
                 (None, None) if since.elapsed() < Duration::from_millis(spec.start_timeout_ms) => None,
-                (None, None) => Some("it did not come within the server's start_timeout".to_owned()),
+                (None, None) => Some("timed out after the server's start_timeout".to_owned()),
             };
             match why {
-                Some(why) => return Needed::Missing(format!("its config set {set} is not here: {why}")),
-                None => needed = Needed::Awaited { is_new: waited.is_none_or(|waited| waited.set != set), set },
+                Some(why) => {
+                    return SetAvailability::Missing(format!("required config set {set} is unavailable: {why}"));
+                }
+                None => {
+                    needed = SetAvailability::Awaited { is_new: waited.is_none_or(|waited| waited.set != set), set }
+                }
             }
         }
-        if let Needed::Awaited { set, .. } = &needed {
-            self.waiting.insert(order.server.clone(), Waited { token: order.token, since, set: set.clone() });
+        if let SetAvailability::Awaited { set, .. } = &needed {
+            self.waiting.insert(order.server.clone(), ConfigWait { token: order.token, since, set: set.clone() });
         }
         needed
     }
@@ -117,7 +125,7 @@ mod tests {
     use super::*;
 
     /// Returns how it stands at first, after a short wait, and after the start timeout, until it is decided.
-    async fn story(given: Option<(Option<u64>, Option<u64>)>, applied: u64, state: SyncState) -> Vec<Needed> {
+    async fn story(given: Option<(Option<u64>, Option<u64>)>, applied: u64, state: SyncState) -> Vec<SetAvailability> {
         let set = SetName::new("app").expect("a name");
         let version = |number| VersionOrder { number, manifest: Digest([0; 32]) };
         let sets = given.map(|(live, staged)| {
@@ -135,7 +143,7 @@ mod tests {
         sets.heard_of(&Report { set, applied, state, terms });
         let mut said = vec![sets.needed_by(&view, &order, &spec)];
         for wait in [SETS_WITHIN, 2 * SETS_WITHIN] {
-            if matches!(said.last(), Some(Needed::Awaited { .. })) {
+            if matches!(said.last(), Some(SetAvailability::Awaited { .. })) {
                 advance(wait).await;
                 said.push(sets.needed_by(&view, &order, &spec));
             }
@@ -146,22 +154,22 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_server_starts_with_some_copy_of_its_set_or_is_told_why_not() {
-        use Needed::Here;
-        let awaited = |is_new| Needed::Awaited { set: SetName::new("app").expect("a name"), is_new };
-        let missing = |why: &str| Needed::Missing(format!("its config set app is not here: {why}"));
+        use SetAvailability::Here;
+        let awaited = |is_new| SetAvailability::Awaited { set: SetName::new("app").expect("a name"), is_new };
+        let missing = |why: &str| SetAvailability::Missing(format!("required config set app is unavailable: {why}"));
         let (live, coming, as_is) = (Some((Some(4), None)), Some((None, Some(4))), Some((None, None)));
         let refused = || SyncState::Rejected { version: 4, why: "no".into() };
         assert_eq!(story(live, 4, SyncState::Drifted { paths: Vec::new(), all: 1 }).await, [Here]);
         assert_eq!(story(as_is, 0, SyncState::Disabled).await, [Here]);
         assert_eq!(story(live, 3, refused()).await, [awaited(true), Here]);
-        assert_eq!(story(live, 0, refused()).await, [awaited(true), missing("it is refused: no")]);
+        assert_eq!(story(live, 0, refused()).await, [awaited(true), missing("the version was rejected: no")]);
         let root = DriftedPath { path: String::new(), what: "missing".into(), owner: None, at: None };
         let gone = SyncState::Drifted { paths: vec![root], all: 1 };
-        assert_eq!(story(live, 4, gone).await, [awaited(true), missing("its directory is gone")]);
-        let none = || missing("there is no version of it for this machine");
+        assert_eq!(story(live, 4, gone).await, [awaited(true), missing("its directory is missing")]);
+        let none = || missing("no version is assigned to this machine");
         assert_eq!(story(None, 0, SyncState::Disabled).await, [awaited(true), none()]);
         assert_eq!(story(None, 4, SyncState::Applied).await, [awaited(true), none()], "it was for this machine once");
-        let late = missing("it did not come within the server's start_timeout");
+        let late = missing("timed out after the server's start_timeout");
         assert_eq!(story(coming, 0, SyncState::OnDisk { version: 4 }).await, [awaited(true), awaited(false), late]);
     }
 }

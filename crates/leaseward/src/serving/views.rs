@@ -1,7 +1,7 @@
-//! An agent's view: asks for it again and again, of a voter that is heard.
+//! Long-polls a responsive voter for the machine's orders.
 //!
-//! Must stay true: a voter that is dead, cut off, stopped or behind keeps orders from us for less than a time to live:
-//! what follows from its death is ordered after that.
+//! Invariant: a dead, partitioned, stopped or lagging voter delays orders by less than one TTL. Orders caused by that
+//! voter's death come later than that.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use tracing::debug;
 use super::AGAIN;
 use crate::agent::AgentConfig;
 use crate::client::Client;
-use crate::keeper::Standing;
+use crate::keeper::SessionStatus;
 
 /// Whoever does not answer for so long may only be slow.
 const SILENT_MIN: Duration = Duration::from_millis(100);
@@ -23,7 +23,7 @@ const SILENT_MIN: Duration = Duration::from_millis(100);
 pub(super) async fn follow_views(
     client: Client,
     config: AgentConfig,
-    mut standing: watch::Receiver<Standing>,
+    mut standing: watch::Receiver<SessionStatus>,
     publish: watch::Sender<MachineView>,
 ) {
     loop {
@@ -31,12 +31,12 @@ pub(super) async fn follow_views(
         let answer = tokio::select! {
             answer = client.view(&config.machine, known) => answer,
             () = overdue(&mut standing, known) => {
-                debug!("a voter keeps our orders from us; asking another one");
+                debug!("voter has not delivered new orders; trying another");
                 client.rotate(turn).await;
                 continue;
             }
             () = silent(&client, config.ttl) => {
-                debug!("the voter that we asked for our orders is silent; asking another one");
+                debug!("voter stopped responding to the poll for orders; trying another");
                 continue;
             }
         };
@@ -47,7 +47,7 @@ pub(super) async fn follow_views(
             }
             Ok(_) => {}
             Err(error) => {
-                debug!(%error, "no view");
+                debug!(%error, "failed to poll for orders");
                 sleep(Duration::from_millis(50)).await;
             }
         }
@@ -68,7 +68,7 @@ async fn silent(client: &Client, ttl: Duration) {
 
 /// Waits until the answers to renewals have spoken of newer orders for a while: then the voter that we asked for our
 /// view is stopped, or behind.
-async fn overdue(standing: &mut watch::Receiver<Standing>, known: Revision) {
+async fn overdue(standing: &mut watch::Receiver<SessionStatus>, known: Revision) {
     if standing.wait_for(|standing| standing.orders > known).await.is_err() {
         std::future::pending::<()>().await;
     }

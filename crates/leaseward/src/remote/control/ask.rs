@@ -1,7 +1,8 @@
-//! Asks a control script, by one ssh for each question.
+//! Calls a control script, with one `ssh` process per request.
 //!
-//! Must stay true: a question that has no answer in time is unknown; it may have been heard. Questions to one machine
-//! are bounded in number and time.
+//! Invariants:
+//! - A request that times out has an unknown outcome: the script may have run.
+//! - Requests to one machine are limited in concurrency and duration.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -13,14 +14,14 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use crate::limits::CONTROL_QUESTIONS_MAX;
-use crate::remote::control::question::{Answer, Question, Reading, SHELL, State, Verb, state};
+use crate::remote::control::question::{ResponseParser, SHELL, ScriptRequest, ScriptResponse, State, Verb, state};
 use crate::remote::near::exit_words;
 use crate::remote::sentinel::last_words;
 use crate::remote::ssh::Ssh;
 
-/// Asks the scripts of one machine. Clones share what they know.
+/// Calls one machine's control script. Clones share state.
 #[derive(Clone)]
-pub(crate) struct Asker {
+pub(crate) struct ScriptClient {
     ssh: Ssh,
     control: String,
     turns: Arc<Semaphore>,
@@ -28,9 +29,9 @@ pub(crate) struct Asker {
     answered: Arc<Mutex<Option<Instant>>>,
 }
 
-/// Why nothing is known, with a code.
+/// Why the outcome of a call is unknown. The message starts with an error code.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Unknown {
+pub(crate) enum ScriptError {
     /// Nobody answered.
     #[error("{0}")]
     Unreachable(String),
@@ -39,81 +40,85 @@ pub(crate) enum Unknown {
     Script(String),
 }
 
-impl Asker {
+impl ScriptClient {
     pub(crate) fn new(ssh: Ssh, control: String) -> Self {
         Self { ssh, control, turns: Arc::new(Semaphore::new(CONTROL_QUESTIONS_MAX)), answered: Arc::default() }
     }
 
     /// Returns when the newest answered question was asked.
     pub(crate) fn answered(&self) -> Option<Instant> {
-        *self.answered.lock().expect("no holder of this lock panics")
+        *self.answered.lock().expect("the lock is not poisoned")
     }
 
     /// Returns the far machine's boot, if it answers.
     ///
     /// # Errors
-    /// [`Unknown::Unreachable`].
-    pub(crate) async fn boot_id(&self, within: Duration) -> Result<String, Unknown> {
+    /// [`ScriptError::Unreachable`].
+    pub(crate) async fn boot_id(&self, within: Duration) -> Result<String, ScriptError> {
         let environment = BTreeMap::new();
         // Takes no turn: a long start must not make the machine look dead.
-        self.ask(&Question { words: Vec::new(), environment: &environment }, within).await.map(|answer| answer.boot_id)
+        self.ask(&ScriptRequest { words: Vec::new(), environment: &environment }, within)
+            .await
+            .map(|answer| answer.boot_id)
     }
 
     /// Asks the script about a server.
     ///
     /// # Errors
-    /// [`Unknown`]. Whether it was heard is unknown too.
+    /// [`ScriptError`]. Whether it was heard is unknown too.
     pub(crate) async fn control(
         &self,
         verb: Verb,
         environment: &BTreeMap<String, String>,
         words: &[&str],
         within: Duration,
-    ) -> Result<Answer, Unknown> {
+    ) -> Result<ScriptResponse, ScriptError> {
         let words = [&[self.control.as_str(), verb.name()], words].concat();
         let _turn = self.turns.acquire().await;
-        self.ask(&Question { words, environment }, within).await
+        self.ask(&ScriptRequest { words, environment }, within).await
     }
 
     /// Returns how a server is.
     ///
     /// # Errors
-    /// [`Unknown`].
+    /// [`ScriptError`].
     pub(crate) async fn status(
         &self,
         environment: &BTreeMap<String, String>,
         server: &str,
         within: Duration,
-    ) -> Result<State, Unknown> {
+    ) -> Result<State, ScriptError> {
         let answer = self.control(Verb::Status, environment, &[server], within).await?;
-        state(&answer).map_err(Unknown::Script)
+        state(&answer).map_err(ScriptError::Script)
     }
 
-    async fn ask(&self, question: &Question<'_>, within: Duration) -> Result<Answer, Unknown> {
+    async fn ask(&self, question: &ScriptRequest<'_>, within: Duration) -> Result<ScriptResponse, ScriptError> {
         let nonce = format!("{:032x}", random::unique());
-        let script = question.script(&nonce).map_err(|error| Unknown::Script(error.to_string()))?;
+        let script = question.script(&nonce).map_err(|error| ScriptError::Script(error.to_string()))?;
         let asked = Instant::now();
         match timeout(within, self.exchange(&script, &nonce)).await {
             Ok(Ok(answer)) => {
-                let mut answered = self.answered.lock().expect("no holder of this lock panics");
+                let mut answered = self.answered.lock().expect("the lock is not poisoned");
                 *answered = Some(answered.map_or(asked, |known| known.max(asked)));
                 Ok(answer)
             }
-            Ok(Err(why)) => Err(Unknown::Unreachable(why)),
-            Err(_) => Err(Unknown::Unreachable(format!("LW0375: no answer within {} ms", within.as_millis()))),
+            Ok(Err(why)) => Err(ScriptError::Unreachable(why)),
+            Err(_) => {
+                Err(ScriptError::Unreachable(format!("LW0375: ssh request timed out after {} ms", within.as_millis())))
+            }
         }
     }
 
-    async fn exchange(&self, script: &str, nonce: &str) -> Result<Answer, String> {
+    async fn exchange(&self, script: &str, nonce: &str) -> Result<ScriptResponse, String> {
         let broken = |error: std::io::Error| format!("LW0373: ssh: {error}");
         let mut child = self.ssh.command(SHELL).spawn().map_err(broken)?;
         let (Some(mut write), Some(mut read), Some(mut errors)) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {
-            return Err("LW0373: ssh has no pipes".to_owned());
+            return Err("LW0373: cannot open pipes to ssh".to_owned());
         };
         let mut complaints = Vec::new();
-        let mut reading = Reading::new(nonce);
+        let mut reading = ResponseParser::new(nonce);
         let answer = async {
             // A login that fails never reads it: what follows says why.
             write.write_all(script.as_bytes()).await.ok();
@@ -140,7 +145,7 @@ impl Asker {
             }
             std::future::pending::<()>().await;
         };
-        let answer: Result<Option<Answer>, String> = tokio::select! {
+        let answer: Result<Option<ScriptResponse>, String> = tokio::select! {
             answer = answer => answer,
             () = complain => Ok(None),
         };
@@ -150,6 +155,6 @@ impl Asker {
         let exit = timeout(Duration::from_millis(200), child.wait()).await;
         let exit = exit.ok().and_then(Result::ok).map_or_else(String::new, exit_words);
         let (noise, said) = (reading.noise(), last_words(&complaints));
-        Err(format!("LW0375: no answer{exit}; ssh said {said:?}; the login said {noise:?}"))
+        Err(format!("LW0375: no response over ssh{exit}; ssh stderr: {said:?}; login output: {noise:?}"))
     }
 }

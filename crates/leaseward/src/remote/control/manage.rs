@@ -1,7 +1,9 @@
-//! Keeps the session of a machine with a control script, and its servers as they are ordered.
+//! Holds the session of a script-controlled machine, and reconciles its servers with their orders.
 //!
-//! Must stay true: the session is renewed only while ssh answers; one process manages a machine at a time (it holds the
-//! lease `remote/<machine>`); when the session runs out, everything is asked to end, as far as ssh still reaches.
+//! Invariants:
+//! - The session is renewed only while SSH responds.
+//! - One process manages a machine at a time, under the lease `remote/<machine>`.
+//! - When the session expires, all servers are asked to stop, if SSH still works.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,28 +25,32 @@ use crate::client::Client;
 use crate::clock::Moment;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
-use crate::keeper::{Keeper, Standing};
+use crate::keeper::{Keeper, SessionStatus};
 use crate::limits::REPORTS_WAITING_MAX;
 use crate::remote::MANAGER_LABEL;
 use crate::remote::control::ControlConfig;
-use crate::remote::control::ask::Asker;
-use crate::remote::control::memory::MayLive;
-use crate::remote::control::tend::{Tended, Wish};
-use crate::resume::Memory;
+use crate::remote::control::ask::ScriptClient;
+use crate::remote::control::memory::StartedServers;
+use crate::remote::control::tend::{DesiredState, ServerController};
+use crate::resume::SavedSession;
 
 /// What differs from the orders is looked at again after this.
 const AGAIN: Duration = Duration::from_millis(250);
 
-/// Manages the machine until `stop` is cancelled. Servers go on then.
+/// Manages the machine until `stop` is cancelled, and leaves its servers running. Waits while another process manages
+/// the machine.
 ///
 /// # Errors
-/// [`Error::Start`] if its memory is not usable.
+/// [`Error::Start`] with `LW0600` if [`ControlConfig::data`] is unusable or locked by another process.
+///
+/// # Cancel safety
+/// Not cancel safe: dropping the future leaves background tasks running.
 pub async fn run(config: ControlConfig, client: Client, stop: CancellationToken) -> Result<()> {
-    let memory = MayLive::open(&config.data)
+    let memory = StartedServers::open(&config.data)
         .map_err(|error| Error::Start { code: "LW0600".into(), why: format!("{}: {error}", config.data.display()) })?;
     let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
     let reporter = tokio::spawn(crate::reports::send(client.clone(), queue));
-    let asker = Asker::new(config.ssh.clone(), config.control.clone());
+    let asker = ScriptClient::new(config.ssh.clone(), config.control.clone());
     let mut manager =
         Manager { asker, memory, reports, tended: BTreeMap::new(), ended: BTreeMap::new(), client, config };
     manager.serve_while_alone(&stop).await;
@@ -55,19 +61,19 @@ pub async fn run(config: ControlConfig, client: Client, stop: CancellationToken)
 struct Manager {
     config: ControlConfig,
     client: Client,
-    asker: Asker,
-    memory: MayLive,
+    asker: ScriptClient,
+    memory: StartedServers,
     reports: mpsc::Sender<Command>,
-    tended: BTreeMap<ServerName, Tending>,
+    tended: BTreeMap<ServerName, ControllerHandle>,
     /// The last token of each server whose end was reported: nothing is done under it again, whatever a view says that
     /// does not know of the report yet.
     ended: BTreeMap<ServerName, FencingToken>,
 }
 
-/// A server that somebody tends.
-struct Tending {
+/// The handle of a server's controller task.
+struct ControllerHandle {
     token: FencingToken,
-    wish: watch::Sender<Wish>,
+    wish: watch::Sender<DesiredState>,
     /// Returns whether its end was reported.
     task: JoinHandle<bool>,
 }
@@ -87,17 +93,22 @@ impl Manager {
                 Ok(lease) => {
                     tokio::select! {
                         lost = lease.lost() => {
-                            warn!(machine = %self.config.machine, %lost, "no longer its manager");
-                            self.wish_all(&Wish::Kill);
+                            warn!(
+                                machine = %self.config.machine, %lost,
+                                "lost the manager lease; killing the machine's servers"
+                            );
+                            self.wish_all(&DesiredState::Kill);
                         }
                         () = self.serve() => {}
                         () = stop.cancelled() => {}
                     }
                     if let Err(error) = lease.release().await {
-                        debug!(%error, "the manager's lease runs out by itself");
+                        debug!(%error, "failed to release the manager lease; it will expire");
                     }
                 }
-                Err(error) => warn!(machine = %self.config.machine, %error, "not its manager yet"),
+                Err(error) => {
+                    warn!(machine = %self.config.machine, %error, "failed to acquire the manager lease; retrying")
+                }
             }
             tokio::select! {
                 () = sleep(AGAIN) => {}
@@ -106,10 +117,10 @@ impl Manager {
         }
     }
 
-    fn wish_all(&self, wish: &Wish) {
+    fn wish_all(&self, wish: &DesiredState) {
         for tending in self.tended.values() {
             tending.wish.send_if_modified(|known| {
-                let changes = *known != *wish && *known != Wish::Kill;
+                let changes = *known != *wish && *known != DesiredState::Kill;
                 if changes {
                     known.clone_from(wish);
                 }
@@ -124,7 +135,7 @@ impl Manager {
             let boot_id = match self.asker.boot_id(self.patience()).await {
                 Ok(boot_id) => boot_id,
                 Err(why) => {
-                    warn!(machine = %self.config.machine, %why, "not reached");
+                    warn!(machine = %self.config.machine, %why, "cannot reach the machine over ssh");
                     sleep(self.config.poll).await;
                     continue;
                 }
@@ -145,7 +156,7 @@ impl Manager {
             if boot_id == "-" { format!("{}{}", Incarnation::UNKNOWN_BOOT, self.config.machine) } else { boot_id };
         let path = self.config.data.join("session.json");
         let ttl_ms = u64::try_from(self.config.ttl.as_millis()).unwrap_or(u64::MAX);
-        let memory = Memory::load(&path, &boot_id);
+        let memory = SavedSession::load(&path, &boot_id);
         if let Some(memory) = memory.as_ref().filter(|memory| memory.ttl_ms == ttl_ms) {
             let session = memory.session();
             let sent = Moment::now();
@@ -153,13 +164,13 @@ impl Manager {
             if let Ok(Some(answers)) = self.client.renew(vec![renewal], Duration::from_secs(1)).await
                 && matches!(answers.first(), Some(Renewed::Alive { .. }))
             {
-                info!(machine = %self.config.machine, %session, "session goes on");
+                info!(machine = %self.config.machine, %session, "session resumed");
                 return Keeper::start(self.client.clone(), session, self.config.ttl, sent);
             }
         }
         // Every right of the session before is over; the next one's orders ask for the proofs.
-        self.wish_all(&Wish::Kill);
-        let incarnation = Incarnation { boot_id, instance: Memory::next_instance(memory.as_ref()) };
+        self.wish_all(&DesiredState::Kill);
+        let incarnation = Incarnation { boot_id, instance: SavedSession::next_instance(memory.as_ref()) };
         let mut labels = self.config.labels.clone();
         labels.insert(MANAGER_LABEL.0.into(), MANAGER_LABEL.1.into());
         let profile = MachineProfile {
@@ -181,19 +192,20 @@ impl Manager {
                 Ok(Reply::Session(session)) => {
                     let instance = format!("{:032x}", incarnation.instance);
                     let (boot_id, run_dir) = (incarnation.boot_id, self.config.data.clone());
-                    let memory = Memory { session: session.0, boot_id, instance, ttl_ms, run_dir, run_mark: None };
+                    let memory =
+                        SavedSession { session: session.0, boot_id, instance, ttl_ms, run_dir, run_mark: None };
                     if let Err(error) = memory.save(&path) {
-                        warn!(%error, "cannot remember the session; a restart of this process will end it");
+                        warn!(%error, "failed to persist the session; restarting this process will end it");
                     }
                     warn!(
                         machine = %self.config.machine, %session,
-                        "session opened at level F0: nothing ends servers there at their deadline; only their `grace`, or \
-                         somebody who knows, frees them when this machine is lost (LW0377)"
+                        "session opened at fence level F0: server deadlines are not enforced; if the machine is lost, \
+                         failover waits for each server's `grace` or an operator's confirmation (LW0377)"
                     );
                     return Keeper::start(self.client.clone(), session, self.config.ttl, sent);
                 }
-                Ok(other) => warn!(?other, "a strange answer to opening a session"),
-                Err(error) => warn!(%error, "no session yet; trying again"),
+                Ok(other) => warn!(?other, "unexpected response while opening a session"),
+                Err(error) => warn!(%error, "cannot open a session; retrying"),
             }
             sleep(AGAIN).await;
         }
@@ -213,11 +225,11 @@ impl Manager {
             let left = standing.borrow_and_update().remaining();
             let heard = self.asker.answered().map_or(began, |answered| answered.max(began));
             if standing.borrow().over || left.is_zero() {
-                warn!(machine = %self.config.machine, "the session is over");
+                warn!(machine = %self.config.machine, "session ended");
                 return;
             }
             if heard.elapsed() > self.config.ttl {
-                warn!(machine = %self.config.machine, "ssh does not answer: the session is given up");
+                warn!(machine = %self.config.machine, "ssh timed out; letting the session expire");
                 return;
             }
             if left > budget {
@@ -226,8 +238,8 @@ impl Manager {
                 self.reconcile(&view, &keeper).await;
             } else if !unwilling {
                 unwilling = true;
-                warn!(machine = %self.config.machine, "the session is not renewed: everything is asked to end");
-                self.wish_all(&Wish::Stop(left.mul_f64(0.8)));
+                warn!(machine = %self.config.machine, "cannot renew the session; stopping all servers");
+                self.wish_all(&DesiredState::Stop(left.mul_f64(0.8)));
             }
             tokio::select! {
                 changed = standing.changed() => if changed.is_err() { return },
@@ -253,9 +265,9 @@ impl Manager {
                 continue;
             }
             let wish = match &order.action {
-                Action::Run { spec, .. } => Wish::Run(spec.clone()),
-                Action::Stop { grace_ms } => Wish::Stop(Duration::from_millis(*grace_ms)),
-                Action::Kill => Wish::Kill,
+                Action::Run { spec, .. } => DesiredState::Run(spec.clone()),
+                Action::Stop { grace_ms } => DesiredState::Stop(Duration::from_millis(*grace_ms)),
+                Action::Kill => DesiredState::Kill,
                 // A control script knows nothing of that.
                 Action::Prepare { .. } => continue,
             };
@@ -263,14 +275,14 @@ impl Manager {
                 Some(tending) if tending.token == order.token => {
                     // What was given up is not wanted again under the same token.
                     tending.wish.send_if_modified(|known| {
-                        let changes = *known != wish && *known != Wish::Kill;
+                        let changes = *known != wish && *known != DesiredState::Kill;
                         if changes {
                             *known = wish;
                         }
                         changes
                     });
                 }
-                Some(older) => drop(older.wish.send_replace(Wish::Kill)),
+                Some(older) => drop(older.wish.send_replace(DesiredState::Kill)),
                 None => self.tend(order.server.clone(), order.token, wish, keeper.standing()),
             }
         }
@@ -285,17 +297,23 @@ impl Manager {
                 continue;
             }
             match self.tended.get(&server) {
-                Some(tending) if *tending.wish.borrow() == Wish::Kill => {}
-                Some(tending) => drop(tending.wish.send_replace(Wish::Kill)),
-                None => self.tend(server, token, Wish::Kill, keeper.standing()),
+                Some(tending) if *tending.wish.borrow() == DesiredState::Kill => {}
+                Some(tending) => drop(tending.wish.send_replace(DesiredState::Kill)),
+                None => self.tend(server, token, DesiredState::Kill, keeper.standing()),
             }
         }
     }
 
-    fn tend(&mut self, server: ServerName, token: FencingToken, wish: Wish, standing: watch::Receiver<Standing>) {
-        debug!(%server, %token, ?wish, "tended");
+    fn tend(
+        &mut self,
+        server: ServerName,
+        token: FencingToken,
+        wish: DesiredState,
+        standing: watch::Receiver<SessionStatus>,
+    ) {
+        debug!(%server, %token, ?wish, "managing server");
         let (wish, wished) = watch::channel(wish);
-        let tended = Tended {
+        let tended = ServerController {
             asker: self.asker.clone(),
             memory: self.memory.clone(),
             machine: self.config.machine.clone(),
@@ -307,15 +325,15 @@ impl Manager {
             poll: self.config.poll,
         };
         let task = tokio::spawn(tended.run());
-        self.tended.insert(server, Tending { token, wish, task });
+        self.tended.insert(server, ControllerHandle { token, wish, task });
     }
 }
 
 /// Asks the machine for a sign of life, again and again.
-async fn look(asker: Asker, poll: Duration, patience: Duration) {
+async fn look(asker: ScriptClient, poll: Duration, patience: Duration) {
     loop {
         if let Err(why) = asker.boot_id(patience).await {
-            warn!(%why, "the machine does not answer");
+            warn!(%why, "cannot reach the machine over ssh");
         }
         sleep(poll).await;
     }
@@ -330,7 +348,7 @@ async fn follow_views(client: Client, machine: leaseward_state::MachineName, pub
             Ok(view) if view.revision > known => drop(publish.send_replace(view)),
             Ok(_) => {}
             Err(error) => {
-                debug!(%error, "no view");
+                debug!(%error, "failed to poll for orders");
                 sleep(AGAIN).await;
             }
         }

@@ -1,7 +1,8 @@
-//! Which servers may live on a machine, and under which token, on this side's disk.
+//! A local, durable record of the servers that may be running on a remote machine, with their tokens.
 //!
-//! Must stay true: it is written before a start is asked for, and forgets a server only after its script said that
-//! nothing of it runs. One process has it at a time.
+//! Invariants:
+//! - A server is recorded before its start is requested, and removed only after the script reports it stopped.
+//! - One process uses the record at a time.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,15 +12,15 @@ use std::sync::{Arc, Mutex};
 
 use leaseward_state::{FencingToken, ServerName};
 
-/// What may live. Clones share it.
+/// The servers that may be running. Clones share state.
 #[derive(Debug, Clone)]
-pub(crate) struct MayLive {
+pub(crate) struct StartedServers {
     path: PathBuf,
     known: Arc<Mutex<BTreeMap<ServerName, FencingToken>>>,
     _lock: Arc<File>,
 }
 
-impl MayLive {
+impl StartedServers {
     /// Reads what was remembered.
     ///
     /// # Errors
@@ -27,7 +28,7 @@ impl MayLive {
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let lock = File::create(dir.join("lock"))?;
-        lock.try_lock().map_err(|_| io::Error::other(format!("another process has {}", dir.display())))?;
+        lock.try_lock().map_err(|_| io::Error::other(format!("another process has locked {}", dir.display())))?;
         let path = dir.join("may-live.json");
         let known = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes)?,
@@ -38,11 +39,11 @@ impl MayLive {
     }
 
     pub(crate) fn all(&self) -> BTreeMap<ServerName, FencingToken> {
-        self.known.lock().expect("no holder of this lock panics").clone()
+        self.known.lock().expect("the lock is not poisoned").clone()
     }
 
     pub(crate) fn token(&self, server: &ServerName) -> Option<FencingToken> {
-        self.known.lock().expect("no holder of this lock panics").get(server).copied()
+        self.known.lock().expect("the lock is not poisoned").get(server).copied()
     }
 
     /// Remembers a server, durably, before it is started.
@@ -50,19 +51,19 @@ impl MayLive {
     /// # Errors
     /// What the disk says: then it must not be started.
     pub(crate) fn add(&self, server: &ServerName, token: FencingToken) -> io::Result<()> {
-        let mut known = self.known.lock().expect("no holder of this lock panics");
+        let mut known = self.known.lock().expect("the lock is not poisoned");
         known.insert(server.clone(), token);
         self.save(&known)
     }
 
     /// Forgets a server of which nothing runs.
     pub(crate) fn remove(&self, server: &ServerName) {
-        let mut known = self.known.lock().expect("no holder of this lock panics");
+        let mut known = self.known.lock().expect("the lock is not poisoned");
         if known.remove(server).is_some()
             && let Err(error) = self.save(&known)
         {
             // A name too many costs a question after the next start.
-            tracing::warn!(%server, %error, "cannot forget a server");
+            tracing::warn!(%server, %error, "failed to remove the record of a stopped server");
         }
     }
 
@@ -81,18 +82,18 @@ mod tests {
     use super::*;
 
     /// Other tests start programs: for a moment these have our lock too.
-    fn reopened(dir: &Path) -> MayLive {
+    fn reopened(dir: &Path) -> StartedServers {
         let mut tries = (0..1_000).map(|_| std::thread::sleep(std::time::Duration::from_millis(5)));
-        tries.find_map(|()| MayLive::open(dir).ok()).expect("opened again")
+        tries.find_map(|()| StartedServers::open(dir).ok()).expect("opened again")
     }
 
     #[test]
     fn it_is_there_after_a_restart_and_one_process_has_it() {
         let dir = tempfile::tempdir().expect("a directory");
         let pay = ServerName::new("pay").expect("a name");
-        let memory = MayLive::open(dir.path()).expect("opened");
+        let memory = StartedServers::open(dir.path()).expect("opened");
         memory.add(&pay, FencingToken(7)).expect("remembered");
-        assert!(MayLive::open(dir.path()).is_err(), "two processes have it");
+        assert!(StartedServers::open(dir.path()).is_err(), "two processes have it");
         drop(memory);
         let memory = reopened(dir.path());
         assert_eq!(memory.token(&pay), Some(FencingToken(7)));

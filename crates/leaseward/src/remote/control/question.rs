@@ -1,10 +1,11 @@
-//! A question to a control script, and its answer.
+//! Encodes control script requests and parses the responses. Does no I/O.
 //!
-//! The question is a small script on the standard input of `sh -s` on the far machine, so the words that ssh carries
-//! are always the same (fit for a forced command) and no value is ever seen in a list of processes.
+//! A request is a small script on the standard input of a remote `sh -s`. The SSH command is therefore constant, which
+//! suits a forced command, and exposes no values in the process list.
 //!
-//! Must stay true: whatever logins print, an answer is what stands between two lines that name this question's own
-//! random number; a script that arrives cut off does nothing. Pure.
+//! Invariants:
+//! - A response is the text between two lines with the request's nonce, whatever the login prints.
+//! - A truncated script does nothing.
 
 use std::collections::BTreeMap;
 
@@ -38,9 +39,9 @@ impl Verb {
     }
 }
 
-/// A question.
+/// A command to run on the remote machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Question<'a> {
+pub(crate) struct ScriptRequest<'a> {
     /// The program and its arguments; none: only whether anybody answers.
     pub(crate) words: Vec<&'a str>,
     /// Its environment.
@@ -49,10 +50,10 @@ pub(crate) struct Question<'a> {
 
 /// Where an environment variable cannot be passed on.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("LW0376: a shell cannot pass on an environment variable called {0:?}")]
+#[error("LW0376: environment variable name {0:?} is not valid in a shell; rename it")]
 pub(crate) struct BadVariable(String);
 
-impl Question<'_> {
+impl ScriptRequest<'_> {
     /// Returns the script that asks it. `nonce` is random.
     ///
     /// # Errors
@@ -101,9 +102,9 @@ fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// An answer.
+/// The result of a remote command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Answer {
+pub(crate) struct ScriptResponse {
     /// The far machine's boot; `-` where nobody knows.
     pub(crate) boot_id: String,
     /// What the script printed.
@@ -112,15 +113,15 @@ pub(crate) struct Answer {
     pub(crate) exit: i32,
 }
 
-/// Puts an answer together from what is read.
+/// Extracts a response from the output of `ssh`.
 #[derive(Debug)]
-pub(crate) struct Reading {
+pub(crate) struct ResponseParser {
     begin: Vec<u8>,
     end: Vec<u8>,
     seen: Vec<u8>,
 }
 
-impl Reading {
+impl ResponseParser {
     pub(crate) fn new(nonce: &str) -> Self {
         let end = format!("\n{}", end(nonce));
         Self { begin: begin(nonce).into_bytes(), end: end.into_bytes(), seen: Vec::new() }
@@ -130,7 +131,7 @@ impl Reading {
     ///
     /// # Errors
     /// A reason with a code, if there is too much of it.
-    pub(crate) fn feed(&mut self, piece: &[u8]) -> Result<Option<Answer>, String> {
+    pub(crate) fn feed(&mut self, piece: &[u8]) -> Result<Option<ScriptResponse>, String> {
         self.seen.extend_from_slice(piece);
         let begin = find(&self.seen, &self.begin);
         if let Some(answer) = begin.and_then(|at| self.answer(&self.seen[at + self.begin.len()..])) {
@@ -141,12 +142,12 @@ impl Reading {
             None => (self.seen.len(), NOISE_BYTES_MAX),
         };
         if size > most {
-            return Err(format!("LW0375: more than {most} bytes, and no end"));
+            return Err(format!("LW0375: ssh output exceeded {most} bytes without a complete response"));
         }
         Ok(None)
     }
 
-    fn answer(&self, rest: &[u8]) -> Option<Answer> {
+    fn answer(&self, rest: &[u8]) -> Option<ScriptResponse> {
         let at = find(rest, &self.end)?;
         let exit = rest[at + self.end.len()..].strip_suffix(b"-----\n").or_else(|| {
             let tail = &rest[at + self.end.len()..];
@@ -155,7 +156,7 @@ impl Reading {
         let exit = std::str::from_utf8(exit).ok()?.parse().ok()?;
         let text = String::from_utf8_lossy(&rest[..at]).into_owned();
         let (boot_id, text) = text.split_once('\n').unwrap_or((&text, ""));
-        Some(Answer { boot_id: boot_id.trim().to_owned(), text: text.to_owned(), exit })
+        Some(ScriptResponse { boot_id: boot_id.trim().to_owned(), text: text.to_owned(), exit })
     }
 
     /// Returns what was read, for people.
@@ -183,11 +184,11 @@ pub(crate) enum State {
 ///
 /// # Errors
 /// A reason with a code, if it says nothing that is known: then nothing is known.
-pub(crate) fn state(answer: &Answer) -> Result<State, String> {
+pub(crate) fn state(answer: &ScriptResponse) -> Result<State, String> {
     let first = answer.text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
     let word = first.split(':').next().unwrap_or_default().trim().to_ascii_uppercase();
     if answer.exit != 0 {
-        return Err(format!("LW0374: its status exits with {}: {first}", answer.exit));
+        return Err(format!("LW0374: control script `status` exited with {}: {first}", answer.exit));
     }
     match word.as_str() {
         "STARTING" | "STANDBY" | "ADMIN" | "RESUMING" => Ok(State::Starting),
@@ -196,7 +197,7 @@ pub(crate) fn state(answer: &Answer) -> Result<State, String> {
         // WebLogic's word for a server that ended and is not to be started again.
         "STOPPED" | "SHUTDOWN" | "FAILED_NOT_RESTARTABLE" => Ok(State::Stopped),
         "FAILED" | "UNHEALTHY" => Ok(State::Unwell(first.to_owned())),
-        _ => Err(format!("LW0374: its status says {first:?}")),
+        _ => Err(format!("LW0374: control script `status` printed the unknown state {first:?}")),
     }
 }
 

@@ -1,19 +1,19 @@
-//! Questions asked of a real shell.
+//! Tests control script requests against a real shell.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
 use super::*;
 
-fn asked(words: &[&str], environment: &[(&str, &str)], noise: &str) -> Answer {
+fn asked(words: &[&str], environment: &[(&str, &str)], noise: &str) -> ScriptResponse {
     let environment = environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    let script = Question { words: words.to_vec(), environment: &environment }.script("n1").expect("good");
+    let script = ScriptRequest { words: words.to_vec(), environment: &environment }.script("n1").expect("good");
     let mut shell = Command::new("sh").arg("-s").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a shell");
     shell.stdin.take().expect("piped").write_all(script.as_bytes()).expect("written");
     let output = shell.wait_with_output().expect("it ends");
     let text = [noise.as_bytes(), &output.stdout].concat();
     for size in [1, 7, text.len()] {
-        let mut reading = Reading::new("n1");
+        let mut reading = ResponseParser::new("n1");
         let answers: Vec<_> = text.chunks(size).filter_map(|piece| reading.feed(piece).expect("not long")).collect();
         if size == text.len() {
             return answers.first().expect("whole").clone();
@@ -47,7 +47,7 @@ fn a_script_that_arrives_cut_off_does_nothing() {
     let trace = dir.path().join("trace");
     let environment = BTreeMap::new();
     let words = vec!["touch", trace.to_str().expect("text")];
-    let script = Question { words, environment: &environment }.script("n1").expect("good");
+    let script = ScriptRequest { words, environment: &environment }.script("n1").expect("good");
     for cut in 0..script.len() - 2 {
         // A cut every few bytes is enough.
         if cut % 9 != 0 {
@@ -65,20 +65,20 @@ fn a_script_that_arrives_cut_off_does_nothing() {
 fn names_that_no_shell_takes_are_refused() {
     for name in ["", "1A", "A-B", "A;reboot", "Ä"] {
         let environment = BTreeMap::from([(name.to_owned(), String::new())]);
-        assert!(Question { words: vec![], environment: &environment }.script("n").is_err(), "{name:?}");
+        assert!(ScriptRequest { words: vec![], environment: &environment }.script("n").is_err(), "{name:?}");
     }
 }
 
 #[test]
 fn endless_answers_are_given_up() {
-    let mut reading = Reading::new("n1");
+    let mut reading = ResponseParser::new("n1");
     let refused = (0..NOISE_BYTES_MAX).find_map(|_| reading.feed(&[b'x'; 1_000]).err()).expect("refused");
     assert!(refused.starts_with("LW0375"), "{refused}");
 }
 
 #[test]
 fn the_first_line_of_a_status_counts() {
-    let said = |text: &str, exit| state(&Answer { boot_id: String::new(), text: text.into(), exit });
+    let said = |text: &str, exit| state(&ScriptResponse { boot_id: String::new(), text: text.into(), exit });
     assert_eq!(said("\nRUNNING:Y:N\nSTOPPED\n", 0), Ok(State::Running));
     assert_eq!(said("starting\n", 0), Ok(State::Starting));
     assert_eq!(said("SHUTDOWN", 0), Ok(State::Stopped));

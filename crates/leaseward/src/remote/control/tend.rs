@@ -1,8 +1,9 @@
-//! The life of one server under one token, through its control script.
+//! Drives the lifecycle of one server under one fencing token, through its control script.
 //!
-//! Must stay true: it is started only after its script said that nothing of it runs, after it was written down that it
-//! may live, and after an answered renewal named its token; it is reported as gone only after its script said that
-//! nothing of it runs. Whatever is unknown is asked again.
+//! Invariants:
+//! - The server starts only after the script reports it stopped, an acknowledged renewal lists its token, and the start
+//!   is recorded on disk.
+//! - It is reported gone only after the script reports it stopped. An unknown status is checked again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,9 +16,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::keeper::Standing;
-use crate::remote::control::ask::{Asker, Unknown};
-use crate::remote::control::memory::MayLive;
+use crate::keeper::SessionStatus;
+use crate::remote::control::ask::{ScriptClient, ScriptError};
+use crate::remote::control::memory::StartedServers;
 use crate::remote::control::question::{State, Verb};
 
 /// A grant that an order names must show up in an answer within this; else the order is stale.
@@ -26,9 +27,9 @@ const GRANT_WITHIN: Duration = Duration::from_secs(2);
 /// A question that should be answered at once is given up after this.
 const QUICKLY: Duration = Duration::from_secs(5);
 
-/// What should become of it.
+/// The state that the server should reach.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Wish {
+pub(crate) enum DesiredState {
     /// It runs like this.
     Run(Box<ServerSpec>),
     /// It is asked to end, and killed after this.
@@ -37,22 +38,22 @@ pub(crate) enum Wish {
     Kill,
 }
 
-/// One server under one token.
-pub(crate) struct Tended {
-    pub(crate) asker: Asker,
-    pub(crate) memory: MayLive,
+/// Controls one server under one token.
+pub(crate) struct ServerController {
+    pub(crate) asker: ScriptClient,
+    pub(crate) memory: StartedServers,
     pub(crate) machine: MachineName,
     pub(crate) server: ServerName,
     pub(crate) token: FencingToken,
-    pub(crate) wish: watch::Receiver<Wish>,
-    pub(crate) standing: watch::Receiver<Standing>,
+    pub(crate) wish: watch::Receiver<DesiredState>,
+    pub(crate) standing: watch::Receiver<SessionStatus>,
     pub(crate) reports: mpsc::Sender<Command>,
     pub(crate) poll: Duration,
 }
 
-/// What was told last, so that nothing is told twice.
+/// The restart history and the last status reported, which prevents duplicate reports.
 #[derive(Default)]
-struct Told {
+struct RunHistory {
     status: Option<(ServerStatus, u32)>,
     restarts: Vec<BootInstant>,
     count: u32,
@@ -63,11 +64,11 @@ struct Told {
     why: Option<String>,
 }
 
-impl Tended {
+impl ServerController {
     /// Runs until nothing of the server lives here. Returns whether that is reported; if not, somebody has to tend it
     /// again. Not cancel safe: nobody may drop it while the process goes on.
     pub(crate) async fn run(mut self) -> bool {
-        let mut told = Told::default();
+        let mut told = RunHistory::default();
         if self.memory.token(&self.server) != Some(self.token)
             && let Some(reported) = self.begin(&mut told).await
         {
@@ -76,12 +77,12 @@ impl Tended {
         loop {
             let wish = self.wish.borrow_and_update().clone();
             let done = match wish {
-                Wish::Run(spec) => self.keep(&spec, &mut told).await,
-                Wish::Stop(grace) => {
+                DesiredState::Run(spec) => self.keep(&spec, &mut told).await,
+                DesiredState::Stop(grace) => {
                     self.tell(ServerStatus::Stopping, &mut told).await;
                     self.finish(Verb::Stop, grace).await
                 }
-                Wish::Kill => self.finish(Verb::Kill, Duration::ZERO).await,
+                DesiredState::Kill => self.finish(Verb::Kill, Duration::ZERO).await,
             };
             if let Some(reported) = done {
                 return reported;
@@ -108,13 +109,13 @@ impl Tended {
 
     fn wants_to_run(&self) -> Option<Box<ServerSpec>> {
         match &*self.wish.borrow() {
-            Wish::Run(spec) => Some(spec.clone()),
+            DesiredState::Run(spec) => Some(spec.clone()),
             _ => None,
         }
     }
 
-    /// Starts it for the first time. What it returns ends [`Tended::run`].
-    async fn begin(&mut self, told: &mut Told) -> Option<bool> {
+    /// Starts it for the first time. What it returns ends [`ServerController::run`].
+    async fn begin(&mut self, told: &mut RunHistory) -> Option<bool> {
         loop {
             let Some(spec) = self.wants_to_run() else {
                 // Nothing was started under this token here, as far as we know: its script has the last word.
@@ -123,25 +124,25 @@ impl Tended {
             match self.status(&spec.environment).await {
                 Ok(State::Stopped) => return self.launch(&spec, told).await,
                 Ok(state) => {
-                    warn!(server = %self.server, ?state, "an earlier copy lives; it is ended first");
+                    warn!(server = %self.server, ?state, "an earlier instance is still running; killing it first");
                     self.end(Verb::Kill, Duration::ZERO).await;
                 }
-                Err(Unknown::Script(why)) => {
+                Err(ScriptError::Script(why)) => {
                     // Nothing was started under this token, so nothing under it lives. What may live under an older one
                     // stays remembered, and is ended as what nobody orders.
                     self.report(ServerReport::NotStarted { why }).await;
                     return Some(true);
                 }
-                Err(Unknown::Unreachable(_)) => {}
+                Err(ScriptError::Unreachable(_)) => {}
             }
             self.pause(self.poll).await;
         }
     }
 
-    /// Asks for a start, once a renewal has named the token. What it returns ends [`Tended::run`]: nothing was asked.
-    async fn launch(&mut self, spec: &ServerSpec, told: &mut Told) -> Option<bool> {
+    /// Asks for a start, once a renewal has named the token. What it returns ends [`ServerController::run`]: nothing was asked.
+    async fn launch(&mut self, spec: &ServerSpec, told: &mut RunHistory) -> Option<bool> {
         let lease = self.server.lease();
-        let named = |standing: &Standing| standing.over || standing.held.get(&lease) == Some(&self.token);
+        let named = |standing: &SessionStatus| standing.over || standing.held.get(&lease) == Some(&self.token);
         let mut standing = self.standing.clone();
         let granted = match tokio::time::timeout(GRANT_WITHIN, standing.wait_for(named)).await {
             Ok(Ok(standing)) => !standing.remaining().is_zero(),
@@ -160,25 +161,25 @@ impl Tended {
         told.up_since = Some(Instant::now());
         told.spec = Some(spec.clone());
         told.why = None;
-        info!(server = %self.server, token = %self.token, "asking its control script to start it");
+        info!(server = %self.server, token = %self.token, "starting server through the control script");
         let answer = self.asker.control(Verb::Start, &environment, &words, within).await;
         match answer {
             Ok(answer) if answer.exit == 0 => self.tell(ServerStatus::Starting { pid: 0 }, told).await,
             Ok(answer) => {
-                let why = format!("start exits with {}: {}", answer.exit, last_line(&answer.text));
-                warn!(server = %self.server, why, "not started");
+                let why = format!("control script `start` exited with {}: {}", answer.exit, last_line(&answer.text));
+                warn!(server = %self.server, why, "failed to start server");
                 told.why = Some(why);
             }
-            Err(why) => warn!(server = %self.server, %why, "whether it was started is unknown"),
+            Err(why) => warn!(server = %self.server, %why, "start request failed; the server may have started"),
         }
         None
     }
 
-    /// One look at a server that should run. What it returns ends [`Tended::run`].
-    async fn keep(&mut self, spec: &ServerSpec, told: &mut Told) -> Option<bool> {
+    /// One look at a server that should run. What it returns ends [`ServerController::run`].
+    async fn keep(&mut self, spec: &ServerSpec, told: &mut RunHistory) -> Option<bool> {
         let late = Duration::from_millis(spec.start_timeout_ms);
         if told.spec.as_ref().is_some_and(|started| !started.runs_alike(spec)) {
-            info!(server = %self.server, "its specification changed: it is restarted in place");
+            info!(server = %self.server, "server spec changed; restarting in place");
             let stopped = self.end(Verb::Stop, Duration::from_millis(spec.stop_grace_ms)).await;
             return if stopped { self.launch(spec, told).await } else { None };
         }
@@ -192,31 +193,31 @@ impl Tended {
             }
             Ok(State::Stopped) => return self.ended(spec, told).await,
             Ok(state) => {
-                let why = format!("its status says {state:?}");
-                warn!(server = %self.server, why, "ending it");
+                let why = format!("the control script reports {state:?}");
+                warn!(server = %self.server, why, "killing unhealthy server");
                 self.tell(ServerStatus::Unhealthy { pid: 0, why }, told).await;
                 self.end(Verb::Kill, Duration::ZERO).await;
             }
-            Err(why @ Unknown::Script(_)) => {
-                warn!(server = %self.server, %why, "how it is, is unknown");
+            Err(why @ ScriptError::Script(_)) => {
+                warn!(server = %self.server, %why, "control script failed to report server status");
                 self.tell(ServerStatus::Unhealthy { pid: 0, why: why.to_string() }, told).await;
             }
             // The machine is looked at elsewhere.
-            Err(Unknown::Unreachable(_)) => {}
+            Err(ScriptError::Unreachable(_)) => {}
         }
         None
     }
 
     /// It ended by itself: again in place within its budget, then somebody else decides.
-    async fn ended(&mut self, spec: &ServerSpec, told: &mut Told) -> Option<bool> {
-        let why = told.why.take().unwrap_or_else(|| "its control script says that it is stopped".to_owned());
+    async fn ended(&mut self, spec: &ServerSpec, told: &mut RunHistory) -> Option<bool> {
+        let why = told.why.take().unwrap_or_else(|| "the control script reports that the server stopped".to_owned());
         let Some(wait) = next_restart(&spec.restart, &mut told.restarts, BootInstant::now()) else {
-            warn!(server = %self.server, "given up on this machine");
+            warn!(server = %self.server, "restart limit reached; giving up on this machine");
             return Some(self.gone(ServerReport::NotStarted { why }).await);
         };
         told.count += 1;
         told.status = None;
-        warn!(server = %self.server, ?wait, "ended; it is started again in place");
+        warn!(server = %self.server, ?wait, "server exited; restarting in place");
         self.report(ServerReport::Crashed { restarts: told.count, why }).await;
         self.pause(wait).await;
         match self.wants_to_run() {
@@ -233,9 +234,9 @@ impl Tended {
         let deadline = Instant::now() + grace;
         if verb == Verb::Stop {
             if let Err(why) = self.asker.control(verb, &environment, &words, grace + QUICKLY).await {
-                warn!(server = %self.server, %why, "whether it was asked to stop is unknown");
+                warn!(server = %self.server, %why, "stop request failed; the server may still be running");
             }
-            while Instant::now() < deadline && *self.wish.borrow() != Wish::Kill {
+            while Instant::now() < deadline && *self.wish.borrow() != DesiredState::Kill {
                 if self.status(&BTreeMap::new()).await == Ok(State::Stopped) {
                     return true;
                 }
@@ -243,12 +244,12 @@ impl Tended {
             }
         }
         if let Err(why) = self.asker.control(Verb::Kill, &environment, &words, QUICKLY).await {
-            warn!(server = %self.server, %why, "whether it was killed is unknown");
+            warn!(server = %self.server, %why, "kill request failed; the server may still be running");
         }
         self.status(&BTreeMap::new()).await == Ok(State::Stopped)
     }
 
-    async fn status(&self, environment: &BTreeMap<String, String>) -> Result<State, Unknown> {
+    async fn status(&self, environment: &BTreeMap<String, String>) -> Result<State, ScriptError> {
         self.asker.status(&self.environment(environment), self.server.as_str(), QUICKLY).await
     }
 
@@ -261,7 +262,7 @@ impl Tended {
         environment
     }
 
-    async fn tell(&self, status: ServerStatus, told: &mut Told) {
+    async fn tell(&self, status: ServerStatus, told: &mut RunHistory) {
         let news = (status, told.count);
         if told.status.as_ref() != Some(&news) {
             self.report(ServerReport::Status { status: news.0.clone(), restarts: news.1 }).await;
@@ -322,11 +323,11 @@ mod tests {
         let at = |name: &str| dir.path().join(name);
         let ssh =
             Ssh { program: executable(&at("ssh"), "exec sh -s").into(), destination: "m1".into(), options: Vec::new() };
-        let asker = Asker::new(ssh, executable(&at("control"), "exit 3"));
+        let asker = ScriptClient::new(ssh, executable(&at("control"), "exit 3"));
         let server = ServerName::new("pay").expect("a name");
-        let memory = MayLive::open(&at("memory")).expect("opened");
+        let memory = StartedServers::open(&at("memory")).expect("opened");
         memory.add(&server, FencingToken(1)).expect("remembered");
-        let standing = Standing {
+        let standing = SessionStatus {
             validity: Validity::from_send(Moment::now(), Duration::from_secs(60)),
             over: false,
             held: Arc::default(),
@@ -334,10 +335,10 @@ mod tests {
             orders: Revision(0),
             renewals: 0,
         };
-        let (_wish, wish) = watch::channel(Wish::Run(Box::new(ServerSpec::new(["x"]))));
+        let (_wish, wish) = watch::channel(DesiredState::Run(Box::new(ServerSpec::new(["x"]))));
         let (_standing, standing) = watch::channel(standing);
         let (reports, mut reported) = mpsc::channel(8);
-        let tended = Tended {
+        let tended = ServerController {
             asker,
             memory: memory.clone(),
             machine: MachineName::new("m1").expect("a name"),
@@ -354,7 +355,7 @@ mod tests {
         let Some(Command::ReportServer { token, report: ServerReport::NotStarted { why }, .. }) = told else {
             panic!("{told:?}")
         };
-        assert!(token == FencingToken(2) && why.contains("exits with 3"), "{why}");
+        assert!(token == FencingToken(2) && why.contains("exited with 3"), "{why}");
         assert_eq!(memory.token(&server), Some(FencingToken(1)), "nobody ends the older copy any more");
     }
 }
