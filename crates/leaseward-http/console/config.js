@@ -49,7 +49,7 @@ export async function configs(_, chosen) {
     h("h1", {}, "Config sets"),
     items.length > 0 && filter(chosen),
     items.length === 0
-      ? [h("p", {}, "There is none yet."), same("leaseward config publish app --from ./etc/app -m 'first'", "begin with")]
+      ? [h("p", {}, "No config sets yet."), same("leaseward config publish app --from ./etc/app -m 'first'", "create one")]
       : table([["set"], ["version", "number"], ["files", "number"], ["size", "number"], ["members in sync"], ["author"], ["published"], ["message", "text"]], rows, "Config sets"),
     same("leaseward config ls"),
   ];
@@ -57,7 +57,7 @@ export async function configs(_, chosen) {
 
 /** @param {any} rollout */
 function rolloutState(rollout) {
-  return state(rollout.halted ? { sign: "✖", word: "halted", mood: "bad", means: rollout.halted } : { sign: "◐", word: "rolling out", mood: "moving", means: "it goes to its members in steps" });
+  return state(rollout.halted ? { sign: "✖", word: "halted", mood: "bad", means: rollout.halted } : { sign: "◐", word: "rolling out", mood: "moving", means: "the version is released to members in steps" });
 }
 
 /** @param {string} name @param {URLSearchParams} chosen */
@@ -71,7 +71,7 @@ export async function one(name, chosen) {
   return [
     h("h1", {}, `config/${name} `, h("span", { class: "dim" }, set.version ? `v${set.version}` : "no version yet")),
     set.rollout && rolling(name, set.rollout),
-    set.pins?.length > 0 && h("p", { class: "notice" }, "Kept at a version: ", set.pins.map((/** @type {any} */ pin) => `${pin.machine ?? "all members"} at v${pin.version}`).join(", ")),
+    set.pins?.length > 0 && h("p", { class: "notice" }, "Pinned: ", set.pins.map((/** @type {any} */ pin) => `${pin.machine ?? "all members"} at v${pin.version}`).join(", ")),
     monitor(name, members, chosen),
     programs(members.programs ?? []),
     happened(name, events.items),
@@ -83,9 +83,9 @@ export async function one(name, chosen) {
 function rolling(name, rollout) {
   return h("div", { class: `notice ${rollout.halted ? "bad" : ""}` },
     rolloutState(rollout), ` v${rollout.version}, from ${rollout.base > 0 ? `v${rollout.base}` : "nothing"}: `, share(rollout.released.length, rollout.members),
-    rollout.failed.length > 0 && ` · refused by ${rollout.failed.join(", ")}`,
-    rollout.lost?.length > 0 && ` · nobody follows ${rollout.lost.join(", ")}, lost after the turn`,
-    rollout.halted && [h("div", {}, rollout.halted), same(`leaseward config rollout ${quoted(name)} resume`, "go on with"), rollout.base > 0 && same(`leaseward config rollout ${quoted(name)} abort`, "go back with")]);
+    rollout.failed.length > 0 && ` · rejected by ${rollout.failed.join(", ")}`,
+    rollout.lost?.length > 0 && ` · blocked by ${rollout.lost.join(", ")}, lost during the rollout`,
+    rollout.halted && [h("div", {}, rollout.halted), same(`leaseward config rollout ${quoted(name)} resume`, "resume"), rollout.base > 0 && same(`leaseward config rollout ${quoted(name)} abort`, "roll back")]);
 }
 
 /** @param {string} name @param {any} members @param {URLSearchParams} chosen */
@@ -106,16 +106,16 @@ function monitor(name, members, chosen) {
       const phase = phaseOf(member.phase);
       return h("a", { href: memberAt(name, member.machine), tabindex: "-1", class: `cell ${phase.mood}`, title: `${member.machine}: ${phase.word}. ${howFar(member)}` }, phase.sign);
     })),
-    table([["member"], ["state"], ["live", "number"], ["how far", "text"], ["reported"]], listed.map((member) => [
+    table([["member"], ["state"], ["live", "number"], ["progress", "text"], ["reported"]], listed.map((member) => [
       h("a", { href: memberAt(name, member.machine), "data-key": `member-${member.machine}` }, member.machine),
       state(phaseOf(member.phase)),
       member.applied ? `v${member.applied}` : "–",
       [member.phase === "fetching" && member.total > 0 && [h("progress", { max: member.total, value: member.done ?? 0, "aria-label": "fetched" }), " "], howFar(member)],
       member.at ? ago(member.at, Date.now()) : "never",
     ]), "Members"),
-    some.length > listed.length && h("p", { class: "dim" }, `and ${some.length - listed.length} more: every one has a cell above, and stands in the table of its state`),
+    some.length > listed.length && h("p", { class: "dim" }, `and ${some.length - listed.length} more: select a cell above, or filter by state`),
     same(`leaseward config monitor ${quoted(name)}`),
-    found.some(([phase]) => phase === "drifted") && same(`leaseward config sync ${quoted(name)}`, "put right by"),
+    found.some(([phase]) => phase === "drifted") && same(`leaseward config sync ${quoted(name)}`, "repair drift"),
   ];
 }
 
@@ -123,8 +123,8 @@ function monitor(name, members, chosen) {
 function programs(programs) {
   if (programs.length === 0) return null;
   return [
-    h("h2", {}, "Programs that follow files"),
-    table([["program"], ["file"], ["state"], ["works with", "number"], ["why", "text"], ["said"]], programs.map((program) => [
+    h("h2", {}, "Programs that watch files"),
+    table([["program"], ["file"], ["state"], ["version", "number"], ["reason", "text"], ["reported"]], programs.map((program) => [
       program.name, h("span", { class: "mono" }, program.file), state(phaseOf(program.phase)), program.applied ? `v${program.applied}` : "–",
       program.why ? `v${program.version}: ${program.why}` : "", ago(program.at, Date.now()),
     ]), "Programs"),
@@ -136,8 +136,8 @@ function happened(name, items) {
   const own = items.filter((event) => event.subject === name).reverse().slice(0, EVENTS_LISTED);
   if (own.length === 0) return null;
   return [
-    h("h2", {}, "What happened"),
-    table([["when"], ["what", "text"]], own.map((event) => [h("time", { datetime: event.at, title: event.at }, ago(event.at, Date.now())), event.text]), "What happened"),
+    h("h2", {}, "Recent events"),
+    table([["time"], ["event", "text"]], own.map((event) => [h("time", { datetime: event.at, title: event.at }, ago(event.at, Date.now())), event.text]), "Recent events"),
     same(`leaseward events --for config/${quoted(name)}`),
   ];
 }
@@ -147,10 +147,10 @@ function versions(name, set, items) {
   const kept = new Set(items.map((version) => version.version));
   return [
     h("h2", {}, "History ", h("span", { class: "dim" }, `${set.versions_kept} kept`)),
-    table([["version", "number"], ["published"], ["author"], ["message", "text"], ["files", "number"], ["size", "number"], ["difference"]], items.map((version) => [
+    table([["version", "number"], ["published"], ["author"], ["message", "text"], ["files", "number"], ["size", "number"], ["diff"]], items.map((version) => [
       `v${version.version}`, h("time", { datetime: version.at, title: version.at }, ago(version.at, Date.now())), version.author, version.message, String(version.files), size(version.bytes),
       [
-        (version.parent === 0 || kept.has(version.parent)) && h("a", { href: `${at(name)}/diff/${version.parent}/${version.version}`, "data-key": `parent-${version.version}` }, version.parent ? `from v${version.parent}` : "all of it"),
+        (version.parent === 0 || kept.has(version.parent)) && h("a", { href: `${at(name)}/diff/${version.parent}/${version.version}`, "data-key": `parent-${version.version}` }, version.parent ? `from v${version.parent}` : "all files"),
         version.version !== set.version && [" · ", h("a", { href: `${at(name)}/diff/${version.version}/${set.version}`, "data-key": `now-${version.version}` }, "to the newest")],
       ],
     ]), "History"),

@@ -42,10 +42,10 @@ function whoAsks() {
   };
   input.addEventListener("keydown", (event) => event.key === "Enter" && use());
   return [
-    h("h1", {}, "Who asks?"),
-    h("p", {}, "This cluster answers only who has an access token. It stays in this tab, and goes with it."),
-    h("p", {}, h("label", { for: "token" }, "Token "), input, " ", h("button", { type: "button", onclick: use }, "use it")),
-    same("leaseward token create NAME --role viewer", "an administrator makes one with"),
+    h("h1", {}, "Sign in"),
+    h("p", {}, "This cluster requires an access token. The token is kept in this tab until you close it."),
+    h("p", {}, h("label", { for: "token" }, "Token "), input, " ", h("button", { type: "button", onclick: use }, "sign in")),
+    same("leaseward token create NAME --role viewer", "an administrator can create one with"),
   ];
 }
 
@@ -76,7 +76,7 @@ async function go() {
         return;
       }
       // What a page shows stays while its voter does not answer.
-      if (first) show(page, h("p", { class: "notice bad" }, `Nothing to show: ${why}`));
+      if (first) show(page, h("p", { class: "notice bad" }, `Cannot load this page: ${why}`));
     }
     await moved(pause);
     while (document.hidden && mine === turn) await moved();

@@ -33,13 +33,13 @@ export async function difference(name, from, to, chosen) {
   const split = chosen.get("view") === "split";
   return [
     h("h1", {}, h("a", { href: `#/config/${encodeURIComponent(name)}` }, `config/${name}`), from === "0" ? ` v${to}` : ` v${from} → v${to}`),
-    h("p", { class: "dim" }, found.length === 0 ? "Nothing differs." : `${found.length} ${found.length === 1 ? "path differs" : "paths differ"}`),
+    h("p", { class: "dim" }, found.length === 0 ? "No differences." : `${found.length} ${found.length === 1 ? "path differs" : "paths differ"}`),
     h("div", { class: "counts", role: "group", "aria-label": "View" },
-      pressed("view-one", !split, () => choose({ view: null }), "one below the other"),
+      pressed("view-one", !split, () => choose({ view: null }), "unified"),
       pressed("view-split", split, () => choose({ view: "split" }), "side by side")),
     found.map((/** @type {any} */ shown) => file(shown, split)),
     from !== "0" && same(`leaseward config diff ${quoted(name)} ${from} ${to}`),
-    from !== "0" && Number(from) < Number(to) && same(`leaseward config rollback ${quoted(name)} --to ${from} -m 'why'`, "go back with"),
+    from !== "0" && Number(from) < Number(to) && same(`leaseward config rollback ${quoted(name)} --to ${from} -m 'why'`, "roll back"),
   ];
 }
 
@@ -54,7 +54,7 @@ async function read(name, from, to, policy) {
       const [old, next] = await Promise.all([text(name, from, changed.old), text(name, to, changed.new)]);
       const bad = old.why ?? next.why;
       const rows = lines(old.text ?? "", next.text ?? "");
-      const unseen = old.text !== next.text && rows.every((row) => row === null) ? "only the end of its last line differs" : null;
+      const unseen = old.text !== next.text && rows.every((row) => row === null) ? "only the final newline differs" : null;
       shown.push({ changed, why: bad ?? unseen, rows });
     }
   }
@@ -64,10 +64,10 @@ async function read(name, from, to, policy) {
 /** @param {any} changed */
 function unreadable(changed) {
   const both = [changed.old, changed.new].filter(Boolean);
-  if (changed.in_private_directory) return "only the owner of its directory may read it, so it is not shown";
+  if (changed.in_private_directory) return "not shown: the directory is readable only by its owner";
   if (both.some((entry) => entry.target) || both.every((entry) => entry.kind !== "file")) return both.map((entry) => (entry.target ? `link to ${entry.target}` : entry.kind)).join(" → ");
   if (both.some((entry) => (entry.size ?? 0) > SHOWN_BYTES_MAX)) return both.map((entry) => size(entry.size ?? 0)).join(" → ");
-  if (both.length === 2 && both[0].digest === both[1].digest) return "the content is the same";
+  if (both.length === 2 && both[0].digest === both[1].digest) return "content unchanged";
   return null;
 }
 
@@ -78,12 +78,12 @@ async function text(name, version, entry) {
   const answer = await fetched(`${api(name)}/versions/${version}/files/${path}`);
   if (!answer.ok) throw new Error(`v${version} ${entry.path}: ${answer.status}`);
   const bytes = new Uint8Array(await answer.arrayBuffer());
-  if (isSealed(bytes)) return { why: "encrypted: it is not shown" };
+  if (isSealed(bytes)) return { why: "not shown: encrypted" };
   try {
     const found = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
-    return found.includes("\0") ? { why: "it is not text" } : { text: found };
+    return found.includes("\0") ? { why: "not shown: binary file" } : { text: found };
   } catch {
-    return { why: "it is not text" };
+    return { why: "not shown: binary file" };
   }
 }
 

@@ -57,7 +57,7 @@ export function table(heads, rows, label) {
 }
 
 /** The same in a shell. @param {string} command @param {string} [what] */
-export function same(command, what = "the same as") {
+export function same(command, what = "CLI equivalent") {
   const copy = async (/** @type {Event} */ event) => {
     const button = /** @type {HTMLElement} */ (event.currentTarget);
     try {

@@ -17,7 +17,7 @@ const subject = (event) => (event.kind === "config" ? h("a", { href: `#/config/$
 /** @param {any[]} items newest first @param {string} label */
 export function story(items, label) {
   const row = (/** @type {any} */ event) => [h("time", { datetime: event.at, title: `revision ${event.revision}` }, event.at.replace("T", " ")), event.kind, subject(event), event.text];
-  return table([["when", "when"], ["kind"], ["of", "text"], ["what", "text"]], items.map(row), label);
+  return table([["time", "when"], ["kind"], ["object", "text"], ["event", "text"]], items.map(row), label);
 }
 
 /** @param {string[]} _ @param {URLSearchParams} chosen */
@@ -36,19 +36,19 @@ export async function events(_, chosen) {
   };
   const past = chosen.has("before") || chosen.has("until");
   return [
-    h("h1", {}, "Events ", h("span", { class: "dim" }, past ? "of the past" : "live")),
+    h("h1", {}, "Events ", h("span", { class: "dim" }, past ? "history" : "live")),
     h("div", { class: "counts", role: "group", "aria-label": "Kinds" },
       pressed("kind-all", kinds.length === 0, () => choose({ kinds: null, before: null }), "all"),
       KINDS.map((kind) => pressed(`kind-${kind}`, kinds.includes(kind), () => turn(kind), kind))),
     h("div", { class: "fields" },
-      field("prefix", "name begins", chosen.get("prefix"), (value) => choose({ prefix: value, before: null }), { "data-filter": true }),
+      field("prefix", "name prefix", chosen.get("prefix"), (value) => choose({ prefix: value, before: null }), { "data-filter": true }),
       field("since", "since", chosen.get("since"), (value) => choose({ since: moment(value), before: null }), { placeholder: "2026-11-21T14:00Z", late: true }),
       field("until", "until", chosen.get("until"), (value) => choose({ until: moment(value), before: null }), { placeholder: "2026-11-21T15:00Z", late: true })),
-    list.items.length > 0 ? story([...list.items].reverse(), "Events") : h("p", {}, "Nothing that is kept is so."),
+    list.items.length > 0 ? story([...list.items].reverse(), "Events") : h("p", {}, "No matching events."),
     h("p", { class: "pages" },
       list.items.length >= SHOWN
         ? h("a", { href: address("#/events", chosen, { before: list.items[0].revision }), "data-key": "older" }, "← older")
-        : h("span", { class: "dim" }, list.compacted === "0" ? "That is the beginning." : `Older ones are kept no longer than from revision ${list.compacted} on.`),
+        : h("span", { class: "dim" }, list.compacted === "0" ? "No older events." : `History is compacted up to revision ${list.compacted}.`),
       past && h("a", { href: address("#/events", chosen, { before: null, until: null }), "data-key": "newest" }, "newest →")),
     same(`leaseward events -f${kinds.length === 1 ? ` --for ${quoted(kinds[0])}` : ""}`),
   ];

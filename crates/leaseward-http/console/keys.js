@@ -46,11 +46,11 @@ function help() {
   if (dialog.open) return dialog.close();
   const key = (/** @type {string[]} */ ...keys) => keys.map((one) => [h("kbd", {}, one), " "]);
   dialog.replaceChildren(
-    h("h2", {}, "Keys"),
+    h("h2", {}, "Keyboard shortcuts"),
     h("dl", {}, PAGES.map(([letter, , what]) => [h("dt", {}, key("g", letter)), h("dd", {}, what)]),
-      h("dt", {}, key("/")), h("dd", {}, "what to show: type, and it stands in the address"),
-      h("dt", {}, key("Esc")), h("dd", {}, "done typing; or this goes away"),
-      h("dt", {}, key("?")), h("dd", {}, "this")));
+      h("dt", {}, key("/")), h("dd", {}, "focus the filter, which is saved in the URL"),
+      h("dt", {}, key("Esc")), h("dd", {}, "leave the field, or close this help"),
+      h("dt", {}, key("?")), h("dd", {}, "show this help")));
   dialog.showModal();
 }
 

@@ -22,7 +22,7 @@ export async function member(set, machine) {
   ]);
   const found = members.items.find((/** @type {any} */ one) => one.machine === machine);
   const head = h("h1", {}, h("a", { href: `#/config/${encodeURIComponent(set)}`, "data-key": "set" }, `config/${set}`), ` on ${machine}`);
-  if (!found) return [head, h("p", { class: "notice bad" }, `${machine} is no member of this set: it has not the labels that the set asks for, or there is no such machine.`), same("leaseward machine ls")];
+  if (!found) return [head, h("p", { class: "notice bad" }, `${machine} is not a member of this set: the machine lacks the required labels or does not exist.`), same("leaseward machine ls")];
   const own = events.items.filter((/** @type {any} */ event) => event.subject === set && event.data.machine === machine);
   return [head, facts(set, found, own, policy), pane(found, policy), commands(set, found), happened(set, own)];
 }
@@ -34,18 +34,18 @@ function facts(set, found, own, policy) {
   const told = balancer(found, policy);
   const rows = [
     ["state", [state(phaseOf(found.phase)), ` ${phaseOf(found.phase).means}`]],
-    ["since", begun ? `${begun} (${ago(begun, now)})` : "not known: the events that tell of it are kept no longer, or it never reported"],
-    ["live on its disk", found.applied ? `v${found.applied}` : "nothing"],
-    ["should have", found.wanted ? `v${found.wanted}` : "what it has"],
-    ["how far", howFar({ phase: found.phase, version: found.version, applied: found.applied, done: found.done, total: found.total, eta: found.eta, connected: true }) || "there"],
-    ["agent", found.connected ? "connected" : "not connected: what follows is what it said last"],
+    ["since", begun ? `${begun} (${ago(begun, now)})` : "unknown: the events were compacted, or the member never reported"],
+    ["live version", found.applied ? `v${found.applied}` : "none"],
+    ["desired version", found.wanted ? `v${found.wanted}` : "no change"],
+    ["progress", howFar({ phase: found.phase, version: found.version, applied: found.applied, done: found.done, total: found.total, eta: found.eta, connected: true }) || "–"],
+    ["agent", found.connected ? "connected" : "not connected: showing its last report"],
     ["reported", found.at ? `${found.at} (${ago(found.at, now)})` : "never"],
-    ["kept at a version", found.pin ? `${found.pin.version ? `v${found.pin.version}` : "as it is"}, ${found.pin.machine ? "this member" : "all members"}${found.pin.by ? `, by ${found.pin.by}` : ""}${found.pin.why ? `: ${found.pin.why}` : ""}` : "no"],
-    ["load balancer is told", [h("code", {}, told.word), ` ${told.why}`]],
+    ["pinned", found.pin ? `${found.pin.version ? `v${found.pin.version}` : "current files"}, ${found.pin.machine ? "this member" : "all members"}${found.pin.by ? `, by ${found.pin.by}` : ""}${found.pin.why ? `: ${found.pin.why}` : ""}` : "no"],
+    ["load balancer status", [h("code", {}, told.word), ` ${told.why}`]],
   ];
   return [
-    table([["what"], ["is", "text"]], rows, `${set} on ${found.machine}`),
-    h("p", { class: "dim" }, "The cluster is told neither how often a member tried again nor whether a load balancer asks it; there is no weight, and nobody is told maint. Another set may take the machine out meanwhile: ", h("code", {}, "GET /readyz"), " at its ", h("code", {}, "machine.readiness"), " has the last word."),
+    table([["property"], ["value", "text"]], rows, `${set} on ${found.machine}`),
+    h("p", { class: "dim" }, "The cluster does not track a member's retries or whether a load balancer polls it. Agents never report a weight or maint. Another set may also drain the machine: ", h("code", {}, "GET /readyz"), " at its ", h("code", {}, "machine.readiness"), " address is authoritative."),
   ];
 }
 
@@ -53,10 +53,10 @@ function facts(set, found, own, policy) {
 function pane(found, policy) {
   const programs = ["check", "reload"].filter((what) => policy[what]).map((what) => `${what}: ${policy[what].command.join(" ")}`);
   return [
-    found.running && [h("h2", {}, "Runs now"), h("p", {}, `${found.running.what} since ${found.running.since} (${ago(found.running.since, Date.now())}), killed after ${found.running.timeout}`), h("pre", {}, found.running.command)],
-    found.why && [h("h2", {}, found.version ? `What it says of v${found.version}` : "What it says"), h("pre", { "data-why": true }, found.why)],
-    found.paths?.length > 0 && [h("h2", {}, "Changed by hand"), h("ul", { class: "mono" }, found.paths.map((/** @type {string} */ path) => h("li", {}, path)))],
-    programs.length > 0 && h("p", { class: "dim" }, `It runs ${programs.join(" · ")}. What a program printed is told when it fails${policy.key ? ", but never of a set with a key" : ""}.`),
+    found.running && [h("h2", {}, "Running hook"), h("p", {}, `${found.running.what} since ${found.running.since} (${ago(found.running.since, Date.now())}), timeout ${found.running.timeout}`), h("pre", {}, found.running.command)],
+    found.why && [h("h2", {}, found.version ? `Details for v${found.version}` : "Details"), h("pre", { "data-why": true }, found.why)],
+    found.paths?.length > 0 && [h("h2", {}, "Drifted files"), h("ul", { class: "mono" }, found.paths.map((/** @type {string} */ path) => h("li", {}, path)))],
+    programs.length > 0 && h("p", { class: "dim" }, `Hooks: ${programs.join(" · ")}. Output is reported when a hook fails${policy.key ? ", but never for an encrypted set" : ""}.`),
   ];
 }
 
@@ -64,14 +64,14 @@ function pane(found, policy) {
 function commands(set, found) {
   const [name, machine] = [quoted(set), quoted(found.machine)];
   return [
-    h("h2", {}, "What can be done"),
-    same(`leaseward config sync ${name} --machine ${machine}`, "look again now"),
-    found.pin?.machine ? same(`leaseward config unpin ${name} --machine ${machine}`, "let it follow again") : same(`leaseward config pin ${name} --machine ${machine} --as-is -m 'why'`, "keep it as it is"),
+    h("h2", {}, "Actions"),
+    same(`leaseward config sync ${name} --machine ${machine}`, "resync"),
+    found.pin?.machine ? same(`leaseward config unpin ${name} --machine ${machine}`, "unpin") : same(`leaseward config pin ${name} --machine ${machine} --as-is -m 'why'`, "pin the current files"),
   ];
 }
 
 /** @param {string} set @param {any[]} own */
 function happened(set, own) {
   if (own.length === 0) return null;
-  return [h("h2", {}, "What happened"), story(own.slice(-EVENTS_LISTED).reverse(), "What happened"), same(`leaseward events --for config/${quoted(set)}`)];
+  return [h("h2", {}, "Recent events"), story(own.slice(-EVENTS_LISTED).reverse(), "Recent events"), same(`leaseward events --for config/${quoted(set)}`)];
 }

@@ -14,8 +14,8 @@ const EVENTS_LISTED = 10;
 
 /** @type {Record<string, import("./words.js").Phase>} */
 const HEALTH = {
-  ok: { sign: "●", word: "ok", mood: "good", means: "all is well" },
-  degraded: { sign: "◐", word: "degraded", mood: "moving", means: "it works, and somebody should look" },
+  ok: { sign: "●", word: "ok", mood: "good", means: "the cluster is healthy" },
+  degraded: { sign: "◐", word: "degraded", mood: "moving", means: "the cluster works but needs attention" },
   down: { sign: "✖", word: "down", mood: "bad", means: "nothing can be committed" },
 };
 
@@ -32,32 +32,32 @@ export async function overview() {
   return [
     h("h1", {}, "Overview"),
     h("p", { class: `notice ${HEALTH[cluster.health].mood}` }, state(HEALTH[cluster.health]), " ", cluster.sentence),
-    h("p", { class: "dim" }, `leader ${cluster.leader ?? "nobody"} · term ${cluster.term} · machines: ${words(cluster.machines) || "none"} · cluster ${cluster.cluster}`),
+    h("p", { class: "dim" }, `leader ${cluster.leader ?? "none"} · term ${cluster.term} · machines: ${words(cluster.machines) || "none"} · cluster ${cluster.cluster}`),
     bar("Leases", cluster.leases.held ?? 0, sum(cluster.leases), words(cluster.leases)),
     bar("Servers", cluster.servers.running ?? 0, sum(cluster.servers), words(cluster.servers)),
     bar("Sync", cluster.in_sync.of, cluster.in_sync.all, `${cluster.sets} config ${cluster.sets === 1 ? "set" : "sets"}: members with the newest version, of all that ever reported`),
-    cluster.warnings.length > 0 && [h("h2", {}, "To look at"), h("ul", { "data-warnings": true }, cluster.warnings.map((/** @type {string} */ warning) => h("li", {}, warning)))],
+    cluster.warnings.length > 0 && [h("h2", {}, "Warnings"), h("ul", { "data-warnings": true }, cluster.warnings.map((/** @type {string} */ warning) => h("li", {}, warning)))],
     h("h2", {}, "Voters"),
-    table([["voter"], ["role"], ["answers"], ["lag", "number"], ["if it is lost", "text"]], cluster.voters.map((/** @type {any} */ voter) => row(voter, loss(cluster.voters, voter))), "Voters"),
+    table([["voter"], ["role"], ["status"], ["lag", "number"], ["impact of failure", "text"]], cluster.voters.map((/** @type {any} */ voter) => row(voter, loss(cluster.voters, voter))), "Voters"),
     cluster.learners.length > 0 && [
-      h("h2", {}, "Nodes that do not vote"),
-      table([["node"], ["role"], ["answers"], ["lag", "number"], ["if it is lost", "text"]], cluster.learners.map((/** @type {any} */ node) => row(node, null)), "Nodes that do not vote"),
+      h("h2", {}, "Non-voting nodes"),
+      table([["node"], ["role"], ["status"], ["lag", "number"], ["impact of failure", "text"]], cluster.learners.map((/** @type {any} */ node) => row(node, null)), "Non-voting nodes"),
     ],
-    h("p", { class: "dim" }, "Lag is entries of the leader's log. How far clocks are apart and how long a disk takes to sync is not told here; each voter's /metrics has its wall clock and counts its syncs."),
+    h("p", { class: "dim" }, "Lag is the number of log entries behind the leader. For clock skew and disk sync time, see the wall clock and log sync metrics at each voter's /metrics."),
     same("leaseward status"),
-    h("h2", {}, "What happened last ", h("a", { href: "#/events", "data-key": "all-events" }, "all")),
-    story(events.items.slice(-EVENTS_LISTED).reverse(), "What happened last"),
+    h("h2", {}, "Recent events ", h("a", { href: "#/events", "data-key": "all-events" }, "all")),
+    story(events.items.slice(-EVENTS_LISTED).reverse(), "Recent events"),
   ];
 }
 
 /** @param {any} node @param {import("./words.js").Phase | null} lost */
 function row(node, lost) {
-  const up = node.up ? { sign: "●", word: "up", mood: /** @type {const} */ ("good"), means: "it answered just now" } : { sign: "✖", word: node.quarantined ? "takes no part" : "silent", mood: /** @type {const} */ ("bad"), means: node.quarantined ?? "it did not answer" };
+  const up = node.up ? { sign: "●", word: "up", mood: /** @type {const} */ ("good"), means: "the node responded to the last probe" } : { sign: "✖", word: node.quarantined ? "out of service" : "unreachable", mood: /** @type {const} */ ("bad"), means: node.quarantined ?? "the node did not respond" };
   return [
     node.name,
     node.witness ? `${node.role}, witness` : node.role,
     [state(up), node.answered_in && ` in ${node.answered_in}`],
     node.lag === null || node.lag === undefined ? "unknown" : String(node.lag),
-    lost ? [state(lost), ` ${lost.means}`] : "no vote is lost with it",
+    lost ? [state(lost), ` ${lost.means}`] : "no effect on quorum",
   ];
 }

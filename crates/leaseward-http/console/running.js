@@ -11,10 +11,10 @@ const SHOWN = 6;
 
 /** @type {Record<string, import("./words.js").Phase>} */
 const PHASES = {
-  running: { sign: "◐", word: "goes on", mood: "moving", means: "what was asked for is not so yet" },
-  done: { sign: "●", word: "done", mood: "good", means: "what was asked for is so" },
-  failed: { sign: "✖", word: "failed", mood: "bad", means: "it will not become so by itself" },
-  superseded: { sign: "–", word: "superseded", mood: "idle", means: "somebody asked for something else" },
+  running: { sign: "◐", word: "running", mood: "moving", means: "the operation is in progress" },
+  done: { sign: "●", word: "done", mood: "good", means: "the operation completed" },
+  failed: { sign: "✖", word: "failed", mood: "bad", means: "the operation will not complete without intervention" },
+  superseded: { sign: "–", word: "superseded", mood: "idle", means: "a later request replaced the operation" },
 };
 
 /** Rewrites the strip: rollouts on their way, and what somebody asked for and is not so yet. */
@@ -27,14 +27,14 @@ export async function strip() {
   const more = going.length - SHOWN;
   const strip = /** @type {HTMLElement} */ (document.getElementById("running"));
   strip.hidden = going.length === 0;
-  show(strip, h("strong", {}, "Going on"), going.slice(0, SHOWN), more > 0 && h("span", { class: "dim" }, `and ${more}${operations.next_page || sets.next_page ? " or more" : ""} more`));
+  show(strip, h("strong", {}, "In progress"), going.slice(0, SHOWN), more > 0 && h("span", { class: "dim" }, `and ${more}${operations.next_page || sets.next_page ? " or more" : ""} more`));
 }
 
 /** @param {any} set */
 function rollout(set) {
   const { version, released, members, halted } = set.rollout;
   const word = halted ? "✖ halted" : "◐";
-  return h("a", { href: `#/config/${encodeURIComponent(set.name)}`, "data-key": `rollout-${set.name}`, title: halted ?? "it goes to its members in steps" }, `${word} config/${set.name} v${version}: ${released.length} of ${members}`);
+  return h("a", { href: `#/config/${encodeURIComponent(set.name)}`, "data-key": `rollout-${set.name}`, title: halted ?? "the version is released to members in steps" }, `${word} config/${set.name} v${version}: ${released.length} of ${members}`);
 }
 
 /** @param {any} one */
@@ -47,9 +47,9 @@ export async function operation(id) {
   return [
     h("h1", {}, `${found.verb} ${found.subject}${found.to ? ` to ${found.to}` : ""}`),
     h("p", {}, state(PHASES[found.phase]), ` ${found.sentence}`),
-    ...found.waits.map((/** @type {any} */ wait) => h("p", {}, `${wait.server} waits: ${wait.why}`)),
-    h("p", { class: "dim" }, `asked ${found.asked}${found.ended ? ` · ended ${found.ended}` : ""}${found.out_of_service ? ` · out of service for ${found.out_of_service}` : ""}`),
-    table([["when", "when"], ["what", "text"]], steps, "Steps"),
+    ...found.waits.map((/** @type {any} */ wait) => h("p", {}, `${wait.server} is waiting: ${wait.why}`)),
+    h("p", { class: "dim" }, `requested ${found.asked}${found.ended ? ` · ended ${found.ended}` : ""}${found.out_of_service ? ` · out of service for ${found.out_of_service}` : ""}`),
+    table([["time", "when"], ["event", "text"]], steps, "Steps"),
     same(`leaseward events --for ${quoted(found.subject)}`),
   ];
 }

@@ -53,7 +53,7 @@ export async function ask(path, lasts = Infinity) {
   const answer = await fetched(path, "application/json");
   heard(answer.headers);
   const body = await answer.json();
-  if (answer.status === 401) throw new Unknown(body.detail ?? "a token is needed");
+  if (answer.status === 401) throw new Unknown(body.detail ?? "an access token is required");
   if (!answer.ok) throw new Error(`${body.code ?? answer.status}: ${body.detail ?? body.title ?? answer.statusText}`);
   kept.set(path, { at, body });
   return structuredClone(body);
@@ -112,7 +112,7 @@ export async function listen() {
       await hear(mine);
     } catch (error) {
       if (stream !== mine || document.hidden) return;
-      silent = error instanceof Error && error.name !== "AbortError" ? error.message : "the voter that served this page says nothing more";
+      silent = error instanceof Error && error.name !== "AbortError" ? error.message : "the connection to the voter timed out";
       note(`✖ ${silent}`, true);
       // It says what has changed no more: each page asks anew. And whoever must say who he is begins anew when he has.
       answers = new Map();
@@ -131,13 +131,13 @@ async function hear(mine) {
   let watch = setTimeout(end, SILENT_MAX);
   try {
     const answer = await fetched(STREAM, "text/event-stream", once.signal);
-    if (answer.status === 401) throw new Unknown("this cluster answers only who has a token");
-    if (!answer.ok || !answer.body) throw new Error(`the voter that served this page answers ${answer.status}`);
+    if (answer.status === 401) throw new Unknown("this cluster requires an access token");
+    if (!answer.ok || !answer.body) throw new Error(`the voter responded with status ${answer.status}`);
     const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
     let read = "";
     for (;;) {
       const { done, value } = await reader.read();
-      if (done) throw new Error("the voter that served this page went away");
+      if (done) throw new Error("the voter closed the connection");
       clearTimeout(watch);
       watch = setTimeout(end, SILENT_MAX);
       const lines = (read + value).split("\n");

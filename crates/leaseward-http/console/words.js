@@ -5,19 +5,19 @@
 
 /** A state is always a sign and a word, never a colour alone. @type {Record<string, Phase>} */
 export const PHASES = {
-  applied: { sign: "●", word: "applied", mood: "good", means: "the version it should have is live" },
-  behind: { sign: "○", word: "behind", mood: "idle", means: "it has an older version, or never reported" },
-  fetching: { sign: "◐", word: "fetching", mood: "moving", means: "it fetches what it lacks" },
-  on_disk: { sign: "◑", word: "on disk", mood: "moving", means: "the version is on its disk and not yet live" },
-  draining: { sign: "◇", word: "draining", mood: "moving", means: "it leaves the load balancer before it applies" },
-  rejected: { sign: "✖", word: "rejected", mood: "bad", means: "it refused the version and keeps the old one" },
-  drifted: { sign: "≠", word: "drifted", mood: "bad", means: "somebody changed its files by hand" },
-  disabled: { sign: "–", word: "disabled", mood: "idle", means: "an operator took it out" },
+  applied: { sign: "●", word: "applied", mood: "good", means: "the desired version is live" },
+  behind: { sign: "○", word: "behind", mood: "idle", means: "the member has an older version, or never reported" },
+  fetching: { sign: "◐", word: "fetching", mood: "moving", means: "the member is downloading missing content" },
+  on_disk: { sign: "◑", word: "on disk", mood: "moving", means: "the version is on disk but not yet live" },
+  draining: { sign: "◇", word: "draining", mood: "moving", means: "the member is leaving the load balancer before applying the version" },
+  rejected: { sign: "✖", word: "rejected", mood: "bad", means: "the member rejected the version and keeps the previous one" },
+  drifted: { sign: "≠", word: "drifted", mood: "bad", means: "the member's files were modified outside Leaseward" },
+  disabled: { sign: "–", word: "disabled", mood: "idle", means: "an operator disabled sync on the member" },
 };
 
 /** @param {string} phase @returns {Phase} */
 export function phaseOf(phase) {
-  return PHASES[phase] ?? { sign: "?", word: phase, mood: "idle", means: "this console does not know the word" };
+  return PHASES[phase] ?? { sign: "?", word: phase, mood: "idle", means: "this console does not recognize the state" };
 }
 
 /** @param {number} bytes */
@@ -50,9 +50,9 @@ export function howFar(member) {
   } else if (member.version && member.version !== member.applied) {
     said.push(`v${member.version}`);
   }
-  if (member.running) said.push(`${member.running.what}ing for ${member.running.lasting} (${member.running.timeout} at most): ${member.running.command}`);
-  if (member.pin) said.push(`kept ${member.pin.version ? `at v${member.pin.version}` : "as it is"}${member.pin.by ? ` by ${member.pin.by}` : ""}${member.pin.why ? `: ${member.pin.why}` : ""}`);
-  else if (member.pinned) said.push(`kept at v${member.wanted ?? member.applied}`);
+  if (member.running) said.push(`${member.running.what}ing for ${member.running.lasting} (timeout ${member.running.timeout}): ${member.running.command}`);
+  if (member.pin) said.push(`pinned ${member.pin.version ? `to v${member.pin.version}` : "to its current files"}${member.pin.by ? ` by ${member.pin.by}` : ""}${member.pin.why ? `: ${member.pin.why}` : ""}`);
+  else if (member.pinned) said.push(`pinned to v${member.wanted ?? member.applied}`);
   else if (member.wanted && member.wanted !== member.applied) said.push(`should have v${member.wanted}`);
   if (member.why) said.push(member.why);
   else if (member.paths?.length) said.push(member.paths.join(", "));
@@ -73,11 +73,11 @@ export function since(events, phase) {
 
 /** What the agent of a member answers a load balancer for this set, as far as its reports tell. @param {any} member @param {any} policy */
 export function balancer(member, policy) {
-  if (!member.connected) return { word: "?", why: "its agent is not connected: what it answers is not known here" };
-  if (member.phase === "draining") return { word: "drain", why: "it leaves before it applies, and comes back when that is done" };
-  if (policy.drain !== "never" && member.applied === 0) return { word: "drain", why: "it has no version yet" };
+  if (!member.connected) return { word: "?", why: "unknown, because its agent is not connected" };
+  if (member.phase === "draining") return { word: "drain", why: "until the member has applied the version" };
+  if (policy.drain !== "never" && member.applied === 0) return { word: "drain", why: "the member has no version yet" };
   if (policy.drain === "always" && member.running?.what === "reload") return { word: "drain", why: "until its reload is done" };
-  return { word: "ready", why: policy.drain === "never" ? "this set takes nobody out (drain = never)" : `drain = ${policy.drain}` };
+  return { word: "ready", why: policy.drain === "never" ? "this set never drains members (drain = never)" : `drain = ${policy.drain}` };
 }
 
 /** @param {any[]} members @returns {[string, number][]} */
@@ -102,7 +102,7 @@ const SEALED = [0x4c, 0x57, 0x53, 0x45, 0x43, 0, 0];
 
 /** Why the content of a file is not shown, if it is not. @param {any} entry @param {any} policy */
 export function hidden(entry, policy) {
-  if (policy?.key) return "encrypted: it is not shown";
-  if (entry?.mode && (parseInt(entry.mode, 8) & 0o077) === 0) return `mode ${entry.mode}: only its owner may read it, so it is not shown`;
+  if (policy?.key) return "not shown: encrypted";
+  if (entry?.mode && (parseInt(entry.mode, 8) & 0o077) === 0) return `not shown: readable only by its owner (mode ${entry.mode})`;
   return null;
 }
