@@ -1,8 +1,12 @@
-//! Who asks, and whether he may: a token of the cluster in `Authorization: Bearer`, or the local socket.
+//! Authenticates and authorizes requests, by the access token in `Authorization: Bearer` or by the local socket.
 //!
-//! Must stay true: while there is any token, nothing is answered without one but how this node is, the console's own files and
-//! the description of the API; what a request commits is asked once more by its commands (`Api::commit`), whatever route
-//! it came by; who signs is who asked; a stream ends with the right to it. Left out on purpose: passwords, and encryption: a token travels as the connection does.
+//! Invariants:
+//! - While any token exists, only health probes, the console's files and the OpenAPI document are served without one.
+//! - `Api::commit` authorizes each command again, whichever route produced it.
+//! - The recorded author of a change includes the name of the caller's token.
+//! - An event stream ends when its caller loses access.
+//!
+//! Passwords and encryption are out of scope: a token is only as confidential as its connection.
 
 mod host;
 
@@ -25,17 +29,17 @@ use leaseward_state::config::Digest;
 use leaseward_state::config::rollout::Pin;
 use leaseward_state::lease::Lease;
 use leaseward_state::session::Owner;
-use leaseward_state::{Command, SessionId, SetName, State as Clustered, TokenName, UnixMillis};
+use leaseward_state::{Command, SessionId, SetName, State as ClusterState, TokenName, UnixMillis};
 use tokio::time::timeout;
 
-/// How a token begins. The rest is its name and its secret.
+/// The prefix of every access token. The secret and the name follow it.
 pub const TOKEN_PREFIX: &str = "lwt1";
 
-/// A request that came by the local socket: from root, or from the agent's own user.
+/// Marks a request from the local socket, which only root and the agent's own user can use.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Local;
+pub(crate) struct LocalCaller;
 
-/// Who asks, where that is known.
+/// An identified caller.
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
     name: String,
@@ -44,13 +48,13 @@ pub(crate) struct Caller {
     origin: Option<Arc<Origin>>,
 }
 
-/// Returns a token as its bearer has it.
+/// Formats a token as a client presents it.
 #[must_use]
 pub fn spell(name: &TokenName, secret: &str) -> String {
     format!("{TOKEN_PREFIX}.{secret}.{name}")
 }
 
-/// Returns what is stored of a secret.
+/// Returns the hash that the cluster stores in place of a secret.
 #[must_use]
 pub fn hash(secret: &str) -> Digest {
     Digest(*blake3::hash(secret.as_bytes()).as_bytes())
@@ -58,7 +62,7 @@ pub fn hash(secret: &str) -> Digest {
 
 /// Looks who asks, and answers what he may ask.
 pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Next) -> Response {
-    if request.extensions().get::<Local>().is_some() {
+    if request.extensions().get::<LocalCaller>().is_some() {
         return next.run(request).await;
     }
     let Some(need) = need(request.method(), request.uri().path()) else { return next.run(request).await };
@@ -157,7 +161,8 @@ fn while_allowed(api: &Api, caller: Option<Caller>, response: Response) -> Respo
 fn of_no_other_page(headers: &HeaderMap) -> Result<(), Fault> {
     let said = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let refused = |page: &str| {
-        let detail = format!("{page} asks for this; of all web pages only the console that this address serves may");
+        let detail =
+            format!("cross-origin request from {page} refused: only the console served at this address is allowed");
         Err(problem::of(Code::MayNot, detail).into())
     };
     match said("sec-fetch-site") {
@@ -167,7 +172,7 @@ fn of_no_other_page(headers: &HeaderMap) -> Result<(), Fault> {
         None => {}
     }
     let Some(origin) = headers.get(header::ORIGIN) else { return Ok(()) };
-    let origin = origin.to_str().unwrap_or("an unreadable page");
+    let origin = origin.to_str().unwrap_or("an invalid origin");
     let site = origin.split_once("://").map(|(_, site)| site);
     // A page cannot set the second one without asking first, and it is not told that it may.
     let here = [said("host"), said("x-forwarded-host")];
@@ -180,7 +185,7 @@ fn of_no_other_page(headers: &HeaderMap) -> Result<(), Fault> {
 /// Returns the state that says who may do what. A node that began a moment ago may not have heard of any token: before it lets
 /// anybody change anything, or see what only administrators do, it hears, once, what everybody knows. For those who look it tries
 /// to: without a quorum they see what this node knows.
-async fn known(api: &Api, needs_leader: bool, reads_log: bool) -> Result<Arc<Clustered>, Fault> {
+async fn known(api: &Api, needs_leader: bool, reads_log: bool) -> Result<Arc<ClusterState>, Fault> {
     let here = api.here();
     if here.access().is_on() || api.shared.has_caught_up() {
         return Ok(here);
@@ -229,7 +234,7 @@ fn need(method: &Method, path: &str) -> Option<Need> {
 }
 
 /// Returns what a command needs.
-fn needs(state: &Clustered, command: &Command) -> Vec<Need> {
+fn needs(state: &ClusterState, command: &Command) -> Vec<Need> {
     match command {
         Command::OpenSession { .. } => vec![Need::HoldSome],
         Command::AcquireOpening { acquire, .. } => vec![Need::Hold(acquire.lease.clone())],
@@ -250,7 +255,7 @@ fn needs(state: &Clustered, command: &Command) -> Vec<Need> {
 }
 
 /// Returns what it needs to end a session.
-fn to_end(state: &Clustered, session: SessionId) -> Vec<Need> {
+fn to_end(state: &ClusterState, session: SessionId) -> Vec<Need> {
     match state.session(session) {
         Some(found) if matches!(found.owner, Owner::Machine(_)) => vec![Need::Operate],
         Some(found) if !found.leases.is_empty() => found.leases.iter().cloned().map(Need::Hold).collect(),
@@ -264,10 +269,9 @@ fn to_end(state: &Clustered, session: SessionId) -> Vec<Need> {
     }
 }
 
-fn bearer(state: &Clustered, headers: &HeaderMap, now: UnixMillis) -> Result<Caller, Fault> {
+fn bearer(state: &ClusterState, headers: &HeaderMap, now: UnixMillis) -> Result<Caller, Fault> {
     let unknown = |why: &str| Fault::from(problem::of(Code::WhoAsks, why));
-    let given =
-        headers.get(header::AUTHORIZATION).ok_or_else(|| unknown("this cluster answers only who has a token"))?;
+    let given = headers.get(header::AUTHORIZATION).ok_or_else(|| unknown("this cluster requires an access token"))?;
     let token = given.to_str().ok().and_then(|text| {
         let (kind, token) = text.split_once(' ')?;
         kind.eq_ignore_ascii_case("bearer").then_some(token.trim())
@@ -275,13 +279,13 @@ fn bearer(state: &Clustered, headers: &HeaderMap, now: UnixMillis) -> Result<Cal
     let (secret, name) = token
         .and_then(|token| token.strip_prefix(TOKEN_PREFIX)?.strip_prefix('.')?.split_once('.'))
         .and_then(|(secret, name)| Some((secret, TokenName::new(name).ok()?)))
-        .ok_or_else(|| unknown("`Authorization` is `Bearer` and a token, as `leaseward token create` printed it"))?;
+        .ok_or_else(|| unknown("`Authorization` must be `Bearer` followed by a token from `leaseward token create`"))?;
     let found = state.access().tokens.get(&name);
     // Hashes are compared in constant time, and somebody else's name tells no more than a wrong secret.
     let right = |found: &&AccessToken| blake3::Hash::from(found.hash.0) == blake3::hash(secret.as_bytes());
-    let found = found.filter(right).ok_or_else(|| unknown("nobody knows this token, or it is revoked"))?;
+    let found = found.filter(right).ok_or_else(|| unknown("the access token is unknown or revoked"))?;
     if found.is_over(now) {
-        return Err(unknown(&format!("the token {name} is over")));
+        return Err(unknown(&format!("access token {name} has expired")));
     }
     Ok(Caller { name: name.to_string(), token: Arc::new(found.clone()), origin: None })
 }
@@ -305,24 +309,24 @@ impl Caller {
         }
         let roles: Vec<String> = self.token.roles.iter().map(ToString::to_string).collect();
         let what = match need {
-            Need::Look => "looking".to_owned(),
+            Need::Look => "reading needs a role".to_owned(),
             Need::Publish(set) => format!("changing config/{set} needs publisher:{set}, operator or admin"),
-            Need::PublishSome => "sending content needs publisher:SET, operator or admin".to_owned(),
+            Need::PublishSome => "uploading content needs publisher:SET, operator or admin".to_owned(),
             Need::Hold(lease) => format!("lease/{lease} needs holder:PREFIX, operator or admin"),
-            Need::HoldSome => "this needs holder:PREFIX, publisher:SET, operator or admin".to_owned(),
-            Need::Operate => "this needs operator or admin".to_owned(),
-            Need::Administer => "this needs admin".to_owned(),
+            Need::HoldSome => "this request needs holder:PREFIX, publisher:SET, operator or admin".to_owned(),
+            Need::Operate => "this request needs operator or admin".to_owned(),
+            Need::Administer => "this request needs admin".to_owned(),
         };
-        Err(problem::of(Code::MayNot, format!("{what}; the token {} is {}", self.name, roles.join(", "))).into())
+        Err(problem::of(Code::MayNot, format!("{what}; token {} has only {}", self.name, roles.join(", "))).into())
     }
 
     /// Refuses a command that the caller may not ask for.
-    pub(crate) fn may_all(&self, state: &Clustered, command: &Command) -> Result<(), Fault> {
+    pub(crate) fn may_all(&self, state: &ClusterState, command: &Command) -> Result<(), Fault> {
         needs(state, command).iter().try_for_each(|need| self.may(need))
     }
 
     /// Refuses to renew a session that the caller could not end: whoever keeps a dead holder's alive keeps its leases from everybody.
-    pub(crate) fn may_renew(&self, state: &Clustered, session: SessionId) -> Result<(), Fault> {
+    pub(crate) fn may_renew(&self, state: &ClusterState, session: SessionId) -> Result<(), Fault> {
         self.may_all(state, &Command::EndSession { session })
     }
 

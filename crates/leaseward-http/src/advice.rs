@@ -24,7 +24,8 @@ pub fn open_access_warning(replica: &Replica) -> Option<String> {
         Transport::PlainLoopback => ("any local user", "set `access.trust_local_users = false`"),
     };
     Some(format!(
-        "access is open: {who} can run commands and write files as the agent's user (usually root) on every machine; {fix}"
+        "access is open: {who} can run commands and write files as the agent's user (usually root) on every \
+         machine; {fix}"
     ))
 }
 
@@ -32,7 +33,10 @@ pub fn open_access_warning(replica: &Replica) -> Option<String> {
 #[must_use]
 pub fn fence_hook_warning(server: &str, spec: &ServerSpec) -> Option<String> {
     spec.hooks.get(&HookStep::Fence)?.success_codes().is_none().then(|| {
-        format!("the fence hook of server {server} counts exit code 4 as proof, which many programs use for a failure; set `success_codes = [0]`")
+        format!(
+            "the fence hook of server {server} counts exit code 4 as proof, which many programs use for a \
+            failure; set `success_codes = [0]`"
+        )
     })
 }
 
@@ -41,6 +45,8 @@ fn shrinking_warning(state: &State, nodes: usize) -> Option<String> {
     let policy = state.policy();
     let could_keep_three = nodes.min(policy.voters_max as usize) >= VOTERS_MIN_DEFAULT as usize;
     (!state.has_safe_defaults() && could_keep_three && policy.voters_min < VOTERS_MIN_DEFAULT).then(|| {
-        "lost nodes can shrink this cluster to one voter, whose loss stops it; run `leaseward policy set voters_min=3`".to_owned()
+        "lost nodes can shrink this cluster to one voter, whose loss stops it; run `leaseward policy set \
+         voters_min=3`"
+            .to_owned()
     })
 }

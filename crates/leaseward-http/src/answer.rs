@@ -1,6 +1,6 @@
-//! What every answer carries, whoever made it: headers, and a problem with everything in it.
+//! Enforces the request timeout, adds the common response headers and writes errors as problem documents.
 //!
-//! Must stay true: no error leaves without a code, a request id and the known leader; every answer names its revision.
+//! Invariants: every error has a code, a request ID and the known leader. Every response names its revision.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use crate::api::Api;
-use crate::ask::{AsOf, Noted};
+use crate::ask::{AsOf, AsOfSlot};
 use crate::limits::{REFUSAL_BYTES_MAX, REQUEST_WITHIN};
 use crate::model::{Prediction, Problem};
 use crate::problem::{self, Code};
@@ -27,7 +27,7 @@ const SERVED_BY: HeaderName = HeaderName::from_static("leaseward-served-by");
 const REQUEST_ID: HeaderName = HeaderName::from_static("leaseward-request-id");
 const TIMEOUT: &str = "leaseward-timeout-ms";
 
-/// Why a route ends early.
+/// The reason that a handler returns early.
 #[derive(Debug, Clone)]
 pub(crate) enum Fault {
     /// A problem on its way out. [`finish`] writes it.
@@ -54,7 +54,7 @@ impl IntoResponse for Fault {
             Self::Problem(problem) => {
                 let status = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
                 let mut response = status.into_response();
-                response.extensions_mut().insert(OnItsWay(problem));
+                response.extensions_mut().insert(PendingProblem(problem));
                 response
             }
             Self::Foreseen(prediction) => At(prediction.revision.into(), Json(prediction)).into_response(),
@@ -62,22 +62,22 @@ impl IntoResponse for Fault {
     }
 }
 
-/// A problem that waits for [`finish`].
+/// A problem that [`finish`] has yet to write.
 #[derive(Debug, Clone)]
-struct OnItsWay(Box<Problem>);
+struct PendingProblem(Box<Problem>);
 
 /// The revision that an answer reflects, if it is not the newest one here.
 #[derive(Debug, Clone, Copy)]
-struct Reflects(Revision);
+struct ResponseRevision(Revision);
 
-/// An answer with the revision that it reflects.
+/// A response together with the revision that it reflects.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct At<T>(pub(crate) Revision, pub(crate) T);
 
 impl<T: IntoResponse> IntoResponse for At<T> {
     fn into_response(self) -> Response {
         let mut response = self.1.into_response();
-        response.extensions_mut().insert(Reflects(self.0));
+        response.extensions_mut().insert(ResponseRevision(self.0));
         response
     }
 }
@@ -93,13 +93,14 @@ pub(crate) async fn no_route(request: Request) -> Fault {
 }
 
 pub(crate) async fn no_method(request: Request) -> Fault {
-    problem::of(Code::Method, format!("{} does not take {}", request.uri().path(), request.method())).into()
+    problem::of(Code::Method, format!("{} does not support the method {}", request.uri().path(), request.method()))
+        .into()
 }
 
 /// Runs a request within its deadline and puts on its answer what every answer carries.
 pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: Next) -> Response {
     let id = api.new_request();
-    let noted = Noted::default();
+    let noted = AsOfSlot::default();
     request.extensions_mut().insert(noted.clone());
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let mut response = match deadline(&request) {
@@ -110,7 +111,7 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
         Err(fault) => fault.into_response(),
     };
     as_problem(&mut response).await;
-    if let Some(OnItsWay(mut problem)) = response.extensions_mut().remove::<OnItsWay>() {
+    if let Some(PendingProblem(mut problem)) = response.extensions_mut().remove::<PendingProblem>() {
         problem.instance = format!("urn:leaseward:request:{id}");
         problem.leader = api.leader_name();
         if problem.status >= 500 {
@@ -120,7 +121,7 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
         }
         write_problem(&mut response, &problem);
     }
-    let revision = response.extensions().get::<Reflects>().map(|reflects| reflects.0);
+    let revision = response.extensions().get::<ResponseRevision>().map(|reflects| reflects.0);
     let as_of = match noted.last() {
         Some(as_of) => as_of,
         // It reflects what this request has just committed.
@@ -142,7 +143,7 @@ async fn as_problem(response: &mut Response) {
     let status = response.status();
     let is_plain =
         response.headers().get(header::CONTENT_TYPE).is_none_or(|kind| kind.as_bytes().starts_with(b"text/"));
-    if !is_plain || status.as_u16() < 400 || response.extensions().get::<OnItsWay>().is_some() {
+    if !is_plain || status.as_u16() < 400 || response.extensions().get::<PendingProblem>().is_some() {
         return;
     }
     let code = if status.is_server_error() { "LW0607" } else { Code::Unreadable.as_str() };
@@ -150,7 +151,7 @@ async fn as_problem(response: &mut Response) {
     let words = axum::body::to_bytes(body, REFUSAL_BYTES_MAX).await.unwrap_or_default();
     let mut problem = problem::with_code(code, String::from_utf8_lossy(&words).into_owned());
     problem.status = status.as_u16();
-    response.extensions_mut().insert(OnItsWay(Box::new(problem)));
+    response.extensions_mut().insert(PendingProblem(Box::new(problem)));
 }
 
 /// How long ago the answer was the newest there was, in milliseconds; `-` if this node has heard no leader yet.
@@ -167,7 +168,7 @@ fn text(value: &str) -> HeaderValue {
 }
 
 fn write_problem(response: &mut Response, problem: &Problem) {
-    let body = serde_json::to_vec(problem).expect("a problem is plain text and numbers");
+    let body = serde_json::to_vec(problem).expect("a problem always serializes to JSON");
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
     headers.remove(header::CONTENT_LENGTH);
@@ -188,7 +189,7 @@ fn deadline(request: &Request) -> Result<Duration, Fault> {
         None => Ok(REQUEST_WITHIN + crate::limits::WAIT_MAX),
         Some(value) => {
             value.to_str().ok().and_then(|text| text.parse().ok()).map(Duration::from_millis).ok_or_else(|| {
-                problem::of(Code::Invalid, "Leaseward-Timeout-Ms is a whole number of milliseconds").into()
+                problem::of(Code::Invalid, "Leaseward-Timeout-Ms must be a whole number of milliseconds").into()
             })
         }
     }
@@ -197,7 +198,7 @@ fn deadline(request: &Request) -> Result<Duration, Fault> {
 fn out_of_time(method: &axum::http::Method, within: Duration) -> Fault {
     let ms = within.as_millis();
     if method.is_safe() {
-        return problem::of(Code::NoLeader, format!("no answer within the {ms} ms that were given")).into();
+        return problem::of(Code::NoLeader, format!("request timed out after {ms} ms")).into();
     }
-    problem::of(Code::Unknown, format!("no answer within the {ms} ms that were given; the outcome is unknown")).into()
+    problem::of(Code::Unknown, format!("request timed out after {ms} ms; the outcome is unknown")).into()
 }

@@ -1,6 +1,6 @@
-//! What the routes share: the replica, the content store, and the way to commit and to read.
+//! State shared by all routes: the replica, the content store, and the read and commit paths.
 //!
-//! Must stay true: a write waits for its answer and its state; a read without further words is linearizable.
+//! Invariants: a write waits for its reply and for the resulting state. Reads are linearizable by default.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,71 +21,71 @@ use tokio::sync::Semaphore;
 use tokio::time::{Duration, Instant};
 
 use crate::answer::Fault;
-use crate::ask::{AsOf, Consistency, Fresh, Write, is_here};
+use crate::ask::{AsOf, Consistency, Freshness, Write, is_here};
 use crate::foreseen::prediction;
 use crate::limits::LEADER_SILENT_MAX;
-use crate::page::Lists;
+use crate::page::PageCache;
 use crate::problem;
 
-/// The content store of the whole cluster, as publishing needs it.
+/// The cluster's content store, as used by the config and backup routes.
 pub trait Content: Send + Sync + 'static {
-    /// Returns those that this node lacks, in their order. What it has, it keeps for a while.
+    /// Returns the digests that this node lacks, in order. Blobs that it has are temporarily pinned against garbage
+    /// collection.
     ///
     /// # Errors
-    /// [`ContentError`] if that cannot be found out now.
+    /// [`ContentError`] if the store cannot be queried.
     fn lacking(&self, digests: Vec<Digest>) -> Later<'_, Result<Vec<Digest>, ContentError>>;
 
-    /// Returns a blob's plain bytes, verified, from this node or another one.
+    /// Returns a blob's uncompressed, verified bytes from this node or a peer, or `None` if no node has it.
     ///
     /// # Errors
-    /// [`ContentError`] if it may exist and cannot be read now; a blob that nobody has is `None`.
+    /// [`ContentError`] if the blob may exist but cannot be read.
     fn get(&self, digest: Digest) -> Later<'_, Result<Option<Vec<u8>>, ContentError>>;
 
-    /// Returns a manifest, from this node or another one. An export asks for the same one with each of its files, so to ask again must cost
-    /// next to nothing.
+    /// Returns a manifest from this node or a peer. Repeated calls must be cheap: an export makes one for each file.
     ///
     /// # Errors
-    /// As [`Content::get`], and [`ContentError`] for a blob that is no manifest.
+    /// As [`Content::get`], and [`ContentError`] if the blob is not a manifest.
     fn manifest(&self, digest: Digest) -> Later<'_, Result<Option<Arc<Spelled>>, ContentError>>;
 
-    /// Keeps blobs on this node, in their stored form, verified. They are durable when a version that names them is.
+    /// Verifies blob frames and stores them on this node. They become durable with the version that references them.
     ///
     /// # Errors
-    /// [`ContentError`]; any of them may be kept then.
+    /// [`ContentError`]. Any subset of the blobs may have been stored.
     fn keep(&self, frames: Vec<(Digest, Bytes)>) -> Later<'_, Result<(), ContentError>>;
 
-    /// Begins to give the other voters blobs that are kept here, if there are others. Nothing rests on it.
+    /// Starts sending local blobs to the other voters, if any. Best effort: correctness does not depend on it.
     fn forward(&self, digests: &[Digest]);
 
-    /// Keeps here what stands on a member's disk of a set. Returns the name of its manifest.
+    /// Copies a set's files from a member's disk to this node, and returns the digest of their manifest.
     ///
     /// # Errors
-    /// [`ContentError`]: LW0404, LW0101, LW0346, or what the machine says.
+    /// [`ContentError`]: LW0404, LW0101, LW0346, or the error that the machine reports.
     fn adopt(&self, set: SetName, machine: MachineName) -> Later<'_, Result<Digest, ContentError>>;
 
-    /// Makes sure that a version may be committed, upon `base` if it is still the newest one then.
+    /// Prepares a version for commit. The result holds only while `base` is the newest version.
     ///
     /// # Errors
-    /// [`ContentError`] if something of it is nowhere, or no quorum of voters keeps it.
+    /// [`ContentError`] if content is missing on every node, or is not stored on a quorum of voters.
     fn ready(&self, base: Base, manifest: Digest) -> Later<'_, Result<Ready, ContentError>>;
 
-    /// Makes sure that a set may keep so few versions, as far as content goes. Returns the number of its newest version, for
-    /// which alone that holds; 0 if it has none.
+    /// Ensures that a set's content stays available if only `keep` versions are retained. Returns the newest version's
+    /// number, or 0 if there is none. The result holds only while that version is the newest.
     ///
     /// # Errors
     /// As [`Content::ready`].
     fn may_keep(&self, set: SetName, keep: u32) -> Later<'_, Result<u64, ContentError>>;
 
-    /// Returns a backup of the cluster as it is now, made while it is read.
+    /// Returns a backup of the current cluster state, generated as it is read.
     ///
     /// # Errors
-    /// [`ContentError`] if nobody leads, or this node keeps nothing.
+    /// [`ContentError`] if there is no leader, or this node has no content store.
     fn backup(&self) -> Later<'_, Result<Backup, ContentError>> {
-        let why = "this node keeps no content".to_owned();
+        let why = "cannot create a backup: this node has no content store".to_owned();
         Box::pin(async move { Err(ContentError { code: "LW0107".to_owned(), why }) })
     }
 
-    /// As [`Content::backup`]; without a leader, of what this node knows.
+    /// As [`Content::backup`], but falls back to this node's own state if there is no leader.
     ///
     /// # Errors
     /// [`ContentError`] if this node cannot read its log.
@@ -94,19 +94,19 @@ pub trait Content: Send + Sync + 'static {
     }
 }
 
-/// A backup on its way.
+/// A backup that is being streamed.
 #[derive(Debug)]
 pub struct Backup {
-    /// The last revision that is in it.
+    /// The last revision in the backup.
     pub revision: Revision,
-    /// Its bytes, piece by piece. An error is the last one: then it is not whole.
+    /// The backup's bytes, in chunks. An error ends the stream and means that the backup is truncated.
     pub pieces: tokio::sync::mpsc::Receiver<std::io::Result<Vec<u8>>>,
 }
 
-/// What a version may be built upon.
+/// The base that a new version's delta may refer to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Base {
-    /// Nothing: all of it must be on a quorum of voters.
+    /// No delta: all content must be on a quorum of voters.
     Whole,
     /// The set has no version yet.
     Empty,
@@ -114,18 +114,18 @@ pub enum Base {
     Version(u64, Digest),
 }
 
-/// A version that may be committed.
+/// A version whose content is ready for commit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ready {
-    /// Regular files in it.
+    /// Number of regular files.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of the regular files, in bytes.
     pub bytes: u64,
-    /// What makes it out of its base; without it a quorum of voters holds all of it.
+    /// The delta from the base version. If `None`, a quorum of voters stores all content.
     pub delta: Option<InlineDelta>,
 }
 
-/// Why the content store cannot answer.
+/// An error from the content store.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {why}")]
 pub struct ContentError {
@@ -146,7 +146,7 @@ pub struct Api {
 pub(crate) struct Shared {
     /// What people call this node.
     pub(crate) name: String,
-    pub(crate) lists: Mutex<Lists>,
+    pub(crate) lists: Mutex<PageCache>,
     /// Turns to work on a patch.
     pub(crate) patches: Arc<Semaphore>,
     started: u64,
@@ -194,7 +194,7 @@ impl Api {
     }
 
     /// Returns a state that is as new as asked for, and notes how new it is.
-    pub(crate) async fn read(&self, fresh: &Fresh) -> Result<Arc<State>, Fault> {
+    pub(crate) async fn read(&self, fresh: &Freshness) -> Result<Arc<State>, Fault> {
         match fresh.consistency() {
             // A read by the leader's lease would save one round, and trust its clock.
             Consistency::Linearizable | Consistency::Leader => {
@@ -207,7 +207,7 @@ impl Api {
     }
 
     /// Returns the state of this node, unless it is older than asked for.
-    pub(crate) fn read_here(&self, fresh: &Fresh) -> Result<Arc<State>, Fault> {
+    pub(crate) fn read_here(&self, fresh: &Freshness) -> Result<Arc<State>, Fault> {
         if let Some(why) = self.replica.divergence() {
             return Err(problem::with_code("LW0603", why).into());
         }
@@ -334,9 +334,9 @@ fn unwrapped(refusal: &Refusal, wrapped: bool) -> &Refusal {
     }
 }
 
-/// Returns every route and the console, with the headers that every answer carries, for those who may ask.
+/// Returns a router for the API and the console, with access control and the common response headers.
 ///
-/// A router does not know its connections. Only [`crate::serve`] checks the local user and the `Host` header.
+/// A router cannot see its connections. Only [`crate::serve`] checks the local user and the `Host` header.
 pub fn router(api: Api) -> Router {
     let (router, document) = crate::openapi::routes().split_for_parts();
     let document = Arc::new(crate::openapi::finish(document));

@@ -1,6 +1,6 @@
-//! What a request says besides its body: how fresh, under which condition, as which request.
+//! Request extractors: body, query parameters, read consistency, preconditions and idempotency keys.
 //!
-//! Must stay true: a word that is not understood is refused, never ignored.
+//! Invariant: an unknown parameter or value is rejected, never ignored.
 
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -11,7 +11,7 @@ use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use leaseward_state::command::Condition;
-use leaseward_state::{FencingToken, LeaseName, RequestKey, Revision, State as Clustered};
+use leaseward_state::{FencingToken, LeaseName, RequestKey, Revision, State as ClusterState};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -33,9 +33,9 @@ const BODIES_NOT_COUNTED: u32 = 1;
 /// At these a key names a request whatever its query says.
 const OLD_KEYS: RangeInclusive<u32> = 1..=4;
 
-/// What the body says, once it is read.
+/// The hash of the request body, set once the body has been read.
 #[derive(Debug, Clone, Default)]
-struct Told(Arc<OnceLock<blake3::Hash>>);
+struct BodyHash(Arc<OnceLock<blake3::Hash>>);
 
 /// A JSON body.
 pub(crate) struct Body<T>(pub(crate) T);
@@ -48,13 +48,13 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         let kind = given.map(|value| value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase());
         // Insisting keeps other people's web pages from posting here without a browser asking first.
         if kind.as_deref() != Some("application/json") {
-            let given = given.unwrap_or("nothing");
+            let given = given.unwrap_or("an unspecified type");
             let detail = format!("the body must be application/json, not {given}");
             return Err(problem::of(Code::MediaType, detail).into());
         }
-        let told = request.extensions().get::<Told>().cloned();
+        let told = request.extensions().get::<BodyHash>().cloned();
         let bytes = bytes(Bytes::from_request(request, state).await)?;
-        if let Some(Told(told)) = told {
+        if let Some(BodyHash(told)) = told {
             told.set(blake3::hash(&bytes)).ok();
         }
         decode(&bytes).map(Self)
@@ -106,12 +106,12 @@ fn word<'a>(query: &'a str, name: &str) -> Result<Option<&'a str>, Fault> {
     match (values.next(), values.next()) {
         (None, _) => Ok(None),
         (Some(Some(value)), None) => Ok(Some(value)),
-        (Some(None), None) => Err(invalid(format!("`{name}` has no value: write `{name}=`, and which"))),
+        (Some(None), None) => Err(invalid(format!("query parameter `{name}` has no value; write `{name}=VALUE`"))),
         (Some(_), Some(_)) => Err(invalid(format!("`{name}` is given more than once"))),
     }
 }
 
-/// Words of the query that [`Fresh`] reads.
+/// Words of the query that [`Freshness`] reads.
 const COMMON: [&str; 2] = ["consistency", "max_staleness"];
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
@@ -128,7 +128,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
             query.split('&').filter(|pair| !is_common(pair.split('=').next().unwrap_or_default())).collect();
         let unreadable = |why: String| Fault::from(problem::of(Code::Unreadable, why));
         let uri: Uri =
-            format!("/?{}", own.join("&")).parse().map_err(|_| unreadable("the query is no query".into()))?;
+            format!("/?{}", own.join("&")).parse().map_err(|_| unreadable("malformed query string".into()))?;
         match Query::<T>::try_from_uri(&uri) {
             Ok(Query(params)) => Ok(Self(params)),
             Err(error) => {
@@ -150,28 +150,28 @@ const DRY_RUN: &str = "dry_run";
 /// Elsewhere the word is not understood, and so refused.
 const CAN_BE_TRIED: [&str; 4] = ["/v1/servers/", "/v1/machines/", "/v1/policy", "/v1/maintenance"];
 
-/// Returns whether a write to this path understands `dry_run`.
+/// Returns whether a write to this path supports `dry_run`.
 #[must_use]
 pub fn can_be_tried(path: &str) -> bool {
     let publishes = path.starts_with("/v1/configs/") && path.ends_with("/publish");
     publishes || CAN_BE_TRIED.iter().any(|prefix| path.starts_with(prefix))
 }
 
-/// No words but those that every read understands.
+/// The query of a route that accepts only the common parameters.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Nothing {}
+pub(crate) struct NoParams {}
 
-/// How new the state must be that is read.
+/// The consistency level of a read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Consistency {
-    /// With everything that was acknowledged to anybody before the request came.
+    /// Reflects every write that was acknowledged before the request arrived.
     #[default]
     Linearizable,
-    /// What the leader knows. This version gives the same as `linearizable`.
+    /// Reflects the leader's state. This release treats it as `linearizable`.
     Leader,
-    /// What the answering node knows.
+    /// Reflects the responding node's local state.
     Stale,
 }
 
@@ -184,26 +184,26 @@ pub(crate) enum AsOf {
     Moment(Option<Instant>),
 }
 
-/// Carries [`AsOf`] from the route, which knows it, to the headers of its answer.
+/// Carries [`AsOf`] from the handler to the response headers.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Noted(Arc<Mutex<Option<AsOf>>>);
+pub(crate) struct AsOfSlot(Arc<Mutex<Option<AsOf>>>);
 
-impl Noted {
+impl AsOfSlot {
     /// Returns what was noted last.
     pub(crate) fn last(&self) -> Option<AsOf> {
-        *self.0.lock().expect("no holder of this lock panics")
+        *self.0.lock().expect("the lock is not poisoned")
     }
 }
 
-/// `?consistency=` and `?max_staleness=`. The second without the first asks for a stale read with that bound.
+/// The `consistency` and `max_staleness` parameters. `max_staleness` alone requests a bounded stale read.
 #[derive(Debug, Clone)]
-pub(crate) struct Fresh {
+pub(crate) struct Freshness {
     consistency: Option<Consistency>,
     max_staleness: Option<Duration>,
-    noted: Noted,
+    noted: AsOfSlot,
 }
 
-impl Fresh {
+impl Freshness {
     pub(crate) fn consistency(&self) -> Consistency {
         match (self.consistency, self.max_staleness) {
             (Some(said), _) => said,
@@ -231,14 +231,14 @@ impl Fresh {
         };
         let said = match as_of.map(|as_of| as_of.elapsed()) {
             Some(age) if age <= most.into() => return Ok(()),
-            Some(age) => format!("this was the newest state {} ago", Duration::from(age)),
-            None => "this node has heard no leader yet".to_owned(),
+            Some(age) => format!("this node's state was last known to be current {} ago", Duration::from(age)),
+            None => "this node has had no contact with a leader yet".to_owned(),
         };
         Err(problem::of(Code::Stale, format!("{said}; `max_staleness` is {most}")).into())
     }
 
     pub(crate) fn note(&self, as_of: AsOf) {
-        *self.noted.0.lock().expect("no holder of this lock panics") = Some(as_of);
+        *self.noted.0.lock().expect("the lock is not poisoned") = Some(as_of);
     }
 
     /// Returns when what was read was the newest state, as it is known now.
@@ -251,7 +251,7 @@ impl Fresh {
     }
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for Fresh {
+impl<S: Send + Sync> FromRequestParts<S> for Freshness {
     type Rejection = Fault;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Fault> {
@@ -267,12 +267,12 @@ impl<S: Send + Sync> FromRequestParts<S> for Fresh {
         };
         let max_staleness = word(query, "max_staleness")?.map(str::parse::<Duration>).transpose();
         let max_staleness = max_staleness.map_err(|error| invalid(format!("`max_staleness`: {error}")))?;
-        let noted = parts.extensions.get::<Noted>().cloned().unwrap_or_default();
+        let noted = parts.extensions.get::<AsOfSlot>().cloned().unwrap_or_default();
         Ok(Self { consistency, max_staleness, noted })
     }
 }
 
-/// What a write says besides its body.
+/// The preconditions, idempotency key and caller of a write.
 #[derive(Debug, Clone)]
 pub(crate) struct Write {
     /// The lease under which the writer writes.
@@ -282,7 +282,7 @@ pub(crate) struct Write {
     /// Names the request, with what it says and who asks.
     client: Option<u128>,
     query: String,
-    told: Told,
+    told: BodyHash,
     /// Whether it is only asked what would come of it.
     pub(crate) dry_run: bool,
     /// Who asks, where that matters.
@@ -295,11 +295,11 @@ impl<S: Send + Sync> FromRequestParts<S> for Write {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Fault> {
         let headers = &parts.headers;
         let fence = text(headers, FENCE)?.map(|text| {
-            fence(text).ok_or_else(|| invalid("Leaseward-Fence is `<lease>;<token>`, such as server/pay-1;17"))
+            fence(text).ok_or_else(|| invalid("Leaseward-Fence must be `<lease>;<token>`, such as server/pay-1;17"))
         });
         let client = text(headers, IDEMPOTENCY)?.map(|key| {
             if key.is_empty() || key.len() > KEY_BYTES_MAX {
-                return Err(invalid(format!("Idempotency-Key has 1 to {KEY_BYTES_MAX} bytes")));
+                return Err(invalid(format!("Idempotency-Key must be 1 to {KEY_BYTES_MAX} bytes long")));
             }
             Ok(client(&[key, parts.method.as_str(), parts.uri.path()]))
         });
@@ -311,7 +311,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Write {
         };
         let if_version = if_version(headers)?;
         let caller = parts.extensions.get::<Caller>().cloned();
-        let told = Told::default();
+        let told = BodyHash::default();
         parts.extensions.insert(told.clone());
         let (client, query) = (client.transpose()?, query.to_owned());
         Ok(Self { fence: fence.transpose()?, if_version, client, query, told, dry_run, caller })
@@ -327,9 +327,11 @@ impl Write {
     /// Returns the version that a new one is to follow, as the body or the headers say.
     pub(crate) fn parent(&self, said: Option<u64>) -> Result<Option<u64>, Fault> {
         match (said, self.if_version) {
-            (Some(said), Some(tag)) if said != tag => {
-                Err(problem::of(Code::Invalid, format!("`parent` is {said}, and the headers say {tag}")).into())
-            }
+            (Some(said), Some(tag)) if said != tag => Err(problem::of(
+                Code::Invalid,
+                format!("`parent` is {said}, but the precondition header requires version {tag}"),
+            )
+            .into()),
             (said, tag) => Ok(said.or(tag)),
         }
     }
@@ -338,7 +340,9 @@ impl Write {
     pub(crate) fn without_version(&self) -> Result<(), Fault> {
         match self.if_version {
             None => Ok(()),
-            Some(_) => Err(problem::of(Code::Unsupported, "If-Match and If-None-Match do not apply here").into()),
+            Some(_) => {
+                Err(problem::of(Code::Unsupported, "this route does not support If-Match or If-None-Match").into())
+            }
         }
     }
 
@@ -347,7 +351,7 @@ impl Write {
         self.without_version()?;
         match self.fence {
             None => Ok(()),
-            Some(_) => Err(problem::of(Code::Unsupported, "Leaseward-Fence does not apply here").into()),
+            Some(_) => Err(problem::of(Code::Unsupported, "this route does not support Leaseward-Fence").into()),
         }
     }
 
@@ -401,11 +405,11 @@ fn if_version(headers: &HeaderMap) -> Result<Option<u64>, Fault> {
     match (same, none) {
         (None, None) => Ok(None),
         (None, Some("*")) => Ok(Some(0)),
-        (None, Some(_)) => Err(invalid("If-None-Match takes `*` only: the object must not exist")),
+        (None, Some(_)) => Err(invalid("If-None-Match only accepts `*` (the object must not exist)")),
         (Some(tag), None) => {
-            version(tag).map(Some).ok_or_else(|| invalid("If-Match is the ETag of the object, such as \"v42\""))
+            version(tag).map(Some).ok_or_else(|| invalid("If-Match must be the object's ETag, such as \"v42\""))
         }
-        (Some(_), Some(_)) => Err(invalid("If-Match and If-None-Match exclude each other")),
+        (Some(_), Some(_)) => Err(invalid("If-Match and If-None-Match cannot be combined")),
     }
 }
 
@@ -418,7 +422,7 @@ fn version(tag: &str) -> Option<u64> {
 pub(crate) fn wait(asked: Duration) -> Result<std::time::Duration, Fault> {
     let asked = std::time::Duration::from(asked);
     if asked > WAIT_MAX {
-        return Err(invalid(format!("`wait` is at most {}", Duration::from(WAIT_MAX))));
+        return Err(invalid(format!("`wait` must be at most {}", Duration::from(WAIT_MAX))));
     }
     Ok(asked)
 }
@@ -433,11 +437,11 @@ pub(crate) fn name<T: std::str::FromStr<Err = leaseward_state::BadName>>(text: &
 ///
 /// # Errors
 /// [`Code::Unknown`], with the revision.
-pub(crate) fn is_here(state: &Clustered, committed: Revision, what: &str) -> Result<(), Fault> {
+pub(crate) fn is_here(state: &ClusterState, committed: Revision, what: &str) -> Result<(), Fault> {
     if state.revision() >= committed {
         return Ok(());
     }
-    let detail = format!("{what} is committed at revision {committed}; this node has not got so far");
+    let detail = format!("{what} was committed at revision {committed}, but this node has not applied it yet");
     Err(problem::of(Code::Unknown, detail).into())
 }
 

@@ -1,8 +1,11 @@
-//! The console: pages that a voter serves to browsers. They only read, through the same API as everybody else.
+//! Serves the read-only web console, which uses the same API as any other client.
 //!
-//! Must stay true: a page needs nothing from any other machine, and may run or load nothing else; text from the cluster is
-//! never markup (`console/dom.js`); what is encrypted or for its owner alone is not shown (`console/words.js`).
-//! The files in `console/` are served as they are written: there is nothing to build.
+//! Invariants:
+//! - Pages need nothing from other origins, and may not load or run anything from them.
+//! - Text from the cluster is never interpreted as markup.
+//! - Encrypted files and files that only their owner may read are not shown.
+//!
+//! The assets are served as written, with no build step.
 
 use axum::Router;
 use axum::body::Bytes;

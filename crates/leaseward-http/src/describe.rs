@@ -1,4 +1,4 @@
-//! What happened, in words for people and in data for programs.
+//! Renders events as human-readable text and machine-readable data.
 
 use leaseward_state::Event;
 use leaseward_state::config::{SetStep, SyncState};
@@ -29,10 +29,10 @@ pub fn describe(recorded: &Recorded) -> EventRecord {
         | Event::MachineConfirmedDead { .. }
         | Event::MachineSuspected { .. } => of_machine(&recorded.event),
         Event::PolicyChanged { version } => {
-            (format!("the policy is v{version}"), json!({ "event": "policy_changed", "version": version }))
+            (format!("cluster policy updated to v{version}"), json!({ "event": "policy_changed", "version": version }))
         }
         Event::VotersChanged { voters, why } => (
-            format!("{why}: {} vote{} now", voters.join(", "), if voters.len() == 1 { "s" } else { "" }),
+            format!("{why}; voters: {}", voters.join(", ")),
             json!({ "event": "voters_changed", "voters": voters, "why": why }),
         ),
         Event::Restored { from, generation } => (
@@ -42,13 +42,13 @@ pub fn describe(recorded: &Recorded) -> EventRecord {
         Event::TokenChanged { token, roles, by } => {
             let roles: Vec<String> = roles.iter().map(ToString::to_string).collect();
             let text = match roles.is_empty() {
-                true => format!("{token} is revoked, by {by}"),
-                false => format!("{token} may do as {} from now on, by {by}", roles.join(", ")),
+                true => format!("access token {token} revoked by {by}"),
+                false => format!("access token {token} created by {by} with roles: {}", roles.join(", ")),
             };
             (text, json!({ "event": "token_changed", "token": token.as_str(), "roles": roles, "by": by }))
         }
         Event::FeatureLevelRaised { level } => {
-            (format!("the feature level is {level}"), json!({ "event": "feature_level_raised", "level": level }))
+            (format!("feature level raised to {level}"), json!({ "event": "feature_level_raised", "level": level }))
         }
         other => of_server(other),
     };
@@ -73,12 +73,12 @@ fn owner(owner: &Owner) -> String {
 fn of_machine(event: &Event) -> (String, Value) {
     match event {
         Event::MachineCordoned { machine, cordon: None } => {
-            (format!("{machine} takes servers again"), json!({ "event": "cordoned", "reason": null }))
+            (format!("{machine} accepts servers again"), json!({ "event": "cordoned", "reason": null }))
         }
         Event::MachineCordoned { machine, cordon: Some(cordon) } => {
             let word = match (cordon.drains, cordon.quarantine) {
-                (true, _) => "drained",
-                (false, true) => "in quarantine",
+                (true, _) => "draining",
+                (false, true) => "quarantined",
                 (false, false) => "cordoned",
             };
             let until = cordon.until.map(Time::from);
@@ -92,15 +92,15 @@ fn of_machine(event: &Event) -> (String, Value) {
             )
         }
         Event::MachineSuspected { machine, suspected: true } => (
-            format!("{machine} was not heard for two renewals: others make ready for its servers"),
+            format!("{machine} missed two renewals; preparing failover of its servers"),
             json!({ "event": "suspected", "suspected": true }),
         ),
         Event::MachineSuspected { machine, suspected: false } => {
-            (format!("{machine} is heard again"), json!({ "event": "suspected", "suspected": false }))
+            (format!("{machine} is reachable again"), json!({ "event": "suspected", "suspected": false }))
         }
-        Event::MachineRemoved { machine } => (format!("{machine} forgotten"), json!({ "event": "removed" })),
+        Event::MachineRemoved { machine } => (format!("{machine} removed"), json!({ "event": "removed" })),
         Event::MachineConfirmedDead { machine, by } => {
-            (format!("{by} has seen that {machine} is off"), json!({ "event": "confirmed_dead", "by": by }))
+            (format!("{machine} confirmed dead by {by}"), json!({ "event": "confirmed_dead", "by": by }))
         }
         _ => Default::default(),
     }
@@ -131,7 +131,7 @@ fn of_session(event: &Event) -> (String, Value) {
             let (word, text) = match why {
                 SessionEnd::Ended => ("ended", "ended by its owner"),
                 SessionEnd::Expired => ("expired", "not renewed in time"),
-                SessionEnd::Superseded => ("superseded", "superseded by a new run of its agent"),
+                SessionEnd::Superseded => ("superseded", "superseded after its agent restarted"),
             };
             let text = format!("session {session} of {}: {text}", owner(whose));
             (text, json!({ "event": "ended", "owner": whose.name(), "why": word }))
@@ -155,11 +155,11 @@ fn of_lease(event: &Event) -> (String, Value) {
                 GrantEnd::Revoked => "revoked",
                 GrantEnd::Superseded => "superseded",
             };
-            let text = format!("{lease} {why}, token {token} is over");
+            let text = format!("{lease} {why}, token {token} is no longer valid");
             (text, json!({ "event": "ended", "token": token.to_string(), "why": why }))
         }
         Event::LeaseQueued { lease, holder } => {
-            (format!("{holder} waits for {lease}"), json!({ "event": "queued", "holder": holder }))
+            (format!("{holder} queued for {lease}"), json!({ "event": "queued", "holder": holder }))
         }
         _ => Default::default(),
     }
@@ -171,7 +171,7 @@ fn of_set(event: &Event) -> (String, Value) {
             format!("{set} v{version} published by {author}: {message}"),
             json!({ "event": "published", "version": version, "author": author, "message": message }),
         ),
-        Event::SetRemoved { set } => (format!("{set} forgotten"), json!({ "event": "removed" })),
+        Event::SetRemoved { set } => (format!("{set} removed"), json!({ "event": "removed" })),
         Event::SyncReported { machine, set, applied, state } => {
             let (word, more) = match state {
                 SyncState::Behind => ("behind", String::new()),
@@ -198,26 +198,25 @@ fn of_set(event: &Event) -> (String, Value) {
                 Some(rejected) => ("rejected", format!(", rejected v{}: {}", rejected.version, rejected.why)),
             };
             (
-                format!("{set}: program {name} works with v{applied} of {file}{more}"),
+                format!("{set}: program {name} uses v{applied} of {file}{more}"),
                 json!({
                     "event": "program", "program": name, "session": session.to_string(), "file": file,
                     "applied": applied, "phase": word,
                 }),
             )
         }
-        Event::SetDefined { set, version } => (
-            format!("{set} is kept in another way: policy v{version}"),
-            json!({ "event": "defined", "version": version }),
-        ),
+        Event::SetDefined { set, version } => {
+            (format!("{set} policy updated to v{version}"), json!({ "event": "defined", "version": version }))
+        }
         Event::SetPinned { set, machine, pin } => {
             let who = machine.as_ref().map_or("every member".to_owned(), ToString::to_string);
             let machine = machine.as_ref().map(ToString::to_string);
             match pin {
-                None => (format!("{set} goes on for {who}"), json!({ "event": "unpinned", "machine": machine })),
+                None => (format!("{set} unpinned for {who}"), json!({ "event": "unpinned", "machine": machine })),
                 Some(pin) => {
-                    let place = pin.version.map_or("what it has".to_owned(), |version| format!("v{version}"));
+                    let place = pin.version.map_or("its current files".to_owned(), |version| format!("v{version}"));
                     (
-                        format!("{set}: {} keeps {who} at {place}: {}", pin.by, pin.why),
+                        format!("{set}: {} pinned {who} to {place}: {}", pin.by, pin.why),
                         json!({ "event": "pinned", "machine": machine, "version": pin.version, "by": pin.by, "why": pin.why }),
                     )
                 }
@@ -225,15 +224,15 @@ fn of_set(event: &Event) -> (String, Value) {
         }
         Event::RolloutChanged { set, version, change } => {
             let (word, text, more) = match change {
-                RolloutChange::Begun => ("begun", "begins to go round".to_owned(), json!(null)),
+                RolloutChange::Begun => ("begun", "rollout started".to_owned(), json!(null)),
                 RolloutChange::Released(machines) => {
                     let names: Vec<String> = machines.iter().map(ToString::to_string).collect();
-                    ("released", format!("is the turn of {}", names.join(", ")), json!(names))
+                    ("released", format!("released to {}", names.join(", ")), json!(names))
                 }
-                RolloutChange::Halted(why) => ("halted", format!("stands still: {why}"), json!(why)),
-                RolloutChange::Resumed(by) => ("resumed", format!("goes on: {by}"), json!(by)),
-                RolloutChange::RolledBack(why) => ("rolled_back", format!("is taken back: {why}"), json!(why)),
-                RolloutChange::Finished => ("finished", "went round".to_owned(), json!(null)),
+                RolloutChange::Halted(why) => ("halted", format!("rollout halted: {why}"), json!(why)),
+                RolloutChange::Resumed(by) => ("resumed", format!("rollout resumed by {by}"), json!(by)),
+                RolloutChange::RolledBack(why) => ("rolled_back", format!("rolled back: {why}"), json!(why)),
+                RolloutChange::Finished => ("finished", "rollout finished".to_owned(), json!(null)),
             };
             (
                 format!("{set} v{version} {text}"),
@@ -249,15 +248,15 @@ fn of_server(event: &Event) -> (String, Value) {
         Event::ServerDefined { server, version } => {
             (format!("{server} v{version} defined"), json!({ "event": "defined", "version": version }))
         }
-        Event::ServerRemoved { server } => (format!("{server} forgotten"), json!({ "event": "removed" })),
+        Event::ServerRemoved { server } => (format!("{server} removed"), json!({ "event": "removed" })),
         Event::ServerWanted { server, wanted } => {
             let wanted = format!("{wanted:?}").to_lowercase();
-            (format!("{server} is wanted {wanted}"), json!({ "event": "wanted", "wanted": wanted }))
+            (format!("{server} desired state set to {wanted}"), json!({ "event": "wanted", "wanted": wanted }))
         }
         Event::ServerAssigned { server, machine, token, cause, fence } => {
             let cause = cause_word(*cause);
             (
-                format!("{server} given to {machine}, token {token} ({})", cause.replace('_', " ")),
+                format!("{server} assigned to {machine}, token {token} ({})", cause.replace('_', " ")),
                 json!({
                     "event": "assigned", "machine": machine.as_str(), "token": token.to_string(), "cause": cause,
                     "fence": fence.as_ref().map(proof),
@@ -275,30 +274,30 @@ fn of_server(event: &Event) -> (String, Value) {
             )
         }
         Event::ServerExpired { server, machine, token, silent_ms } => (
-            format!("{server}: the lease of {machine} is over, token {token}"),
+            format!("{server}: lease expired on {machine}, token {token}"),
             json!({
                 "event": "expired", "machine": machine.as_str(), "token": token.to_string(), "silent_ms": silent_ms,
             }),
         ),
         Event::ServerFenced { server, token, proof: how } => (
-            format!("{server}: its copy under token {token} is dead: {}", proof(how)),
+            format!("{server}: instance with token {token} fenced: {}", proof(how)),
             json!({ "event": "fenced", "token": token.to_string(), "proof": proof(how) }),
         ),
         Event::ServerStopped { server, machine, token, why } => (
-            format!("{server} ended on {machine}: {why}"),
+            format!("{server} stopped on {machine}: {why}"),
             json!({ "event": "stopped", "machine": machine.as_str(), "token": token.to_string(), "why": why }),
         ),
         Event::ServerMoving { server, to, cause } => {
             let text = match cause {
-                Cause::Restarted => format!("{server} is restarted on {to}"),
-                Cause::Drained => format!("{server} leaves its machine, which is drained, for {to}"),
-                Cause::FailedBack => format!("{server} returns to {to}"),
-                _ => format!("{server} moves to {to}"),
+                Cause::Restarted => format!("{server} is being restarted on {to}"),
+                Cause::Drained => format!("{server} is moving to {to} because its machine is draining"),
+                Cause::FailedBack => format!("{server} is failing back to {to}"),
+                _ => format!("{server} is moving to {to}"),
             };
             (text, json!({ "event": "moving", "to": to.as_str(), "cause": cause_word(*cause) }))
         }
         Event::ServerPaused { server, pause: None } => {
-            (format!("{server} goes on"), json!({ "event": "paused", "reason": null }))
+            (format!("{server} resumed"), json!({ "event": "paused", "reason": null }))
         }
         Event::ServerPaused { server, pause: Some(pause) } => {
             let until = pause.until.map(Time::from);
@@ -310,16 +309,16 @@ fn of_server(event: &Event) -> (String, Value) {
         }
         Event::ServerPrepared { server, machine, readiness } => {
             let text = match readiness {
-                Readiness::Preparing => format!("{machine} makes ready for {server}, in case"),
-                Readiness::Ready => format!("{machine} is ready for {server}"),
-                Readiness::Lacking(what) => format!("{machine} could not take {server}: {what}"),
+                Readiness::Preparing => format!("{machine} is preparing as failover target for {server}"),
+                Readiness::Ready => format!("{machine} is ready to take over {server}"),
+                Readiness::Lacking(what) => format!("{machine} cannot take over {server}: {what}"),
             };
             let (word, lacking) = view::readiness(readiness);
             let machine = machine.as_str();
             (text, json!({ "event": "prepared", "machine": machine, "readiness": word, "lacking": lacking }))
         }
         Event::ServerFailed { server, why } => {
-            (format!("{server} is given up: {why}"), json!({ "event": "failed", "why": why }))
+            (format!("{server} failed and will not be retried: {why}"), json!({ "event": "failed", "why": why }))
         }
         _ => Default::default(),
     }
@@ -329,10 +328,10 @@ fn of_server(event: &Event) -> (String, Value) {
 pub(crate) fn proof(proof: &FenceProof) -> String {
     match proof {
         FenceProof::Certificate(certificate) => format!("certificate: {}", certificate.exit),
-        FenceProof::Rebooted => "its machine booted again".into(),
-        FenceProof::Swept => "its machine was swept".into(),
-        FenceProof::Grace(ms) => format!("{ms} ms of grace passed"),
+        FenceProof::Rebooted => "its machine rebooted".into(),
+        FenceProof::Swept => "the agent on its machine found no leftover process".into(),
+        FenceProof::Grace(ms) => format!("grace period of {ms} ms elapsed"),
         FenceProof::Hook(node) => format!("its fence hook on {node} succeeded"),
-        FenceProof::Operator(who) => format!("an operator said so: {who}"),
+        FenceProof::Operator(who) => format!("confirmed dead by {who}"),
     }
 }

@@ -1,7 +1,8 @@
-//! Says how an object is and why: pure, from the state, its events and what the nodes answered.
+//! Explains the status of a server, lease, node or config set. Pure: the inputs are the state, its events and the
+//! nodes' status responses.
 //!
-//! Must stay true: nothing is said that these do not show. What only the leader's clock knows (how much of a grace is
-//! left) is not guessed; what a machine never reported is not made up.
+//! Invariant: an explanation states only what those inputs show. It does not guess values that only the leader's clock
+//! knows, such as the remaining grace period, or anything that a machine never reported.
 
 use leaseward_failover::placement::{Choice, Load, choose};
 use leaseward_failover::plan::waits;
@@ -62,19 +63,19 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: 
     match &server.placement {
         Placement::Assigned(assignment) => {
             says.because(match assignment.cause {
-                Cause::Started => "it was started, by an operator or for the first time",
-                Cause::MachineLost => "the session of the machine where it ran before was not renewed in time",
-                Cause::MachineRestarted => "the agent of its machine started again",
-                Cause::Crashed => "it failed where it ran before",
-                Cause::Moved => "an operator moved it",
-                Cause::Restarted => "an operator restarted it",
-                Cause::Drained => "the machine where it ran before was drained",
-                Cause::FailedBack => "the first of its candidates was back for long enough",
-                Cause::RolledBack => "it could not be started where it was moved to",
+                Cause::Started => "the server was started by an operator, or for the first time",
+                Cause::MachineLost => "the session of its previous machine expired",
+                Cause::MachineRestarted => "the agent on its machine restarted",
+                Cause::Crashed => "the server failed on its previous machine",
+                Cause::Moved => "an operator moved the server",
+                Cause::Restarted => "an operator restarted the server",
+                Cause::Drained => "its previous machine was drained",
+                Cause::FailedBack => "its first candidate was available long enough for failback",
+                Cause::RolledBack => "the server failed to start on the target of a move",
             });
             match &assignment.status {
-                ServerStatus::Unhealthy { why, .. } => says.because(format!("its check says: {why}")),
-                ServerStatus::Restarting { why } => says.because(format!("it ended: {why}")),
+                ServerStatus::Unhealthy { why, .. } => says.because(format!("health check failed: {why}")),
+                ServerStatus::Restarting { why } => says.because(format!("the process ended: {why}")),
                 ServerStatus::Stuck { why, .. } => says.because(why.as_str()),
                 _ => {}
             }
@@ -82,13 +83,15 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: 
             if cordon.is_some_and(|cordon| cordon.drains)
                 && let Some(why) = waits(state).get(name)
             {
-                says.because(format!("{} is drained, and it cannot leave: {why}", assignment.machine));
+                says.because(format!("{} is draining, but the server cannot move: {why}", assignment.machine));
             }
             if assignment.restarts > 0 {
-                says.because(format!("it was restarted in place {} times under this token", assignment.restarts));
+                says.because(format!("in-place restarts under this token: {}", assignment.restarts));
             }
         }
-        Placement::Unplaced { .. } if server.wanted == Wanted::Stopped => says.because("an operator wants it stopped"),
+        Placement::Unplaced { .. } if server.wanted == Wanted::Stopped => {
+            says.because("an operator stopped the server")
+        }
         Placement::Unplaced { .. } => unplaced(&mut says, &choice, leader),
         Placement::Expired(expired) => ended(&mut says, server, expired, leader),
         Placement::Failed { why } => says.because(why.as_str()),
@@ -96,10 +99,10 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: 
     suspicion(&mut says, state, server);
     if let Some(pause) = state.pause_of(server) {
         let until = pause.until.map_or_else(String::new, |until| format!(" until {}", Time::from(until)));
-        says.because(format!("it is paused{until}, so it is neither started, restarted nor moved: {}", pause.why));
+        says.because(format!("the server is paused{until}, so it is not started, restarted or moved: {}", pause.why));
         match server.paused {
-            Some(_) => says.hint(format!("leaseward server resume {name}"), "end its pause"),
-            None => says.hint("leaseward maintenance off", "end everybody's pause"),
+            Some(_) => says.hint(format!("leaseward server resume {name}"), "resume the server"),
+            None => says.hint("leaseward maintenance off", "end cluster-wide maintenance"),
         }
     }
     for failure in server.failures.iter().rev().take(EXPLAINED_EVENTS).rev() {
@@ -126,79 +129,88 @@ fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {
         Placement::Assigned(at) => {
             let (machine, token, since) = (&at.machine, at.token, Time::from(at.at));
             match (&at.moving, &at.status) {
-                (Some(to), _) if to.machine == *machine => format!("{name} is restarted on {machine}."),
+                (Some(to), _) if to.machine == *machine => format!("{name} is being restarted on {machine}."),
                 (Some(to), _) => {
-                    format!("{name} moves from {machine} to {}: it stops first, and then starts there.", to.machine)
+                    format!("{name} is moving from {machine} to {}: it stops first, then starts there.", to.machine)
                 }
                 (None, ServerStatus::Ordered) => {
-                    format!("{name} was given to {machine} at {since}, token {token}; {machine} has not reported yet.")
+                    format!(
+                        "{name} was assigned to {machine} at {since}, token {token}; {machine} has not reported yet."
+                    )
                 }
                 (None, ServerStatus::Starting { pid }) => {
-                    format!("{name} starts on {machine}, token {token}: process {pid} has not passed its check yet.")
+                    format!(
+                        "{name} is starting on {machine}, token {token}: process {pid} has not passed its check yet."
+                    )
                 }
                 (None, ServerStatus::Running { .. }) => {
-                    format!("{name} runs on {machine}, which has it since {since}, token {token}.")
+                    format!("{name} runs on {machine}, assigned at {since}, token {token}.")
                 }
                 (None, ServerStatus::Unhealthy { .. }) => {
-                    format!("{name} is UNHEALTHY on {machine}, token {token}: its process lives, and its checks fail.")
+                    format!(
+                        "{name} is UNHEALTHY on {machine}, token {token}: its process is alive, but its checks fail."
+                    )
                 }
                 (None, ServerStatus::Restarting { .. }) => {
-                    format!("{name} ended on {machine}, token {token}, and is restarted there.")
+                    format!("{name} ended on {machine}, token {token}, and is being restarted there.")
                 }
                 (None, ServerStatus::Preparing { step }) => {
                     format!("{name} is being prepared on {machine}, token {token}: {step}.")
                 }
                 (None, status @ ServerStatus::Stuck { step, .. }) if view::is_stuck(status) => {
-                    format!("{name} is dead and STUCK on {machine}, token {token}: {step}.")
+                    format!("{name} has exited, but cleanup is STUCK on {machine}, token {token}: {step}.")
                 }
                 (None, ServerStatus::Stopping | ServerStatus::Stuck { .. }) => {
-                    format!("{name} stops on {machine}, token {token}.")
+                    format!("{name} is stopping on {machine}, token {token}.")
                 }
             }
         }
         Placement::Unplaced { .. } if server.wanted == Wanted::Stopped => format!("{name} is stopped."),
         Placement::Unplaced { .. } if choice.fit.is_empty() => {
-            format!("{name} should run and runs NOWHERE: no machine may take it.")
+            format!("{name} should be running but is UNPLACED: no machine is eligible.")
         }
-        Placement::Unplaced { .. } => format!("{name} should run and runs nowhere yet."),
+        Placement::Unplaced { .. } => format!("{name} should be running and is waiting for placement."),
         Placement::Expired(expired) if expired.fence.is_some() => {
-            format!("{name} does not run: its copy on {} is dead.", expired.machine)
+            format!("{name} is not running: its instance on {} is fenced.", expired.machine)
         }
         Placement::Expired(expired) => format!(
-            "{name} WAITS: the session of {} is over, and the death of the copy there is not proven yet.",
+            "{name} is WAITING for fencing: the session of {} ended, and the instance there is not proven dead yet.",
             expired.machine
         ),
-        Placement::Failed { .. } => format!("{name} is FAILED and will not be tried again until you act."),
+        Placement::Failed { .. } => format!("{name} has FAILED and will not be retried until you act."),
     }
 }
 
 fn unplaced(says: &mut Explanation, choice: &Choice, leader: Option<&str>) {
     match (choice.fit.first(), leader) {
-        (_, None) => says.because("the node that answers knows no leader, and only a leader places it"),
-        (Some(first), Some(leader)) => says.because(format!("{leader} leads and places it; {first} is first")),
-        (None, Some(_)) if choice.unfit.is_empty() => says.because("there is no machine"),
+        (_, None) => says.because("the responding node knows of no leader, and only the leader places servers"),
+        (Some(first), Some(leader)) => {
+            says.because(format!("leader {leader} will place the server; {first} is the first choice"))
+        }
+        (None, Some(_)) if choice.unfit.is_empty() => says.because("no machines are available"),
         (None, Some(_)) => {}
     }
 }
 
 fn ended(says: &mut Explanation, server: &Server, expired: &Expired, leader: Option<&str>) {
     says.because(match expired.cause {
-        Cause::MachineRestarted => format!("the agent of {} started again", expired.machine),
+        Cause::MachineRestarted => format!("the agent on {} restarted", expired.machine),
         _ => format!("the session of {} ended at revision {}", expired.machine, expired.since),
     });
     if leader.is_none() {
-        says.because("the node that answers knows no leader, and only a leader places it");
+        says.because("the responding node knows of no leader, and only the leader places servers");
     }
     if let Some(how) = &expired.fence {
-        return says.because(format!("the proof that the copy is dead: {}", proof(how)));
+        return says.because(format!("proof that the instance is dead: {}", proof(how)));
     }
     match server.spec.grace_ms.or(expired.earned.grace_ms(server.spec.requires_fence)) {
         Some(grace) => says.because(format!(
-            "without a proof the leader waits {} from when it saw that the session was over, and takes that for one",
+            "without proof, the leader considers the instance dead {} after it saw the session end",
             Duration::from_millis(expired.wait_ms + grace)
         )),
         None => says.because(format!(
-            "{} has fence level {}, which has no grace, and none is set: the agent there must come back and prove it",
+            "{} has fence level {}, which has no default grace period, and `grace` is not set: its agent must \
+             reconnect and prove that the instance is dead",
             expired.machine, expired.earned.level
         )),
     }
@@ -209,15 +221,15 @@ fn suspicion(says: &mut Explanation, state: &State, server: &Server) {
     let Some(at) = server.assignment() else { return };
     if let Some(since) = state.machine(&at.machine).and_then(|machine| machine.suspected) {
         says.because(format!(
-            "{} is not heard since two renewals before {}; it keeps its right until its time is over",
+            "{} had missed two renewals by {}; it keeps the lease until its session expires",
             at.machine,
             Time::from(since)
         ));
     }
     match server.heir().map(|heir| (&heir.machine, &heir.readiness)) {
-        Some((heir, Readiness::Preparing)) => says.because(format!("{heir} makes ready to take it over")),
-        Some((heir, Readiness::Ready)) => says.because(format!("{heir} is ready to take it over")),
-        Some((heir, Readiness::Lacking(what))) => says.because(format!("{heir} could not take it over: {what}")),
+        Some((heir, Readiness::Preparing)) => says.because(format!("{heir} is preparing to take over")),
+        Some((heir, Readiness::Ready)) => says.because(format!("{heir} is ready to take over")),
+        Some((heir, Readiness::Lacking(what))) => says.because(format!("{heir} cannot take over: {what}")),
         None => {}
     }
 }
@@ -230,43 +242,43 @@ fn places(says: &mut Explanation, server: &Server, choice: &Choice) {
     };
     for machine in choice.fit.iter().filter(|machine| Some(*machine) != runs_at) {
         if !choice.unfit.contains_key(machine) {
-            says.fact(machine, "could take it");
+            says.fact(machine, "eligible");
         }
     }
     for (machine, why) in choice.unfit.iter().filter(|(machine, _)| Some(*machine) != runs_at) {
-        says.fact(machine, format!("may not take it: {why}"));
+        says.fact(machine, format!("not eligible: {why}"));
     }
 }
 
 fn server_hints(says: &mut Explanation, name: &ServerName, server: &Server, choice: &Choice) {
     match &server.placement {
         Placement::Failed { .. } => {
-            says.hint(format!("leaseward server start {name}"), "forget its failures, try again");
+            says.hint(format!("leaseward server start {name}"), "clear its failures and retry");
         }
         Placement::Unplaced { .. } if server.wanted == Wanted::Stopped => {
-            says.hint(format!("leaseward server start {name}"), "start it");
+            says.hint(format!("leaseward server start {name}"), "start the server");
         }
         Placement::Unplaced { .. } => {
             for (machine, why) in &choice.unfit {
                 if matches!(why, leaseward_failover::placement::Unfit::Cordoned(_)) {
-                    says.hint(format!("leaseward machine resume {machine}"), "let it take servers again");
+                    says.hint(format!("leaseward machine resume {machine}"), "allow servers on the machine again");
                 }
             }
-            says.hint("leaseward machine ls -o wide", "see the machines");
+            says.hint("leaseward machine ls -o wide", "list the machines");
         }
         Placement::Expired(expired) => {
-            says.hint(format!("leaseward machine get {}", expired.machine), "see whether its agent is back");
+            says.hint(format!("leaseward machine get {}", expired.machine), "check whether its agent reconnected");
         }
         Placement::Assigned(_) => {}
     }
-    says.hint(format!("leaseward events --for server/{name}"), "see what happened to it");
+    says.hint(format!("leaseward events --for server/{name}"), "show the server's events");
 }
 
 /// Explains a lease: who has it, who waits, and why nobody may have it.
 pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> Explanation {
     let Some(found) = state.lease(name) else {
         let mut says = begin(state, "lease", name.as_str(), format!("{name} is free."));
-        says.because("nobody holds it, nobody waits for it, and no delay runs");
+        says.because("the lease has no holder, no waiters and no lock delay");
         return says;
     };
     let shown = view::lease(state, remaining, name, found);
@@ -285,18 +297,18 @@ pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> E
                 says.because(format!("session {} of {whose} is open; its time to live is {ttl}", session.id));
             }
             if let Some(left) = shown.remaining {
-                says.because(format!("unless it is renewed, the leader ends the session in {left}"));
+                says.because(format!("unless renewed, the session expires in {left}"));
             }
             says
         }
         LeaseState::Delayed { token, delay_ms } => {
-            let sentence = format!("{name} is held by nobody, and nobody may have it yet.");
+            let sentence = format!("{name} has no holder, but cannot be acquired yet.");
             let mut says = begin(state, "lease", name.as_str(), sentence);
-            says.because(format!("the grant with token {token} ended without being given back"));
+            says.because(format!("the grant with token {token} ended without a release"));
             match delay_ms {
-                0 => says.because("it is a server's: the copy that ran under it must be proven dead first"),
+                0 => says.because("the lease belongs to a server whose last instance must first be proven dead"),
                 delay => says.because(format!(
-                    "the leader waits {} before the next one may have it",
+                    "the leader waits {} before granting the lease again",
                     Duration::from_millis(*delay)
                 )),
             }
@@ -304,15 +316,15 @@ pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> E
         }
     };
     for (i, waiter) in found.waiters.iter().enumerate() {
-        let text = format!("waits since revision {}, place {} in the queue", waiter.queued, i + 1);
+        let text = format!("waiting since revision {}, position {} in the queue", waiter.queued, i + 1);
         says.fact(&waiter.holder, text);
     }
     match name.as_str().strip_prefix("server/") {
-        Some(server) => says.hint(format!("leaseward explain server/{server}"), "see the server that it belongs to"),
+        Some(server) => says.hint(format!("leaseward explain server/{server}"), "explain the lease's server"),
         None if found.grant().is_some() => {
             says.hint(
                 format!("leaseward lease revoke {name}"),
-                "take it away; the next one gets it after its holder's time",
+                "revoke the lease; the next holder must wait out the current holder's time to live",
             );
         }
         None => {}
@@ -324,70 +336,77 @@ pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> E
 pub(crate) fn node(state: &State, nodes: &[Node], node: &Node, asked_by: &str, leader: Option<&str>) -> Explanation {
     let name = &node.name;
     let role = match node.role {
-        NodeRole::Leader => "leads",
-        NodeRole::Voter => "votes",
-        NodeRole::Standby => "stands by: it has everything, and votes once that makes their number odd or one is lost",
-        NodeRole::Learner => "learns only: it stores the log and never votes",
+        NodeRole::Leader => "is the leader",
+        NodeRole::Voter => "is a voter",
+        NodeRole::Standby => {
+            "is a standby: it replicates everything, and becomes a voter to replace a lost one or to make the \
+             voter count odd"
+        }
+        NodeRole::Learner => "is a learner: it stores the log and never votes",
     };
     let sentence = match (&node.quarantined, node.up) {
-        (Some(_), _) => format!("{name} runs and takes NO PART."),
+        (Some(_), _) => format!("{name} is running but OUT OF SERVICE."),
         (None, true) => format!("{name} is up and {role}."),
-        (None, false) => format!("{name} does NOT ANSWER."),
+        (None, false) => format!("{name} is UNREACHABLE."),
     };
     let mut says = begin(state, "node", name, sentence);
     match &node.quarantined {
         Some(why) => says.because(why.as_str()),
         None if !node.up => {
-            says.because(format!("{asked_by} asked it at {} just now", node.peer_address));
+            says.because(format!("{asked_by} failed to get its status from {}", node.peer_address));
             if let Some(why) = &node.instead {
-                says.because(format!("who is there says: {why}"));
-                says.because("if its disk was emptied, it began a cluster of its own: start it anew with `cluster.replace = true`");
+                says.because(format!("another node responds at that address: {why}"));
+                says.because(
+                    "if its disk was wiped, the node started a new cluster: restart it with `cluster.replace = true`",
+                );
             }
         }
         None => {}
     }
     match node.lag {
-        Some(0) => says.because("it has every entry of the leader's log"),
-        Some(lag) => says.because(format!("it lacks {lag} entries of the leader's log")),
+        Some(0) => says.because("the node has every entry of the leader's log"),
+        Some(lag) => says.because(format!("the node is {lag} entries behind the leader's log")),
         None => {}
     }
     let votes = |node: &Node| matches!(node.role, NodeRole::Leader | NodeRole::Voter);
     let voters: Vec<_> = nodes.iter().filter(|node| votes(node)).collect();
     let (all, up) = (voters.len(), voters.iter().filter(|node| node.up).count());
-    says.because(format!("{up} of {all} voters answer; {} are needed to commit anything", all / 2 + 1));
+    says.because(format!("{up} of {all} voters are up; a quorum needs {}", all / 2 + 1));
     if leader.is_none() {
-        says.because(format!("{asked_by} knows no leader"));
+        says.because(format!("{asked_by} knows of no leader"));
     }
     for other in nodes.iter().filter(|other| other.id != node.id) {
-        let state = if other.up { "answers" } else { "does not answer" };
+        let state = if other.up { "up" } else { "down" };
         let role = match other.role {
-            NodeRole::Leader => "leads",
-            NodeRole::Voter => "votes",
-            NodeRole::Standby => "stands by",
-            NodeRole::Learner => "learns only",
+            NodeRole::Leader => "leader",
+            NodeRole::Voter => "voter",
+            NodeRole::Standby => "standby",
+            NodeRole::Learner => "learner",
         };
         says.fact(&other.name, format!("{role}, {state}"));
     }
     let has_quorum = up > all / 2;
     if !node.up && has_quorum {
-        says.hint(format!("leaseward node rm {name}"), "if it will not come back");
+        says.hint(format!("leaseward node rm {name}"), "remove the node if it is permanently lost");
     }
     if !has_quorum {
         says.because(
-            "without a majority nothing changes, not even who votes: start voters that are down, with their data",
+            "without a quorum nothing can change, not even membership: restart the voters that are down, with \
+             their data",
         );
-        says.hint("leaseward backup restore --help", "if their disks are gone for good");
+        says.hint("leaseward backup restore --help", "restore a backup if their disks are permanently lost");
     }
     if !node.up && votes(node) && has_quorum {
         says.because(format!(
-            "after {} of silence it votes no more: a standby takes its place, or the others go on alone",
+            "after {} without contact the node loses its vote: a standby replaces it, or the other voters continue \
+             without it",
             Duration::from_millis(state.policy().voter_silence_ms)
         ));
     }
     if node.quarantined.is_some() {
-        says.hint("leaseward explain LW0603", "see how it takes part again");
+        says.hint("leaseward explain LW0603", "see how to bring the node back");
     }
-    says.hint("leaseward node ls -o wide", "see all nodes");
+    says.hint("leaseward node ls -o wide", "list all nodes");
     says
 }
 
@@ -400,7 +419,7 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
     let applied = members.iter().filter(is_live).filter(|member| member.applied == set.head).count();
     let sentence = match (applied, members.len()) {
         _ if set.head == 0 => format!("{name} has no version yet."),
-        (_, 0) => format!("{name} v{} has no members: no machine has the labels it asks for.", set.head),
+        (_, 0) => format!("{name} v{} has no members: no machine has the required labels.", set.head),
         (applied, all) if applied == all => format!("{name} v{} is live on all {all} members.", set.head),
         (applied, all) => format!("{name} v{} is live on {applied} of {all} members.", set.head),
     };
@@ -412,29 +431,32 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
     if let Some(rollout) = &set.rollout {
         let is_member = |machine: &&MachineName| members.iter().any(|member| member.machine == machine.as_str());
         let (turn, all) = (rollout.released.iter().filter(is_member).count(), members.len());
-        says.because(format!("v{} goes round: it was the turn of {turn} of {all} members so far", rollout.version));
+        says.because(format!("v{} is rolling out: released to {turn} of {all} members so far", rollout.version));
         let abort = |says: &mut Explanation| {
             if rollout.base != 0 {
-                says.hint(format!("leaseward config rollout {name} abort"), "take everybody back");
+                says.hint(format!("leaseward config rollout {name} abort"), "roll back all members");
             }
         };
         if members.is_empty() {
-            says.hint(format!("leaseward config rollout {name} finish"), "if it is to have no members: programs wait");
+            says.hint(
+                format!("leaseward config rollout {name} finish"),
+                "release the version to programs, if the set needs no members",
+            );
         }
         if let Some(why) = &rollout.halted {
-            says.because(format!("it stands still: {why}"));
-            says.hint(format!("leaseward config rollout {name} resume"), "pass over the members that failed");
+            says.because(format!("the rollout is halted: {why}"));
+            says.hint(format!("leaseward config rollout {name} resume"), "continue, skipping the members that failed");
             abort(&mut says);
         } else {
             for machine in waits_for(state, name, set, rollout) {
                 if state.machine(&machine).is_some_and(|machine| machine.session.is_some()) {
-                    says.because(format!("it waits for {machine}"));
+                    says.because(format!("the rollout is waiting for {machine}"));
                 } else {
                     says.because(format!(
-                        "{machine} was among the first and lost after its turn, so nobody follows it"
+                        "the rollout is blocked: {machine} was among the first to get the version and was then lost"
                     ));
                     let aside = format!("leaseward config pin {name} --machine {machine} --as-is -m \"lost\"");
-                    says.hint(aside, "go on without it, step by step");
+                    says.hint(aside, "continue the stepwise rollout without that member");
                     abort(&mut says);
                 }
             }
@@ -442,9 +464,9 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
     }
     for (machine, pin) in &set.pins {
         let who = machine.as_ref().map_or("every member".to_owned(), ToString::to_string);
-        let place = pin.version.map_or("what it has".to_owned(), |version| format!("v{version}"));
+        let place = pin.version.map_or("its current files".to_owned(), |version| format!("v{version}"));
         let why = if pin.why.is_empty() { String::new() } else { format!(": {}", pin.why) };
-        says.because(format!("{} keeps {who} at {place}{why}", pin.by));
+        says.because(format!("{} pinned {who} to {place}{why}", pin.by));
     }
     for member in members.iter().filter(|member| member.phase != SyncPhase::Applied) {
         says.fact(&member.machine, member_text(member));
@@ -452,16 +474,16 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
     for (session, sync) in state.programs_of(name) {
         let program = view::program(state, set, session, sync);
         if let (Some(version), Some(why)) = (program.version, &program.why) {
-            says.fact(&program.name, format!("a program, works with v{}; rejected v{version}: {why}", program.applied));
+            says.fact(&program.name, format!("program using v{}; rejected v{version}: {why}", program.applied));
         }
     }
     if members.iter().any(|member| member.phase == SyncPhase::Rejected && member.connected) {
-        says.hint(format!("leaseward config sync {name}"), "once the reason is mended: have them try again");
+        says.hint(format!("leaseward config sync {name}"), "retry after fixing the cause");
     }
     if let Some(good) = accepted_before(set, &members) {
-        says.hint(format!("leaseward config rollback {name} --to {good}"), "go back to what was accepted before");
+        says.hint(format!("leaseward config rollback {name} --to {good}"), "roll back to the last accepted version");
     }
-    says.hint(format!("leaseward config monitor {name}"), "see every member");
+    says.hint(format!("leaseward config monitor {name}"), "show every member");
     Some(says)
 }
 
@@ -478,26 +500,26 @@ fn member_text(member: &MemberSync) -> String {
     let version = member.version.map_or_else(String::new, |version| format!(" v{version}"));
     let gone = if member.connected { "" } else { "; its agent is not connected" };
     let applied = match member.applied {
-        0 => "none is live".to_owned(),
+        0 => "no version is live".to_owned(),
         applied => format!("v{applied} is live"),
     };
     if let Some(running) = &member.running {
         let (what, command, timeout) = (&running.what, &running.command, running.timeout);
         return format!(
-            "runs the {what} of{version} for {} by now ({timeout} at most): {command}; {applied}{gone}",
+            "running the {what} of{version} for {} (timeout {timeout}): {command}; {applied}{gone}",
             running.lasting
         );
     }
     let text = match member.phase {
         SyncPhase::Behind if member.at.is_none() => "never reported".to_owned(),
         SyncPhase::Behind => member.why.as_ref().map_or_else(|| "is behind".into(), |why| format!("is behind: {why}")),
-        SyncPhase::Fetching => format!("fetches{version}"),
-        SyncPhase::OnDisk => format!("has{version} on disk and not yet live"),
+        SyncPhase::Fetching => format!("fetching{version}"),
+        SyncPhase::OnDisk => format!("has{version} on disk, not yet live"),
         SyncPhase::Applied => "applied".into(),
-        SyncPhase::Rejected => format!("rejected{version}: {}", member.why.as_deref().unwrap_or("it did not say why")),
-        SyncPhase::Drifted => format!("was changed by hand: {}", member.why.as_deref().unwrap_or_default()),
-        SyncPhase::Draining => "leaves the load balancer first".into(),
-        SyncPhase::Disabled => "an operator took it out".into(),
+        SyncPhase::Rejected => format!("rejected{version}: {}", member.why.as_deref().unwrap_or("no reason given")),
+        SyncPhase::Drifted => format!("drifted: {}", member.why.as_deref().unwrap_or_default()),
+        SyncPhase::Draining => "draining from the load balancer".into(),
+        SyncPhase::Disabled => "disabled by an operator".into(),
     };
     format!("{text}; {applied}{gone}")
 }

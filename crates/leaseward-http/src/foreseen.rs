@@ -1,4 +1,4 @@
-//! What would come of something, in the words of the API.
+//! Renders the planner's predictions for dry runs and what-if queries.
 
 use leaseward_failover::foresee::Foreseen;
 use leaseward_state::State;
@@ -16,12 +16,12 @@ pub(crate) fn prediction(state: &State, event: String, foreseen: &[Foreseen]) ->
         (0, _) => "no server would change".to_owned(),
         (all, longest) => {
             let gap =
-                longest.map_or_else(String::new, |ms| format!("; the longest break {}", Duration::from_millis(ms)));
+                longest.map_or_else(String::new, |ms| format!("; longest downtime {}", Duration::from_millis(ms)));
             let noun = if all == 1 { "server" } else { "servers" };
-            format!("{all} {noun} would change: {moved} would move, {out} would run nowhere{gap}")
+            format!("{all} {noun} would change: {moved} would move, {out} would be unplaced{gap}")
         }
     };
-    let sentence = if kept == 0 { sentence } else { format!("{sentence}; {kept} could not leave") };
+    let sentence = if kept == 0 { sentence } else { format!("{sentence}; {kept} could not move") };
     Prediction { revision: state.revision().into(), event, sentence, servers }
 }
 
@@ -35,22 +35,22 @@ fn predicted(foreseen: &Foreseen) -> Predicted {
     let (wait, start) = (wait_ms.map(Duration::from_millis), start_ms.map(Duration::from_millis));
     let way = match (from, to) {
         (_, Some(to)) if is_kept(foreseen) => format!("{server} stays on {to}"),
-        (Some(from), Some(to)) if from == to => format!("{server} is started anew on {to}"),
+        (Some(from), Some(to)) if from == to => format!("{server} restarts on {to}"),
         (Some(from), Some(to)) => format!("{server} moves from {from} to {to}"),
         (None, Some(to)) => format!("{server} starts on {to}"),
         (Some(from), None) => format!("{server} stops on {from}"),
-        (None, None) => format!("{server} stays where it is: nowhere"),
+        (None, None) => format!("{server} does not start"),
     };
     let time = match (to, wait, start) {
         _ if is_kept(foreseen) => String::new(),
         (None, ..) => String::new(),
-        (Some(_), None, _) => ", once somebody confirms that its machine is dead".to_owned(),
-        (Some(_), Some(wait), Some(start)) => format!(", out of service {wait} at most, and {start} to start"),
-        (Some(_), Some(wait), None) => format!(", out of service {wait} at most, and its start, which was never seen"),
+        (Some(_), None, _) => ", once an operator confirms that its machine is dead".to_owned(),
+        (Some(_), Some(wait), Some(start)) => format!(", out of service for at most {wait}, plus {start} to start"),
+        (Some(_), Some(wait), None) => format!(", out of service for at most {wait}, plus an unknown start time"),
     };
     let why = match why_not {
         Some(why) if is_kept(foreseen) => format!(": {why}"),
-        Some(why) => format!(" and runs nowhere: {why}"),
+        Some(why) => format!(" and stays unplaced: {why}"),
         None => String::new(),
     };
     Predicted {

@@ -1,6 +1,6 @@
-//! The interruptions of a server, phase by phase, from the ledger.
+//! Reconstructs a server's incidents, phase by phase, from the event history.
 //!
-//! Must stay true: every moment is one that an entry carries, or follows from one by a rule that its text names.
+//! Invariant: every timestamp comes from a log entry, or is derived from one by a rule that the phase's text states.
 
 use leaseward_failover::plan::was_lost_with_most;
 use leaseward_state::event::Recorded;
@@ -13,7 +13,7 @@ use crate::view;
 
 /// Returns the interruptions of a server that the ledger remembers, oldest first.
 pub(crate) fn of(state: &State, name: &ServerName) -> History {
-    let (mut items, mut open, mut at) = (Vec::new(), None::<Open>, None::<MachineName>);
+    let (mut items, mut open, mut at) = (Vec::new(), None::<OpenIncident>, None::<MachineName>);
     let mut is_wanted = true;
     // What others did while its machine was not heard, and nothing was lost yet.
     let mut early: Vec<&Recorded> = Vec::new();
@@ -42,7 +42,7 @@ pub(crate) fn of(state: &State, name: &ServerName) -> History {
             _ if !is_wanted => {}
             event => {
                 let mut incident = open.take().or_else(|| {
-                    let mut begun = Open::begin(recorded, at.as_ref())?;
+                    let mut begun = OpenIncident::begin(recorded, at.as_ref())?;
                     begun.is_longer = begun.silent_ms.is_some() && was_lost_with_most(state, recorded.at);
                     begun.take_early(&early);
                     Some(begun)
@@ -63,7 +63,7 @@ pub(crate) fn of(state: &State, name: &ServerName) -> History {
     History { server: name.to_string(), revision: state.revision().into(), items }
 }
 
-struct Open {
+struct OpenIncident {
     incident: Incident,
     began: UnixMillis,
     /// When it stopped working.
@@ -77,7 +77,7 @@ struct Open {
     grace_ms: u64,
 }
 
-impl Open {
+impl OpenIncident {
     /// Returns the interruption that this event begins, if it begins one.
     fn begin(recorded: &Recorded, from: Option<&MachineName>) -> Option<Self> {
         let mut began = recorded.at;
@@ -112,7 +112,7 @@ impl Open {
         let mut open =
             Self { incident, began, broken, silent_ms: silent, is_told, is_longer: false, decided: None, grace_ms: 0 };
         if let Some(silent) = silent {
-            open.phase("last_renewal", began, format!("renewed here at the latest: its time to live is {silent} ms"));
+            open.phase("last_renewal", began, format!("latest possible renewal, given a time to live of {silent} ms"));
         }
         Some(open)
     }
@@ -151,7 +151,7 @@ impl Open {
             Event::ServerAssigned { machine, fence, .. } => {
                 if let Some(how @ FenceProof::Grace(ms)) = fence {
                     self.grace_ms = *ms;
-                    self.phase("fenced", at, format!("its copy is dead: {}", proof(how)));
+                    self.phase("fenced", at, format!("instance fenced: {}", proof(how)));
                 }
                 self.decided.get_or_insert(at);
                 self.incident.to = Some(machine.to_string());
@@ -216,20 +216,21 @@ impl Open {
             (None, None) => String::new(),
         };
         let bound = match (incident.took, incident.bound) {
-            (Some(took), Some(bound)) => format!("; placed {took} after the last sign of life, {bound} by the rules"),
+            (Some(took), Some(bound)) => format!("; placed {took} after the last renewal, computed bound {bound}"),
             _ => String::new(),
         };
         incident.sentence = match incident.out_of_service {
             // Without a quorum nobody hears of an end before there is one again.
-            Some(gap) if self.is_told => format!("{name}{way}: {cause}; out of service {gap} from when that was heard"),
+            Some(gap) if self.is_told => format!("{name}{way}: {cause}; out of service {gap} from the first report"),
             Some(gap) if self.is_longer => {
                 format!(
-                    "{name}{way}: {cause}; out of service {gap} or longer: most machines were lost at that moment, as without a quorum"
+                    "{name}{way}: {cause}; out of service {gap} or longer: most machines were lost at once, which \
+                     suggests a loss of quorum"
                 )
             }
             Some(gap) => format!("{name}{way}: {cause}; out of service {gap} at most{bound}"),
-            None if self.broken.is_none() => format!("{name}{way}: {cause}; it goes on where it is so far"),
-            None => format!("{name}{way}: {cause}; it does not work again yet{bound}"),
+            None if self.broken.is_none() => format!("{name}{way}: {cause}; not interrupted yet"),
+            None => format!("{name}{way}: {cause}; still out of service{bound}"),
         };
         self.incident
     }

@@ -1,13 +1,16 @@
-//! The HTTP API of Leaseward's voters, and the objects that it speaks of.
+//! The HTTP API and web console that Leaseward's voters serve.
 //!
-//! Must stay true: every voter answers everything (a follower asks the leader, one hop); reads are linearizable unless
-//! the caller asks for less; every answer says which revision it reflects; an error is a [`model::Problem`] with a
-//! stable code; a route of the API that is not in the OpenAPI document cannot be served.
-//! Left out on purpose: TLS.
+//! [`serve`] and [`serve_local`] run an [`Api`] on a TCP port and on a UNIX socket. [`model`] has the request and
+//! response types, and [`document`] returns the OpenAPI document.
 //!
-//! To find your way: `model/` has what goes over the wire, `view.rs` makes it from the state, `ask.rs` reads what a
-//! request says besides its body, `answer.rs` puts the headers on every answer, and each noun has a file in `routes/`.
-//! `console.rs` serves the pages in `console/`.
+//! Invariants:
+//! - Every voter serves every route. A follower forwards to the leader in one hop.
+//! - Reads are linearizable unless the caller requests weaker consistency.
+//! - Every response names the revision that it reflects.
+//! - Every error is a [`model::Problem`] with a stable code.
+//! - An API route cannot be served unless it is in the OpenAPI document.
+//!
+//! TLS is out of scope.
 
 pub mod access;
 mod advice;

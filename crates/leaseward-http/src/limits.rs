@@ -1,97 +1,97 @@
-//! Every bound of the API: its unit and its reason.
+//! The API's limits and defaults, each with its unit and rationale.
 
 use std::time::Duration;
 
-/// A JSON body, in bytes: four times the largest server specification.
+/// Maximum size of a JSON body, in bytes: four times the largest server spec.
 pub const BODY_BYTES_MAX: usize = 256 << 10;
 
-/// A list of blob names, in bytes: about sixty thousand names.
+/// Maximum size of a list of digests, in bytes: about 60,000 digests.
 pub const NAMES_BYTES_MAX: usize = 4 << 20;
 
-/// A blob, in bytes: as large as the content store takes.
+/// Maximum size of a blob, in bytes. Matches the content store's limit.
 pub const BLOB_BYTES_MAX: usize = leaseward_sync::limits::BLOB_BYTES_MAX;
 
-/// Several blobs in their stored form, in bytes: one of the largest, or many small ones.
+/// Maximum size of a batch of blob frames, in bytes: one of the largest, or many small ones.
 pub const FRAMES_BYTES_MAX: usize = leaseward_sync::frame::FRAME_BYTES_MAX + (1 << 20);
 
-/// Signatures and patches that are worked on at one time. Each takes some megabytes, or what two manifests take when they are read.
+/// Maximum concurrent signature and patch requests. Each uses a few megabytes, or the memory of two parsed manifests.
 pub const PATCHES_AT_ONCE: usize = 2;
 
-/// Bytes of a patch's blobs that are compressed only when nobody waits for it. A larger patch may be one of hundreds, and their commit
-/// would have to compress them all.
+/// Maximum size, in bytes, of a patch's blobs for which compression is deferred. A larger patch may be one of hundreds,
+/// and their commit would have to compress them all.
 pub const PATCHED_PLAIN_BYTES_MAX: usize = 1 << 20;
 
-/// Bytes of deltas that the kept versions of one set may have in the memory and the snapshots of every voter. What comes then is put beside
-/// the log, however small.
+/// Bytes of inline deltas that one set's retained versions may occupy in each voter's memory and snapshots. Beyond
+/// this, versions are replicated out of band, however small.
 pub const DELTAS_KEPT_BYTES_MAX: usize = 8 << 20;
 
-/// How often a publication upon the newest version, or a policy, is tried again when somebody else was faster.
+/// Maximum retries of a publish or config policy update that loses a race with another writer.
 pub const PUBLISH_TRIES: u64 = 8;
 
-/// Objects on a page, unless the client asks for fewer or more.
+/// Default number of items per page.
 pub const PAGE_USUAL: usize = 200;
 
-/// Objects on a page at most: such a page has about a megabyte.
+/// Maximum number of items per page: about one megabyte.
 pub const PAGE_MAX: usize = 1_000;
 
-/// States kept for the later pages of lists that somebody began. A state shares everything with the next one, so an
-/// old one costs what changed since.
+/// Number of states cached for paginated lists. States share structure, so an old one costs only what has changed
+/// since.
 pub const LISTS_KEPT: usize = 32;
 
-/// Sessions in one renewal.
+/// Maximum number of sessions in one renewal request.
 pub const RENEWALS_MAX: usize = 4_096;
 
-/// How long a request may wait for something to happen: proxies on the way seldom wait longer.
+/// Maximum duration of a long poll. Proxies rarely wait longer.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// A request that says no deadline of its own is given up after this and the longest wait together.
+/// Added to [`WAIT_MAX`] to give the timeout of a request that sets none.
 pub const REQUEST_WITHIN: Duration = Duration::from_secs(30);
 
-/// A silent stream says so often that it lives.
+/// Interval between keepalive comments on an idle stream.
 pub const STREAM_COMMENT: Duration = Duration::from_secs(10);
 
-/// Whoever waits for events has it looked so often whether the node still hears of any.
+/// Interval at which event streams and long polls check that this node is still current.
 pub const STREAM_LOOK_EACH: Duration = Duration::from_secs(1);
 
-/// A node that has not known the newest state for so long must read it, or send those readers away.
+/// When its state is older than this, a node must refresh it or end its event streams and long polls.
 pub const STREAM_BEHIND_MAX: Duration = Duration::from_secs(3);
 
-/// Events that are taken from the state at once for one stream.
+/// Number of events that a stream reads from the state in one batch.
 pub const STREAM_EVENTS_AT_ONCE: usize = 256;
 
-/// A stream of revisions says no more of them than this, whoever asks for more: each is a reason to read everything again.
+/// Minimum interval between messages of a revision stream. Each one makes the client read everything again.
 pub const REVISIONS_EACH_MIN: Duration = Duration::from_millis(100);
 
-/// A version is committed when a quorum holds it. That another node lacks it is worth a word after this.
+/// Age of a version at which a node that lacks its content is reported. A commit needs the content on a quorum only.
 pub const CONTENT_LATE_AFTER: Duration = Duration::from_secs(10);
 
-/// How long another node has to say how it is.
+/// Timeout of a status request to a peer.
 pub const STATUS_WITHIN: Duration = Duration::from_millis(500);
 
-/// How long a read for a page of status may take before an old state is shown instead.
+/// Timeout of the read behind the cluster status, after which local state is shown instead.
 pub const STATUS_READ_WITHIN: Duration = Duration::from_secs(2);
 
-/// A leader that a node has not heard for so long counts as none when somebody asks how the cluster is. Longer than any election takes.
+/// Time without contact after which status routes report no leader. Longer than any election.
 pub const LEADER_SILENT_MAX: Duration = Duration::from_secs(5);
 
-/// How long a node that began a moment ago tries to hear of tokens before it shows what it knows: without a quorum that is what
-/// its operators want, and they look again and again.
+/// Time that a newly started node waits to learn of access tokens before it serves a read from local state. Short,
+/// because without a quorum operators need that state and query it repeatedly.
 pub const HEAR_WITHIN: Duration = Duration::from_secs(1);
 
-/// Time to live of sessions that name none, in milliseconds.
+/// Default time to live of a session, in milliseconds.
 pub const TTL_MS_USUAL: u64 = 3_000;
 
-/// Events and failures in an explanation: what fits a screen with the rest.
+/// Maximum number of events, and of failures, in an explanation, so that it fits on one screen.
 pub const EXPLAINED_EVENTS: usize = 5;
 
-/// What the router says when it refuses a request by itself, in bytes: a sentence.
+/// Maximum size of a rejection message from the router, in bytes.
 pub const REFUSAL_BYTES_MAX: usize = 4_096;
 
-/// An `Idempotency-Key`, in bytes: a UUID with room.
+/// Maximum length of an `Idempotency-Key`, in bytes: ample for a UUID.
 pub const KEY_BYTES_MAX: usize = 256;
 
-/// Lines of a server's output, unless the client asks for fewer or more.
+/// Default number of server log lines.
 pub const LINES_USUAL: u32 = 200;
 
-/// Connections to the API; fewer if the limit on open files is low. Each stream of events takes one.
+/// Maximum number of API connections; lower if the open file limit is low. Each event stream uses one.
 pub const CONNECTIONS_MAX: usize = 16_384;

@@ -1,6 +1,6 @@
-//! The API on a UNIX socket: for root and one other user of this machine, as the kernel names them.
+//! Serves the API on a UNIX socket to root and one other local user, identified by peer credentials.
 //!
-//! Must stay true: nobody else is answered, whatever the socket's mode.
+//! Invariant: all other users are refused, whatever the socket's mode.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
 use tracing::{debug, warn};
 
-use crate::access::Local;
+use crate::access::LocalCaller;
 use crate::api::{Api, router};
 
 /// Serves the API to root and to the user `own` until the future is dropped.
@@ -18,17 +18,17 @@ use crate::api::{Api, router};
 /// Those of the listener; none in practice, as failed connections are skipped.
 pub async fn serve_local(listener: UnixListener, api: Api, own: u32) -> io::Result<()> {
     // The kernel says who they are: no token could say more.
-    let router = router(api).layer(axum::Extension(Local));
-    axum::serve(Guarded { listener, own }, router.into_make_service()).await
+    let router = router(api).layer(axum::Extension(LocalCaller));
+    axum::serve(RestrictedListener { listener, own }, router.into_make_service()).await
 }
 
-/// A listener that shows only those who may ask.
-struct Guarded {
+/// A listener that accepts connections only from root and one other user.
+struct RestrictedListener {
     listener: UnixListener,
     own: u32,
 }
 
-impl Listener for Guarded {
+impl Listener for RestrictedListener {
     type Io = UnixStream;
     type Addr = SocketAddr;
 
@@ -37,8 +37,11 @@ impl Listener for Guarded {
             let (stream, address) = Listener::accept(&mut self.listener).await;
             match stream.peer_cred() {
                 Ok(peer) if may_ask(peer.uid(), self.own) => return (stream, address),
-                Ok(peer) => warn!(uid = peer.uid(), "refused a user on the local socket"),
-                Err(error) => debug!(%error, "refused a connection whose user is unknown"),
+                Ok(peer) => warn!(
+                    uid = peer.uid(),
+                    "refused a local socket connection: the user is neither root nor the agent's user"
+                ),
+                Err(error) => debug!(%error, "refused a local socket connection: cannot read peer credentials"),
             }
         }
     }

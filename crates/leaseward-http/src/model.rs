@@ -1,8 +1,12 @@
-//! The objects that the API speaks of: what goes over the wire, and what the command line prints.
+//! The API's request and response types, which the CLI also prints.
 //!
-//! Must stay true: snake_case; tokens, revisions and sessions are strings, because JavaScript loses bits above 2^53;
-//! durations are strings (`"3s"`); times are RFC 3339 in UTC. Clients ignore fields they do not know; the server
-//! refuses them. Left out on purpose: how an object is made from the state (`view.rs`).
+//! Invariants:
+//! - Keys are snake_case.
+//! - Fencing tokens, revisions and session IDs are strings, because JavaScript loses precision above 2^53.
+//! - Durations are strings (`"3s"`), and times are RFC 3339 in UTC.
+//! - Clients ignore unknown fields. The server rejects them.
+//!
+//! Building these objects from the replicated state is out of scope for this module.
 
 mod access;
 mod cluster;

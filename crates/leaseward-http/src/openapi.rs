@@ -1,7 +1,7 @@
-//! The OpenAPI document: made from the same words that make the routes.
+//! Builds the OpenAPI document from the annotations that also define the routes.
 //!
-//! Must stay true: routes are added here only, through `routes!`, which adds them to the router and to the document
-//! at once. What all routes share (problems, headers) is added once, in [`finish`].
+//! Invariants: routes are registered only here, through `routes!`, which adds each to both the router and the document.
+//! [`finish`] adds the error response and headers that all routes share.
 
 use serde_json::{Map, Value, json};
 use utoipa::OpenApi;
@@ -16,8 +16,8 @@ use crate::routes;
 #[openapi(
     info(
         title = "Leaseward",
-        description = "Leases, failover of servers, and config sets. Every voter answers everything. `/v1` never \
-                       breaks: new fields may appear, and clients ignore those that they do not know.",
+        description = "Leases, server failover and config sets. Every voter serves every route. `/v1` stays \
+            backward compatible: new fields may appear, and clients must ignore unknown fields.",
         license(name = "Apache-2.0 OR MIT", identifier = "Apache-2.0 OR MIT")
     ),
     components(schemas(Problem))
@@ -59,7 +59,7 @@ pub fn document() -> Value {
 
 /// Adds what all routes share, and writes wildcards as OpenAPI has them.
 pub(crate) fn finish(document: utoipa::openapi::OpenApi) -> Value {
-    let mut document = serde_json::to_value(document).expect("the document is plain JSON");
+    let mut document = serde_json::to_value(document).expect("the OpenAPI document always serializes to JSON");
     let Some(paths) = document.get_mut("paths").and_then(Value::as_object_mut) else { return document };
     let all = std::mem::take(paths);
     for (path, mut item) in all {
@@ -77,7 +77,7 @@ pub(crate) fn finish(document: utoipa::openapi::OpenApi) -> Value {
 fn share(method: &str, noun: &str, path: &str, operation: &mut Map<String, Value>) {
     operation.insert("tags".into(), json!([noun]));
     let problem = json!({
-        "description": "What went wrong",
+        "description": "An error, as an RFC 9457 problem document",
         "content": { "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } } },
     });
     if let Some(responses) = operation.entry("responses").or_insert_with(|| json!({})).as_object_mut() {
@@ -87,32 +87,36 @@ fn share(method: &str, noun: &str, path: &str, operation: &mut Map<String, Value
         return;
     }
     let header = |name: &str, text: &str| json!({ "name": name, "in": "header", "required": false, "description": text, "schema": { "type": "string" } });
-    let mut shared = vec![header("Leaseward-Timeout-Ms", "Give up after so many milliseconds")];
+    let mut shared = vec![header("Leaseward-Timeout-Ms", "Request timeout, in milliseconds")];
     if method == "get" {
         shared.push(json!({
             "name": "consistency", "in": "query", "required": false,
-            "description": "How new: linearizable is the default; stale asks nobody",
+            "description": "Read consistency. Default: `linearizable`. `stale` reads the responding node's local state",
             "schema": { "type": "string", "enum": ["linearizable", "leader", "stale"] },
         }));
         shared.push(json!({
             "name": "max_staleness", "in": "query", "required": false,
-            "description": "Answer a stale read with 503 rather than with anything older; alone it asks for a stale \
-                            read",
+            "description": "Fail a stale read with 503 if the state is older than this. Without `consistency`, \
+             requests a stale read",
             "schema": { "$ref": "#/components/schemas/Duration" },
         }));
     } else {
         if can_be_tried(path) {
             shared.push(json!({
                 "name": "dry_run", "in": "query", "required": false,
-                "description": "Do nothing; say what would come of it: the answer is 200 and a Prediction",
+                "description": "Change nothing; respond with 200 and a Prediction of the outcome",
                 "schema": { "type": "boolean" },
             }));
         }
         shared.push(header(
             "Idempotency-Key",
-            "Makes a retry the same request, for a day: the same method, path, query and body of the same caller. A refusal is kept for two minutes",
+            "Deduplicates retries for one day. A retry must have the same method, path, query, body and caller. A \
+             refusal is remembered for two minutes",
         ));
-        shared.push(header("Leaseward-Fence", "`<lease>;<token>`: do it only while this grant stands"));
+        shared.push(header(
+            "Leaseward-Fence",
+            "`<lease>;<token>`: apply the write only if the lease is held under this token",
+        ));
         shared.push(header("If-Match", "The ETag that the object must have"));
         shared.push(header("If-None-Match", "`*`: the object must not exist"));
     }

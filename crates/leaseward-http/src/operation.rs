@@ -1,8 +1,8 @@
-//! Operations: what somebody asked for that takes a while, and how far it is.
+//! Tracks the progress of long-running operations: start, stop, restart, move and drain.
 //!
-//! Must stay true: made from the ledger and the state alone, so that every node tells the same, a new leader goes on
-//! telling it, and nothing is stored twice. An operation is named by the revision of the entry that asked for it, and
-//! forgotten with that entry's events.
+//! Invariants: operations are derived from the event history and the state alone. Every node therefore reports the same
+//! progress, a leader change loses none, and nothing is stored twice. An operation's ID is the revision of the entry
+//! that requested it. The operation disappears when that entry's events are compacted.
 
 use std::cell::LazyCell;
 
@@ -14,9 +14,9 @@ use leaseward_state::{Event, MachineName, Revision, ServerName, State, UnixMilli
 use crate::describe::describe;
 use crate::model::{Duration, Operation, OperationPhase, OperationStep, OperationWait};
 
-/// What was asked for.
+/// The action that an operation performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Asked<'a> {
+enum Action<'a> {
     Start(&'a ServerName),
     Stop(&'a ServerName),
     Move(&'a ServerName, &'a MachineName),
@@ -24,10 +24,10 @@ enum Asked<'a> {
     Drain(&'a MachineName),
 }
 
-/// How an operation ended, and why if that is not plain.
-type Ended = (OperationPhase, String);
+/// The final phase of an operation, with the reason if it did not succeed.
+type Completion = (OperationPhase, String);
 
-impl<'a> Asked<'a> {
+impl<'a> Action<'a> {
     fn of(event: &'a Event) -> Option<Self> {
         match event {
             Event::ServerWanted { server, wanted: Wanted::Running } => Some(Self::Start(server)),
@@ -60,7 +60,7 @@ impl<'a> Asked<'a> {
     fn goal(self, state: &State) -> String {
         match self {
             Self::Move(server, to) if state.server(server).is_some_and(|found| found.wanted == Wanted::Stopped) => {
-                format!("{server} starts on {to} next")
+                format!("{server} is set to start on {to}")
             }
             Self::Start(server) => format!("{server} runs"),
             Self::Stop(server) => format!("{server} is stopped"),
@@ -98,8 +98,8 @@ pub(crate) fn all(state: &State, ids: impl IntoIterator<Item = Revision>) -> Vec
 fn find(state: &State, id: Revision) -> Option<Operation> {
     let before = Revision(id.0.checked_sub(1)?);
     let mut events = state.events_after(before)?.take_while(|recorded| recorded.revision == id);
-    let (request, asked) = events.find_map(|recorded| Some((recorded, Asked::of(&recorded.event)?)))?;
-    let mut story = Story { steps: vec![step(request)], ..Story::default() };
+    let (request, asked) = events.find_map(|recorded| Some((recorded, Action::of(&recorded.event)?)))?;
+    let mut story = Progress { steps: vec![step(request)], ..Progress::default() };
     for recorded in state.events_after(id)? {
         if story.end.is_some() {
             break;
@@ -120,14 +120,16 @@ fn find(state: &State, id: Revision) -> Option<Operation> {
         verb: asked.verb().to_owned(),
         subject: format!("{}/{}", request.event.kind(), request.event.subject()),
         to: match asked {
-            Asked::Move(_, to) => Some(to.to_string()),
+            Action::Move(_, to) => Some(to.to_string()),
             _ => None,
         },
         phase,
         sentence: match phase {
-            OperationPhase::Running => format!("not yet: {}", asked.goal(state)),
+            OperationPhase::Running => format!("waiting until {}", asked.goal(state)),
             OperationPhase::Done => asked.goal(state),
-            OperationPhase::Failed | OperationPhase::Superseded => format!("not so: {}: {why}", asked.goal(state)),
+            OperationPhase::Failed | OperationPhase::Superseded => {
+                format!("goal not reached ({}): {why}", asked.goal(state))
+            }
         },
         asked: request.at.into(),
         ended: ended.map(Into::into),
@@ -140,7 +142,7 @@ fn find(state: &State, id: Revision) -> Option<Operation> {
 /// Returns whether an operation goes on. What is as it was asked to be is not looked at any further.
 pub(crate) fn runs(state: &State, id: Revision) -> bool {
     let Some(kept) = id.0.checked_sub(1).and_then(|before| state.events_after(Revision(before))) else { return false };
-    let asked = kept.take_while(|recorded| recorded.revision == id).find_map(|recorded| Asked::of(&recorded.event));
+    let asked = kept.take_while(|recorded| recorded.revision == id).find_map(|recorded| Action::of(&recorded.event));
     asked.is_some_and(|asked| !is_so(state, asked))
         && find(state, id).is_some_and(|operation| operation.phase == OperationPhase::Running)
 }
@@ -148,35 +150,35 @@ pub(crate) fn runs(state: &State, id: Revision) -> bool {
 /// Returns the ids of all operations that the ledger remembers, ascending.
 pub(crate) fn ids(state: &State) -> impl Iterator<Item = Revision> {
     let mut last = Revision(0);
-    state.ledger().filter(|recorded| Asked::of(&recorded.event).is_some()).filter_map(move |recorded| {
+    state.ledger().filter(|recorded| Action::of(&recorded.event).is_some()).filter_map(move |recorded| {
         let is_new = recorded.revision != last;
         last = recorded.revision;
         is_new.then_some(last)
     })
 }
 
-/// What happened since.
+/// An operation's progress, accumulated from the events after its request.
 #[derive(Default)]
-struct Story {
+struct Progress {
     steps: Vec<OperationStep>,
-    end: Option<Ended>,
+    end: Option<Completion>,
     end_at: Option<UnixMillis>,
     break_began: Option<UnixMillis>,
     worked_at: Option<UnixMillis>,
     leaving: Vec<ServerName>,
 }
 
-impl Story {
-    fn ends(&mut self, recorded: &Recorded, end: Ended) {
+impl Progress {
+    fn ends(&mut self, recorded: &Recorded, end: Completion) {
         (self.end, self.end_at) = (Some(end), Some(recorded.at));
     }
 
-    fn of_server(&mut self, asked: Asked<'_>, server: &ServerName, id: Revision, recorded: &Recorded) {
+    fn of_server(&mut self, asked: Action<'_>, server: &ServerName, id: Revision, recorded: &Recorded) {
         let event = &recorded.event;
         if event.kind() != "server" || event.subject() != server.as_str() {
             return;
         }
-        if let Some(other) = Asked::of(event) {
+        if let Some(other) = Action::of(event) {
             if other != asked {
                 self.ends(recorded, (OperationPhase::Superseded, format!("superseded by op/{}", recorded.revision)));
             }
@@ -193,15 +195,15 @@ impl Story {
     }
 
     /// The servers that the master moves off the machine, whatever becomes of them.
-    fn of_drain(&mut self, asked: Asked<'_>, recorded: &Recorded) {
-        let Asked::Drain(machine) = asked else { return };
+    fn of_drain(&mut self, asked: Action<'_>, recorded: &Recorded) {
+        let Action::Drain(machine) = asked else { return };
         match &recorded.event {
             Event::MachineCordoned { machine: other, .. }
-                if other == machine && Asked::of(&recorded.event) != Some(asked) =>
+                if other == machine && Action::of(&recorded.event) != Some(asked) =>
             {
                 self.ends(
                     recorded,
-                    (OperationPhase::Superseded, "it takes servers again, or is cordoned otherwise".into()),
+                    (OperationPhase::Superseded, "the machine was resumed, or a cordon replaced the drain".into()),
                 );
             }
             Event::ServerMoving { server, cause: Cause::Drained, .. } => {
@@ -219,21 +221,21 @@ impl Story {
     }
 }
 
-fn ended(asked: Asked<'_>, id: Revision, event: &Event) -> Option<Ended> {
+fn ended(asked: Action<'_>, id: Revision, event: &Event) -> Option<Completion> {
     let done = || Some((OperationPhase::Done, String::new()));
     let failed = |why: String| Some((OperationPhase::Failed, why));
     match (asked, event) {
-        (Asked::Stop(_), Event::ServerStopped { .. } | Event::ServerRemoved { .. }) => done(),
-        (Asked::Start(_), event) if works(event).is_some() => done(),
-        (Asked::Move(_, to) | Asked::Restart(_, to), event) if works(event).is_some_and(|at| at.1 > id) => {
+        (Action::Stop(_), Event::ServerStopped { .. } | Event::ServerRemoved { .. }) => done(),
+        (Action::Start(_), event) if works(event).is_some() => done(),
+        (Action::Move(_, to) | Action::Restart(_, to), event) if works(event).is_some_and(|at| at.1 > id) => {
             match works(event) {
-                Some((machine, _)) if machine != to => failed(format!("it runs on {machine}")),
+                Some((machine, _)) if machine != to => failed(format!("the server runs on {machine} instead")),
                 _ => done(),
             }
         }
-        (Asked::Stop(_), _) => None,
+        (Action::Stop(_), _) => None,
         (_, Event::ServerFailed { why, .. }) => failed(why.clone()),
-        (_, Event::ServerRemoved { .. }) => failed("it was forgotten".into()),
+        (_, Event::ServerRemoved { .. }) => failed("the server was removed".into()),
         _ => None,
     }
 }
@@ -258,7 +260,7 @@ fn begins_break(event: &Event) -> bool {
     )
 }
 
-fn is_so(state: &State, asked: Asked<'_>) -> bool {
+fn is_so(state: &State, asked: Action<'_>) -> bool {
     let placement = |server: &ServerName| state.server(server).map(|found| &found.placement);
     let runs = |server: &ServerName| match placement(server) {
         Some(Placement::Assigned(at)) if matches!(at.status, ServerStatus::Running { .. }) && at.moving.is_none() => {
@@ -267,19 +269,19 @@ fn is_so(state: &State, asked: Asked<'_>) -> bool {
         _ => None,
     };
     match asked {
-        Asked::Start(server) => runs(server).is_some(),
-        Asked::Stop(server) => {
+        Action::Start(server) => runs(server).is_some(),
+        Action::Stop(server) => {
             matches!(placement(server), None | Some(Placement::Unplaced { .. } | Placement::Failed { .. }))
         }
         // One that is stopped is told where it starts next.
-        Asked::Move(server, to)
+        Action::Move(server, to)
             if state.server(server).is_some_and(|found| found.wanted == Wanted::Stopped)
                 && matches!(placement(server), Some(Placement::Unplaced { .. })) =>
         {
             matches!(placement(server), Some(Placement::Unplaced { next: Some(next) }) if next.machine == *to)
         }
-        Asked::Move(server, to) | Asked::Restart(server, to) => runs(server).as_ref() == Some(to),
-        Asked::Drain(machine) => !state.servers().any(|(_, server)| match &server.placement {
+        Action::Move(server, to) | Action::Restart(server, to) => runs(server).as_ref() == Some(to),
+        Action::Drain(machine) => !state.servers().any(|(_, server)| match &server.placement {
             Placement::Assigned(at) => at.machine == *machine || (at.cause == Cause::Drained && !at.ready),
             Placement::Expired(expired) => expired.machine == *machine,
             Placement::Unplaced { next } => {

@@ -1,8 +1,8 @@
-//! Lists by pages, all of one revision.
+//! Paginates lists at a single revision.
 //!
-//! Must stay true: a page that is asked for here shows the state of the first page. Where that is no longer kept, or
-//! on another node, the page goes on with a newer state and still says the first page's revision: whoever watches
-//! from there misses nothing.
+//! Invariant: later pages show the same state as the first. If that state is no longer cached, or another node serves
+//! the page, the page uses a newer state but still reports the first page's revision. A client that watches from that
+//! revision misses nothing.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,15 +12,15 @@ use tokio::time::Instant;
 
 use crate::answer::Fault;
 use crate::api::Api;
-use crate::ask::{AsOf, Fresh};
+use crate::ask::{AsOf, Freshness};
 use crate::limits::{LISTS_KEPT, PAGE_MAX, PAGE_USUAL};
 use crate::problem::{self, Code};
 
-/// States of lists that somebody began, oldest first.
+/// The states behind paginated lists in progress, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Lists(VecDeque<(Arc<State>, Option<Instant>)>);
+pub(crate) struct PageCache(VecDeque<(Arc<State>, Option<Instant>)>);
 
-impl Lists {
+impl PageCache {
     fn keep(&mut self, state: &Arc<State>, as_of: Option<Instant>) {
         if self.find(state.revision()).is_none() {
             self.0.push_back((Arc::clone(state), as_of));
@@ -51,18 +51,24 @@ pub(crate) struct Page {
 
 impl Page {
     /// Returns the page that was asked for.
-    pub(crate) async fn open(api: &Api, fresh: &Fresh, limit: Option<u32>, page: Option<&str>) -> Result<Self, Fault> {
+    pub(crate) async fn open(
+        api: &Api,
+        fresh: &Freshness,
+        limit: Option<u32>,
+        page: Option<&str>,
+    ) -> Result<Self, Fault> {
         let limit = limit.map_or(PAGE_USUAL, |limit| limit as usize);
         if limit == 0 || limit > PAGE_MAX {
-            return Err(problem::of(Code::Invalid, format!("`limit` is 1 to {PAGE_MAX}")).into());
+            return Err(problem::of(Code::Invalid, format!("`limit` must be between 1 and {PAGE_MAX}")).into());
         }
         let Some(page) = page else {
             let state = api.read(fresh).await?;
             return Ok(Self { revision: state.revision(), state, as_of: fresh.as_of(), after: None, limit });
         };
-        let (revision, after) = unseal(page)
-            .ok_or_else(|| Fault::from(problem::of(Code::Invalid, "`page` is not a `next_page` of this API")))?;
-        let kept = api.shared.lists.lock().expect("no holder of this lock panics").find(revision);
+        let (revision, after) = unseal(page).ok_or_else(|| {
+            Fault::from(problem::of(Code::Invalid, "`page` must be the `next_page` value of an earlier response"))
+        })?;
+        let kept = api.shared.lists.lock().expect("the lock is not poisoned").find(revision);
         let state = match kept {
             Some((state, as_of)) => {
                 fresh.allows(as_of)?;
@@ -90,7 +96,7 @@ impl Page {
             return (items, None);
         }
         items.truncate(self.limit);
-        api.shared.lists.lock().expect("no holder of this lock panics").keep(&self.state, self.as_of);
+        api.shared.lists.lock().expect("the lock is not poisoned").keep(&self.state, self.as_of);
         let next = items.last().map(|last| seal(self.revision, &key(last)));
         (items, next)
     }

@@ -1,14 +1,14 @@
-//! Problems by code: status, title, what to do. And how refusals become problems.
+//! Maps error codes to an HTTP status, a title and a hint, and converts refusals to problems.
 //!
-//! Must stay true: a code never changes its meaning; the codes of the state (`leaseward_state::Refusal`), of the
-//! content store and of members keep theirs here. Each has one line that says what to do.
+//! Invariants: a code never changes its meaning. Codes from the state machine (`leaseward_state::Refusal`), the content
+//! store and members keep their meaning here. Every code has a one-line hint.
 
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Refusal, ServerName, SetName, State};
 
 use crate::model::Problem;
 
-/// The codes that the API gives itself. The others come from below as text.
+/// The error codes that the API itself raises. Lower layers supply the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Code {
     /// LW0101: a name, path, text or number is not allowed.
@@ -17,7 +17,7 @@ pub enum Code {
     UnknownKey,
     /// LW0104: the body or query cannot be read.
     Unreadable,
-    /// LW0106: a path leads out of its tree.
+    /// LW0106: a path escapes its tree.
     Path,
     /// LW0107: not supported by this version yet.
     Unsupported,
@@ -27,37 +27,37 @@ pub enum Code {
     Route,
     /// LW0110: the body is too large.
     TooLarge,
-    /// LW0111: the body has another type.
+    /// LW0111: the body has the wrong content type.
     MediaType,
-    /// LW0202: somebody else holds the lease.
+    /// LW0202: another holder has the lease.
     Held,
-    /// LW0207: the events asked for are no longer all kept.
+    /// LW0207: some of the requested events were compacted.
     Compacted,
-    /// LW0344: no machine could ever run it.
+    /// LW0344: no machine could ever run the server.
     Nowhere,
-    /// LW0345: the loss of a machine could not be carried any more.
+    /// LW0345: the cluster would lack the capacity to survive the loss of a machine.
     NoSpare,
-    /// LW0346: its machine does not say what a server printed.
+    /// LW0346: the machine that has a server's logs is unreachable.
     Unheard,
-    /// LW0401: it is not known who asks.
+    /// LW0401: the access token is missing or invalid.
     WhoAsks,
-    /// LW0403: who asks may not.
+    /// LW0403: the caller lacks permission.
     MayNot,
     /// LW0404: the object does not exist.
     NotFound,
-    /// LW0412: the object has another version.
+    /// LW0412: the object does not have the expected version.
     Version,
-    /// LW0501: nobody leads.
+    /// LW0501: there is no leader.
     NoLeader,
     /// LW0502: the outcome is unknown.
     Unknown,
-    /// LW0503: too much at once.
+    /// LW0503: the cluster is overloaded.
     Overloaded,
-    /// LW0505: what this node knows is older than asked for.
+    /// LW0505: this node's state is older than the request allows.
     Stale,
     /// LW0801: a blob is missing.
     BlobMissing,
-    /// LW0802: bytes do not match their name.
+    /// LW0802: a blob does not match its digest.
     BlobCorrupt,
 }
 
@@ -100,75 +100,75 @@ type Page = (u16, &'static str, bool, &'static str);
 /// Returns the page of a code.
 fn page(code: &str) -> Page {
     match code {
-        "LW0101" => (422, "not allowed", false, "change what the detail names"),
+        "LW0101" => (422, "invalid value", false, "correct the value named in the error"),
         "LW0102" => (422, "time to live out of range", false, "choose a time to live within the range"),
         "LW0103" => (422, "unknown key", false, "correct the key; GET /v1/openapi.json lists all of them"),
-        "LW0104" => (400, "unreadable", false, "send what GET /v1/openapi.json describes"),
-        "LW0105" => (429, "a bound is reached", true, "remove what is no longer needed, or use another cluster"),
-        "LW0106" => (422, "path leads out", false, "name a path inside the tree, without `.` and `..`"),
-        "LW0107" => (422, "not supported yet", false, "leave it out"),
-        "LW0108" => (405, "method not allowed", false, "use a method of the Allow header"),
+        "LW0104" => (400, "malformed request", false, "check the request against GET /v1/openapi.json"),
+        "LW0105" => (429, "limit reached", true, "remove unused objects, or use another cluster"),
+        "LW0106" => (422, "path escapes the tree", false, "use a path inside the tree, without `.` and `..`"),
+        "LW0107" => (422, "not supported yet", false, "remove the unsupported option"),
+        "LW0108" => (405, "method not allowed", false, "use a method listed in the Allow header"),
         "LW0109" => (404, "no such route", false, "GET /v1/openapi.json lists all routes"),
-        "LW0110" => (413, "body too large", false, "send less at once"),
+        "LW0110" => (413, "body too large", false, "split the request into smaller ones"),
         "LW0111" => (415, "wrong content type", false, "send Content-Type: application/json"),
         "LW0112" => {
-            (422, "no room for more config", false, "keep fewer versions, remove a set, or raise config_bytes_max")
+            (422, "config storage limit reached", false, "keep fewer versions, remove a set, or raise config_bytes_max")
         }
-        "LW0202" => (409, "lease is held", true, "ask again with `wait`, or see who has it: leaseward lease get"),
-        "LW0203" => (409, "stale token", false, "stop: the lease is no longer yours under this token"),
-        "LW0204" => (410, "session is over", false, "stop what ran under it, and open another session"),
-        "LW0205" => (409, "lease is delayed", true, "wait: its last holder may still believe in it"),
-        "LW0206" => (409, "outdated", true, "look again and decide anew"),
+        "LW0202" => (409, "lease is held", true, "retry with `wait`, or show the holder: leaseward lease get"),
+        "LW0203" => (409, "stale token", false, "stop the work: the lease is no longer held under this token"),
+        "LW0204" => (410, "session ended", false, "stop the work that relied on it, then open a new session"),
+        "LW0205" => (409, "lease is delayed", true, "retry later: the last holder may still consider it valid"),
+        "LW0206" => (409, "outdated state", true, "read the current state, then retry"),
         "LW0207" => (410, "events are compacted", false, "list again, and watch from the list's revision"),
-        "LW0344" => (422, "it could run nowhere", false, "change what the machines lack, or force=true"),
-        "LW0345" => (422, "no room for the loss of a machine", false, "lower `weight`, add a machine, or force=true"),
-        "LW0346" => (504, "the machine does not answer", true, "see how it is: leaseward machine get"),
+        "LW0344" => (422, "no eligible machine", false, "adjust the spec or the machines, or set force=true"),
+        "LW0345" => (422, "no spare failover capacity", false, "lower `weight`, add a machine, or set force=true"),
+        "LW0346" => (504, "machine unreachable", true, "check the machine: leaseward machine get"),
         "LW0401" => (
             401,
-            "not known who asks",
+            "authentication required",
             false,
-            "name the file with your token: --token-file FILE or LEASEWARD_TOKEN_FILE",
+            "pass your access token with --token-file FILE or LEASEWARD_TOKEN_FILE",
         ),
-        "LW0403" => (403, "not allowed", false, "ask somebody who may, or for another role: leaseward token create"),
+        "LW0403" => (403, "permission denied", false, "use a token with the required role: leaseward token create"),
         "LW0404" => (404, "not found", false, "check the name"),
-        "LW0409" => (412, "exists already", false, "choose another name, or replace it with If-Match"),
-        "LW0412" => (412, "version is stale", false, "look at what changed, then try again with the current version"),
-        "LW0413" => (409, "not possible now", false, "do first what the detail says"),
+        "LW0409" => (412, "already exists", false, "choose another name, or replace it with If-Match"),
+        "LW0412" => (412, "version is stale", false, "review the changes, then retry with the current version"),
+        "LW0413" => (409, "conflict with current state", false, "resolve the conflict, then retry"),
         "LW0501" => (
             503,
             "no leader",
             true,
             "try again, or see leaseward status; if most voters are lost for good: leaseward node recover",
         ),
-        "LW0502" => (504, "outcome unknown", true, "send it again with the same Idempotency-Key, or look first"),
+        "LW0502" => (504, "outcome unknown", true, "retry with the same Idempotency-Key, or check the state first"),
         "LW0503" => (503, "overloaded", true, "try again after Retry-After"),
-        "LW0505" => (503, "older than asked for", true, "ask another node, or allow more with `max_staleness`"),
-        "LW0600" | "LW0604" => (500, "storage failed", false, "see the node's log and its disk"),
-        "LW0603" => (503, "node is quarantined", true, "ask another node; see the log of this one"),
+        "LW0505" => (503, "state too stale", true, "try another node, or raise `max_staleness`"),
+        "LW0600" | "LW0604" => (500, "storage failed", false, "check the node's log and disk"),
+        "LW0603" => (503, "node is quarantined", true, "try another node, and check this node's log"),
         "LW0605" => (507, "disk is full", true, "free space on the node's disk"),
         "LW0610" => (409, "quorum would be lost", false, "bring voters back or add one first"),
-        "LW0611" => (409, "term is over", true, "look who leads now and try again"),
-        "LW0612" => (409, "the feature level is too low", false, "update every node first, then finish the upgrade"),
-        "LW0614" => (503, "another cluster answers", true, "name the addresses of the right one"),
-        "LW0801" => (422, "content is missing", true, "PUT what is missing to /v1/blobs/{digest}, then try again"),
-        "LW0802" => (422, "content does not match its name", false, "send the bytes whose blake3 hash is the name"),
-        "LW0804" => (422, "not a legal tree", false, "change the path that the detail names"),
+        "LW0611" => (409, "leadership changed", true, "check which node is the leader, then retry"),
+        "LW0612" => (409, "feature level too low", false, "update every node first, then finish the upgrade"),
+        "LW0614" => (503, "wrong cluster", true, "use the addresses of the intended cluster"),
+        "LW0801" => (422, "content is missing", true, "PUT the missing blobs to /v1/blobs/{digest}, then try again"),
+        "LW0802" => (422, "digest mismatch", false, "send content whose blake3 hash equals the digest"),
+        "LW0804" => (422, "invalid tree", false, "correct the path named in the error"),
         "LW0806" => (422, "not a manifest", false, "publish with leaseward config publish"),
         "LW0808" => (422, "too large for a set", false, "split the set"),
-        "LW0810" => (422, "a patch does not fit", false, "PUT the whole blobs to /v1/blobs/{digest}"),
-        "LW0816" => (409, "version was taken back", false, "see why: leaseward explain config/SET"),
-        "LW0817" => (409, "a version is not live everywhere", false, "see who has it: leaseward config monitor SET"),
-        _ => (500, "failed", false, "see the node's log"),
+        "LW0810" => (422, "patch does not apply", false, "PUT the whole blobs to /v1/blobs/{digest}"),
+        "LW0816" => (409, "version was rolled back", false, "see why: leaseward explain config/SET"),
+        "LW0817" => (409, "version not live everywhere", false, "check the members: leaseward config monitor SET"),
+        _ => (500, "request failed", false, "check the node's log"),
     }
 }
 
-/// Returns a problem of the API's own.
+/// Returns the problem for one of the API's own codes.
 #[must_use]
 pub fn of(code: Code, detail: impl Into<String>) -> Problem {
     with_code(code.as_str(), detail)
 }
 
-/// Returns the problem of a code from below.
+/// Returns the problem for a code from a lower layer.
 #[must_use]
 pub fn with_code(code: &str, detail: impl Into<String>) -> Problem {
     let (status, title, retryable, hint) = page(code);
@@ -191,7 +191,7 @@ pub fn with_code(code: &str, detail: impl Into<String>) -> Problem {
     }
 }
 
-/// Returns the problem for a refusal, with what `state` knows now.
+/// Returns the problem for a refusal, with details from `state`.
 #[must_use]
 pub fn of_refusal(refusal: &Refusal, state: &State) -> Problem {
     let mut problem = with_code(refusal.code(), refusal.to_string());
@@ -204,7 +204,8 @@ pub fn of_refusal(refusal: &Refusal, state: &State) -> Problem {
             problem.current_version = Some(*current);
             if kind == "config" && *expected < *current {
                 problem.hint = format!(
-                    "see what changed: leaseward config diff {name} {expected} {current}; then try again upon v{current}"
+                    "see what changed: leaseward config diff {name} {expected} {current}; then retry based on \
+                     v{current}"
                 );
             }
             if let Some(newest) =
@@ -228,7 +229,7 @@ pub fn of_refusal(refusal: &Refusal, state: &State) -> Problem {
     problem
 }
 
-/// Returns the problem for an entry that has no answer.
+/// Returns the problem for a proposal that is not known to be committed.
 #[must_use]
 pub fn of_not_committed(error: &NotCommitted) -> Problem {
     match error {

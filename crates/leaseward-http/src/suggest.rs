@@ -1,12 +1,12 @@
-//! Turns a decoder's complaint into a problem that says what was probably meant.
+//! Converts deserialization errors to problems with "did you mean" suggestions.
 //!
-//! Must stay true: an unknown key is LW0103 and names the key that is nearest, if one is near.
+//! Invariant: an unknown key is LW0103, and the message names the closest valid key if one is similar.
 
 use crate::model::Problem;
 use crate::problem::{self, Code};
 
-/// Returns the problem for what serde says about some JSON or TOML. `otherwise` is the code of what is neither an
-/// unknown key nor an unknown word.
+/// Returns the problem for a serde error message about JSON or TOML. `otherwise` is the code for every error other than
+/// an unknown key.
 #[must_use]
 pub fn problem(message: &str, otherwise: Code) -> Problem {
     let (message, place) = match message.rsplit_once(" at line ") {
@@ -23,12 +23,12 @@ pub fn problem(message: &str, otherwise: Code) -> Problem {
     problem::of(otherwise, format!("{}{place}", message.trim()))
 }
 
-/// Returns the problem for a word that is not one of those that are known.
+/// Returns the problem for a value that is not in `known`.
 #[must_use]
 pub fn unknown_word(what: &str, word: &str, known: &[&str]) -> Problem {
     let word: String = word.chars().take(64).collect();
     let near = nearest(&word, known).map_or_else(String::new, |near| format!(": did you mean `{near}`?"));
-    problem::of(Code::Invalid, format!("`{word}` is no {what}; there are {}{near}", known.join(", ")))
+    problem::of(Code::Invalid, format!("unknown {what} `{word}`; expected one of {}{near}", known.join(", ")))
 }
 
 /// Takes `unknown field `x`, expected one of `a`, `b`` apart.
@@ -42,7 +42,7 @@ fn meant(word: &str, known: &[&str]) -> String {
     match nearest(word, known) {
         Some(near) => format!(": did you mean `{near}`?"),
         None if known.is_empty() => String::new(),
-        None => format!(": there are {}", known.join(", ")),
+        None => format!(": expected one of {}", known.join(", ")),
     }
 }
 
@@ -89,6 +89,6 @@ mod tests {
         assert_eq!(nearest("lockdelay", &known), Some("lock_delay"));
         assert_eq!(nearest("colour", &known), None);
         let problem = problem("unknown field `xyzzy`, expected `ttl` or `wait` at line 3 column 2", Code::Invalid);
-        assert_eq!(problem.detail, "unknown key `xyzzy`: there are ttl, wait at line 3 column 2");
+        assert_eq!(problem.detail, "unknown key `xyzzy`: expected one of ttl, wait at line 3 column 2");
     }
 }

@@ -1,4 +1,4 @@
-//! Makes the objects of the API from the state: pure.
+//! Pure conversions from the replicated state to API objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration as Span;
@@ -18,7 +18,7 @@ use leaseward_sync::rollout::waits_for;
 
 use crate::model::{self, Duration, ServerFile, ServerPhase, SyncPhase};
 
-/// What the leader's timers say; empty elsewhere.
+/// The time until each session expires, by the leader's timers. Empty on other nodes.
 pub type Remaining = BTreeMap<SessionId, Span>;
 
 /// Returns a lease as the API shows it.
@@ -83,7 +83,7 @@ pub(crate) fn held(leases: &[(LeaseName, leaseward_state::FencingToken)]) -> Vec
     leases.iter().map(|(name, token)| model::HeldLease { name: name.to_string(), token: (*token).into() }).collect()
 }
 
-/// Returns where a server is in its life.
+/// Returns a server's lifecycle phase.
 #[must_use]
 pub fn phase(server: &Server) -> ServerPhase {
     match &server.placement {
@@ -117,14 +117,16 @@ pub(crate) fn is_stuck(status: &ServerStatus) -> bool {
 /// Returns what a machine says of a server, in words, and the process.
 pub(crate) fn status(status: &ServerStatus) -> (String, Option<u32>) {
     match status {
-        ServerStatus::Ordered => ("ordered, nothing heard yet".into(), None),
+        ServerStatus::Ordered => ("assigned, no report yet".into(), None),
         ServerStatus::Starting { pid } => ("starting".into(), Some(*pid)),
         ServerStatus::Running { pid } => ("running".into(), Some(*pid)),
-        ServerStatus::Unhealthy { pid, why } => (format!("its checks fail: {why}"), Some(*pid)),
+        ServerStatus::Unhealthy { pid, why } => (format!("health check failed: {why}"), Some(*pid)),
         ServerStatus::Restarting { why } => (format!("restarted in place: {why}"), None),
         ServerStatus::Stopping => ("stopping".into(), None),
         ServerStatus::Preparing { step } => (format!("preparing: {step}"), None),
-        ServerStatus::Stuck { step, why } if is_stuck(status) => (format!("dead, and stuck at {step}: {why}"), None),
+        ServerStatus::Stuck { step, why } if is_stuck(status) => {
+            (format!("exited; cleanup is stuck at {step}: {why}"), None)
+        }
         ServerStatus::Stuck { step, why } => (format!("stopping, though {step} failed: {why}"), None),
     }
 }
@@ -165,14 +167,12 @@ pub fn server(state: &State, name: &ServerName, server: &Server) -> model::Serve
     };
     let (words, pid) = match &server.placement {
         Placement::Assigned(assignment) => status(&assignment.status),
-        Placement::Unplaced { next: Some(next) } => (format!("should go to {}", next.machine), None),
-        Placement::Unplaced { next: None } => ("it runs nowhere".into(), None),
+        Placement::Unplaced { next: Some(next) } => (format!("to be placed on {}", next.machine), None),
+        Placement::Unplaced { next: None } => ("not running".into(), None),
         Placement::Expired(expired) if expired.fence.is_some() => {
-            (format!("its copy on {} is dead", expired.machine), None)
+            (format!("instance on {} is fenced", expired.machine), None)
         }
-        Placement::Expired(expired) => {
-            (format!("the death of its copy on {} is not proven yet", expired.machine), None)
-        }
+        Placement::Expired(expired) => (format!("instance on {} is not proven dead yet", expired.machine), None),
         Placement::Failed { why } => (why.clone(), None),
     };
     let target = match &server.placement {
@@ -395,9 +395,9 @@ pub(crate) fn program(state: &State, set: &ConfigSet, session: SessionId, sync: 
 
 fn unanswered(stale: Stale) -> &'static str {
     match stale {
-        Stale::Resync => "it was asked to look at every file, and has not answered yet",
-        Stale::Terms => "its policy or its labels changed, and it has not answered yet",
-        Stale::Session => "it was away, and has not said yet what it has now",
+        Stale::Resync => "no report since a resync was requested",
+        Stale::Terms => "no report since the policy or the machine's labels changed",
+        Stale::Session => "no report since the agent was disconnected",
     }
 }
 

@@ -1,61 +1,61 @@
-//! Tokens of people and programs.
+//! Request and response types for access tokens.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Duration, Time, Wide};
 
-/// A token. Its secret is nowhere but with its bearer.
+/// An access token. The cluster does not store its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Token {
-    /// Its name.
+    /// The token's name.
     pub name: String,
-    /// What its bearer may ask: `viewer`, `operator`, `publisher:SET`, `holder:PREFIX`, `admin`.
+    /// The token's roles: `viewer`, `operator`, `publisher:SET`, `holder:PREFIX` or `admin`.
     pub roles: Vec<String>,
-    /// When it ends by itself.
+    /// Expiry time, if any.
     pub until: Option<Time>,
-    /// Whether that is over.
+    /// Whether the token has expired.
     pub over: bool,
-    /// Who made it.
+    /// The token's creator.
     pub by: String,
-    /// When.
+    /// Creation time.
     pub made: Time,
 }
 
-/// Tokens by ascending names.
+/// A page of access tokens, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenList {
     /// The revision that the list reflects.
     pub revision: Wide,
-    /// Whether anybody has to say who he is: there are tokens.
+    /// Whether access control is enabled, which is the case while any token exists.
     pub on: bool,
     /// The tokens.
     pub items: Vec<Token>,
-    /// Ask for this page next, if there is one.
+    /// The `page` value for the next page, if there is one.
     pub next_page: Option<String>,
 }
 
-/// Lets somebody ask something.
+/// A request to create an access token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateToken {
     /// The blake3 hash of the secret, in 64 hexadecimal digits. The token is `lwt1.SECRET.NAME`: the secret itself is not sent.
     pub secret_hash: String,
-    /// What its bearer may ask: `viewer`, `operator`, `publisher:SET`, `holder:PREFIX`, `admin`.
+    /// The token's roles: `viewer`, `operator`, `publisher:SET`, `holder:PREFIX` or `admin`.
     pub roles: Vec<String>,
-    /// When it ends by itself, from now; never, if not given.
+    /// Time until the token expires. Default: no expiry.
     #[serde(default)]
     pub ttl: Option<Duration>,
-    /// Who makes it.
+    /// The token's creator.
     #[serde(default)]
     pub by: String,
 }
 
-/// Who revokes a token.
+/// A request to revoke an access token.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RevokeToken {
-    /// Who.
+    /// The author of the change.
     #[serde(default)]
     pub by: String,
 }

@@ -1,4 +1,4 @@
-//! The cluster as a whole: what `leaseward status` shows.
+//! Types for the cluster status, as shown by `leaseward status`, and for nodes.
 
 use std::collections::BTreeMap;
 
@@ -7,142 +7,143 @@ use utoipa::ToSchema;
 
 use super::{Duration, Wide};
 
-/// How the cluster is.
+/// The overall health of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Health {
-    /// All is well.
+    /// The cluster is healthy.
     Ok,
-    /// It works, and somebody should look.
+    /// The cluster works but needs attention.
     Degraded,
     /// Nothing can be committed.
     Down,
 }
 
-/// The cluster at a glance.
+/// A summary of the cluster's status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterStatus {
     /// The cluster's id, in hexadecimal.
     pub cluster: String,
-    /// How it is.
+    /// Overall health.
     pub health: Health,
-    /// The same in one sentence.
+    /// A one-sentence summary of the health.
     pub sentence: String,
     /// The leader's name.
     pub leader: Option<String>,
-    /// The term of the node that answers.
+    /// The Raft term of the responding node.
     pub term: u64,
-    /// The revision of what is counted here.
+    /// The revision that the counts reflect.
     pub revision: Wide,
-    /// Everybody who votes, by id.
+    /// Voters, sorted by ID.
     pub voters: Vec<Node>,
-    /// Nodes that do not vote now, by id: standbys and learners.
+    /// Non-voting nodes (standbys and learners), sorted by ID.
     pub learners: Vec<Node>,
-    /// Machines: `connected`, `lost`, `cordoned`.
+    /// Number of machines by state: `connected`, `lost`, `cordoned`.
     pub machines: BTreeMap<String, u64>,
-    /// Leases by state.
+    /// Number of leases by state.
     pub leases: BTreeMap<String, u64>,
-    /// Open sessions.
+    /// Number of open sessions.
     pub sessions: u64,
-    /// Servers by phase.
+    /// Number of servers by phase.
     pub servers: BTreeMap<String, u64>,
-    /// Config sets.
+    /// Number of config sets.
     pub sets: u64,
     /// Members of config sets that have the newest version, out of all that ever reported.
     pub in_sync: Count,
-    /// What somebody should look at, with where to look.
+    /// Conditions that need an operator's attention.
     pub warnings: Vec<String>,
 }
 
-/// So many of so many.
+/// A count out of a total.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Count {
-    /// So many.
+    /// The count.
     pub of: u64,
-    /// Out of these.
+    /// The total.
     pub all: u64,
 }
 
-/// What a node does.
+/// A node's role in Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeRole {
-    /// It leads.
+    /// The current leader.
     Leader,
-    /// It votes.
+    /// A voting follower.
     Voter,
-    /// It may vote, and others do: it takes the place of one that is lost.
+    /// A non-voter that can replace a lost voter.
     Standby,
-    /// It never votes.
+    /// A node that never votes.
     Learner,
 }
 
 /// A node that stores the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Node {
-    /// Its id, fresh for each data directory.
+    /// The node's ID. Each data directory gets a new one.
     pub id: u64,
-    /// What people call it.
+    /// The node's name.
     pub name: String,
-    /// What it does.
+    /// The node's role.
     pub role: NodeRole,
-    /// It votes only where others are too few, and runs no servers.
+    /// Whether the node is a witness, which votes only if other nodes are too few and runs no servers.
     #[serde(default)]
     pub witness: bool,
-    /// Whether it answered just now.
+    /// Whether the node responded to the status probe and is in service.
     pub up: bool,
-    /// Entries of the leader's log that it lacks; unknown if either did not answer.
+    /// Number of log entries behind the leader. Null if the node or the leader did not respond.
     pub lag: Option<u64>,
-    /// The index of the last entry it applied.
+    /// Index of the last applied log entry.
     pub applied: Option<u64>,
-    /// Its version.
+    /// The node's Leaseward version.
     pub version: Option<String>,
-    /// The feature level that it can read.
+    /// The highest feature level that the node supports.
     pub feature_level: Option<u32>,
-    /// Why it takes no part, if so.
+    /// The reason, if the node is out of service: quarantined, removed or diverged.
     pub quarantined: Option<String>,
-    /// Who answers at its address instead, if somebody else does.
+    /// The response of a different node that was found at this node's address, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instead: Option<String>,
-    /// Its disk is too full for config and for proposals.
+    /// Whether the node's disk is too full for config content and proposals.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_full: bool,
-    /// It lacks content of a config version that is ten seconds old, or has not looked through its store since it was started.
+    /// Whether the node lacks content of a config version older than ten seconds, or has not scanned its store since it
+    /// started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_content: bool,
-    /// Where peers reach it.
+    /// The address for peer connections.
     pub peer_address: String,
-    /// Where its API is.
+    /// The address of the HTTP API.
     pub api_address: String,
-    /// How long its answer took.
+    /// Response time of the status probe.
     pub answered_in: Option<Duration>,
 }
 
-/// Nodes by ascending ids.
+/// A page of nodes, sorted by ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeList {
-    /// The revision of the node that answers.
+    /// The revision of the responding node.
     pub revision: Wide,
     /// The nodes.
     pub items: Vec<Node>,
-    /// Ask for this page next, if there is one.
+    /// The `page` value for the next page, if there is one.
     #[serde(default)]
     pub next_page: Option<String>,
 }
 
-/// Says who takes a node's place.
+/// A request to replace a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReplaceNode {
-    /// The id of a node that does not vote yet.
+    /// The ID of the replacement, which must not be a voter yet.
     pub with: u64,
 }
 
-/// Hands leadership over.
+/// A request to transfer leadership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Transfer {
-    /// To which voter; the best one if not given.
+    /// The ID of the target voter. Default: the best candidate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<u64>,
 }

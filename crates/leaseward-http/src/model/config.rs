@@ -1,4 +1,4 @@
-//! Config sets, their versions and their members.
+//! Types for config sets, their versions and their members.
 
 use std::collections::BTreeMap;
 
@@ -12,105 +12,105 @@ use super::{Duration, PinView, RolloutView, SetPolicy, Time, Wide};
 /// A config set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConfigSet {
-    /// Its name.
+    /// The set's name.
     #[schema(example = "app")]
     pub name: String,
-    /// The number of its newest version.
+    /// The number of the newest version.
     pub version: u64,
-    /// Its newest version, if it has one.
+    /// The newest version, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest: Option<ConfigVersion>,
-    /// Versions that are kept.
+    /// Number of retained versions.
     pub versions_kept: u64,
-    /// Members whose disks have the newest version.
+    /// Number of members that have the newest version.
     pub in_sync: u64,
-    /// Machines that it is for.
+    /// Number of members.
     pub members: u64,
-    /// How it is kept on them.
+    /// The set's policy.
     pub policy: SetPolicy,
-    /// Counts the policies; 0 while nobody gave one.
+    /// The policy's version, or 0 if no policy was ever set.
     pub policy_version: u64,
-    /// The newest version on its way to them, if it goes in steps.
+    /// The rollout in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutView>,
-    /// Members that are kept at a version.
+    /// Active pins.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pins: Vec<PinView>,
-    /// Versions that were taken back on their way, ascending, the last few.
+    /// The most recent versions that were rolled back during rollout, in ascending order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taken_back: Vec<TakenBack>,
-    /// The entry that made it.
+    /// The revision at which the object was created.
     pub created: Wide,
-    /// The entry that changed it last.
+    /// The revision at which the object was last modified.
     pub modified: Wide,
 }
 
-/// A version that went round and was taken back: the next one has what was before it.
+/// A version that was rolled back during its rollout. The next version restores the previous content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TakenBack {
     /// The version.
     pub version: u64,
-    /// Why.
+    /// The reason for the rollback.
     pub why: String,
 }
 
-/// Config sets by ascending names.
+/// A page of config sets, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConfigSetList {
     /// The revision to watch from.
     pub revision: Wide,
     /// The sets.
     pub items: Vec<ConfigSet>,
-    /// Ask for this page next, if there is one.
+    /// The `page` value for the next page, if there is one.
     pub next_page: Option<String>,
 }
 
-/// One version of a set. It never changes.
+/// An immutable version of a config set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConfigVersion {
     /// The set.
     pub set: String,
-    /// Counts the versions of the set, from 1.
+    /// The version number, starting at 1.
     pub version: u64,
-    /// The version it was made from; 0 if none.
+    /// The version that this one is based on, or 0 if none.
     pub parent: u64,
-    /// The blob that holds its manifest.
+    /// The digest of the manifest.
     pub manifest: String,
-    /// Regular files in it.
+    /// Number of regular files.
     pub files: u64,
-    /// Bytes of the regular files.
+    /// Total size of the regular files, in bytes.
     pub bytes: u64,
-    /// Who made it.
+    /// The version's author.
     pub author: String,
-    /// Why.
+    /// A description of the change.
     pub message: String,
-    /// When.
+    /// Publication time.
     pub at: Time,
-    /// The entry that committed it.
+    /// The revision at which the version was committed.
     pub revision: Wide,
 }
 
 /// Versions of a set, newest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConfigVersionList {
-    /// The revision of what is listed.
+    /// The revision that the list reflects.
     pub revision: Wide,
     /// The versions.
     pub items: Vec<ConfigVersion>,
-    /// Ask for this page next, if there is one.
+    /// The `page` value for the next page, if there is one.
     pub next_page: Option<String>,
 }
 
-/// A version with everything in it.
+/// A version and its file listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ManifestListing {
     /// The version.
     pub version: ConfigVersion,
-    /// Its paths, ascending.
+    /// The entries, sorted by path.
     pub entries: Vec<FileEntry>,
 }
 
-/// What a path is.
+/// The type of a file entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FileKind {
@@ -122,100 +122,101 @@ pub enum FileKind {
     Symlink,
 }
 
-/// A path of a version.
+/// A file, directory or symbolic link in a version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FileEntry {
-    /// Relative to the top.
+    /// The path, relative to the set's root.
     pub path: String,
-    /// What it is.
+    /// The entry's type.
     pub kind: FileKind,
     /// Permission bits, octal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "644")]
     pub mode: Option<String>,
-    /// Bytes of a file.
+    /// The size of a file, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<u64>,
     /// The blake3 hash of a file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
-    /// Where a link points.
+    /// The target of a symbolic link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    /// The extended attributes of a file, in base64; given if the version keeps them, empty if the file has none.
+    /// A file's extended attributes, with base64 values. Present if the version preserves them; empty if the file has
+    /// none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = json!({ "user.origin": "bTE=" }))]
     pub xattrs: Option<BTreeMap<String, String>>,
 }
 
-/// Publishes a version whose blobs are here already.
+/// A request to publish a version whose blobs are already uploaded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Publish {
-    /// The version it was made from; 0: the set must not exist; not given: whatever it has.
+    /// The version that must be the newest. 0: the set must not exist. Default: no check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<u64>,
-    /// The blob with the encoded manifest, in hexadecimal.
+    /// The digest of the encoded manifest, in hexadecimal.
     pub manifest: String,
-    /// Who publishes.
+    /// The version's author.
     #[serde(default)]
     pub author: String,
-    /// Why.
+    /// A description of the change.
     #[serde(default)]
     pub message: String,
-    /// How much it is, for a dry run of what is not here yet. Otherwise the manifest says it.
+    /// The version's size, for a dry run without uploaded content. Otherwise the size comes from the manifest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<PublishSize>,
 }
 
-/// How much a version is that nobody has sent.
+/// The size of a version that has not been uploaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PublishSize {
-    /// Regular files.
+    /// Number of regular files.
     pub files: u64,
-    /// Bytes of the regular files.
+    /// Total size of the regular files, in bytes.
     pub bytes: u64,
 }
 
-/// Publishes an old version again, as a new one.
+/// A request to publish an old version's content as a new version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Rollback {
-    /// The old version.
+    /// The version to roll back to.
     pub to: u64,
-    /// Who.
+    /// The author of the change.
     #[serde(default)]
     pub author: String,
-    /// Why.
+    /// A description of the change.
     #[serde(default)]
     pub message: String,
 }
 
-/// What a member does with a set.
+/// A member's sync state for a config set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SyncPhase {
-    /// It has an older version, or never reported.
+    /// The member has an older version, or never reported.
     Behind,
-    /// It fetches what it lacks.
+    /// The member is downloading missing content.
     Fetching,
-    /// A version is on its disk and not yet live.
+    /// A version is on disk but not yet live.
     OnDisk,
-    /// The newest version is live.
+    /// The desired version is live.
     Applied,
-    /// It refused a version and keeps the old one.
+    /// The member rejected a version and keeps the previous one.
     Rejected,
-    /// Somebody changed its files by hand.
+    /// The member's files were modified outside Leaseward.
     Drifted,
-    /// It leaves the load balancer before it applies.
+    /// The member is leaving the load balancer before applying a version.
     Draining,
-    /// An operator took it out.
+    /// An operator disabled sync on the member.
     Disabled,
 }
 
 impl SyncPhase {
-    /// Returns the phase as it is written.
+    /// Returns the phase's JSON value.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -231,111 +232,112 @@ impl SyncPhase {
     }
 }
 
-/// How far a member is with a set.
+/// A member's sync status for a config set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberSync {
     /// The member.
     pub machine: String,
-    /// Whether its agent's session is open.
+    /// Whether the agent's session is open.
     pub connected: bool,
-    /// The version live on its disk; 0 if none.
+    /// The version that is live on the member, or 0 if none.
     pub applied: u64,
-    /// What it does.
+    /// The sync state.
     pub phase: SyncPhase,
-    /// The version that it should have, if that is not what it has for good.
+    /// The desired version. Omitted if the member is to keep its current files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wanted: Option<u64>,
-    /// Whether an operator keeps it there.
+    /// Whether the member is pinned.
     #[serde(default)]
     pub pinned: bool,
-    /// Where, who says so and why; without a machine it is said of all members.
+    /// The pin in effect. A pin without `machine` applies to all members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<PinView>,
-    /// What runs for the set on this member and takes its time.
+    /// The long-running hook in progress on the member, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub running: Option<RunningStep>,
-    /// The version it fetches, has on disk, or refused.
+    /// The version that the member is fetching, has on disk or rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// Bytes that came so far, while it fetches.
+    /// Bytes fetched so far.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub done: Option<u64>,
-    /// Bytes that it lacked when it began; 0 while it does not know.
+    /// Total bytes to fetch, or 0 while unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub total: Option<u64>,
-    /// How long the rest takes at the pace so far.
+    /// Estimated time to finish fetching, at the average rate so far.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub eta: Option<Duration>,
-    /// Why it refused it, what was changed by hand, or why it is behind though it has the number that it should have.
+    /// The reason for a rejection, a summary of drift, or why the member is behind despite having the desired version
+    /// number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
-    /// Which files were changed by hand, the first few.
+    /// The first few drifted paths.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<String>,
-    /// When it reported, if it ever did.
+    /// Time of the last report, if any.
     pub at: Option<Time>,
 }
 
-/// A program of a set that runs on a member.
+/// A config hook that is running on a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RunningStep {
     /// `check`, before the version is live, or `reload`, after.
     pub what: String,
     /// The program and its arguments.
     pub command: String,
-    /// When it was started.
+    /// Start time.
     pub since: Time,
-    /// How long ago that is, by the clock of the node that answers.
+    /// Elapsed time, by the responding node's clock.
     #[schema(value_type = String, example = "40s")]
     pub lasting: Duration,
-    /// It is killed after this long.
+    /// Time after which the hook is killed.
     #[schema(value_type = String, example = "1m")]
     pub timeout: Duration,
 }
 
-/// How far a program is with a file that it follows. It is no member: nothing waits for it.
+/// The sync status of a program that watches a file. A program is not a member, so nothing waits for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProgramSync {
-    /// What it calls itself.
+    /// The program's self-reported name.
     pub name: String,
-    /// The session under which it says so: it is shown no longer than that.
+    /// The program's session. The program is listed only while the session is open.
     pub session: Wide,
     /// The file, by its path in the set.
     pub file: String,
-    /// The version that it works with; 0 if none.
+    /// The version in use, or 0 if none.
     pub applied: u64,
-    /// What it does: `behind`, `applied` or `rejected`.
+    /// The sync state: `behind`, `applied` or `rejected`.
     pub phase: SyncPhase,
-    /// The version it refused.
+    /// The rejected version, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// Why it refused it.
+    /// The reason for the rejection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
-    /// When it said so.
+    /// Time of the report.
     pub at: Time,
 }
 
-/// Members of a set by ascending names.
+/// A page of a set's members, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberSyncList {
     /// The revision to watch from.
     pub revision: Wide,
     /// The set's newest version.
     pub version: u64,
-    /// That version on its way, if it goes in steps.
+    /// The rollout in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutView>,
-    /// The members: every machine that has the labels that the set asks for.
+    /// The members: machines that have the labels that the set requires.
     pub items: Vec<MemberSync>,
-    /// Programs that follow files of the set, by ascending sessions; on the first page.
+    /// Programs that watch files of the set, sorted by session. Only on the first page.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub programs: Vec<ProgramSync>,
-    /// Ask for this page next, if there is one.
+    /// The `page` value for the next page, if there is one.
     pub next_page: Option<String>,
 }
 
-/// Names of blobs.
+/// A list of blob digests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MissingBlobs {
@@ -343,65 +345,65 @@ pub struct MissingBlobs {
     pub digests: Vec<String>,
 }
 
-/// Changes of single files: one new version.
+/// A request to apply file changes as one new version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ChangeFiles {
-    /// The version they are made upon; 0: the set must have none; not given: the newest.
+    /// The base version, which must be the newest. 0: the set must have no version. Default: the newest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<u64>,
-    /// The changes, in this order.
+    /// The changes, applied in order.
     pub changes: Vec<FileChange>,
-    /// Who.
+    /// The author of the change.
     #[serde(default)]
     pub author: String,
-    /// Why.
+    /// A description of the change.
     #[serde(default)]
     pub message: String,
 }
 
-/// A change of one file.
+/// A change to one file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FileChange {
-    /// Relative to the top. Directories above it are made.
+    /// The path, relative to the set's root. Missing parent directories are created.
     pub path: String,
-    /// What it says from now on, as text.
+    /// The new content, as text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content: Option<String>,
-    /// The same for bytes.
+    /// The new content, in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base64: Option<String>,
-    /// The same as a blob that was put before.
+    /// The new content, as an uploaded blob.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blob: Option<BlobName>,
-    /// It is a symbolic link to this.
+    /// Makes the path a symbolic link to this target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    /// Permission bits, octal. Not given: as before, or 644.
+    /// Permission bits, in octal. Default: unchanged, or 644 for a new file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<String>,
-    /// It goes away, with everything below it.
+    /// Removes the path and everything below it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub remove: bool,
 }
 
-/// A blob that was put before, of 256 KiB at most.
+/// A reference to an uploaded blob of at most 256 KiB.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BlobName {
-    /// Its blake3 hash in hexadecimal.
+    /// The blob's blake3 hash, in hexadecimal.
     pub digest: String,
-    /// Its length in bytes.
+    /// The blob's size, in bytes.
     pub size: u32,
 }
 
-/// What two versions differ in.
+/// The differences between two versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConfigDiff {
     /// The set.
     pub set: String,
-    /// The older version; 0: nothing.
+    /// The older version, or 0 for an empty tree.
     pub from: u64,
     /// The newer version.
     pub to: u64,
@@ -413,11 +415,11 @@ pub struct ConfigDiff {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FileDiffKind {
-    /// It is new.
+    /// The path was added.
     Added,
-    /// It is gone.
+    /// The path was removed.
     Removed,
-    /// Its content, mode or kind is another.
+    /// The content, mode, type or extended attributes changed.
     Changed,
 }
 
@@ -426,41 +428,42 @@ pub enum FileDiffKind {
 pub struct FileDiff {
     /// The path.
     pub path: String,
-    /// How it differs.
+    /// The type of change.
     pub kind: FileDiffKind,
-    /// What it was.
+    /// The entry in the older version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old: Option<FileEntry>,
-    /// What it is.
+    /// The entry in the newer version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new: Option<FileEntry>,
-    /// Whether one of the versions has it in a directory that is for its owner alone: its content is nothing to show by the way.
+    /// Whether either version has the path inside an owner-only directory. If so, clients should not show its content
+    /// unprompted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_private_directory: bool,
 }
 
-/// Publishes what stands on a member's disk now.
+/// A request to publish the files on a member's disk as a new version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AdoptFiles {
     /// The member.
     pub machine: String,
-    /// The version that must be the newest one; not given: the one that is now.
+    /// The version that must be the newest. Default: the version that the member last reported as live.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<u64>,
-    /// Who.
+    /// The author of the change.
     #[serde(default)]
     pub author: String,
-    /// Why.
+    /// A description of the change.
     #[serde(default)]
     pub message: String,
-    /// It is meant that no file is left there, and every member loses his.
+    /// Allows adopting a tree without files, which removes the set's files from every member.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_be_empty: bool,
 }
 
 impl AdoptFiles {
-    /// How the refusal of an empty tree ends.
+    /// The suffix of the error for an empty tree. Clients match this text, so it must not change.
     pub const UNLESS_MEANT: &'static str = "; say `may_be_empty` if that is meant";
 }
 

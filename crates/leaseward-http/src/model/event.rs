@@ -1,26 +1,26 @@
-//! What happened.
+//! Types for events and event streams.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Time, Wide};
 
-/// Something that happened.
+/// An event in the cluster's history.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct EventRecord {
-    /// The entry that made it.
+    /// The revision of the log entry that produced the event.
     pub revision: Wide,
-    /// Its place among that entry's events, from 0.
+    /// The event's index within that entry, starting at 0.
     pub part: u32,
-    /// When, by the proposer's clock.
+    /// Time of the event, by the proposer's clock.
     pub at: Time,
     /// The kind of the object: `session`, `lease`, `machine`, `server`, `config`, `token`, `cluster`.
     pub kind: String,
-    /// The object.
+    /// The object's name.
     pub subject: String,
-    /// What happened, in words.
+    /// A human-readable description.
     pub text: String,
-    /// The same for programs; `event` names it.
+    /// Machine-readable details. The `event` key gives the event type.
     #[schema(value_type = Object)]
     pub data: serde_json::Value,
 }
@@ -28,26 +28,26 @@ pub struct EventRecord {
 /// Events, oldest first.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct EventList {
-    /// Everything up to here was looked at: the `after` of the next question.
+    /// The last revision that was searched. Pass it as `after` in the next request.
     pub revision: Wide,
-    /// The newest revision whose events are no longer all kept.
+    /// The newest revision whose events were partly or fully discarded.
     pub compacted: Wide,
     /// The events.
     pub items: Vec<EventRecord>,
 }
 
-/// The data of `event: snapshot`: changes follow from here; and of `event: revision`.
+/// The data of `event: snapshot`, after which changes follow, and of `event: revision`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Snapshot {
-    /// List now, at this revision or later, and nothing is missed.
+    /// A client that lists objects at this revision or later misses no change.
     pub revision: Wide,
 }
 
-/// The data of `event: compacted`: some events after yours are gone; a snapshot follows.
+/// The data of `event: compacted`: events after the client's position were discarded, and a snapshot follows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Compacted {
-    /// Where you were.
+    /// The client's position.
     pub after: Wide,
-    /// The newest revision whose events are no longer all kept.
+    /// The newest revision whose events were partly or fully discarded.
     pub compacted: Wide,
 }

@@ -1,45 +1,45 @@
-//! How something is, and why.
+//! Types for explanations of an object's status.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{EventRecord, Wide};
 
-/// How something is, why, and what can be done. Only what the state, its events or the nodes' answers show.
+/// An object's status, its causes and suggested actions. Based only on the state, its events and the nodes' responses.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Explanation {
     /// The object, such as `server/pay-1`.
     #[schema(example = "server/pay-1")]
     pub name: String,
-    /// The revision that this reflects.
+    /// The revision that the response reflects.
     pub revision: Wide,
-    /// How it is, in a sentence.
+    /// The status, in one sentence.
     pub sentence: String,
-    /// Why it is so.
+    /// The causes of that status.
     pub because: Vec<String>,
-    /// What there is to say of others: machines, waiters, members.
+    /// Facts about related objects, such as machines, waiters and members.
     pub facts: Vec<Fact>,
-    /// What can be done about it.
+    /// Suggested actions.
     #[serde(rename = "do")]
     pub hints: Vec<Hint>,
-    /// What happened to it last, oldest first.
+    /// The object's most recent events, oldest first.
     pub events: Vec<EventRecord>,
 }
 
-/// Something that is so.
+/// A fact about a related object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Fact {
-    /// Of whom.
+    /// The object's name.
     pub subject: String,
-    /// What.
+    /// The fact.
     pub text: String,
 }
 
-/// Something to do.
+/// A suggested action.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Hint {
-    /// What to type.
+    /// The command to run.
     pub command: String,
-    /// What it is good for.
+    /// The command's purpose.
     pub why: String,
 }

@@ -1,91 +1,92 @@
-//! What became of servers: interruptions that were, and moves that would be.
+//! Types for past server incidents and predicted moves.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Duration, Time, Wide};
 
-/// A server's interruptions, oldest first.
+/// A server's incidents, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct History {
     /// The server.
     pub server: String,
-    /// The revision that this reflects.
+    /// The revision that the response reflects.
     pub revision: Wide,
-    /// Those that the ledger remembers.
+    /// The incidents that are still in the event history.
     pub items: Vec<Incident>,
 }
 
 /// One interruption of a server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Incident {
-    /// The entry that began it.
+    /// The revision at which the incident began.
     pub revision: Wide,
-    /// Why: as in the events, such as `machine_lost`.
+    /// The cause, as named in events, such as `machine_lost`.
     pub cause: String,
-    /// Where it ran.
+    /// The server's machine before the incident.
     pub from: Option<String>,
-    /// Where it ran then.
+    /// The server's machine after the incident.
     pub to: Option<String>,
-    /// When it was out of service at the earliest; where its machine told of that, when it was heard: later, if there was no quorum.
+    /// The earliest time at which the server may have been out of service. If the machine reported the failure, the
+    /// time at which the report was recorded, which is later if there was no quorum.
     pub began: Time,
-    /// When it worked again.
+    /// Time at which the server was back in service.
     pub ended: Option<Time>,
-    /// From the one to the other.
+    /// Duration of the outage.
     pub out_of_service: Option<Duration>,
-    /// From the last sign of life until another machine may start it, at most, by the rules.
+    /// The computed maximum time from the last renewal until another machine may start the server.
     pub bound: Option<Duration>,
-    /// The same, as it was.
+    /// The actual time from the last renewal until the server was reassigned.
     pub took: Option<Duration>,
-    /// The whole in words.
+    /// A one-sentence summary.
     pub sentence: String,
-    /// Step by step.
+    /// The incident's phases, in order.
     pub phases: Vec<Phase>,
 }
 
-/// One step of an interruption.
+/// One phase of an incident.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Phase {
     /// `last_renewal`, `suspect`, `asked`, `crashed`, `unhealthy`, `stopping`, `stopped`, `expired`, `fenced`, `decided`,
     /// a step of preparation such as `mount` or `address`, `exec`, `ready`, `failed`.
     pub name: String,
-    /// When.
+    /// Start time of the phase.
     pub at: Time,
-    /// Since the beginning.
+    /// Time since the incident began.
     pub after: Duration,
-    /// What, in words.
+    /// A human-readable description.
     pub text: String,
 }
 
-/// What would come of something.
+/// The predicted result of a dry run or a what-if query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Prediction {
-    /// The state that it was tried on.
+    /// The revision that the prediction is based on.
     pub revision: Wide,
-    /// What was tried.
+    /// The simulated command or failure.
     pub event: String,
-    /// The whole in words.
+    /// A one-sentence summary.
     pub sentence: String,
-    /// Every server that would not stay as it is.
+    /// The affected servers.
     pub servers: Vec<Predicted>,
 }
 
-/// What would become of a server.
+/// The predicted effect on one server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Predicted {
     /// The server.
     pub server: String,
-    /// Where it is.
+    /// The current machine.
     pub from: Option<String>,
-    /// Where it would be.
+    /// The predicted machine.
     pub to: Option<String>,
-    /// From its first moment out of service until the next copy may be started, at most. Not given if only a person
-    /// could end the wait.
+    /// Maximum time from the start of the outage until the next instance may start. Null if only an operator could end
+    /// the wait.
     pub wait: Option<Duration>,
-    /// How long it would take to start, as it did the last time; not given if it never did.
+    /// Expected startup time, taken from the last start. Null if the server never started.
     pub start: Option<Duration>,
-    /// Why it would run nowhere, or stay on a machine that is to be drained.
+    /// The reason that the server would be unplaced, or would stay on a draining machine.
     pub why_not: Option<String>,
-    /// The whole in words.
+    /// A one-sentence summary.
     pub sentence: String,
 }

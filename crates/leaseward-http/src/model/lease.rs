@@ -1,4 +1,4 @@
-//! Leases and the sessions that they live with.
+//! Types for leases and sessions.
 
 use std::collections::BTreeMap;
 
@@ -7,107 +7,107 @@ use utoipa::ToSchema;
 
 use super::{Duration, Time, Wide};
 
-/// A lease that is held, delayed or waited for.
+/// A lease that is held, is delayed or has waiters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Lease {
-    /// Its name.
+    /// The lease's name.
     #[schema(example = "batch/nightly")]
     pub name: String,
-    /// Whether somebody holds it.
+    /// Whether the lease is held or delayed.
     pub state: LeaseState,
-    /// Who holds it.
+    /// The holder's name.
     pub holder: Option<String>,
-    /// The session that it lives and dies with.
+    /// The holder's session. The lease ends with it.
     pub session: Option<Wide>,
-    /// The fencing token: of the holder, or of the grant whose delay runs.
+    /// The fencing token of the holder, or of the last grant if the lease is delayed.
     pub token: Wide,
     /// The time to live of the session.
     pub ttl: Option<Duration>,
-    /// What the leader would wait before it ends the session. Only the leader knows; what a holder may believe is
-    /// its own business.
+    /// Time until the leader expires the session. Known only to the leader. A holder must track validity with its own
+    /// clock.
     pub remaining: Option<Duration>,
-    /// When it was granted.
+    /// Time of the grant.
     pub held_since: Option<Time>,
-    /// The holder's own notes.
+    /// Metadata set by the holder.
     pub meta: BTreeMap<String, String>,
-    /// Who waits, next one first.
+    /// The waiters, in queue order.
     pub waiting: Vec<Waiter>,
-    /// Its version, as in its `ETag`: the entry that changed it last.
+    /// The version in the `ETag`: the revision of the last modification.
     #[serde(default)]
     pub version: u64,
-    /// The entry that made it.
+    /// The revision at which the object was created.
     pub created: Wide,
-    /// The entry that changed it last.
+    /// The revision at which the object was last modified.
     pub modified: Wide,
 }
 
-/// Whether somebody holds a lease.
+/// The state of a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum LeaseState {
-    /// Somebody holds it.
+    /// The lease has a holder.
     Held,
-    /// Its last holder expired or was revoked, and nobody may have it yet.
+    /// The last grant expired or was revoked, and the lease cannot be acquired yet.
     Delayed,
 }
 
-/// Somebody who waits for a lease.
+/// A client that is queued for a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Waiter {
-    /// Who.
+    /// The waiter's holder name.
     pub holder: String,
-    /// The session it would live with.
+    /// The session that would hold the lease.
     pub session: Wide,
-    /// Higher goes first.
+    /// Queue priority. Higher values go first.
     pub priority: i32,
-    /// The entry that queued it.
+    /// The revision at which the waiter was queued.
     pub since: Wide,
 }
 
-/// Leases by ascending names.
+/// A page of leases, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaseList {
     /// The revision to watch from.
     pub revision: Wide,
     /// The leases.
     pub items: Vec<Lease>,
-    /// Ask for this page next, if there is one.
+    /// The `page` value for the next page, if there is one.
     pub next_page: Option<String>,
 }
 
-/// Takes a lease.
+/// A request to acquire a lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AcquireLease {
-    /// The session it lives and dies with. Without one, one is opened for the holder.
+    /// The session that holds the lease. Default: a new session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<Wide>,
-    /// Who takes it; two holders of one session exclude each other, too.
+    /// The holder's name. Different holders exclude each other even within one session.
     pub holder: String,
-    /// The time to live of the session that is opened. 3 s if not given.
+    /// Time to live of the new session. Default: 3s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Duration>,
-    /// How long to wait for it. Without it, a lease that is held is refused at once.
+    /// How long to wait for the lease. By default the request fails immediately if the lease is held.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<Duration>,
-    /// Higher goes first in the queue.
+    /// Queue priority. Higher values go first.
     #[serde(default)]
     pub priority: i32,
-    /// After an expiry nobody gets it for so long.
+    /// How long the lease cannot be acquired after it expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock_delay: Option<Duration>,
-    /// The holder's own notes.
+    /// Metadata set by the holder.
     #[serde(default)]
     pub meta: BTreeMap<String, String>,
 }
 
-/// Takes a lease away from its holder.
+/// A request to revoke a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Revoke {
     /// The lease.
     pub name: String,
-    /// Only this grant.
+    /// Revoke the lease only if it is held under this fencing token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<Wide>,
 }
@@ -115,28 +115,28 @@ pub struct Revoke {
 /// An open session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Session {
-    /// Its id.
+    /// The session's ID.
     pub id: Wide,
-    /// What its owner calls itself.
+    /// The owner's name.
     pub name: String,
-    /// Whose it is.
+    /// The type of owner.
     pub owner: SessionOwner,
-    /// Its time to live after a renewal was sent.
+    /// Time to live, counted from when a renewal is sent.
     pub ttl: Duration,
-    /// What the leader would wait before it ends the session. Only the leader knows.
+    /// Time until the leader expires the session. Known only to the leader.
     pub remaining: Option<Duration>,
-    /// When it was opened.
+    /// Time at which the session was opened.
     pub opened: Time,
-    /// The leases it holds.
+    /// The leases that the session holds.
     pub leases: Vec<HeldLease>,
-    /// Its version, as in its `ETag`: the entry that changed its leases last.
+    /// The version in the `ETag`: the revision at which the session's leases last changed.
     #[serde(default)]
     pub version: u64,
-    /// The entry that changed its leases last; what a renewal calls `known`.
+    /// The revision at which the session's leases last changed. Pass it as `known` in a renewal.
     pub leases_revision: Wide,
 }
 
-/// Whose session it is.
+/// The type of a session's owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SessionOwner {
@@ -155,29 +155,29 @@ pub struct HeldLease {
     pub token: Wide,
 }
 
-/// Sessions by ascending ids.
+/// A page of sessions, sorted by ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SessionList {
     /// The revision to watch from.
     pub revision: Wide,
     /// The sessions.
     pub items: Vec<Session>,
-    /// Ask for this page next, if there is one.
+    /// The `page` value for the next page, if there is one.
     pub next_page: Option<String>,
 }
 
-/// Opens a session.
+/// A request to open a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OpenSession {
-    /// What the client calls itself.
+    /// The client's name.
     pub name: String,
-    /// The time to live. 3 s if not given.
+    /// Time to live. Default: 3s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Duration>,
 }
 
-/// Renews one lease, if it is still held under this token.
+/// A request to renew one lease, if it is still held under this token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KeepAlive {
@@ -187,7 +187,7 @@ pub struct KeepAlive {
     pub token: Wide,
 }
 
-/// Renews sessions.
+/// A request to renew sessions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Renew {
@@ -201,27 +201,27 @@ pub struct Renew {
 pub struct RenewOne {
     /// The session.
     pub session: Wide,
-    /// The revision of its leases that the holder knows; the leases come back only if they changed since.
+    /// The last `leases_revision` that the client has seen. The response lists the leases only if they changed since.
     #[serde(default)]
     pub known: Wide,
 }
 
-/// The answers to renewals, in their order.
+/// The results of renewals, in request order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Renewed {
-    /// One for each renewal.
+    /// One result for each renewal.
     pub sessions: Vec<RenewedOne>,
 }
 
-/// The answer to one renewal. A holder counts its time to live from the moment it *sent* the renewal.
+/// The result of one renewal. A holder counts its time to live from the moment it *sent* the renewal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RenewedOne {
     /// The session.
     pub session: Wide,
-    /// Whether it lives for another whole time to live. If not, it is over or will be within moments.
+    /// Whether the session was renewed for a full time to live. If false, it has ended or is about to.
     pub alive: bool,
-    /// Its leases, if they changed since `known`.
+    /// The session's leases, if they changed since `known`.
     pub leases: Option<Vec<HeldLease>>,
-    /// The entry that changed its leases last, if they changed since `known`.
+    /// The revision at which the leases last changed, if they changed since `known`.
     pub leases_revision: Option<Wide>,
 }

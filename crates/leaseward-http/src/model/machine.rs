@@ -1,4 +1,4 @@
-//! Machines: where servers can run and config sets go.
+//! Types for machines, which run servers and receive config sets.
 
 use std::collections::BTreeMap;
 
@@ -10,93 +10,93 @@ use super::{Duration, Fence, Time, Wide};
 /// A machine known to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Machine {
-    /// Its name.
+    /// The machine's name.
     #[schema(example = "m1")]
     pub name: String,
-    /// Whether its agent's session is open.
+    /// Whether the agent's session is open.
     pub connected: bool,
-    /// Its agent's session, while it has one.
+    /// The agent's session, if open.
     pub session: Option<Wide>,
-    /// When its session opened or ended.
+    /// Time at which the session opened or ended.
     pub since: Time,
-    /// Why nothing new is placed on it, if so.
+    /// The reason, if the machine is cordoned.
     pub cordoned: Option<String>,
-    /// The same with all its words.
+    /// Details of the cordon, if any.
     pub cordon: Option<CordonShown>,
-    /// Since when its agent was not heard for two renewals. Its session lives on for the rest of its time.
+    /// Time at which the agent had missed two renewals, if it is unreachable. The session stays open until it expires.
     #[serde(default)]
     pub suspected: Option<Time>,
-    /// When it was lost without a word, oldest first, since somebody trusted it last.
+    /// Times of unplanned losses since the machine was last resumed, oldest first.
     #[serde(default)]
     pub losses: Vec<Time>,
-    /// The weight of the servers that it can run; any, if not given.
+    /// Total server weight that the machine can run. Null: unlimited.
     pub capacity: Option<u32>,
-    /// Servers that it can start at the same time; 0: any.
+    /// Maximum concurrent server starts. 0: unlimited.
     #[serde(default)]
     pub start_slots: u32,
-    /// Words for placement.
+    /// Labels for placement.
     pub labels: BTreeMap<String, String>,
-    /// The fence that its privileges earn.
+    /// The fence level that the agent's privileges allow.
     pub fence: Fence,
-    /// Where others reach it.
+    /// The machine's address.
     pub address: String,
-    /// The version of its binary.
+    /// The agent's Leaseward version.
     pub agent_version: String,
-    /// The servers assigned to it, ascending.
+    /// The assigned servers, sorted by name.
     pub servers: Vec<String>,
-    /// Its version, as in its `ETag`: the entry that changed it last.
+    /// The version in the `ETag`: the revision of the last modification.
     #[serde(default)]
     pub version: u64,
-    /// The entry that made it.
+    /// The revision at which the object was created.
     pub created: Wide,
-    /// The entry that changed it last.
+    /// The revision at which the object was last modified.
     pub modified: Wide,
 }
 
-/// Machines by ascending names.
+/// A page of machines, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MachineList {
     /// The revision to watch from.
     pub revision: Wide,
     /// The machines.
     pub items: Vec<Machine>,
-    /// Ask for this page next, if there is one.
+    /// The `page` value for the next page, if there is one.
     pub next_page: Option<String>,
 }
 
-/// How new servers are kept away from a machine.
+/// An active cordon, which keeps new servers off a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CordonShown {
-    /// Why.
+    /// The reason for the cordon.
     pub reason: String,
-    /// Whether its servers leave it too.
+    /// Whether the machine is also being drained.
     pub drains: bool,
-    /// Whether it is a quarantine, because the machine was lost too often.
+    /// Whether the cordon is a quarantine after repeated losses of the machine.
     pub quarantine: bool,
-    /// When it ends by itself.
+    /// Expiry time, if any.
     pub until: Option<Time>,
 }
 
-/// Keeps new servers away from a machine.
+/// A request to cordon or drain a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Cordon {
-    /// Why, for whoever looks at night.
+    /// The reason, shown to other operators.
     pub reason: String,
-    /// It ends by itself after this.
+    /// Time until the cordon expires. Default: no expiry.
     #[serde(default, rename = "for", skip_serializing_if = "Option::is_none")]
     pub lasting: Option<Duration>,
-    /// Whether it is shown as a quarantine.
+    /// Whether to show the cordon as a quarantine.
     #[serde(default)]
     pub quarantine: bool,
 }
 
-/// Vouches for the death of a machine.
+/// A request to confirm that a machine is dead.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ConfirmDead {
-    /// The machine's name once more, typed by whoever has seen that it is off.
+    /// The machine's name, repeated by the operator who verified that it is off.
     pub confirm: String,
-    /// Who says so.
+    /// The operator who makes the request.
     pub by: String,
 }

@@ -1,26 +1,26 @@
-//! Work that somebody asked for and that takes a while.
+//! Types for long-running operations.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Duration, Time, Wide};
 
-/// How far an operation is.
+/// The state of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationPhase {
-    /// It goes on.
+    /// The operation is in progress.
     Running,
-    /// What was asked for is so.
+    /// The operation completed.
     Done,
-    /// It will not become so by itself.
+    /// The operation will not complete without intervention.
     Failed,
-    /// Somebody asked for something else before it was done.
+    /// A later request replaced the operation before it completed.
     Superseded,
 }
 
 impl OperationPhase {
-    /// Returns it as JSON has it.
+    /// Returns the phase's JSON value.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -32,52 +32,52 @@ impl OperationPhase {
     }
 }
 
-/// Something that was asked for and takes a while.
+/// A long-running operation on a server or machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Operation {
-    /// The revision of the entry that asked for it.
+    /// The operation's ID: the revision at which it was requested.
     pub id: Wide,
-    /// What was asked for: `start`, `stop`, `restart`, `move`, `drain`.
+    /// The action: `start`, `stop`, `restart`, `move` or `drain`.
     pub verb: String,
-    /// Of what.
+    /// The server or machine that the operation acts on.
     #[schema(example = "server/pay-1")]
     pub subject: String,
-    /// The machine that it should go to, if one was named.
+    /// The target machine of a move.
     pub to: Option<String>,
-    /// How far it is.
+    /// The operation's state.
     pub phase: OperationPhase,
-    /// How it stands, in words.
+    /// A one-sentence summary.
     pub sentence: String,
-    /// When it was asked for.
+    /// Time of the request.
     pub asked: Time,
-    /// When it ended.
+    /// Time at which the operation ended.
     pub ended: Option<Time>,
-    /// From when a server began to stop until it worked again, if it did both in this operation.
+    /// Time from when the server began to stop until it was back in service, if both happened in this operation.
     pub out_of_service: Option<Duration>,
-    /// What happened on the way, oldest first.
+    /// The operation's events, oldest first.
     pub steps: Vec<OperationStep>,
-    /// What cannot go on now.
+    /// The servers that are blocked.
     #[serde(default)]
     pub waits: Vec<OperationWait>,
 }
 
-/// A server that should start or leave its machine, and cannot now.
+/// A server that is blocked from starting or from leaving its machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperationWait {
     /// The server.
     pub server: String,
-    /// Why, in words: what speaks against each machine.
+    /// The reason, such as why each machine is not eligible.
     pub why: String,
 }
 
-/// Something that happened on the way.
+/// An event during an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperationStep {
-    /// The entry that told of it.
+    /// The event's revision.
     pub revision: Wide,
-    /// When.
+    /// Time of the event.
     pub at: Time,
-    /// What, in words.
+    /// A human-readable description.
     pub text: String,
 }
 
@@ -86,8 +86,8 @@ pub struct OperationStep {
 pub struct OperationList {
     /// The revision to watch from.
     pub revision: Wide,
-    /// The operations that the ledger still remembers.
+    /// The operations that are still in the event history.
     pub items: Vec<Operation>,
-    /// Ask for this page next, if there is one.
+    /// The `page` value for the next page, if there is one.
     pub next_page: Option<String>,
 }

@@ -1,70 +1,70 @@
-//! What the operator decided for the whole cluster.
+//! Types for the cluster policy and for pauses.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Duration, Time};
 
-/// A time in which nothing is moved or restarted.
+/// A pause, during which servers are not moved or restarted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Pause {
-    /// Why.
+    /// The reason for the pause.
     pub reason: String,
-    /// When it ends by itself; when somebody ends it, if not given.
+    /// Expiry time. Null: the pause lasts until an operator ends it.
     #[serde(default)]
     pub until: Option<Time>,
 }
 
-/// Begins a time in which nothing is moved or restarted.
+/// A request to pause a server or start maintenance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BeginPause {
-    /// Why, for whoever looks at night.
+    /// The reason, shown to other operators.
     pub reason: String,
-    /// It ends by itself after this.
+    /// Time until the pause expires. Default: no expiry.
     #[serde(default, rename = "for", skip_serializing_if = "Option::is_none")]
     pub lasting: Option<Duration>,
 }
 
-/// How carefully the master acts, who votes, and how much is kept. What a request leaves out is as usual.
+/// The cluster's failover policy, voter counts and storage limit. Fields omitted from a request take their defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Policy {
-    /// Counts the policies; 0 while nobody has set one. Ignored in a request: that is what `If-Match` is for.
+    /// The policy's version, or 0 if no policy was ever set. Ignored in requests; use `If-Match`.
     pub version: u64,
-    /// For servers that name no candidates: machines that may run them, best first. Empty: every machine, by load.
+    /// Default candidate machines, best first, for servers that list none. Empty: every machine, ordered by load.
     pub candidates: Vec<String>,
-    /// Servers that may be on their way up at the same time in the whole cluster; 0: any.
+    /// Maximum concurrent server starts in the cluster. 0: unlimited.
     pub concurrent_starts: u32,
-    /// More than so many percent of the machines, and more than two, lost at once: the master waits before it moves
-    /// anything.
+    /// The leader delays failover if more than this percentage of the machines, and more than two, are lost at once.
     pub brake_percent: u32,
-    /// How long it waits then.
+    /// The failover delay when `brake_percent` is exceeded.
     pub brake: Duration,
-    /// So many unplanned losses of a machine within `quarantine_window` keep new servers away from it; 0: never.
+    /// Number of unplanned losses within `quarantine_window` that quarantines a machine. 0: never.
     pub quarantine_losses: u32,
-    /// The window of `quarantine_losses`.
+    /// The time window for `quarantine_losses`.
     pub quarantine_window: Duration,
-    /// How long they are kept away.
+    /// How long a quarantine keeps new servers off a machine.
     pub quarantine: Duration,
-    /// So many machines in a row that were lost soon after they got a server make it poison; 0: never.
+    /// A server is marked as failed (poison) after this many consecutive machines were lost within `poison_within` of
+    /// receiving it. 0: never.
     pub poison_after: u32,
-    /// What is soon.
+    /// The time window for `poison_after`.
     pub poison_within: Duration,
-    /// Nodes that vote, at most; odd.
+    /// Maximum number of voters. Must be odd.
     pub voters_max: u32,
-    /// So many voters stay, lost ones included, when nobody can take a lost one's place; odd. With 1 the cluster goes on
-    /// until one node is left, and what is acknowledged may be on that one's disk alone; with 3 it stops before that.
+    /// Minimum number of voters, counting lost voters that cannot be replaced. Must be odd. With 1, the cluster can
+    /// shrink to one node, whose disk may hold the only copy of acknowledged writes. With 3, it stops before that.
     /// Omitted or 0: 3, or 1 in a cluster that was created before feature level 16.
     #[serde(default)]
     pub voters_min: u32,
-    /// A voter that nobody hears for so long is lost.
+    /// Time without contact after which a voter counts as lost.
     pub voter_silence: Duration,
-    /// Bytes that all kept versions of all config sets may have together, each version counted whole, before what they
-    /// share is kept once; 0: as many as the disks hold.
+    /// Maximum total size of all retained versions of all config sets, in bytes, before deduplication. 0: limited only
+    /// by disk space.
     pub config_bytes_max: u64,
-    /// Nothing is moved or restarted.
+    /// Set during maintenance, when no server is moved or restarted.
     pub maintenance: Option<Pause>,
 }
 

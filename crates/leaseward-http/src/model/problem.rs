@@ -1,4 +1,4 @@
-//! What went wrong, as RFC 9457 has it, with what a program and a person need to go on.
+//! The error response: an RFC 9457 problem document, extended with recovery details for programs and operators.
 
 use std::fmt;
 
@@ -7,49 +7,49 @@ use utoipa::ToSchema;
 
 use super::{Duration, Wide};
 
-/// What went wrong. `code` is stable; `detail` is for people and may change.
+/// An error, as an RFC 9457 problem document. `code` is stable; `detail` is human-readable and may change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
-    /// The page of the code.
+    /// The URL of the error code's documentation.
     #[serde(rename = "type")]
     #[schema(example = "https://leaseward.dev/errors/LW0412")]
     pub page: String,
-    /// The code in a few words.
+    /// A short summary of the error code.
     pub title: String,
     /// The HTTP status.
     pub status: u16,
-    /// What happened, with the facts.
+    /// A description of this occurrence.
     pub detail: String,
-    /// The request, for support and logs.
+    /// The request ID, as a URN, for support and log searches.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub instance: String,
-    /// The stable code.
+    /// The stable error code.
     #[schema(example = "LW0412")]
     pub code: String,
     /// Whether the same request may succeed later, unchanged.
     pub retryable: bool,
-    /// When to try again, in milliseconds.
+    /// How long to wait before retrying, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
-    /// The leader that the answering node knows of.
+    /// The leader known to the responding node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
-    /// The version that the object has, if the request meant another one.
+    /// The object's current version, if the request expected a different one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current_version: Option<u64>,
-    /// The token under which the lease is held, if the request meant another one.
+    /// The lease's current fencing token, if the request conflicts with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current_token: Option<Wide>,
-    /// Who holds the lease.
+    /// The lease's current holder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
     /// How long the request waited before it gave up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waited: Option<Duration>,
-    /// Which part of the transaction, from 0.
+    /// The index of the transaction part that failed, starting at 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<u32>,
-    /// What to do about it.
+    /// A suggested fix.
     #[serde(default, rename = "do", skip_serializing_if = "String::is_empty")]
     pub hint: String,
 }

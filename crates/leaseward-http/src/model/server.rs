@@ -1,56 +1,56 @@
-//! Servers as the cluster knows them.
+//! Types for the status of servers.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Duration, Pause, ServerFile, Time, Wide};
 
-/// What the operator wants of a server.
+/// The desired state of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Wanted {
-    /// It should run on exactly one machine.
+    /// The server should run on exactly one machine.
     Running,
-    /// It should run nowhere.
+    /// The server should not run.
     Stopped,
 }
 
-/// Where a server is in its life.
+/// A server's lifecycle phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ServerPhase {
-    /// It runs nowhere, as it should.
+    /// Stopped, as desired.
     Stopped,
-    /// It should run and has no machine yet.
+    /// Should be running, but has no machine yet.
     Unplaced,
-    /// What surrounds it is being made ready: mounts, addresses, hooks.
+    /// Resources are being prepared: mounts, addresses and hooks.
     Preparing,
-    /// It is dead, and something is in the way of giving up what surrounds it.
+    /// The process has exited, but its resources cannot be released.
     Stuck,
-    /// A machine has its lease; nothing was heard yet.
+    /// Assigned to a machine that has not reported yet.
     Ordered,
-    /// Its process lives and has not passed its first check.
+    /// The process is alive but has not passed its first health check.
     Starting,
-    /// It works.
+    /// Running and healthy.
     Running,
-    /// Its checks fail.
+    /// Health checks are failing.
     Unhealthy,
-    /// It crashed and is restarted in place.
+    /// Crashed, and being restarted in place.
     Restarting,
-    /// It is being stopped.
+    /// Being stopped.
     Stopping,
-    /// It leaves its machine for another one.
+    /// Being moved to another machine.
     Moving,
-    /// Its machine is lost, and the death of its copy there is not proven yet.
+    /// The machine is lost, and the instance there is not proven dead yet.
     Fencing,
-    /// Its machine is lost and its copy there is dead; it waits for a place.
+    /// The machine is lost and the instance there is dead. Waiting for placement.
     Fenced,
-    /// It failed too often; somebody must start it again.
+    /// Failed too often. An operator must start the server again.
     Failed,
 }
 
 impl ServerPhase {
-    /// Returns it as JSON has it.
+    /// Returns the phase's JSON value.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -75,108 +75,108 @@ impl ServerPhase {
 /// A server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Server {
-    /// Its name.
+    /// The server's name.
     #[schema(example = "pay-1")]
     pub name: String,
-    /// Counts its specifications.
+    /// The version of the spec.
     pub version: u64,
-    /// What the operator wants.
+    /// The desired state.
     pub wanted: Wanted,
-    /// Where it is in its life.
+    /// The lifecycle phase.
     pub phase: ServerPhase,
-    /// Set while it is neither restarted nor moved.
+    /// Set while the server is paused, so that it is neither restarted nor moved.
     pub paused: Option<Pause>,
-    /// The machine that has its lease, or had it if that one is lost.
+    /// The machine that holds the server's lease, or held it before being lost.
     pub machine: Option<String>,
-    /// Its fencing token there.
+    /// The fencing token on that machine.
     pub token: Option<Wide>,
-    /// Where it goes, while it is being moved.
+    /// The target machine, during a move.
     pub moving_to: Option<String>,
-    /// More words about its phase.
+    /// Human-readable details of the phase.
     pub status: String,
-    /// Its process there.
+    /// The process ID on that machine.
     pub pid: Option<u32>,
-    /// When it was placed there.
+    /// Time of the assignment.
     pub since: Option<Time>,
-    /// Restarts in place since.
+    /// Number of in-place restarts since the assignment.
     pub restarts: u32,
-    /// The machine that makes ready for it while its own is not heard.
+    /// The failover target that is being prepared while the server's machine is unreachable.
     pub heir: Option<Heir>,
-    /// Its failures that are remembered, oldest first.
+    /// Recorded failures, oldest first.
     pub failures: Vec<ServerFailure>,
-    /// The machine it last ran on.
+    /// The machine where the server last ran.
     pub last_machine: Option<String>,
-    /// From the last sign of life of its machine until another one may start it, at most. Unknown while it has no
-    /// machine, or where only the operator can say how long to wait and did not.
+    /// Maximum time from the machine's last renewal until another machine may start the server. Null if the server has
+    /// no machine, or if its fence level needs a `grace` that is not set.
     pub worst_case: Option<Duration>,
-    /// What the operator asked for.
+    /// The server's spec.
     pub spec: ServerFile,
-    /// The entry that made it.
+    /// The revision at which the object was created.
     pub created: Wide,
-    /// The entry that changed it last.
+    /// The revision at which the object was last modified.
     pub modified: Wide,
 }
 
-/// A machine that makes ready for a server whose own machine is not heard.
+/// A failover target: a machine that prepares to take over a server whose own machine is unreachable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Heir {
     /// The machine.
     pub machine: String,
     /// `preparing`, `ready` or `lacking`.
     pub readiness: String,
-    /// What is missing there, if anything is.
+    /// The unmet requirement, if any.
     pub lacking: Option<String>,
 }
 
 /// A failure of a server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServerFailure {
-    /// When.
+    /// Time of the failure.
     pub at: Time,
-    /// Where.
+    /// The machine where the server failed.
     pub machine: String,
-    /// The token it ran under.
+    /// The fencing token of the failed instance.
     pub token: Wide,
-    /// Which restart under that token, from 0.
+    /// The restart count under that token, starting at 0.
     pub attempt: u32,
-    /// What happened.
+    /// The cause.
     pub why: String,
     /// Whether the whole machine was lost, soon after the server was placed on it.
     #[serde(default)]
     pub machine_lost: bool,
 }
 
-/// Servers by ascending names.
+/// A page of servers, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServerList {
     /// The revision to watch from.
     pub revision: Wide,
     /// The servers.
     pub items: Vec<Server>,
-    /// Ask for this page next, if there is one.
+    /// The `page` value for the next page, if there is one.
     pub next_page: Option<String>,
 }
 
-/// Whether a server works, for load balancers.
+/// A server's health, for load balancers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServerHealth {
     /// The server.
     pub server: String,
-    /// Where it is in its life.
+    /// The lifecycle phase.
     pub phase: ServerPhase,
-    /// Where it runs.
+    /// The server's machine.
     pub machine: Option<String>,
-    /// Its fencing token.
+    /// The server's fencing token.
     pub token: Option<Wide>,
 }
 
-/// What a server printed on a machine.
+/// A server's logs from one machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServerOutput {
     /// The server.
     pub server: String,
     /// The machine.
     pub machine: String,
-    /// Its last lines, oldest first.
+    /// The last lines, oldest first.
     pub lines: Vec<String>,
 }

@@ -1,8 +1,8 @@
-//! What an operator asks of a server: the form that is written in TOML and JSON.
+//! The server spec, as operators write it in TOML or JSON.
 //!
-//! Must stay true: what is read from a file and written again means the same; unknown keys are errors with a
-//! suggestion. Left out on purpose: what surrounds a server on its machine (`surroundings.rs`), and what the state keeps of all
-//! that (`server_spec.rs`).
+//! Invariants: reading a spec and writing it back preserves its meaning. An unknown key is an error with a suggestion.
+//!
+//! The types for a server's resources, and the conversion to the stored form, are defined separately.
 
 use std::collections::BTreeMap;
 
@@ -13,29 +13,29 @@ use utoipa::ToSchema;
 use super::Duration;
 use super::surroundings::{HookFile, LimitsFile, MountFile, VipFile};
 
-/// What an operator asks of a server.
+/// A server spec.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ServerFile {
-    /// Its name. In a request the URL has it, and this must be the same if it is there.
+    /// The server's name. If present in a request, it must match the name in the URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "pay-1")]
     pub name: Option<String>,
     /// The program and its arguments.
     pub command: Vec<String>,
-    /// Run instead of SIGTERM to ask the server to stop.
+    /// A command that is run instead of sending SIGTERM to stop the server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stop: Vec<String>,
-    /// Added to a clean environment.
+    /// Variables added to a clean environment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
-    /// The working directory; `/` if not given.
+    /// The working directory. Default: `/`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cwd: Option<String>,
-    /// The user it runs as; the agent's own if not given.
+    /// The user to run as. Default: the agent's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Machines that may run it, best first. Empty: every machine.
+    /// Machines that may run the server, best first. Empty: the cluster policy's `candidates`, or else every machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub candidates: Vec<String>,
     /// Labels that a machine must have, such as `disk = "ssd"`.
@@ -44,64 +44,65 @@ pub struct ServerFile {
     /// Servers that must not be on the same machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub anti_affinity: Vec<String>,
-    /// How much of a machine's capacity it takes. 1 if not given.
+    /// The amount of machine capacity that the server uses. Default: 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
-    /// Whether it is placed elsewhere when its machine is lost. If not, it waits for its machine. True if not given.
+    /// Whether the server fails over when its machine is lost. If false, it waits for that machine. Default: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_migrate: Option<bool>,
-    /// `manual`, or `auto-after 10m`: it returns to the first of its candidates once that one could have taken it for so
-    /// long. `manual` if not given.
+    /// `manual`, or a delay such as `auto-after 10m`, which moves the server back to its first candidate once that
+    /// machine has been eligible for that long. Default: `manual`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "auto-after 10m")]
     pub failback: Option<String>,
-    /// Machines whose fence is below this level are not used. F1 if not given.
+    /// The minimum fence level of a machine. Default: F1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requires_fence: Option<Fence>,
-    /// Replaces the grace of the machine's fence level. Required where the level has none: F0, F4, F5.
+    /// Overrides the grace period of the machine's fence level. Without a fence hook, it is required for F0 and F5, and
+    /// for `mounts` below F4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace: Option<Duration>,
-    /// How to see that it works. Without one, a live process is a working one.
+    /// The health check. By default a live process counts as healthy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<CheckFile>,
-    /// Until its first good check it may take this long. 60 s if not given.
+    /// Maximum time until the first successful health check. Default: 60s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_timeout: Option<Duration>,
-    /// After the stop signal it may take this long; then it is killed. 30 s if not given.
+    /// Time from the stop signal until the server is killed. Default: 30s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_grace: Option<Duration>,
-    /// What follows a crash.
+    /// The restart policy after a crash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart: Option<RestartFile>,
-    /// Higher is placed first.
+    /// Placement priority. Higher values are placed first.
     #[serde(default)]
     pub priority: i32,
-    /// Config sets that must be on the machine's disk before it starts.
+    /// Config sets that must be on the machine's disk before the server starts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub config: Vec<String>,
-    /// Addresses that follow it.
+    /// Floating IP addresses that move with the server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vips: Vec<VipFile>,
-    /// File systems that follow it.
+    /// File systems that move with the server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<MountFile>,
-    /// Programs around its life, by step: `prepare`, `mount`, `address_add`, `pre_start`, `post_start`, `pre_stop`,
-    /// `post_stop`, `address_del`, `unmount`, `fence`.
+    /// Lifecycle hooks, by step: `prepare`, `mount`, `address_add`, `pre_start`, `post_start`, `pre_stop`, `post_stop`,
+    /// `address_del`, `unmount`, `fence`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hooks: BTreeMap<String, HookFile>,
-    /// What it may use at most.
+    /// Resource limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<LimitsFile>,
-    /// A file that says how it stands, as WebLogic's node manager writes it.
+    /// The path of a file that reports the server's state in the format of WebLogic's node manager.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_file: Option<String>,
-    /// Who may carry out orders: `agent`, on the machine or through ssh; or with `ssh` also a control script through
-    /// ssh, which ends nothing in time. `agent` if not given.
+    /// How the server may be controlled. `agent`: by an agent, on the machine or over SSH. `ssh`: also by a control
+    /// script over SSH, which cannot guarantee to stop the server in time. Default: `agent`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manager: Option<ManagerFile>,
 }
 
-/// How surely a machine can stop a server whose lease is over.
+/// A fence level: how reliably a machine can stop a server whose lease has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 pub enum Fence {
     /// A guard in user space only.
@@ -118,69 +119,69 @@ pub enum Fence {
     F5,
 }
 
-/// A repeated look at a server.
+/// A periodic health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, expecting = "a check as { type = \"tcp\", address = \"127.0.0.1:80\" }")]
 pub struct CheckFile {
-    /// What is looked at.
+    /// The type of check.
     #[serde(rename = "type")]
     pub kind: CheckKind,
     /// `host:port`, for `tcp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// Answers 2xx or 3xx to a GET, for `http`.
+    /// For `http`: a URL that must respond to GET with 2xx or 3xx.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub url: Option<String>,
-    /// Ends with 0, for `command`.
+    /// For `command`: a command that must exit with 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<Vec<String>>,
-    /// From one look to the next. 2 s if not given.
+    /// Time between checks. Default: 2s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval: Option<Duration>,
-    /// One look takes at most this long. 1 s if not given.
+    /// Timeout of one check. Default: 1s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Duration>,
-    /// So many bad looks in a row make it hung. 3 if not given.
+    /// Number of consecutive failures after which the server counts as hung. Default: 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub misses: Option<u32>,
 }
 
-/// What a health check looks at.
+/// The type of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckKind {
-    /// The process lives.
+    /// The process is alive.
     Process,
     /// A TCP connection opens.
     Tcp,
-    /// An HTTP GET answers well.
+    /// An HTTP GET returns 2xx or 3xx.
     Http,
-    /// A command ends with 0.
+    /// A command exits with 0.
     Command,
 }
 
-/// What follows a crash.
+/// The restart policy after a crash.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestartFile {
-    /// Restarts on the same machine within `per`; after them it moves. 3 if not given.
+    /// Restarts allowed on the same machine within `per` before the server moves. Default: 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_place: Option<u32>,
-    /// The window of `in_place`. 10 min if not given.
+    /// The time window for `in_place`. Default: 10m.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per: Option<Duration>,
-    /// Failures in the whole cluster within `cluster_per`; after them it is failed. 6 if not given.
+    /// Failures across the cluster within `cluster_per` after which the server is marked as failed. Default: 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<u32>,
-    /// The window of `cluster`. 1 h if not given.
+    /// The time window for `cluster`. Default: 1h.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_per: Option<Duration>,
-    /// Waits before the restarts; the last one repeats.
+    /// Delays before successive restarts. The last one repeats.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backoff: Option<Vec<Duration>>,
 }
 
-/// Who carries out orders on a machine.
+/// How a server is controlled on its machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ManagerFile {

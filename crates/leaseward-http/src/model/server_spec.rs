@@ -1,7 +1,6 @@
-//! Between the form that operators write and what the state keeps.
+//! Validates server specs and converts between the written and the stored form.
 //!
-//! Must stay true: every default is here, and written out when a specification is shown; a message names the key and
-//! the fix.
+//! Invariants: every default is applied here, and is explicit when a spec is shown. An error names the key and the fix.
 
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::{Failback, FenceLevel, HealthCheck, ManagerKind, Probe, RestartPolicy, ServerSpec};
@@ -69,19 +68,20 @@ impl ServerFile {
         let has_hook = self.hooks.contains_key("fence");
         if !self.mounts.is_empty() && self.grace.is_none() && !has_hook && self.requires_fence < Some(Fence::F4) {
             return Err(invalid(
-                "`grace` is needed with `mounts`, or `hooks.fence`, or `requires_fence = \"F4\"`: a kernel may write to a file system after \
-                 every process is dead, and only you, or a watchdog, can say when a lost machine stops doing so",
+                "`mounts` requires `grace`, `hooks.fence` or `requires_fence = \"F4\"`: a kernel may write to a \
+                 file system after every process is dead, and Leaseward cannot otherwise tell when a lost machine \
+                 stops writing",
             ));
         }
         if self.state_file.as_ref().is_some_and(|path| !path.starts_with('/')) {
-            return Err(invalid("`state_file` is an absolute path"));
+            return Err(invalid("`state_file` must be an absolute path"));
         }
         let requires_fence = FenceLevel::from(self.requires_fence.unwrap_or(Fence::F1));
         // The grace of F4 is that of the machine's watchdog.
         if matches!(requires_fence, FenceLevel::F0 | FenceLevel::F5) && self.grace.is_none() && !has_hook {
             return Err(invalid(format!(
-                "`grace` is needed with `requires_fence = \"{requires_fence}\"`: only you know how long a copy may \
-                 outlive its lease there"
+                "`requires_fence = \"{requires_fence}\"` requires `grace`: set it to the longest time that an \
+                 instance may outlive its lease"
             )));
         }
         for set in &self.config {
@@ -161,7 +161,8 @@ impl ServerFile {
 }
 
 fn failback(text: &str) -> Result<Failback, Box<Problem>> {
-    let bad = || invalid(format!("`failback` is \"manual\" or such as \"auto-after 10m\", not \"{text}\""));
+    let bad =
+        || invalid(format!("`failback` must be \"manual\" or a delay such as \"auto-after 10m\", not \"{text}\""));
     match text.split_once(' ') {
         None if text == "manual" => Ok(Failback::Manual),
         Some(("auto-after", time)) => {
@@ -180,7 +181,7 @@ impl CheckFile {
         ];
         for (key, given, kind) in given {
             if given && kind != self.kind {
-                return Err(invalid(format!("`check.{key}` does not belong to this type of check")));
+                return Err(invalid(format!("`check.{key}` does not apply to this type of check")));
             }
             if !given && kind == self.kind {
                 return Err(invalid(format!("`check.{key}` is missing for this type of check")));
@@ -197,7 +198,7 @@ impl CheckFile {
                 return Err(invalid("`check.address` needs a port, such as 127.0.0.1:80"));
             }
             Probe::Http(url) if !url.starts_with("http://") => {
-                return Err(invalid("`check.url` begins with http://"));
+                return Err(invalid("`check.url` must start with http://"));
             }
             Probe::Command(command) if command.is_empty() => {
                 return Err(invalid("`check.command` needs a program"));
@@ -239,7 +240,7 @@ impl RestartFile {
     fn to_policy(&self) -> Result<RestartPolicy, Box<Problem>> {
         let usual = RestartPolicy::default();
         let backoff_ms = match &self.backoff {
-            Some(waits) if waits.is_empty() => return Err(invalid("`restart.backoff` needs at least one wait")),
+            Some(waits) if waits.is_empty() => return Err(invalid("`restart.backoff` needs at least one delay")),
             Some(waits) => waits.iter().map(|wait| wait.millis()).collect(),
             None => usual.backoff_ms,
         };

@@ -1,4 +1,4 @@
-//! What operators write, and what they are told.
+//! Tests the parsing of server specs and its error messages.
 
 use expect_test::{Expect, expect};
 
@@ -70,7 +70,7 @@ fn mistakes_are_named_with_their_line_and_a_suggestion() {
     refused(
         "command = [\"a\"]\nrequires_fence = \"F0\"",
         expect![[
-            r#"LW0101 `grace` is needed with `requires_fence = "F0"`: only you know how long a copy may outlive its lease there"#
+            r#"LW0101 `requires_fence = "F0"` requires `grace`: set it to the longest time that an instance may outlive its lease"#
         ]],
     );
     refused(
@@ -120,10 +120,10 @@ fn what_surrounds_a_server_comes_back_with_every_default_written_out() {
 fn surroundings_that_cannot_be_are_refused_with_the_key() {
     for (text, why) in [
         ("vips = [{ ip = \"10.0.0.51/24\" }]", "without a prefix"),
-        ("vips = [{ ip = \"224.0.0.1\" }]", "cannot belong to one machine"),
+        ("vips = [{ ip = \"224.0.0.1\" }]", "cannot be a floating address"),
         ("vips = [{ ip = \"10.0.0.51\", fence = \"iptables\" }]", "nft"),
         ("grace = \"1s\"\nmounts = [{ device = \"/dev/x\", at = \"/srv/../etc\", type = \"ext4\" }]", "`mounts.at`"),
-        ("mounts = [{ device = \"/dev/x\", at = \"/srv\", type = \"ext4\" }]", "`grace` is needed with `mounts`"),
+        ("mounts = [{ device = \"/dev/x\", at = \"/srv\", type = \"ext4\" }]", "`mounts` requires `grace`"),
         ("hooks.pre_strat.command = [\"/bin/true\"]", "did you mean `pre_start`?"),
         ("hooks.pre_start.command = [\"true\"]", "absolute path"),
         ("hooks.fence = { command = [\"true\"], success_codes = [0] }", "absolute path"),

@@ -1,6 +1,6 @@
-//! How a config set is kept on its members: the form that operators write, and what they see of it.
+//! Types for a config set's policy, rollouts and pins.
 //!
-//! Must stay true: what is not written keeps its default, and every default is written out when it is shown.
+//! Invariants: an omitted policy key takes its default. Every default is explicit when a policy is shown.
 
 use std::collections::BTreeMap;
 
@@ -12,62 +12,63 @@ use super::{Duration, Problem, Time};
 use crate::problem::Code;
 use crate::suggest;
 
-/// How a config set is kept on its members.
+/// A config set's policy: how versions are distributed and applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct SetPolicy {
-    /// Machines that have all of these labels are its members; empty: every machine.
+    /// The labels that a machine must all have to be a member. Empty: every machine.
     pub members: BTreeMap<String, String>,
-    /// How a version comes to a member's disk.
+    /// How a version is installed on a member's disk.
     pub layout: LayoutWord,
-    /// Runs on each member against the whole new version before it is live; a failure leaves the old one. It sees the new
-    /// version at the set's own path (as root), or at `{tree}`.
+    /// A hook that validates the complete new version on each member before it goes live. If it fails, the previous
+    /// version stays. It sees the new version at the set's own path (as root), or at `{tree}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub check: Option<SetHookFile>,
-    /// Runs on each member after a version is live; after a failure the member goes back to the old one.
+    /// A hook that runs on each member after a version goes live. If it fails, the member reverts to the previous
+    /// version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reload: Option<SetHookFile>,
-    /// What becomes of files that somebody changed by hand.
+    /// How to handle drift: files that were modified outside Leaseward.
     pub drift: DriftWord,
-    /// Members look for such changes this often.
+    /// Interval between drift scans.
     #[schema(value_type = String, example = "1m")]
     pub scan_each: Duration,
-    /// Paths that programs write themselves, as patterns (`*`, `?`, `**`): neither drift nor taken away.
+    /// Patterns (`*`, `?`, `**`) for paths that applications write. These paths are not drift and are not removed.
     pub ignore: Vec<String>,
-    /// Whether paths below `@label=value/` and `@machine=name/` are laid over the rest where they match.
+    /// Whether paths below `@label=value/` and `@machine=name/` override the others on matching members.
     pub overlays: bool,
-    /// Whether publishing a directory takes along the extended attributes `user.*` of its files.
+    /// Whether publishing a directory preserves the `user.*` extended attributes of its files.
     pub xattrs: bool,
-    /// Whether files whose names end in `.tmpl` are filled in from the machine's name and labels.
+    /// Whether `.tmpl` files are rendered with the machine's name and labels.
     pub templates: bool,
     /// The fingerprint of the key that every file is encrypted with.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// Whom everything belongs to, `user` or `user:group`, by each member's own names. `root, keys=root:ssl-cert`: what is at
-    /// `keys`, and below it, belongs to somebody else; patterns as in `ignore`, of which the last one that matches counts.
+    /// The owner of the files, as `user` or `user:group`, resolved on each member. `root, keys=root:ssl-cert` sets a
+    /// different owner for `keys` and everything below it. Patterns are as in `ignore`, and the last match wins.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// When a member leaves its load balancer before it applies.
+    /// When a member drains from its load balancer before applying a version.
     pub drain: DrainWord,
-    /// How long it waits for its sessions to end then.
+    /// How long a draining member waits for its client sessions to end.
     #[schema(value_type = String, example = "30s")]
     pub drain_wait: Duration,
-    /// In which order members get a new version.
+    /// The rollout strategy for new versions.
     pub rollout: RolloutFile,
-    /// Bytes that one version may have.
+    /// Maximum size of one version, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quota: Option<u64>,
-    /// Versions that are kept.
+    /// Number of versions to retain.
     pub keep_versions: u32,
 }
 
-/// A program that members run for a set.
+/// A hook that members run for a config set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, expecting = "a program as { command = [\"nginx\", \"-t\"], timeout = \"10s\" }")]
 pub struct SetHookFile {
     /// The program and its arguments. No shell.
     pub command: Vec<String>,
-    /// It is killed, with everything it started, after this long.
+    /// Time after which the hook and its child processes are killed.
     #[serde(default = "hook_timeout")]
     #[schema(value_type = String, example = "30s")]
     pub timeout: Duration,
@@ -77,61 +78,61 @@ fn hook_timeout() -> Duration {
     Duration::from_millis(30_000)
 }
 
-/// How a version comes to a member's disk.
+/// How a version is installed on a member's disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum LayoutWord {
-    /// A whole new directory takes the place of the old one.
+    /// A complete new directory replaces the old one.
     #[default]
     Tree,
-    /// Each file is replaced where it stands.
+    /// Each file is replaced in place.
     Files,
 }
 
-/// What becomes of files that somebody changed by hand.
+/// How to handle drift: files that were modified outside Leaseward.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DriftWord {
-    /// They are shown and left alone until the next version.
+    /// Report drift, and leave the files until the next version.
     #[default]
     Report,
-    /// They are put right at once.
+    /// Repair drift immediately.
     Repair,
-    /// They become a new version for everybody.
+    /// Publish the drifted files as a new version for all members.
     Adopt,
 }
 
-/// When a member leaves its load balancer before it applies.
+/// When a member drains from its load balancer before applying a version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DrainWord {
     /// Never.
     #[default]
     Never,
-    /// While it has no version at all.
+    /// Only while the member has no version.
     First,
     /// Before each version.
     Always,
 }
 
-/// In which order members get a new version.
+/// The rollout strategy for new versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default, expecting = "a table as { canaries = 1, roll_back = true }")]
 pub struct RolloutFile {
-    /// So many members first, alone.
+    /// Number of members that get the version before all others.
     pub canaries: u32,
-    /// They are taken from the members with these labels first.
+    /// Members with these labels are preferred as canaries.
     pub canary_labels: BTreeMap<String, String>,
-    /// So many members at most are on their way at one time; 0: all.
+    /// Maximum number of members that update at the same time. 0: unlimited.
     pub max_unavailable: u32,
-    /// After the canaries and after each batch nothing goes on for this long.
+    /// Time to wait after the canaries and after each batch.
     #[schema(value_type = String, example = "10s")]
     pub bake: Duration,
-    /// The version is on every member's disk, checked, before any of them switches to it.
+    /// Whether every member must have the version on disk and checked before any member switches to it.
     pub staged: bool,
-    /// More failed members than this stop it.
+    /// The rollout halts when more than this many members fail.
     pub max_failed: u32,
-    /// When it is stopped by failures, everybody goes back by itself.
+    /// Whether to roll back automatically when failures halt the rollout.
     pub roll_back: bool,
 }
 
@@ -277,86 +278,87 @@ impl SetPolicy {
     }
 }
 
-/// A version on its way to the members.
+/// A rollout in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RolloutView {
-    /// The version.
+    /// The version being rolled out.
     pub version: u64,
-    /// What members keep until it is their turn.
+    /// The version that members keep until the rollout reaches them.
     pub base: u64,
-    /// Members whose turn it was, ascending.
+    /// Members that the version was released to, sorted by name.
     pub released: Vec<String>,
-    /// Members that refused it, ascending, without those that were passed over.
+    /// Members that rejected the version, sorted by name. Excludes skipped members.
     pub failed: Vec<String>,
-    /// All members.
+    /// Total number of members.
     pub members: u64,
-    /// Why it stands still, if it does.
+    /// The reason, if the rollout is halted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub halted: Option<String>,
-    /// Members that were among the first and lost after their turn: nobody follows them until they are back, or somebody acts.
+    /// Members that were among the first to get the version and were then lost. They block the rollout until they
+    /// reconnect or an operator intervenes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<String>,
-    /// When the last step was taken.
+    /// Time of the last rollout step.
     pub stepped: Time,
 }
 
-/// What becomes of a rollout.
+/// An action on a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SteerWord {
-    /// It stands still.
+    /// Halt the rollout.
     Halt,
-    /// It goes on; members that failed so far are passed over.
+    /// Resume the rollout, skipping the members that have failed so far.
     Resume,
-    /// Everybody goes back to what was before, as a new version.
+    /// Roll all members back by publishing the previous content as a new version.
     Abort,
-    /// Everybody gets the version now.
+    /// Release the version to all members immediately.
     Finish,
 }
 
-/// Says what becomes of a rollout.
+/// A request to control a rollout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SteerRollout {
-    /// What.
+    /// The action.
     pub action: SteerWord,
-    /// Who says so.
+    /// The operator who makes the request.
     #[serde(default)]
     pub by: String,
 }
 
-/// Keeps a member of a set, or all of them, at a version.
+/// A pin, which holds one member of a set, or all members, at a version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PinView {
-    /// The member; not given: all of them.
+    /// The member. Default: all members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
-    /// The version; not given: what is there, untouched.
+    /// The version. Default: keep the current files untouched.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// Who says so.
+    /// The operator who set the pin.
     #[serde(default)]
     pub by: String,
-    /// Why.
+    /// The reason for the pin.
     #[serde(default)]
     pub why: String,
 }
 
-/// Lets a member of a set, or all of them, go on.
+/// A request to remove a pin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Unpin {
-    /// The member; not given: what was said of all of them.
+    /// The member. Default: remove the pin that applies to all members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
 }
 
-/// Asks members of a set to begin anew.
+/// A request to resync members of a set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Resync {
-    /// The members; empty: all of them.
+    /// The members. Empty: all members.
     #[serde(default)]
     pub machines: Vec<String>,
 }

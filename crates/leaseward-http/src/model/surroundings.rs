@@ -1,7 +1,6 @@
-//! What surrounds a server on its machine, as operators write it: addresses, mounts, hooks, limits.
+//! The resources in a server spec: floating addresses, mounts, hooks and limits.
 //!
-//! Must stay true: every default is here, and written out when a specification is shown; a message names the key and
-//! the fix.
+//! Invariants: every default is applied here, and is explicit when a spec is shown. An error names the key and the fix.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,23 +16,24 @@ use crate::suggest;
 
 const MIB: u64 = 1 << 20;
 
-/// An address that exists only where the server runs.
+/// A floating IP address, configured only on the machine where the server runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VipFile {
     /// IPv4 or IPv6, without a prefix.
     #[schema(example = "10.0.0.51")]
     pub ip: String,
-    /// The interface; the one whose subnet has the address, if not given.
+    /// The network interface. Default: the one whose subnet contains the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
-    /// When the neighbours are told. `before_start` if not given.
+    /// When to announce the address by ARP or neighbor advertisement. Default: `before_start`.
     #[serde(default)]
     pub announce: AnnounceFile,
-    /// Whether connections of the former owner are woken, so that their clients notice at once. True if not given.
+    /// Whether to tickle the previous owner's connections, so that their clients notice the move immediately. Default:
+    /// true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tickle: Option<bool>,
-    /// `nft`: the kernel also stops its packets when the server's time is over (fence level F3).
+    /// With `nft`, the kernel also drops the address's packets when the server's lease expires (fence level F3).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<String>,
 }
@@ -45,7 +45,7 @@ pub enum AnnounceFile {
     /// Before the program is executed.
     #[default]
     BeforeStart,
-    /// After its first good check.
+    /// After the first successful health check.
     AfterReady,
 }
 
@@ -56,38 +56,38 @@ pub struct MountFile {
     /// The device or remote path.
     #[schema(example = "/dev/mapper/pay")]
     pub device: String,
-    /// Where it is mounted: an absolute path.
+    /// The mount point, as an absolute path.
     #[schema(example = "/srv/pay")]
     pub at: String,
-    /// Its type, as `mount -t` takes it.
+    /// The file system type, as for `mount -t`.
     #[serde(rename = "type")]
     #[schema(example = "xfs")]
     pub fs_type: String,
-    /// Its options, as `mount -o` takes them.
+    /// Mount options, as for `mount -o`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub options: Vec<String>,
 }
 
-/// A program around the life of a server.
+/// A server lifecycle hook.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "HookKeys", into = "HookKeys")]
 pub struct HookFile {
     /// The program and its arguments. Includes `success_codes`, as [`Hook::command`] does.
     pub command: Vec<String>,
-    /// It may take this long; then its process tree is killed.
+    /// Time after which the hook's process tree is killed.
     pub timeout: Option<Duration>,
 }
 
-/// A program around the life of a server.
+/// A server lifecycle hook.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, expecting = "a program as { command = [\"/usr/bin/mount-data\"], timeout = \"10s\" }")]
 struct HookKeys {
     /// The program and its arguments.
     command: Vec<String>,
-    /// It may take this long; then its process tree is killed. 30 s if not given, 5 s around addresses, 60 s to fence.
+    /// Time after which the hook's process tree is killed. Default: 30s; 5s for address hooks; 60s for `fence`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     timeout: Option<Duration>,
-    /// The exit codes that mean success, from 0 to 125. `[0, 4]` if not given; `[0]` is recommended.
+    /// The exit codes that mean success, from 0 to 125. Default: `[0, 4]`. `[0]` is recommended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<u32>>)]
     success_codes: Option<Vec<u8>>,
@@ -118,17 +118,17 @@ impl PartialSchema for HookFile {
 
 impl ToSchema for HookFile {}
 
-/// What a server may use at most.
+/// A server's resource limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LimitsFile {
     /// Memory, in MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_mib: Option<u64>,
-    /// Processor time, in hundredths of one processor: 150 is one and a half.
+    /// CPU time, as a percentage of one CPU: 150 is one and a half CPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_percent: Option<u32>,
-    /// Processes and threads.
+    /// Number of processes and threads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processes: Option<u32>,
 }
@@ -138,14 +138,14 @@ impl VipFile {
         let ip: IpAddr = self
             .ip
             .parse()
-            .map_err(|_| invalid(format!("`vips.ip` is an address without a prefix, not \"{}\"", self.ip)))?;
+            .map_err(|_| invalid(format!("`vips.ip` must be an IP address without a prefix, not \"{}\"", self.ip)))?;
         if ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() && matches!(ip, IpAddr::V6(_)) {
-            return Err(invalid(format!("`vips.ip`: {ip} cannot belong to one machine")));
+            return Err(invalid(format!("`vips.ip`: {ip} cannot be a floating address")));
         }
         let network_fence = match self.fence.as_deref() {
             None => false,
             Some("nft") => true,
-            Some(other) => return Err(Box::new(suggest::unknown_word("fence of an address", other, &["nft"]))),
+            Some(other) => return Err(Box::new(suggest::unknown_word("address fence", other, &["nft"]))),
         };
         Ok(FloatingAddress {
             ip: ip.to_string(),
@@ -176,7 +176,10 @@ impl VipFile {
 impl MountFile {
     pub(super) fn to_mount(&self) -> Result<Mount, Box<Problem>> {
         if !self.at.starts_with('/') || self.at.split('/').any(|part| part == "..") || self.at == "/" {
-            return Err(invalid(format!("`mounts.at` is an absolute path of its own, not \"{}\"", self.at)));
+            return Err(invalid(format!(
+                "`mounts.at` must be an absolute path below `/` without `..`, not \"{}\"",
+                self.at
+            )));
         }
         if self.device.is_empty() || self.fs_type.is_empty() {
             return Err(invalid("`mounts` needs a `device` and a `type`"));
@@ -194,7 +197,7 @@ impl MountFile {
 impl LimitsFile {
     pub(super) fn to_limits(self) -> Result<ResourceLimits, Box<Problem>> {
         if self.memory_mib == Some(0) || self.cpu_percent == Some(0) || self.processes == Some(0) {
-            return Err(invalid("`limits` of 0 leave nothing to run with: leave the key out for no limit"));
+            return Err(invalid("`limits` must be greater than 0; omit a key for no limit"));
         }
         Ok(ResourceLimits {
             memory_bytes: self.memory_mib.map(|mib| mib.saturating_mul(MIB)),
@@ -231,7 +234,7 @@ pub(super) fn to_hooks(
             return Err(invalid(format!("`hooks.{name}.success_codes` needs exit codes from 0 to 125, such as [0]")));
         }
         if keys.command.first().is_none_or(|program| !program.starts_with('/')) {
-            return Err(invalid(format!("`hooks.{name}.command` begins with the absolute path of a program")));
+            return Err(invalid(format!("`hooks.{name}.command` must start with the absolute path of a program")));
         }
         let (budget, key) = match step {
             HookStep::Mount | HookStep::AddressAdd | HookStep::PreStart => (start.millis(), "start_timeout"),
@@ -242,7 +245,7 @@ pub(super) fn to_hooks(
         if timeout_ms > budget {
             let may = Duration::from_millis(budget);
             return Err(invalid(format!(
-                "`hooks.{name}.timeout` is longer than `{key}` ({may}): raise that, or lower it"
+                "`hooks.{name}.timeout` is longer than `{key}` ({may}): raise `{key}` or lower the timeout"
             )));
         }
         if timeout_ms == 0 {

@@ -1,6 +1,6 @@
-//! Values that are text in JSON: durations, times, 64-bit numbers.
+//! Values that JSON represents as strings: durations, times and 64-bit integers.
 //!
-//! Must stay true: each reads what it writes.
+//! Invariant: every value round-trips through its text form.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,12 +10,12 @@ use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::ToSchema;
 
-/// A duration as people write it: `250ms`, `3s`, `10m`, `1h30m`, `2d`.
+/// A duration, such as `250ms`, `3s`, `10m`, `1h30m` or `2d`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, ToSchema)]
 #[schema(value_type = String, example = "3s", pattern = "^([0-9]+(ms|s|m|h|d))+$")]
 pub struct Duration(u64);
 
-/// Why a text is no duration.
+/// The error for text that is not a valid duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a duration: write a whole number and ms, s, m, h or d, such as 250ms or 3s")]
 pub struct BadDuration(pub String);
@@ -96,7 +96,7 @@ impl<'de> Deserialize<'de> for Duration {
     }
 }
 
-/// A moment, as RFC 3339 in UTC with milliseconds.
+/// An RFC 3339 timestamp in UTC, with milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, ToSchema)]
 #[schema(value_type = String, format = DateTime, example = "2026-11-21T14:02:03.121Z")]
 pub struct Time(i64);
@@ -147,7 +147,8 @@ impl<'de> Deserialize<'de> for Time {
     }
 }
 
-/// A 64-bit number that is a string in JSON: a token, a revision, a session. A plain number is read, too.
+/// A 64-bit integer as a JSON string, used for fencing tokens, revisions and session IDs. Requests may also use a JSON
+/// number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, ToSchema)]
 #[schema(value_type = String, example = "4711", pattern = "^[0-9]+$")]
 pub struct Wide(pub u64);

@@ -1,6 +1,6 @@
-//! Several commands under one revision: all of them, or none.
+//! Types for transactions, which commit several commands atomically at one revision.
 //!
-//! Left out on purpose: sessions and moves, which are not part of a transaction in the state either.
+//! Session commands and moves are excluded, as they are from the state machine's transactions.
 
 use std::collections::BTreeMap;
 
@@ -9,18 +9,18 @@ use utoipa::ToSchema;
 
 use super::{Duration, ServerFile, Wanted, Wide};
 
-/// All of these operations, or none, if every condition holds.
+/// Operations that are applied atomically, if every condition holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Transaction {
-    /// What must be true.
+    /// The preconditions.
     #[serde(default)]
     pub conditions: Vec<Condition>,
-    /// What is done then, in this order.
+    /// The operations, applied in order.
     pub operations: Vec<Change>,
 }
 
-/// What must be true.
+/// A precondition of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "if", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Condition {
@@ -28,10 +28,10 @@ pub enum Condition {
     Fence {
         /// The lease.
         lease: String,
-        /// The token.
+        /// The fencing token.
         token: Wide,
     },
-    /// Nobody holds, delays or waits for the lease.
+    /// The lease has no holder, no lock delay and no waiters.
     LeaseFree {
         /// The lease.
         lease: String,
@@ -52,7 +52,7 @@ pub enum Condition {
     },
 }
 
-/// What is done.
+/// An operation in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "do", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Change {
@@ -60,13 +60,13 @@ pub enum Change {
     PutServer {
         /// The server.
         server: String,
-        /// What is asked of it.
+        /// The server's spec.
         spec: Box<ServerFile>,
-        /// The version it must have; 0: it must not exist.
+        /// The version that the server must have. 0: the server must not exist.
         #[serde(default)]
         if_version: Option<u64>,
     },
-    /// Forgets a server that runs nowhere.
+    /// Removes a server that is not running.
     RemoveServer {
         /// The server.
         server: String,
@@ -75,65 +75,65 @@ pub enum Change {
     SetWanted {
         /// The server.
         server: String,
-        /// What is wanted.
+        /// The desired state.
         wanted: Wanted,
     },
-    /// Takes a lease that is free.
+    /// Acquires a free lease.
     Acquire {
         /// The lease.
         lease: String,
-        /// The session it lives and dies with.
+        /// The session that holds the lease.
         session: Wide,
-        /// Who.
+        /// The holder's name.
         holder: String,
-        /// After an expiry nobody gets it for so long.
+        /// How long the lease cannot be acquired after it expires.
         #[serde(default)]
         lock_delay: Option<Duration>,
-        /// The holder's own notes.
+        /// Metadata set by the holder.
         #[serde(default)]
         meta: BTreeMap<String, String>,
     },
-    /// Gives a lease back.
+    /// Releases a lease.
     Release {
         /// The lease.
         lease: String,
-        /// Its token.
+        /// The holder's fencing token.
         token: Wide,
     },
-    /// Publishes a version of a set, whose blobs are here already.
+    /// Publishes a version of a set whose blobs are already uploaded.
     Publish {
         /// The set.
         set: String,
-        /// The version it was made from; 0: the set must not exist.
+        /// The version that must be the newest. 0: the set must not exist.
         #[serde(default)]
         parent: Option<u64>,
-        /// The blob with the encoded manifest.
+        /// The digest of the encoded manifest.
         manifest: String,
-        /// Who.
+        /// The author of the change.
         #[serde(default)]
         author: String,
-        /// Why.
+        /// A description of the change.
         #[serde(default)]
         message: String,
     },
 }
 
-/// What a transaction did.
+/// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TransactionResult {
-    /// Its revision.
+    /// The revision at which the transaction was committed.
     pub revision: Wide,
-    /// One for each operation.
+    /// One outcome for each operation.
     pub outcomes: Vec<Outcome>,
 }
 
-/// What an operation did.
+/// The result of one operation in a transaction.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Outcome {
-    /// The version the server or set has now.
+    /// The new version of the server or set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// The token under which the lease is held now.
+    /// The fencing token of the acquired lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<Wide>,
 }

@@ -1,7 +1,7 @@
-//! What stands on a member's disk becomes the next version of a set, changed by hand or not.
+//! Publishes the files on a member's disk, drifted or not, as the next version of a set.
 //!
-//! Must stay true: a version that somebody published since the one that the member has is never overwritten; a directory that
-//! was emptied there empties nobody else's unless that is meant.
+//! Invariants: adoption never overwrites a version published after the one that the member has. An emptied directory
+//! empties the other members' directories only if the caller allows it.
 
 use axum::extract::{Path, State};
 use axum::response::Response;
@@ -12,7 +12,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Body, Nothing, Params, Write, name};
+use crate::ask::{Body, NoParams, Params, Write, name};
 use crate::model::{AdoptFiles, ConfigVersion};
 use crate::problem::{self, Code};
 use crate::routes::publish::{again, commit, content, manifest};
@@ -21,7 +21,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(adopt))
 }
 
-/// Publishes what stands on a member's disk now.
+/// Publishes the files on a member's disk as a new version.
 #[utoipa::path(
     post, path = "/v1/configs/{set}/adopt", params(("set" = String, Path)), request_body = AdoptFiles,
     responses((status = 201, body = ConfigVersion))
@@ -29,7 +29,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 async fn adopt(
     State(api): State<Api>,
     Path(set): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<AdoptFiles>,
 ) -> Result<At<Response>, Fault> {
@@ -55,10 +55,10 @@ async fn adopt(
     let named = api.content.adopt(set.clone(), machine.clone()).await.map_err(content)?;
     let ignore = state.set(&set).and_then(|found| Patterns::new(&found.spec.ignore).ok()).unwrap_or_default();
     if !body.may_be_empty && ignore.other_files(&*manifest(&api, named).await?).next().is_none() {
-        let detail = format!("no file of config/{set} is left on {machine}{}", AdoptFiles::UNLESS_MEANT);
+        let detail = format!("config/{set} has no files left on {machine}{}", AdoptFiles::UNLESS_MEANT);
         return Err(problem::of(Code::Invalid, detail).into());
     }
-    let message = if body.message.is_empty() { format!("as it stands on {machine}") } else { body.message };
+    let message = if body.message.is_empty() { format!("adopted from {machine}") } else { body.message };
     // Somebody else's version since would be lost: that is a conflict.
     commit(&api, &write, &set, Some(parent.unwrap_or(head)), named, body.author, message).await
 }

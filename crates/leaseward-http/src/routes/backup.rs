@@ -1,7 +1,7 @@
-//! A backup: the state and the content of the cluster, as a stream.
+//! Streams a backup of the cluster's state and config content.
 //!
-//! Must stay true: a stream that breaks off is no backup; whoever takes it looks for its end. Nothing here knows what is
-//! in it.
+//! Invariants: a truncated stream is not a backup, so the client must check for its end. The route treats the backup as
+//! opaque bytes.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -13,23 +13,25 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Consistency, Fresh, Nothing, Params};
+use crate::ask::{Consistency, Freshness, NoParams, Params};
 use crate::routes::publish::content;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(create))
 }
 
-/// Returns a backup of the cluster as it is now: its state, and the content of every kept version of its config sets. It
-/// is made while it is sent; only one that ends as a backup does is whole (`leaseward backup verify`). With
-/// `consistency=stale`, a node without a leader returns what is in its own log.
+/// Streams a backup of the cluster.
+///
+/// The backup contains the current state and the content of every retained config version. It is generated as it is
+/// sent, so check that it is complete with `leaseward backup verify`. With `consistency=stale`, a node without a leader
+/// backs up its own log.
 #[utoipa::path(
     get, path = "/v1/backup", responses((status = 200, body = Vec<u8>, content_type = "application/octet-stream"))
 )]
 async fn create(
     State(api): State<Api>,
-    fresh: Fresh,
-    Params(Nothing {}): Params<Nothing>,
+    fresh: Freshness,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let backup = if fresh.consistency() == Consistency::Stale {
         fresh.allows(api.state_as_of())?;

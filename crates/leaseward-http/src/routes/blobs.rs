@@ -1,4 +1,5 @@
-//! Blobs: pieces of content by their hash. Put what the node lacks, then publish there: that makes them durable.
+//! Uploads and downloads content-addressed blobs. A client uploads the blobs that a node lacks, then publishes through
+//! the same node, which makes them durable.
 
 use axum::Json;
 use axum::body::Bytes;
@@ -13,7 +14,7 @@ use utoipa_axum::routes;
 
 use crate::answer::Fault;
 use crate::api::Api;
-use crate::ask::{Body, Nothing, Params, Write, bytes, not_found};
+use crate::ask::{Body, NoParams, Params, Write, bytes, not_found};
 use crate::limits::{BLOB_BYTES_MAX, FRAMES_BYTES_MAX, NAMES_BYTES_MAX};
 use crate::model::MissingBlobs;
 use crate::problem::{self, Code};
@@ -26,13 +27,15 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     names.merge(blobs).merge(frames)
 }
 
-/// Returns those blobs that this node lacks. What it has, it keeps for an hour at least.
+/// Returns which of the given blobs this node lacks.
+///
+/// The node keeps those that it already has for at least one hour.
 #[utoipa::path(
     post, path = "/v1/blobs/missing", request_body = MissingBlobs, responses((status = 200, body = MissingBlobs))
 )]
 async fn missing(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<MissingBlobs>,
 ) -> Result<Json<MissingBlobs>, Fault> {
@@ -42,7 +45,9 @@ async fn missing(
     Ok(Json(MissingBlobs { digests: missing.iter().map(ToString::to_string).collect() }))
 }
 
-/// Keeps a blob on this node. It becomes durable with the version that names it. Putting it again is harmless.
+/// Uploads a blob to this node.
+///
+/// The blob becomes durable with the version that references it. The request is idempotent.
 #[utoipa::path(
     put, path = "/v1/blobs/{digest}", params(("digest" = String, Path)),
     request_body(content = Vec<u8>, content_type = "application/octet-stream"), responses((status = 204))
@@ -50,7 +55,7 @@ async fn missing(
 async fn put(
     State(api): State<Api>,
     Path(name): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<StatusCode, Fault> {
@@ -58,7 +63,7 @@ async fn put(
     let digest = digest(&name)?;
     let plain = bytes(body)?;
     if digest_of(&plain) != digest {
-        let detail = format!("the {} bytes that came have another hash than {digest}", plain.len());
+        let detail = format!("the {} bytes received do not match the digest {digest}", plain.len());
         return Err(problem::of(Code::BlobCorrupt, detail).into());
     }
     let frame = frame::pack(&plain).map_err(|error| problem::with_code(error.code(), error.to_string()))?;
@@ -66,24 +71,27 @@ async fn put(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Keeps several blobs on this node, as `PUT` does one. The body is each one's hash (32 bytes), the length of its stored
-/// form (4 bytes, the lowest first) and its stored form, one blob after the other. With `Prefer: forward=SET` the node begins to give them
-/// to the other voters at once: for a first version, of which no delta can be made. Not if that set has a key.
+/// Uploads several blobs to this node.
+///
+/// For each blob, the body has its digest (32 bytes), the length of its stored form (4 bytes, little-endian) and its
+/// stored form. With `Prefer: forward=SET`, the node immediately starts sending the blobs to the other voters, unless
+/// the set has an encryption key. Use this for a first version, which has no base for a delta.
 #[utoipa::path(
     post, path = "/v1/blobs", request_body(content = Vec<u8>, content_type = "application/octet-stream"),
     responses((status = 204))
 )]
 async fn put_many(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     headers: HeaderMap,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<StatusCode, Fault> {
     write.without_condition()?;
     let joined = bytes(body)?;
-    let frames = frame::split(&joined)
-        .ok_or_else(|| problem::of(Code::Unreadable, "the body is not a run of blobs with their names and lengths"))?;
+    let frames = frame::split(&joined).ok_or_else(|| {
+        problem::of(Code::Unreadable, "malformed body: expected a sequence of digest, length and blob")
+    })?;
     let digests: Vec<_> = frames.iter().map(|(digest, _)| *digest).collect();
     let frames = frames.into_iter().map(|(digest, frame)| (digest, joined.slice_ref(frame))).collect();
     api.content.keep(frames).await.map_err(content)?;
@@ -110,7 +118,7 @@ fn forwarded_for(headers: &HeaderMap) -> Option<SetName> {
 async fn get(
     State(api): State<Api>,
     Path(name): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<Response, Fault> {
     let digest = digest(&name)?;
     let plain = api.content.get(digest).await.map_err(content)?.ok_or_else(|| not_found("blob", digest))?;

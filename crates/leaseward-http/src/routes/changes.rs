@@ -1,7 +1,6 @@
-//! Changing single files of a set: any number of them in one version, and what two versions differ in.
+//! Edits individual files of a config set, and compares two versions.
 //!
-//! Must stay true: all changes of a request are one version, or none is made; what the request was based on is checked
-//! when it is committed.
+//! Invariants: a request's changes form one version, or none is applied. The base version is checked at commit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +20,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Body, Fresh, Nothing, Params, Write, name, not_found};
+use crate::ask::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::limits::BLOB_BYTES_MAX;
 use crate::model::{ChangeFiles, ConfigDiff, ConfigVersion, FileChange, FileDiff, FileDiffKind, entry};
 use crate::problem::{self, Code};
@@ -33,7 +32,9 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(diff)).merge(change)
 }
 
-/// Changes files of a set: one new version, whatever their number. A set that does not exist begins empty.
+/// Applies file changes to a set as one new version.
+///
+/// A set that does not exist starts empty.
 #[utoipa::path(
     post, path = "/v1/configs/{set}/changes", params(("set" = String, Path)), request_body = ChangeFiles,
     responses((status = 201, body = ConfigVersion))
@@ -41,13 +42,13 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 async fn change(
     State(api): State<Api>,
     Path(set): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<ChangeFiles>,
 ) -> Result<At<Response>, Fault> {
     let set: SetName = name(&set)?;
     if body.changes.is_empty() {
-        return Err(problem::of(Code::Invalid, "`changes` names no file").into());
+        return Err(problem::of(Code::Invalid, "`changes` must not be empty").into());
     }
     let asked = write.parent(body.parent)?;
     let state = api.read_now().await?;
@@ -98,8 +99,7 @@ async fn change(
             return Err(plain(&state, &set, &path));
         }
         if !is_encrypted && sealed {
-            let detail =
-                format!("config/{set} names no key, and {path} is encrypted: its members would have it as it is");
+            let detail = format!("{path} is encrypted, but config/{set} has no key: members would not decrypt it");
             return Err(problem::of(Code::Invalid, detail).into());
         }
     }
@@ -137,10 +137,12 @@ fn apply(
     if change.remove {
         let said = [&change.content, &change.base64, &change.target, &change.mode];
         if change.blob.is_some() || said.iter().any(|said| said.is_some()) {
-            return Err(problem::of(Code::Invalid, format!("{path}: `remove` goes with nothing else")).into());
+            return Err(
+                problem::of(Code::Invalid, format!("{path}: `remove` cannot be combined with other changes")).into()
+            );
         }
         if files.remove(&path).is_none() {
-            let detail = format!("config/{set} has no {path} that could be removed");
+            let detail = format!("cannot remove {path}: config/{set} has no such path");
             return Err(problem::of(Code::NotFound, detail).into());
         }
         // `0` follows `/`.
@@ -148,12 +150,12 @@ fn apply(
         return Ok(());
     }
     if files.range(below.clone()..).next().is_some_and(|(other, _)| other.starts_with(&below)) {
-        let detail = format!("{path} is a directory of config/{set}: name a file in it, or remove it before");
+        let detail = format!("{path} is a directory in config/{set}: name a file inside it, or remove it first");
         return Err(problem::of(Code::Invalid, detail).into());
     }
     let mode = match (&change.mode, &before) {
         (Some(mode), _) => u32::from_str_radix(mode, 8).ok().filter(|mode| mode & !0o777 == 0).ok_or_else(|| {
-            problem::of(Code::Invalid, format!("`mode` of {path} is three octal digits, such as 644"))
+            problem::of(Code::Invalid, format!("`mode` of {path} must be three octal digits, such as 644"))
         })?,
         (None, Some(ManifestNode::File { mode, .. })) => *mode,
         (None, _) => 0o644,
@@ -176,11 +178,11 @@ fn apply(
             ManifestNode::File { mode, size, digest, chunks }
         }
         (None, None, None, None, _) => {
-            let detail = format!("{path}: give `content`, `base64`, `blob`, `target` or `remove`");
+            let detail = format!("{path}: set one of `content`, `base64`, `blob`, `target` or `remove`");
             return Err(problem::of(Code::Invalid, detail).into());
         }
         _ => {
-            let detail = format!("{path}: only one of `content`, `base64`, `blob` and `target`");
+            let detail = format!("{path}: set only one of `content`, `base64`, `blob` and `target`");
             return Err(problem::of(Code::Invalid, detail).into());
         }
     };
@@ -205,21 +207,21 @@ fn file(bytes: Vec<u8>, mode: u32, blobs: &mut Vec<Vec<u8>>) -> ManifestNode {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct DiffParams {
-    /// The older version; 0: nothing.
+    /// The older version, or 0 for an empty tree.
     from: u64,
-    /// The newer version; the newest if not given.
+    /// The newer version. Default: the newest.
     #[serde(default)]
     to: Option<u64>,
 }
 
-/// Returns what two versions of a set differ in, by path.
+/// Lists the paths that differ between two versions of a set.
 #[utoipa::path(
     get, path = "/v1/configs/{set}/diff", params(("set" = String, Path), DiffParams),
     responses((status = 200, body = ConfigDiff))
 )]
 async fn diff(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(set): Path<String>,
     Params(params): Params<DiffParams>,
 ) -> Result<At<Json<ConfigDiff>>, Fault> {

@@ -1,4 +1,4 @@
-//! The cluster at a glance, and its own description.
+//! Serves the cluster status and the OpenAPI document.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use axum::{Extension, Json};
 use leaseward_state::config::{MemberSync, SyncState};
 use leaseward_state::server::FenceLevel;
 use leaseward_state::state::ConfigSet;
-use leaseward_state::{MachineName, SetName, State as Clustered};
+use leaseward_state::{MachineName, SetName, State as ClusterState};
 use serde_json::Value;
 use tokio::time::timeout;
 use utoipa_axum::router::OpenApiRouter;
@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Consistency, Fresh, Nothing, Params};
+use crate::ask::{Consistency, Freshness, NoParams, Params};
 use crate::limits::STATUS_READ_WITHIN;
 use crate::model::{ClusterStatus, Count, Duration, Health, Node, NodeRole, ServerPhase};
 use crate::problem;
@@ -27,12 +27,14 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(status)).routes(routes!(openapi))
 }
 
-/// How the cluster is. Answered without a leader too, from what the answering node knows.
+/// Returns the cluster status.
+///
+/// Without a leader, the status comes from the responding node's local state.
 #[utoipa::path(get, path = "/v1/cluster", responses((status = 200, body = ClusterStatus)))]
 async fn status(
     State(api): State<Api>,
-    fresh: Fresh,
-    Params(Nothing {}): Params<Nothing>,
+    fresh: Freshness,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Json<ClusterStatus>>, Fault> {
     let stale = fresh.consistency() == Consistency::Stale;
     takes_part(&api, stale)?;
@@ -55,8 +57,8 @@ async fn status(
         let since =
             api.state_as_of().map_or_else(String::new, |as_of| format!(", {} ago", Duration::from(as_of.elapsed())));
         let warning = format!(
-            "leases, servers and machines are shown as they were when a leader was heard last{since}; by now every server ends whose \
-             machine cannot renew"
+            "leases, servers and machines are shown as of the last contact with a leader{since}; servers are \
+             stopped on every machine that cannot renew its session"
         );
         said.warnings.insert(0, warning);
     }
@@ -74,7 +76,7 @@ pub(crate) fn takes_part(api: &Api, stale: bool) -> Result<(), Fault> {
 /// Returns the whole picture: pure.
 pub(crate) fn summary(
     cluster: String,
-    state: &Clustered,
+    state: &ClusterState,
     nodes: Vec<Node>,
     leader: Option<String>,
     term: u64,
@@ -122,12 +124,12 @@ pub(crate) fn count<'a>(words: impl Iterator<Item = &'a str>) -> BTreeMap<String
 fn health(voters: &[Node], leader: Option<&str>, warnings: &[String]) -> (Health, String) {
     let (all, down) = (voters.len(), voters.iter().filter(|node| !node.up).count());
     let Some(leader) = leader else {
-        return (Health::Down, format!("nobody leads: {down} of {all} voters do not answer; nothing can be committed"));
+        return (Health::Down, format!("no leader: {down} of {all} voters down; nothing can be committed"));
     };
     let spare = (all.saturating_sub(1) / 2).saturating_sub(down);
     if down > 0 {
         let room = match spare {
-            0 => "no further loss allowed".to_owned(),
+            0 => "no further failure can be tolerated".to_owned(),
             spare => format!("{spare} more may fail"),
         };
         return (Health::Degraded, format!("{down} of {all} voters down, {room}"));
@@ -135,51 +137,52 @@ fn health(voters: &[Node], leader: Option<&str>, warnings: &[String]) -> (Health
     match warnings.len() {
         0 => (Health::Ok, format!("all {all} voters up, {leader} leads, {spare} may fail")),
         1 => (Health::Degraded, warnings[0].clone()),
-        more => (Health::Degraded, format!("{more} things need a look, first: {}", warnings[0])),
+        more => (Health::Degraded, format!("{more} warnings, first: {}", warnings[0])),
     }
 }
 
 /// Returns what members said of each set. Who is none any more said things, too.
-fn synced(state: &Clustered) -> impl Iterator<Item = (&SetName, &ConfigSet, &MachineName, &MemberSync)> {
+fn synced(state: &ClusterState) -> impl Iterator<Item = (&SetName, &ConfigSet, &MachineName, &MemberSync)> {
     state.sets().flat_map(move |(name, set)| {
         let said = move |(machine, _)| Some((name, set, machine, state.sync(name, machine)?));
         state.members_of(name, set).filter_map(said)
     })
 }
 
-fn warnings(state: &Clustered, voters: &[Node], others: &[Node]) -> Vec<String> {
+fn warnings(state: &ClusterState, voters: &[Node], others: &[Node]) -> Vec<String> {
     let mut warnings = Vec::new();
     for node in voters.iter().filter(|node| !node.up) {
         match (&node.quarantined, &node.instead) {
-            (Some(why), _) => warnings.push(format!("voter {} takes no part: {why}", node.name)),
+            (Some(why), _) => warnings.push(format!("voter {} is out of service: {why}", node.name)),
             (_, Some(why)) => {
-                warnings.push(format!("voter {} does not answer; who has its address says: {why}", node.name));
+                warnings
+                    .push(format!("voter {} is unreachable; another node responds at its address: {why}", node.name));
             }
-            (None, None) => warnings.push(format!("voter {} does not answer", node.name)),
+            (None, None) => warnings.push(format!("voter {} is unreachable", node.name)),
         }
     }
     for node in voters.iter().chain(others).filter(|node| node.disk_full) {
-        warnings.push(format!("the disk of node {} is full: it takes no config and cannot lead (LW0605)", node.name));
+        warnings.push(format!("the disk of node {} is full: the node cannot store config or lead (LW0605)", node.name));
     }
     // Of a full disk that is no news, and who does not vote gets no vote without it.
     for node in voters.iter().filter(|node| node.up && node.lacks_content && !node.disk_full) {
-        let what = "it fetches what it lacks, and its log names what no voter has (LW0801)";
-        warnings.push(format!("voter {} is not known to hold all config content: {what}", node.name));
+        let what = "it is fetching the rest, and logs any blob that no voter has (LW0801)";
+        warnings.push(format!("voter {} may be missing config content: {what}", node.name));
     }
     if let [alone] = voters
         && others.iter().any(|node| !node.up)
     {
-        warnings.push(format!("{} votes alone: its loss stops the cluster", alone.name));
+        warnings.push(format!("{} is the only voter: losing it stops the cluster", alone.name));
     }
     for node in others.iter().filter(|node| !node.up) {
         warnings.push(match &node.quarantined {
-            Some(why) => format!("node {} takes no part: {why}", node.name),
-            None => format!("node {} does not answer; it does not vote", node.name),
+            Some(why) => format!("node {} is out of service: {why}", node.name),
+            None => format!("non-voting node {} is unreachable", node.name),
         });
     }
     warnings.extend(missing_votes(voters, others, state.policy().voters_max));
     for (name, machine) in state.machines().filter(|(_, machine)| machine.session.is_none()) {
-        warnings.push(format!("machine {name} is lost since {}", crate::model::Time::from(machine.since)));
+        warnings.push(format!("machine {name} has been lost since {}", crate::model::Time::from(machine.since)));
     }
     if let Some(pause) = &state.policy().maintenance {
         let until = pause.until.map_or_else(String::new, |until| format!(" until {}", crate::model::Time::from(until)));
@@ -189,12 +192,14 @@ fn warnings(state: &Clustered, voters: &[Node], others: &[Node]) -> Vec<String> 
         machine.cordoned.as_ref().filter(|cordon| cordon.quarantine).map(|cordon| cordon.why.clone())
     };
     for (name, why) in state.machines().filter_map(|(name, machine)| Some((name, quarantined(machine)?))) {
-        warnings.push(format!("machine {name} gets no server: {why}"));
+        warnings.push(format!("machine {name} is quarantined: {why}"));
     }
     for (name, server) in state.servers() {
         if let Some(at) = server.assignment().filter(|at| at.fence.level == FenceLevel::F0) {
-            warnings
-                .push(format!("server {name} is on {}, where nothing ends it in time (fence level F0)", at.machine));
+            warnings.push(format!(
+                "server {name} is on {}, which cannot guarantee to stop it in time (fence level F0)",
+                at.machine
+            ));
         }
         match view::phase(server) {
             ServerPhase::Stuck => {
@@ -204,9 +209,9 @@ fn warnings(state: &Clustered, voters: &[Node], others: &[Node]) -> Vec<String> 
             ServerPhase::Failed => {
                 warnings.push(format!("server {name} failed: {}", view::server(state, name, server).status));
             }
-            ServerPhase::Unhealthy => warnings.push(format!("server {name} does not pass its checks")),
+            ServerPhase::Unhealthy => warnings.push(format!("server {name} is failing its health checks")),
             ServerPhase::Fencing => {
-                warnings.push(format!("server {name} waits for the proof that its last copy is dead"));
+                warnings.push(format!("server {name} is waiting for proof that its last instance is dead"));
             }
             ServerPhase::Unplaced => warnings.push(format!("server {name} has no machine")),
             _ => {}
@@ -217,7 +222,7 @@ fn warnings(state: &Clustered, voters: &[Node], others: &[Node]) -> Vec<String> 
             SyncState::Rejected { version, why } => {
                 warnings.push(format!("config {set} v{version} was rejected by {machine}: {why}"));
             }
-            SyncState::Drifted { .. } => warnings.push(format!("config {set} was changed by hand on {machine}")),
+            SyncState::Drifted { .. } => warnings.push(format!("config {set} has drifted on {machine}")),
             _ => {}
         }
     }
@@ -232,12 +237,12 @@ fn missing_votes(voters: &[Node], others: &[Node], voters_max: u32) -> Option<St
     let odd = may_vote.saturating_sub(1) | 1;
     let names: Vec<_> = waiting.iter().map(|node| node.name.as_str()).collect();
     (!waiting.is_empty() && odd > voters.len())
-        .then(|| format!("only {} of {odd} voters vote so far: waiting for {}", voters.len(), names.join(" and ")))
+        .then(|| format!("only {} of {odd} nodes are voters so far: waiting for {}", voters.len(), names.join(" and ")))
 }
 
-/// Describes this API.
+/// Returns the OpenAPI document of this API.
 #[utoipa::path(get, path = "/v1/openapi.json", responses((status = 200, body = serde_json::Value)))]
-async fn openapi(Extension(document): Extension<Arc<Value>>, Params(Nothing {}): Params<Nothing>) -> Json<Value> {
+async fn openapi(Extension(document): Extension<Arc<Value>>, Params(NoParams {}): Params<NoParams>) -> Json<Value> {
     Json(Value::clone(&document))
 }
 
@@ -277,7 +282,7 @@ mod tests {
             node(&format!("n{}", &word[..1]), role, !word.contains('x'))
         };
         let status =
-            summary(String::new(), &Clustered::default(), text.split(' ').map(node).collect(), Some("n1".into()), 1);
+            summary(String::new(), &ClusterState::default(), text.split(' ').map(node).collect(), Some("n1".into()), 1);
         format!("{:?}: {}", status.health, status.sentence)
     }
 
@@ -286,13 +291,13 @@ mod tests {
         for (seen, expected) in [
             ("1", "Ok: all 1 voters up, n1 leads, 0 may fail"),
             ("1 2s", "Ok: all 1 voters up, n1 leads, 0 may fail"),
-            ("1 2s 3s", "Degraded: only 1 of 3 voters vote so far: waiting for n2 and n3"),
-            ("1 2 3s", "Degraded: only 2 of 3 voters vote so far: waiting for n3"),
+            ("1 2s 3s", "Degraded: only 1 of 3 nodes are voters so far: waiting for n2 and n3"),
+            ("1 2 3s", "Degraded: only 2 of 3 nodes are voters so far: waiting for n3"),
             ("1 2s 3l", "Ok: all 1 voters up, n1 leads, 0 may fail"),
             ("1 2 3 4s", "Ok: all 3 voters up, n1 leads, 1 may fail"),
             ("1 2 3 4 5 6s 7s", "Ok: all 5 voters up, n1 leads, 2 may fail"),
-            ("1 2 3x 4s", "Degraded: 1 of 3 voters down, no further loss allowed"),
-            ("1 2s 3sx", "Degraded: 2 things need a look, first: n1 votes alone: its loss stops the cluster"),
+            ("1 2 3x 4s", "Degraded: 1 of 3 voters down, no further failure can be tolerated"),
+            ("1 2s 3sx", "Degraded: 2 warnings, first: n1 is the only voter: losing it stops the cluster"),
         ] {
             assert_eq!(says(seen), expected, "{seen}");
         }

@@ -1,4 +1,4 @@
-//! Config sets: what is published, what is in it, who has it.
+//! Reads config sets, their versions, files and member status, and removes sets.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
 use leaseward_state::command::Condition;
 use leaseward_state::config::{Chunk, ManifestNode, Version, check_path};
-use leaseward_state::{Command, SetName, State as Clustered};
+use leaseward_state::{Command, SetName, State as ClusterState};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -19,7 +19,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Fresh, Nothing, Params, Write, name, not_found};
+use crate::ask::{Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{ConfigSet, ConfigSetList, ConfigVersionList, ManifestListing, MemberSyncList, entries};
 use crate::page::{Page, number_key};
 use crate::problem::{self, Code};
@@ -37,21 +37,21 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(members))
 }
 
-/// Which sets.
+/// Filters and pagination for the list of config sets.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct SetParams {
-    /// Only names that begin so.
+    /// Return only names with this prefix.
     #[serde(default)]
     prefix: String,
-    /// Objects on a page, 200 if not given, at most 1000.
+    /// Items per page. Default: 200. Maximum: 1000.
     #[serde(default)]
     limit: Option<u32>,
-    /// The `next_page` of the page before.
+    /// The `next_page` value of the previous page.
     #[serde(default)]
     page: Option<String>,
-    /// Only those whose newest version is on its way to their members in steps.
+    /// Return only sets with a rollout in progress.
     #[serde(default)]
     rolling: bool,
 }
@@ -60,7 +60,7 @@ struct SetParams {
 #[utoipa::path(get, path = "/v1/configs", params(SetParams), responses((status = 200, body = ConfigSetList)))]
 async fn list(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Params(params): Params<SetParams>,
 ) -> Result<At<Json<ConfigSetList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
@@ -77,9 +77,9 @@ async fn list(
 )]
 async fn get(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(set): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let set: SetName = name(&set)?;
     let state = api.read(&fresh).await?;
@@ -87,12 +87,14 @@ async fn get(
     Ok(At(state.revision(), tagged(StatusCode::OK, found.head, view::set(&state, &set, found))))
 }
 
-/// Forgets a set. Members leave its files alone.
+/// Removes a config set.
+///
+/// Its files stay on the members' disks.
 #[utoipa::path(delete, path = "/v1/configs/{set}", params(("set" = String, Path)), responses((status = 204)))]
 async fn remove(
     State(api): State<Api>,
     Path(set): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<StatusCode>, Fault> {
     let set: SetName = name(&set)?;
@@ -101,14 +103,14 @@ async fn remove(
     Ok(At(revision, StatusCode::NO_CONTENT))
 }
 
-/// Lists the versions of a set that are kept, newest first.
+/// Lists the retained versions of a set, newest first.
 #[utoipa::path(
     get, path = "/v1/configs/{set}/versions", params(("set" = String, Path), ListParams),
     responses((status = 200, body = ConfigVersionList))
 )]
 async fn versions(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(set): Path<String>,
     Params(params): Params<ListParams>,
 ) -> Result<At<Json<ConfigVersionList>>, Fault> {
@@ -122,7 +124,7 @@ async fn versions(
 }
 
 /// Returns a version that is kept.
-pub(crate) fn find<'a>(state: &'a Clustered, set: &SetName, number: u64) -> Result<&'a Version, Fault> {
+pub(crate) fn find<'a>(state: &'a ClusterState, set: &SetName, number: u64) -> Result<&'a Version, Fault> {
     let found = state.set(set).ok_or_else(|| not_found("config", set))?;
     found.versions.get(&number).map(|version| &**version).ok_or_else(|| not_found("config", format!("{set} v{number}")))
 }
@@ -131,19 +133,19 @@ fn number(text: &str) -> Result<u64, Fault> {
     text.strip_prefix('v')
         .unwrap_or(text)
         .parse()
-        .map_err(|_| problem::of(Code::Invalid, "a version is a number, such as 42").into())
+        .map_err(|_| problem::of(Code::Invalid, "the version must be a number, such as 42").into())
 }
 
-/// Returns a version with everything in it.
+/// Returns a version and its file listing.
 #[utoipa::path(
     get, path = "/v1/configs/{set}/versions/{n}", params(("set" = String, Path), ("n" = u64, Path)),
     responses((status = 200, body = ManifestListing))
 )]
 async fn version(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path((set, n)): Path<(String, String)>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let (set, n): (SetName, u64) = (name(&set)?, number(&n)?);
     let state = api.read(&fresh).await?;
@@ -154,17 +156,17 @@ async fn version(
     Ok(At(state.revision(), tagged(StatusCode::OK, n, listing)))
 }
 
-/// Returns the bytes of a file.
+/// Returns the content of a file.
 #[utoipa::path(
     get, path = "/v1/configs/{set}/versions/{n}/files/{*path}",
-    params(("set" = String, Path), ("n" = u64, Path), ("path" = String, Path, description = "May hold slashes")),
+    params(("set" = String, Path), ("n" = u64, Path), ("path" = String, Path, description = "May contain slashes")),
     responses((status = 200, body = Vec<u8>, content_type = "application/octet-stream"))
 )]
 async fn file(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path((set, n, path)): Path<(String, String, String)>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let (set, n): (SetName, u64) = (name(&set)?, number(&n)?);
     check_path(&path).map_err(|bad| problem::of(Code::Path, bad.to_string()))?;
@@ -203,14 +205,14 @@ async fn chunk_of(api: &Api, chunk: Chunk) -> io::Result<Piece> {
     found.map(Piece::from).ok_or_else(|| io::Error::other(format!("blob {} is missing", chunk.digest)))
 }
 
-/// How far each member is: the sync monitor.
+/// Lists the sync status of each member of a set.
 #[utoipa::path(
     get, path = "/v1/configs/{set}/members", params(("set" = String, Path), ListParams),
     responses((status = 200, body = MemberSyncList))
 )]
 async fn members(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(set): Path<String>,
     Params(params): Params<ListParams>,
 ) -> Result<At<Json<MemberSyncList>>, Fault> {

@@ -1,10 +1,14 @@
-//! What happened, as a stream or as a question that waits.
+//! Serves events as a stream or by long poll.
 //!
-//! Must stay true: a stream that is resumed at its last id misses nothing and may repeat a part of one entry: the id
-//! stands at the last event of an entry. Who is too far behind is told so. A slow reader costs no memory: events are
-//! taken from the state when there is room for them. A stream of revisions tells of every entry, event or not, and has
-//! nothing to resume: whoever reads the state again when it says so has missed nothing. Silence means that nothing
-//! happens: a node that cannot know that ends its streams, and answers no question with an empty list.
+//! Invariants:
+//! - A stream resumed at its last ID misses nothing. It may repeat part of one entry, because only an entry's last
+//!   event carries the ID.
+//! - A client that has fallen behind compaction is notified.
+//! - A slow client uses no extra memory: events are read from the state only when they can be sent.
+//! - A revision stream covers every entry, with or without events. It needs no resuming: a client that reads the state
+//!   again after each message misses nothing.
+//! - Silence means that nothing happened. A node that cannot be sure of that ends its streams, and fails long polls
+//!   instead of returning an empty list.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -17,7 +21,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt as _, stream};
 use leaseward_raft::Published;
 use leaseward_state::event::Recorded;
-use leaseward_state::{Revision, State as Clustered, UnixMillis};
+use leaseward_state::{Revision, State as ClusterState, UnixMillis};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -27,7 +31,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Consistency, Fresh, Params, wait};
+use crate::ask::{Consistency, Freshness, Params, wait};
 use crate::describe::describe;
 use crate::limits::{
     PAGE_MAX, PAGE_USUAL, REVISIONS_EACH_MIN, STREAM_BEHIND_MAX, STREAM_COMMENT, STREAM_EVENTS_AT_ONCE,
@@ -50,32 +54,33 @@ const KINDS: [&str; 7] = ["session", "lease", "machine", "server", "config", "to
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct EventParams {
-    /// Only these kinds, with commas: `session`, `lease`, `machine`, `server`, `config`, `token`, `cluster`.
+    /// Comma-separated kinds to return: `session`, `lease`, `machine`, `server`, `config`, `token`, `cluster`.
     #[serde(default)]
     kinds: Option<String>,
-    /// Only objects whose names begin so.
+    /// Return only events of objects whose name has this prefix.
     #[serde(default)]
     prefix: String,
-    /// Only what came after this revision. Without it a stream begins now, and a question gets the newest ones.
+    /// Return only events after this revision. By default a stream starts at the current revision, and a list has the
+    /// newest events.
     #[serde(default)]
     after: Option<Wide>,
-    /// The newest ones that came before this revision, to go back from the oldest of an answer. Not for a stream.
+    /// Return the newest events before this revision, to page backwards. Lists only.
     #[serde(default)]
     before: Option<Wide>,
-    /// Only what happened at this time or later, by the clocks of those who proposed it. Not for a stream.
+    /// Return only events at or after this time, by the proposer's clock. Lists only.
     #[serde(default)]
     since: Option<Time>,
-    /// Only what happened before this time. Not for a stream.
+    /// Return only events before this time. Lists only.
     #[serde(default)]
     until: Option<Time>,
-    /// Wait so long for something to come, if there is nothing. Not for a stream.
+    /// How long to wait if no event matches yet. Lists only.
     #[serde(default)]
     wait: Option<Duration>,
-    /// Events in one answer, 200 if not given, at most 1000, and what else the last entry made. Not for a stream.
+    /// Events per response, exceeded only to complete the last log entry. Default: 200. Maximum: 1000. Lists only.
     #[serde(default)]
     limit: Option<u32>,
-    /// Only for a stream: instead of events, say which revision it is, at once and whenever that has moved, but never more
-    /// often than this. Reports of members move it too, and are no events.
+    /// Send the current revision instead of events: immediately, then on each change, at most once per this interval.
+    /// Member reports can advance the revision without an event. Streams only.
     #[serde(default)]
     revisions: Option<Duration>,
 }
@@ -95,7 +100,7 @@ impl Filter {
             params.kinds.as_deref().unwrap_or_default().split(',').map(str::trim).filter(|kind| !kind.is_empty());
         let kinds: Vec<String> = kinds.map(ToOwned::to_owned).collect();
         if let Some(unknown) = kinds.iter().find(|kind| !KINDS.contains(&kind.as_str())) {
-            return Err(suggest::unknown_word("kind of event", unknown, &KINDS).into());
+            return Err(suggest::unknown_word("event kind", unknown, &KINDS).into());
         }
         let (since, until) = (params.since.map(Into::into), params.until.map(Into::into));
         Ok(Self { kinds, prefix: params.prefix.clone(), since, until })
@@ -114,11 +119,18 @@ impl Filter {
     }
 }
 
-/// What happened. With `Accept: text/event-stream` a stream: `event: snapshot` says from which revision on changes
-/// follow, `event: change` is an event, its `id` the revision to resume at, `event: compacted` says that some are gone, or
-/// that the revision to resume at is of an earlier life of the cluster. With `revisions` it has `event: revision` only.
-/// It ends once this node is cut off from the others or older than `max_staleness`, unless any `stale` state will do: go on at another one.
-/// Otherwise a list, which may wait for something to come.
+/// Lists or streams events.
+///
+/// By default the response is a list, and `wait` makes the request a long poll. With `Accept: text/event-stream` the
+/// response is a stream of these messages:
+///
+/// - `event: snapshot` gives the revision after which changes follow.
+/// - `event: change` is one event. Its `id` is the revision to resume at.
+/// - `event: compacted` means that events were discarded, or that the revision to resume at predates a restore.
+/// - `event: revision` is the only message when `revisions` is set.
+///
+/// The stream ends when this node is partitioned or its state is older than `max_staleness`, unless the request allows
+/// unbounded `stale` reads. Resume at another node.
 #[utoipa::path(
     get, path = "/v1/events",
     params(EventParams, ("Last-Event-ID" = Option<String>, Header, description = "Resumes a stream")),
@@ -126,7 +138,7 @@ impl Filter {
 )]
 async fn events(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     headers: HeaderMap,
     Params(params): Params<EventParams>,
 ) -> Result<Response, Fault> {
@@ -136,14 +148,14 @@ async fn events(
     if !header(header::ACCEPT).is_some_and(|accept| accept.contains("text/event-stream")) {
         if params.revisions.is_some() {
             return Err(
-                problem::of(Code::Invalid, "`revisions` is for streams: ask with Accept: text/event-stream").into()
+                problem::of(Code::Invalid, "`revisions` requires a stream: send Accept: text/event-stream").into()
             );
         }
         return Ok(list(&api, &fresh, &filter, &params).await?.into_response());
     }
     let is_list = params.wait.is_some() || params.limit.is_some() || params.before.is_some();
     if is_list || params.since.is_some() || params.until.is_some() {
-        let why = "`wait`, `limit`, `before`, `since` and `until` are not for streams";
+        let why = "`wait`, `limit`, `before`, `since` and `until` cannot be used with a stream";
         return Err(problem::of(Code::Invalid, why).into());
     }
     let keep_alive = KeepAlive::new().interval(STREAM_COMMENT).text("");
@@ -151,23 +163,21 @@ async fn events(
     let is_behind = falls_behind(api.clone(), fresh.clone());
     if let Some(each) = params.revisions {
         if !filter.takes_all() || params.after.is_some() {
-            return Err(problem::of(
-                Code::Invalid,
-                "`kinds`, `prefix` and `after` choose events: `revisions` has none",
-            )
-            .into());
+            return Err(
+                problem::of(Code::Invalid, "`revisions` cannot be combined with `kinds`, `prefix` or `after`").into()
+            );
         }
-        let moves = Moves { published, each: wait(each)?.max(REVISIONS_EACH_MIN), said: None };
+        let moves = RevisionStream { published, each: wait(each)?.max(REVISIONS_EACH_MIN), said: None };
         return Ok(
             (UNBUFFERED, Sse::new(revisions(moves).take_until(is_behind)).keep_alive(keep_alive)).into_response()
         );
     }
     let resumed = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(|id| id.parse().ok())) {
-        Some(None) => return Err(problem::of(Code::Invalid, "Last-Event-ID is a revision").into()),
+        Some(None) => return Err(problem::of(Code::Invalid, "Last-Event-ID must be a revision").into()),
         Some(Some(id)) => Some(Revision(id)),
         None => params.after.map(Into::into),
     };
-    let mut follow = Follow {
+    let mut follow = EventStream {
         published,
         filter,
         after: resumed.unwrap_or_else(|| state.revision()),
@@ -182,13 +192,18 @@ async fn events(
     Ok((UNBUFFERED, Sse::new(lines(follow).take_until(is_behind)).keep_alive(keep_alive)).into_response())
 }
 
-async fn list(api: &Api, fresh: &Fresh, filter: &Filter, params: &EventParams) -> Result<At<Json<EventList>>, Fault> {
+async fn list(
+    api: &Api,
+    fresh: &Freshness,
+    filter: &Filter,
+    params: &EventParams,
+) -> Result<At<Json<EventList>>, Fault> {
     let limit = params.limit.map_or(PAGE_USUAL, |limit| limit as usize);
     if limit == 0 || limit > PAGE_MAX {
-        return Err(problem::of(Code::Invalid, format!("`limit` is 1 to {PAGE_MAX}")).into());
+        return Err(problem::of(Code::Invalid, format!("`limit` must be between 1 and {PAGE_MAX}")).into());
     }
     if params.before.is_some() && params.after.is_some() {
-        return Err(problem::of(Code::Invalid, "`after` goes forward and `before` back: give one of them").into());
+        return Err(problem::of(Code::Invalid, "`after` and `before` cannot be combined").into());
     }
     let deadline = Instant::now() + params.wait.map(wait).transpose()?.unwrap_or_default();
     let mut published = api.replica.published();
@@ -226,7 +241,7 @@ async fn list(api: &Api, fresh: &Fresh, filter: &Filter, params: &EventParams) -
 }
 
 /// Returns why this node cannot tell a reader what happens any more. An election is no reason. Cancel safe.
-async fn falls_behind(api: Api, fresh: Fresh) -> Fault {
+async fn falls_behind(api: Api, fresh: Freshness) -> Fault {
     loop {
         sleep(STREAM_LOOK_EACH).await;
         let is_recent = api.replica.state_age().is_some_and(|age| age < STREAM_BEHIND_MAX);
@@ -239,14 +254,14 @@ async fn falls_behind(api: Api, fresh: Fresh) -> Fault {
 }
 
 /// Returns whether a reader goes on from what this cluster has not come to: a backup brought back what was before.
-fn is_of_an_earlier_life(fresh: &Fresh, after: Revision, newest: Revision) -> bool {
+fn is_of_an_earlier_life(fresh: &Freshness, after: Revision, newest: Revision) -> bool {
     // Of a stale read it may be this node that is late.
     fresh.consistency() != Consistency::Stale && after > newest
 }
 
 /// Returns whole entries only, so that the revision that comes with them is a place to go on from.
 fn after_revision<'a>(
-    state: &'a Clustered,
+    state: &'a ClusterState,
     filter: &Filter,
     after: Revision,
     limit: usize,
@@ -264,7 +279,7 @@ fn after_revision<'a>(
 }
 
 /// Returns whole entries only, so that the oldest one is a place to go back from.
-fn newest<'a>(state: &'a Clustered, filter: &Filter, before: Option<Revision>, limit: usize) -> Vec<&'a Recorded> {
+fn newest<'a>(state: &'a ClusterState, filter: &Filter, before: Option<Revision>, limit: usize) -> Vec<&'a Recorded> {
     let mut items: Vec<&Recorded> = Vec::new();
     let known = state.ledger().rev().skip_while(|recorded| before.is_some_and(|before| recorded.revision >= before));
     for recorded in known.filter(|recorded| filter.takes(recorded)) {
@@ -277,20 +292,24 @@ fn newest<'a>(state: &'a Clustered, filter: &Filter, before: Option<Revision>, l
     items
 }
 
-fn compacted(state: &Clustered, after: Revision) -> Fault {
+fn compacted(state: &ClusterState, after: Revision) -> Fault {
     let detail = match state.revision() {
         newest if after > newest => {
             format!(
-                "this cluster is at revision {newest}: {after} is of an earlier life, before a backup came back, or of another cluster"
+                "this cluster is at revision {newest}: revision {after} is from before a restore, or from another \
+                 cluster"
             )
         }
-        _ => format!("events after revision {after} are gone up to revision {}", state.compacted()),
+        _ => format!(
+            "cannot list events after revision {after}: history is compacted up to revision {}",
+            state.compacted()
+        ),
     };
     problem::of(Code::Compacted, detail).into()
 }
 
-/// A stream on its way.
-struct Follow {
+/// The state of an event stream.
+struct EventStream {
     published: watch::Receiver<Published>,
     filter: Filter,
     after: Revision,
@@ -298,14 +317,14 @@ struct Follow {
 }
 
 fn line(name: &str, data: &impl Serialize) -> Line {
-    Line::default().event(name).data(serde_json::to_string(data).expect("it is plain text and numbers"))
+    Line::default().event(name).data(serde_json::to_string(data).expect("event data always serializes to JSON"))
 }
 
-fn snapshot(state: &Clustered) -> Line {
+fn snapshot(state: &ClusterState) -> Line {
     line("snapshot", &Snapshot { revision: state.revision().into() }).id(state.revision().to_string())
 }
 
-fn lines(follow: Follow) -> impl Stream<Item = Result<Line, Infallible>> {
+fn lines(follow: EventStream) -> impl Stream<Item = Result<Line, Infallible>> {
     stream::unfold(follow, |mut follow| async move {
         loop {
             if let Some(next) = follow.waiting.pop_front() {
@@ -320,8 +339,8 @@ fn lines(follow: Follow) -> impl Stream<Item = Result<Line, Infallible>> {
     })
 }
 
-impl Follow {
-    fn take(&mut self, state: &Clustered) {
+impl EventStream {
+    fn take(&mut self, state: &ClusterState) {
         match after_revision(state, &self.filter, self.after, STREAM_EVENTS_AT_ONCE) {
             Ok((items, revision)) => {
                 for (i, recorded) in items.iter().enumerate() {
@@ -337,22 +356,22 @@ impl Follow {
 
     /// Says that what the reader knows is not what went before: some of it is gone, or it saw an earlier life of the cluster,
     /// which a backup brought back since.
-    fn begin_anew(&mut self, state: &Clustered) {
+    fn begin_anew(&mut self, state: &ClusterState) {
         let gone = Compacted { after: self.after.into(), compacted: state.compacted().into() };
         self.waiting.extend([line("compacted", &gone), snapshot(state)]);
         self.after = state.revision();
     }
 }
 
-/// A stream of revisions on its way.
-struct Moves {
+/// The state of a revision stream.
+struct RevisionStream {
     published: watch::Receiver<Published>,
     each: std::time::Duration,
     /// What was said last, and when.
     said: Option<(Revision, Instant)>,
 }
 
-fn revisions(moves: Moves) -> impl Stream<Item = Result<Line, Infallible>> {
+fn revisions(moves: RevisionStream) -> impl Stream<Item = Result<Line, Infallible>> {
     stream::unfold(moves, |mut moves| async move {
         if let Some((_, at)) = moves.said {
             sleep_until(at + moves.each).await;

@@ -1,9 +1,9 @@
-//! Streams over a state without a cluster.
+//! Tests event streams against a state, without a cluster.
 
 use std::collections::BTreeMap;
 
 use leaseward_state::command::{Acquire, Entry};
-use leaseward_state::{ClusterMillis, Command, state::State as Clustered};
+use leaseward_state::{ClusterMillis, Command, state::State as ClusterState};
 use leaseward_state::{SessionId, Term};
 
 use super::*;
@@ -18,8 +18,8 @@ fn entry(revision: u64, command: Command) -> Entry {
     }
 }
 
-fn state(entries: u64) -> Clustered {
-    let mut state = Clustered::default();
+fn state(entries: u64) -> ClusterState {
+    let mut state = ClusterState::default();
     for i in 1..=entries {
         let command = Command::OpenSession { name: format!("c{i}"), ttl_ms: 3_000 };
         state.apply(&entry(i, command));

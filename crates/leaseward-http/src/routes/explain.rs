@@ -1,4 +1,4 @@
-//! Why something is as it is.
+//! Serves explanations of an object's status.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -8,7 +8,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Fresh, Nothing, Params, name, not_found};
+use crate::ask::{Freshness, NoParams, Params, name, not_found};
 use crate::model::Explanation;
 use crate::routes::nodes::nodes;
 use crate::{explain, suggest};
@@ -19,21 +19,23 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 
 const KINDS: [&str; 4] = ["server", "lease", "node", "config"];
 
-/// Says how a server, lease, node or config set is, and why. A node is explained by what it answers just now, also
-/// without a leader; a lease that nobody has is explained as free.
+/// Explains the status of a server, lease, node or config set.
+///
+/// A node is probed during the request, which also works without a leader. A lease that does not exist is reported as
+/// free.
 #[utoipa::path(
     get, path = "/v1/explain/{kind}/{*name}",
     params(
         ("kind" = String, Path, description = "server, lease, node or config"),
-        ("name" = String, Path, description = "May hold slashes")
+        ("name" = String, Path, description = "May contain slashes")
     ),
     responses((status = 200, body = Explanation))
 )]
 async fn object(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path((kind, what)): Path<(String, String)>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Json<Explanation>>, Fault> {
     let leader = api.leader_name();
     let explained = match kind.as_str() {
@@ -58,7 +60,7 @@ async fn object(
             let found = found.ok_or_else(|| not_found("node", &what))?;
             explain::node(&state, &all, found, &api.shared.name, leader.as_deref())
         }
-        other => return Err(suggest::unknown_word("kind of object", other, &KINDS).into()),
+        other => return Err(suggest::unknown_word("object kind", other, &KINDS).into()),
     };
     let revision = explained.revision.into();
     Ok(At(revision, Json(explained)))

@@ -1,4 +1,4 @@
-//! What probes, load balancers and Prometheus ask. All of it is answered from this node's own knowledge.
+//! Serves health probes and Prometheus metrics from this node's local state.
 
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use leaseward_state::config::SyncState;
 use leaseward_state::propose::Propose;
 use leaseward_state::state::ConfigSet;
-use leaseward_state::{MachineName, ServerName, SetName, State as Clustered};
+use leaseward_state::{MachineName, ServerName, SetName, State as ClusterState};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Consistency, Fresh, Nothing, Params, name, not_found};
+use crate::ask::{Consistency, Freshness, NoParams, Params, name, not_found};
 use crate::model::{self, ServerHealth, ServerPhase};
 use crate::problem::{self, Code};
 use crate::routes::cluster::{count, takes_part};
@@ -28,13 +28,13 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(livez)).routes(routes!(readyz)).routes(routes!(server)).routes(routes!(metrics))
 }
 
-/// Whether the process answers.
+/// Liveness probe: returns 200 while the process responds.
 #[utoipa::path(get, path = "/livez", responses((status = 200, body = String, content_type = "text/plain")))]
 async fn livez() -> &'static str {
     "ok\n"
 }
 
-/// Whether this node takes part and hears a leader.
+/// Readiness probe: returns 200 if this node is in contact with a leader and is not quarantined.
 #[utoipa::path(get, path = "/readyz", responses((status = 200, body = String, content_type = "text/plain")))]
 async fn readyz(State(api): State<Api>) -> Result<String, Fault> {
     if let Some(why) = api.replica.status().quarantined {
@@ -42,7 +42,7 @@ async fn readyz(State(api): State<Api>) -> Result<String, Fault> {
     }
     match api.leader_heard() {
         Some(leader) => Ok(format!("ok, {leader} leads\n")),
-        None => Err(problem::of(Code::NoLeader, "this node hears no leader").into()),
+        None => Err(problem::of(Code::NoLeader, "this node has no contact with a leader").into()),
     }
 }
 
@@ -50,20 +50,25 @@ async fn readyz(State(api): State<Api>) -> Result<String, Fault> {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct HealthParams {
-    /// 200 only if it runs on this machine.
+    /// Return 200 only if the server runs on this machine.
     #[serde(default)]
     machine: Option<String>,
 }
 
-/// 200 only while a server passes its checks, for load balancers. What the answering node knows, unless the
-/// `consistency` says more; 503 also if that is older than the server may run without a renewal.
+/// Returns 200 only while a server passes its health checks.
+///
+/// Intended for load balancers. Reads the responding node's local state unless `consistency` is set. Also returns 503
+/// if that state is older than the time that the server may run without a renewal.
 #[utoipa::path(
     get, path = "/v1/health/server/{name}", params(("name" = String, Path), HealthParams),
-    responses((status = 200, body = ServerHealth), (status = 503, body = ServerHealth, description = "It does not; a problem if this node does not know"))
+    responses(
+        (status = 200, body = ServerHealth),
+        (status = 503, body = ServerHealth, description = "Not healthy; a Problem if this node cannot tell")
+    )
 )]
 async fn server(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(server): Path<String>,
     Params(params): Params<HealthParams>,
 ) -> Result<At<Response>, Fault> {
@@ -79,12 +84,11 @@ async fn server(
         let lasts = Duration::from_millis(session.map_or(0, |session| session.ttl_ms));
         let age = fresh.as_of().map(|as_of| as_of.elapsed());
         if age.is_none_or(|age| age > lasts) {
-            let said =
-                age.map_or_else(|| "so long ago".to_owned(), |age| format!("{} ago", model::Duration::from(age)));
-            let why =
-                format!("{server} ran {said}, as far as this node knows, and no server runs on for that long unheard");
+            let said = age
+                .map_or_else(|| "an unknown time ago".to_owned(), |age| format!("{} ago", model::Duration::from(age)));
+            let why = format!("this node last saw {server} running {said}; its lease may have expired since");
             let mut late = problem::of(Code::Stale, why);
-            "ask another node: this one hears no leader".clone_into(&mut late.hint);
+            "try another node: this one has no contact with a leader".clone_into(&mut late.hint);
             return Err(late.into());
         }
     }
@@ -96,34 +100,34 @@ async fn server(
     Ok(At(state.revision(), (status, Json(health)).into_response()))
 }
 
-/// Metrics as Prometheus reads them.
+/// Returns metrics in the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", responses((status = 200, body = String, content_type = "text/plain")))]
-async fn metrics(State(api): State<Api>, Params(Nothing {}): Params<Nothing>) -> Response {
+async fn metrics(State(api): State<Api>, Params(NoParams {}): Params<NoParams>) -> Response {
     let status = api.replica.status();
     let mut page = Exposition::default();
-    page.gauge("leaseward_raft_term", "The Raft term", [("", status.term)]);
+    page.gauge("leaseward_raft_term", "Current Raft term", [("", status.term)]);
     let has_leader = api.leader_heard().is_some();
     let leads = has_leader && api.replica.leading().is_some();
     page.gauge(
         "leaseward_raft_is_leader",
-        "Whether this node leads, and a quorum follows it",
+        "Whether this node is the leader and in contact with a quorum",
         [("", u64::from(leads))],
     );
-    let about = "Whether this node hears a leader: otherwise what it says of the cluster may be old";
+    let about = "Whether this node is in contact with a leader; if not, its cluster metrics may be stale";
     page.gauge("leaseward_raft_has_leader", about, [("", u64::from(has_leader))]);
-    page.gauge("leaseward_raft_applied_index", "The last entry applied", [("", status.applied_index)]);
-    page.gauge("leaseward_raft_last_index", "The last entry of the log", [("", status.last_index)]);
-    page.counter("leaseward_storage_log_syncs_total", "Syncs of the log", status.log_syncs);
+    page.gauge("leaseward_raft_applied_index", "Index of the last applied log entry", [("", status.applied_index)]);
+    page.gauge("leaseward_raft_last_index", "Index of the last log entry", [("", status.last_index)]);
+    page.counter("leaseward_storage_log_syncs_total", "Number of log syncs to disk", status.log_syncs);
     let waited = api.replica.log_sync_time().as_secs_f64();
-    page.counter("leaseward_storage_log_sync_seconds_total", "How long all of them took", waited);
+    page.counter("leaseward_storage_log_sync_seconds_total", "Total time spent syncing the log", waited);
     let wall = leaseward_raft::clock::wall_millis() / 1_000;
-    page.gauge("leaseward_wall_clock_seconds", "What this node's wall clock says, since 1970", [("", wall)]);
+    page.gauge("leaseward_wall_clock_seconds", "Wall clock of this node, as Unix time", [("", wall)]);
     of_state(&mut page, &api.here());
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     (kind, page.0).into_response()
 }
 
-fn of_state(page: &mut Exposition, state: &Clustered) {
+fn of_state(page: &mut Exposition, state: &ClusterState) {
     let labelled = |label: &str, counts: std::collections::BTreeMap<String, u64>| {
         counts.into_iter().map(|(word, count)| (format!("{{{label}=\"{word}\"}}"), count)).collect::<Vec<_>>()
     };
@@ -138,11 +142,15 @@ fn of_state(page: &mut Exposition, state: &Clustered) {
     page.gauge("leaseward_leases", "Leases by state", labelled("state", leases));
     page.gauge("leaseward_servers", "Servers by phase", labelled("phase", servers));
     page.gauge("leaseward_machines", "Machines by state", labelled("state", machines));
-    page.gauge("leaseward_answers_kept", "Answers kept for late retries", [("", state.answers_kept() as u64)]);
-    page.gauge("leaseward_events_kept", "Events kept in the ledger", [("", state.events_kept() as u64)]);
+    page.gauge(
+        "leaseward_answers_kept",
+        "Responses cached to deduplicate retries",
+        [("", state.answers_kept() as u64)],
+    );
+    page.gauge("leaseward_events_kept", "Events in the event history", [("", state.events_kept() as u64)]);
     page.gauge("leaseward_config_sets", "Config sets", [("", state.sets().count() as u64)]);
     let versions = state.sets().map(|(name, set)| (format!("{{set=\"{name}\"}}"), set.head));
-    page.gauge("leaseward_config_version", "The newest version", versions);
+    page.gauge("leaseward_config_version", "Newest version of each config set", versions);
     let mut members = std::collections::BTreeMap::new();
     for (name, set) in state.sets() {
         for (at, machine) in state.members_of(name, set) {
@@ -151,17 +159,22 @@ fn of_state(page: &mut Exposition, state: &Clustered) {
             *members.entry(format!("{{set=\"{name}\",state=\"{phase}\"}}")).or_insert(0) += 1;
         }
     }
-    page.gauge("leaseward_config_members", "Members of each config set by what they do; lost: nobody knows", members);
+    page.gauge(
+        "leaseward_config_members",
+        "Members of each config set by sync state; lost means disconnected",
+        members,
+    );
     let slowest = state.sets().filter_map(|(name, set)| {
         let took = synced_within(state, name, set)?;
         Some((format!("{{set=\"{name}\"}}"), took.as_secs_f64()))
     });
-    let help = "From the newest version to the last report of a member that has it, also after a repair, by two clocks";
+    let help = "Time from publishing the newest version to the last member report of applying it, including after \
+        a repair; measured across two clocks";
     page.gauge("leaseward_config_sync_seconds", help, slowest);
 }
 
 /// Returns how long the slowest member took that has the newest version; `None` while nobody has it.
-fn synced_within(state: &Clustered, name: &SetName, set: &ConfigSet) -> Option<Duration> {
+fn synced_within(state: &ClusterState, name: &SetName, set: &ConfigSet) -> Option<Duration> {
     let newest = set.newest()?;
     let took = |machine: &MachineName| {
         let sync = state.sync(name, machine)?;

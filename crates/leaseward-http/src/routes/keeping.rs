@@ -1,4 +1,4 @@
-//! How a config set is kept on its members: its policy, pins, rollouts, and members that begin anew.
+//! Routes for a config set's policy, pins, rollout control, resync and per-member status.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -7,14 +7,14 @@ use axum::response::{IntoResponse, Response};
 use leaseward_state::command::Condition;
 use leaseward_state::config::rollout::{Pin, Steer};
 use leaseward_state::config::spec::{Layout, SetHook, SetSpec};
-use leaseward_state::state::ConfigSet as Kept;
+use leaseward_state::state::ConfigSet as StoredSet;
 use leaseward_state::{Command, MachineName, Revision, SetName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Consistency, Fresh, Nothing, Params, Write, name, not_found};
+use crate::ask::{Body, Consistency, Freshness, NoParams, Params, Write, name, not_found};
 use crate::limits::PUBLISH_TRIES;
 use crate::model::{ConfigSet, MemberSync, PinView, Resync, SetPolicy, SteerRollout, SteerWord, SyncPhase, Unpin};
 use crate::problem::{self, Code};
@@ -35,15 +35,17 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(member))
 }
 
-/// Returns how a set is kept on its members. Its tag is the policy's own, not the one of the set's content.
+/// Returns the policy of a config set.
+///
+/// The `ETag` is the version of the policy, not of the set's content.
 #[utoipa::path(
     get, path = "/v1/configs/{set}/policy", params(("set" = String, Path)), responses((status = 200, body = SetPolicy))
 )]
 async fn get_policy(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(set): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let set: SetName = name(&set)?;
     let state = api.read(&fresh).await?;
@@ -51,7 +53,9 @@ async fn get_policy(
     Ok(At(state.revision(), tagged(StatusCode::OK, found.spec_version, SetPolicy::from(&*found.spec))))
 }
 
-/// Says how a set is kept on its members. A set that does not exist is made, without a version.
+/// Replaces the policy of a config set.
+///
+/// A set that does not exist is created without a version.
 #[utoipa::path(
     put, path = "/v1/configs/{set}/policy", params(("set" = String, Path)), request_body = SetPolicy,
     responses((status = 200, body = SetPolicy))
@@ -59,7 +63,7 @@ async fn get_policy(
 async fn put_policy(
     State(api): State<Api>,
     Path(set): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<SetPolicy>,
 ) -> Result<At<Response>, Fault> {
@@ -73,18 +77,19 @@ async fn put_policy(
     if let Some(key) = &spec.key
         && (key.len() != FINGERPRINT || !key.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')))
     {
-        let detail = format!("`key` is the {FINGERPRINT} digits that `leaseward config key FILE` prints");
+        let detail =
+            format!("`key` must be the {FINGERPRINT}-digit fingerprint that `leaseward config key FILE` prints");
         return Err(problem::of(Code::Invalid, detail).into());
     }
     if spec.layout == Layout::Files && spec.check.as_ref().is_some_and(|check| !names_tree(check)) {
         // Every member would refuse every version.
-        let detail = "`layout` is \"files\", so the set's own path has the old files while `check` runs, and the new version stands \
-                      as a whole at {tree} only: name that in `check.command`";
+        let detail = "`check.command` must use {tree} when `layout` is \"files\": the set's own path still has the \
+            old files while `check` runs";
         return Err(problem::of(Code::Invalid, detail).into());
     }
     if spec.rollout.canaries == 0 && !spec.rollout.canary_labels.is_empty() {
         // Everybody would get each version at once.
-        let detail = "`rollout.canary_labels` says which members are the canaries, and there are none: set `rollout.canaries`, too";
+        let detail = "`rollout.canary_labels` has no effect without canaries: also set `rollout.canaries`";
         return Err(problem::of(Code::Invalid, detail).into());
     }
     let revision = keep_so(&api, &write, &set, spec).await?;
@@ -127,16 +132,16 @@ async fn keep_so(api: &Api, write: &Write, set: &SetName, spec: SetSpec) -> Resu
             Err(fault) => return Err(fault),
         }
     }
-    Err(problem::with_code("LW0607", "no policy was put").into())
+    Err(problem::with_code("LW0607", "failed to update the config policy").into())
 }
 
 /// Refuses to take away a key as long as a version is kept that needs it: a pin or a rollout that fails may bring it back.
-async fn may_lose_its_key(api: &Api, set: &SetName, found: &Kept) -> Result<(), Fault> {
+async fn may_lose_its_key(api: &Api, set: &SetName, found: &StoredSet) -> Result<(), Fault> {
     for version in found.versions.values().rev() {
         if is_encrypted(api, version.manifest).await? == Some(true) {
             let detail = format!(
-                "v{} of config/{set} is encrypted: without its key members would have files that nobody can read. To have it plain, forget it \
-                 (`leaseward config rm {set}`) and publish it anew",
+                "cannot remove the key: v{} of config/{set} is encrypted, and members could not decrypt it; to \
+                 stop encrypting, remove the set (`leaseward config rm {set}`) and publish it again",
                 version.number
             );
             return Err(problem::of(Code::Invalid, detail).into());
@@ -157,7 +162,7 @@ fn machine(text: Option<&String>) -> Result<Option<MachineName>, Fault> {
     text.map(|text| name(text)).transpose()
 }
 
-/// Keeps a member of a set, or all of them, at a version, or at what is there.
+/// Pins one member of a set, or all members, to a version or to their current files.
 #[utoipa::path(
     post, path = "/v1/configs/{set}/pin", params(("set" = String, Path)), request_body = PinView,
     responses((status = 200, body = ConfigSet))
@@ -165,7 +170,7 @@ fn machine(text: Option<&String>) -> Result<Option<MachineName>, Fault> {
 async fn pin(
     State(api): State<Api>,
     Path(set): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<PinView>,
 ) -> Result<At<Json<ConfigSet>>, Fault> {
@@ -175,7 +180,7 @@ async fn pin(
     change(&api, &write, &set, Command::PinSet { set: set.clone(), machine, pin: Some(pin) }).await
 }
 
-/// Lets a member of a set, or all of them, go on to the newest version.
+/// Unpins one member of a set, or all members, so that they follow the newest version.
 #[utoipa::path(
     post, path = "/v1/configs/{set}/unpin", params(("set" = String, Path)), request_body = Unpin,
     responses((status = 200, body = ConfigSet))
@@ -183,7 +188,7 @@ async fn pin(
 async fn unpin(
     State(api): State<Api>,
     Path(set): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Unpin>,
 ) -> Result<At<Json<ConfigSet>>, Fault> {
@@ -192,8 +197,7 @@ async fn unpin(
     change(&api, &write, &set, Command::PinSet { set: set.clone(), machine, pin: None }).await
 }
 
-/// Asks members to look at every file of a set, to put right what is not as it should be, and to try again what they
-/// refused.
+/// Makes members rescan every file of a set, repair drift and retry a rejected version.
 #[utoipa::path(
     post, path = "/v1/configs/{set}/sync", params(("set" = String, Path)), request_body = Resync,
     responses((status = 200, body = ConfigSet))
@@ -201,7 +205,7 @@ async fn unpin(
 async fn resync(
     State(api): State<Api>,
     Path(set): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Resync>,
 ) -> Result<At<Json<ConfigSet>>, Fault> {
@@ -210,7 +214,7 @@ async fn resync(
     change(&api, &write, &set, Command::Resync { set: set.clone(), machines }).await
 }
 
-/// Halts the rollout of a set's newest version, lets it go on, takes everybody back, or gives it to everybody now.
+/// Halts, resumes, aborts or finishes the rollout of a set's newest version.
 #[utoipa::path(
     post, path = "/v1/configs/{set}/rollout", params(("set" = String, Path)), request_body = SteerRollout,
     responses((status = 200, body = ConfigSet))
@@ -218,7 +222,7 @@ async fn resync(
 async fn steer(
     State(api): State<Api>,
     Path(set): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<SteerRollout>,
 ) -> Result<At<Json<ConfigSet>>, Fault> {
@@ -235,17 +239,22 @@ async fn steer(
     change(&api, &write, &set, Command::SteerRollout { set: set.clone(), version, steer, by: body.by }).await
 }
 
-/// How far one member is: 200 only while it has the version that it should have. For load balancers and scripts. What
-/// the answering node knows, unless the `consistency` says more.
+/// Returns the sync status of one member.
+///
+/// The status is 200 only while the member has its desired version. Intended for load balancers and scripts. Reads the
+/// responding node's local state unless `consistency` is set.
 #[utoipa::path(
     get, path = "/v1/configs/{set}/members/{machine}", params(("set" = String, Path), ("machine" = String, Path)),
-    responses((status = 200, body = MemberSync), (status = 503, body = MemberSync, description = "It has not"))
+    responses(
+        (status = 200, body = MemberSync),
+        (status = 503, body = MemberSync, description = "The member is disconnected or out of sync")
+    )
 )]
 async fn member(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path((set, machine)): Path<(String, String)>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let (set, machine): (SetName, MachineName) = (name(&set)?, name(&machine)?);
     takes_part(&api, fresh.consistency() == Consistency::Stale)?;

@@ -1,7 +1,8 @@
-//! Leases: list, get, acquire, release, revoke.
+//! Routes to list, get, acquire, release and revoke leases.
 //!
-//! Must stay true: whoever gives up waiting does not stay in the queue; a session that was opened for a grant ends if
-//! there is no grant, or nobody to whom it can be told: who has a key may ask again, of any node.
+//! Invariants: a client that stops waiting leaves the queue. A session opened for an acquire ends if the lease is not
+//! granted, or if the grant cannot be reported. A client with an idempotency key can still learn of the grant by
+//! retrying at any node.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -20,7 +21,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Fresh, Nothing, Params, Write, is_here, name, not_found, wait};
+use crate::ask::{Body, Freshness, NoParams, Params, Write, is_here, name, not_found, wait};
 use crate::limits::TTL_MS_USUAL;
 use crate::model::{self, AcquireLease, Lease, LeaseList, Revoke, Wide};
 use crate::page::Page;
@@ -36,7 +37,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 #[utoipa::path(get, path = "/v1/leases", params(ListParams), responses((status = 200, body = LeaseList)))]
 async fn list(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Params(params): Params<ListParams>,
 ) -> Result<At<Json<LeaseList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
@@ -47,16 +48,16 @@ async fn list(
     Ok(At(page.revision, Json(LeaseList { revision: page.revision.into(), items, next_page })))
 }
 
-/// Returns a lease that is held, delayed or waited for.
+/// Returns a lease that is held, is delayed or has waiters.
 #[utoipa::path(
-    get, path = "/v1/leases/{*name}", params(("name" = String, Path, description = "May hold slashes")),
+    get, path = "/v1/leases/{*name}", params(("name" = String, Path, description = "May contain slashes")),
     responses((status = 200, body = Lease))
 )]
 async fn get(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(lease): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let lease: LeaseName = name(&lease)?;
     let state = api.read(&fresh).await?;
@@ -65,17 +66,18 @@ async fn get(
     Ok(At(state.revision(), tagged(StatusCode::OK, found.modified.0, object)))
 }
 
-/// Takes a lease, or waits for it. Asking again as the same holder of the same session is harmless.
+/// Acquires a lease, optionally waiting for it.
 ///
-/// Renew its session at once after the answer: what is left is counted from the moment a renewal is sent.
+/// Repeating the request with the same holder and session is safe. Renew the session immediately after the response:
+/// the time to live counts from when a renewal is sent.
 #[utoipa::path(
-    put, path = "/v1/leases/{*name}", params(("name" = String, Path, description = "May hold slashes")),
+    put, path = "/v1/leases/{*name}", params(("name" = String, Path, description = "May contain slashes")),
     request_body = AcquireLease, responses((status = 200, body = Lease))
 )]
 async fn acquire(
     State(api): State<Api>,
     Path(lease): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<AcquireLease>,
 ) -> Result<At<Response>, Fault> {
@@ -162,15 +164,14 @@ async fn open_then_acquire(
 }
 
 fn unexpected(reply: &Reply) -> Fault {
-    problem::with_code("LW0607", format!("an answer that does not fit: {reply:?}")).into()
+    problem::with_code("LW0607", format!("unexpected reply while acquiring the lease: {reply:?}")).into()
 }
 
 /// Where there is too much to do, whoever gives up waiting tries for so long to leave the queue, and so often.
 const LEAVES_WITHIN: Duration = Duration::from_secs(3);
 const LEAVES_AGAIN_AFTER: Duration = Duration::from_millis(200);
 
-/// Somebody's wish for a lease while its request lives. A caller that hangs up withdraws it, unless it was granted under a
-/// key.
+/// An acquire in progress. It is withdrawn if the client disconnects, unless it was granted under an idempotency key.
 struct Claim {
     api: Api,
     lease: LeaseName,
@@ -199,7 +200,7 @@ impl Claim {
     ) -> Result<Self, Fault> {
         let named = body.session.map(|session| SessionId(session.0));
         if named.is_none() && write.fence.is_some() {
-            let detail = "Leaseward-Fence guards an acquire only in a session that is open already";
+            let detail = "an acquire with Leaseward-Fence requires an existing `session`";
             return Err(problem::of(Code::Unsupported, detail).into());
         }
         let acquire = Acquire {
@@ -260,7 +261,7 @@ impl Claim {
     }
 
     fn what(&self) -> String {
-        format!("the claim of {} to lease/{}", self.holder, self.lease)
+        format!("the request of {} for lease/{}", self.holder, self.lease)
     }
 
     async fn renew(&self) {
@@ -279,7 +280,10 @@ impl Claim {
         match has_left || self.is_ours {
             true => Err(self.held()),
             false => {
-                let detail = format!("{} may wait still, and be granted: look at it, or ask again", self.what());
+                let detail = format!(
+                    "{} timed out, but may still be queued and granted later: check the lease, or retry",
+                    self.what()
+                );
                 Err(problem::with_code("LW0502", detail).into())
             }
         }
@@ -370,14 +374,14 @@ impl Drop for Claim {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct ReleaseParams {
-    /// The token under which it is held.
+    /// The holder's fencing token.
     token: Wide,
 }
 
-/// Gives a lease back.
+/// Releases a lease.
 #[utoipa::path(
     delete, path = "/v1/leases/{*name}",
-    params(("name" = String, Path, description = "May hold slashes"), ReleaseParams), responses((status = 204))
+    params(("name" = String, Path, description = "May contain slashes"), ReleaseParams), responses((status = 204))
 )]
 async fn release(
     State(api): State<Api>,
@@ -391,11 +395,13 @@ async fn release(
     Ok(At(revision, StatusCode::NO_CONTENT))
 }
 
-/// Takes a lease away from its holder. The next holder has to wait until the former one cannot believe in it any more.
+/// Revokes a lease.
+///
+/// The next holder must wait until the previous one can no longer consider the lease valid.
 #[utoipa::path(post, path = "/v1/leases:revoke", request_body = Revoke, responses((status = 204)))]
 async fn revoke(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Revoke>,
 ) -> Result<At<StatusCode>, Fault> {

@@ -1,4 +1,4 @@
-//! Machines: list, cordon, drain, vouch for a death, forget.
+//! Routes to list, cordon, drain, resume and remove machines, and to confirm that one is dead.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -12,7 +12,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Fresh, Nothing, Params, Write, name, not_found};
+use crate::ask::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{self, ConfirmDead, Machine, MachineList, Operation};
 use crate::page::Page;
 use crate::problem::{self, Code};
@@ -35,7 +35,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 #[utoipa::path(get, path = "/v1/machines", params(ListParams), responses((status = 200, body = MachineList)))]
 async fn list(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Params(params): Params<ListParams>,
 ) -> Result<At<Json<MachineList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
@@ -51,9 +51,9 @@ async fn list(
 )]
 async fn get(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(machine): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let machine: MachineName = name(&machine)?;
     let state = api.read(&fresh).await?;
@@ -62,12 +62,12 @@ async fn get(
     Ok(At(state.revision(), tagged(StatusCode::OK, found.modified.0, object)))
 }
 
-/// Forgets a machine whose agent is gone.
+/// Removes a machine whose agent is disconnected.
 #[utoipa::path(delete, path = "/v1/machines/{name}", params(("name" = String, Path)), responses((status = 204)))]
 async fn remove(
     State(api): State<Api>,
     Path(machine): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<StatusCode>, Fault> {
     write.without_condition()?;
@@ -76,7 +76,9 @@ async fn remove(
     Ok(At(revision, StatusCode::NO_CONTENT))
 }
 
-/// Keeps new servers away from a machine. Those that run there go on. One that is drained stays so.
+/// Cordons a machine, so that no new servers are placed on it.
+///
+/// Its servers keep running. An existing drain stays in effect.
 #[utoipa::path(
     post, path = "/v1/machines/{name}/cordon", params(("name" = String, Path)), request_body = model::Cordon,
     responses((status = 200, body = Machine))
@@ -84,7 +86,7 @@ async fn remove(
 async fn cordon(
     State(api): State<Api>,
     Path(machine): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<model::Cordon>,
 ) -> Result<At<Response>, Fault> {
@@ -104,7 +106,7 @@ fn of(api: &Api, body: model::Cordon, drains: bool, quarantine: bool) -> Cordon 
     Cordon { why: body.reason, drains, quarantine, until: body.lasting.map(from_now(api)) }
 }
 
-/// Moves every server off a machine, one after the other, and keeps new ones away.
+/// Drains a machine: cordons it and moves its servers away, one at a time.
 #[utoipa::path(
     post, path = "/v1/machines/{name}/drain", params(("name" = String, Path)), request_body = model::Cordon,
     responses((status = 202, body = Operation))
@@ -112,7 +114,7 @@ fn of(api: &Api, body: model::Cordon, drains: bool, quarantine: bool) -> Cordon 
 async fn drain(
     State(api): State<Api>,
     Path(machine): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<model::Cordon>,
 ) -> Result<At<Response>, Fault> {
@@ -120,7 +122,7 @@ async fn drain(
     accepted(&api, revision)
 }
 
-/// Lets servers come to a machine again: ends its cordon, drain or quarantine, and forgets its losses.
+/// Ends a machine's cordon, drain or quarantine, and clears its recorded losses.
 #[utoipa::path(
     post, path = "/v1/machines/{name}/resume", params(("name" = String, Path)),
     responses((status = 200, body = Machine))
@@ -128,15 +130,17 @@ async fn drain(
 async fn resume(
     State(api): State<Api>,
     Path(machine): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<Response>, Fault> {
     let revision = set_cordon(&api, &machine, &write, None).await?;
     shown(&api, &machine, revision)
 }
 
-/// Vouches for the death of a machine that is lost: every copy on it counts as dead. If it is not off, a server may
-/// run twice; so the name is typed once more, and who says so is kept.
+/// Confirms that a lost machine is dead.
+///
+/// Every server instance on the machine then counts as fenced. If the machine is still running, a server may run twice.
+/// The request must therefore repeat the machine's name, and its author is recorded.
 #[utoipa::path(
     post, path = "/v1/machines/{name}/confirm-dead", params(("name" = String, Path)), request_body = ConfirmDead,
     responses((status = 200, body = Machine))
@@ -144,7 +148,7 @@ async fn resume(
 async fn confirm_dead(
     State(api): State<Api>,
     Path(machine): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<ConfirmDead>,
 ) -> Result<At<Response>, Fault> {

@@ -1,4 +1,4 @@
-//! The routes, one file for each noun.
+//! The route handlers, grouped by resource.
 
 pub(crate) mod adopt;
 pub(crate) mod backup;
@@ -27,18 +27,18 @@ pub(crate) mod whatif;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-/// Which part of a list.
+/// The prefix filter and pagination of a list.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct ListParams {
-    /// Only names that begin so.
+    /// Return only names with this prefix.
     #[serde(default)]
     prefix: String,
-    /// Objects on a page, 200 if not given, at most 1000.
+    /// Items per page. Default: 200. Maximum: 1000.
     #[serde(default)]
     limit: Option<u32>,
-    /// The `next_page` of the page before.
+    /// The `next_page` value of the previous page.
     #[serde(default)]
     page: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Nodes: who stores the log, who votes, who leads.
+//! Routes for Raft membership, leadership transfer and finishing an upgrade.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{Answer, Ask, MemberChange, Purpose};
 use leaseward_raft::{NodeId, Standing};
 use leaseward_state::apply::feature::NODES_SAY_FULL;
-use leaseward_state::{Revision, State as Clustered};
+use leaseward_state::{Revision, State as ClusterState};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Body, Consistency, Fresh, Nothing, OptionalBody, Params, Write};
+use crate::ask::{Body, Consistency, Freshness, NoParams, OptionalBody, Params, Write};
 use crate::limits::{CONTENT_LATE_AFTER, STATUS_WITHIN};
 use crate::model::{Duration, Node, NodeList, NodeRole, ReplaceNode, Transfer};
 use crate::page::{Page, number_key};
@@ -37,11 +37,11 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(finish_upgrade))
 }
 
-/// Lists nodes, each asked just now.
+/// Lists nodes, probing each for its current status.
 #[utoipa::path(get, path = "/v1/nodes", params(ListParams), responses((status = 200, body = NodeList)))]
 async fn list(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Params(params): Params<ListParams>,
 ) -> Result<At<Json<NodeList>>, Fault> {
     takes_part(&api, fresh.consistency() == Consistency::Stale)?;
@@ -120,7 +120,7 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
 }
 
 /// Returns whether a node that holds all content up to a revision should have more by now.
-fn is_late(state: &Clustered, complete: Revision, now: u64) -> bool {
+fn is_late(state: &ClusterState, complete: Revision, now: u64) -> bool {
     let newer = state.sets().flat_map(|(_, set)| set.versions.values().rev().take_while(|new| new.revision > complete));
     newer.map(|version| now.saturating_sub(version.at.0)).any(|age| age > CONTENT_LATE_AFTER.as_millis() as u64)
 }
@@ -137,23 +137,25 @@ fn role(leader: Option<NodeId>, voters: &[BTreeSet<NodeId>], id: NodeId, standin
     }
 }
 
-/// Lets a learner vote, as soon as an odd number of voters comes of it.
+/// Promotes a learner.
+///
+/// The node becomes a voter as soon as that results in an odd number of voters.
 #[utoipa::path(post, path = "/v1/nodes/{id}/promote", params(("id" = u64, Path)), responses((status = 204)))]
 async fn promote(
     State(api): State<Api>,
     Path(id): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<StatusCode, Fault> {
     change(&api, &write, MemberChange::Promote(node_id(&id)?)).await
 }
 
-/// Takes a node's vote away for good.
+/// Demotes a node to a learner, which never votes.
 #[utoipa::path(post, path = "/v1/nodes/{id}/demote", params(("id" = u64, Path)), responses((status = 204)))]
 async fn demote(
     State(api): State<Api>,
     Path(id): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<StatusCode, Fault> {
     change(&api, &write, MemberChange::Demote(node_id(&id)?)).await
@@ -164,29 +166,31 @@ async fn demote(
 async fn remove(
     State(api): State<Api>,
     Path(id): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<StatusCode, Fault> {
     change(&api, &write, MemberChange::Remove(node_id(&id)?)).await
 }
 
-/// Has another node take a node's place, as soon as it has everything; the old one is removed from the cluster then.
+/// Replaces a node with another.
+///
+/// The old node is removed from the cluster once the new one has caught up.
 #[utoipa::path(post, path = "/v1/nodes/{id}/replace", params(("id" = u64, Path)), request_body = ReplaceNode, responses((status = 204)))]
 async fn replace(
     State(api): State<Api>,
     Path(id): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<ReplaceNode>,
 ) -> Result<StatusCode, Fault> {
     change(&api, &write, MemberChange::Replace { old: node_id(&id)?, by: body.with }).await
 }
 
-/// Hands leadership to another voter.
+/// Transfers leadership to another voter.
 #[utoipa::path(post, path = "/v1/cluster/transfer-leader", request_body = Transfer, responses((status = 204)))]
 async fn transfer(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     OptionalBody(body): OptionalBody<Transfer>,
 ) -> Result<StatusCode, Fault> {
@@ -197,7 +201,7 @@ async fn transfer(
 #[utoipa::path(post, path = "/v1/cluster/finish-upgrade", responses((status = 204)))]
 async fn finish_upgrade(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<StatusCode, Fault> {
     change(&api, &write, MemberChange::FinishUpgrade).await
@@ -209,12 +213,15 @@ async fn change(api: &Api, write: &Write, change: MemberChange) -> Result<Status
     match api.replica.ask_self(Ask::Members(change)).await {
         Answer::Done => Ok(StatusCode::NO_CONTENT),
         Answer::Failed { code, why } => Err(problem::with_code(&code, why).into()),
-        other => Err(problem::with_code("LW0607", format!("an answer that does not fit: {other:?}")).into()),
+        other => {
+            Err(problem::with_code("LW0607", format!("unexpected response to the membership change: {other:?}")).into())
+        }
     }
 }
 
 fn node_id(text: &str) -> Result<NodeId, Fault> {
-    text.parse().map_err(|_| problem::of(Code::Invalid, "a node's id is a number; GET /v1/nodes lists them").into())
+    text.parse()
+        .map_err(|_| problem::of(Code::Invalid, "the node ID must be a number; GET /v1/nodes lists the IDs").into())
 }
 
 #[cfg(test)]

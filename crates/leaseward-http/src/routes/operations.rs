@@ -1,4 +1,4 @@
-//! Operations: how far something is that was asked for.
+//! Routes that report the progress of long-running operations.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -12,7 +12,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Fresh, Nothing, Params, not_found};
+use crate::ask::{Freshness, NoParams, Params, not_found};
 use crate::model::{Operation, OperationList, Wide};
 use crate::operation;
 use crate::page::{Page, number_key};
@@ -23,7 +23,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 
 /// The answer to a write that begins an operation: 202, the operation as it stands, and where to ask for it again.
 pub(crate) fn accepted(api: &Api, id: Revision) -> Result<At<Response>, Fault> {
-    let state = api.after(id, "what was asked")?;
+    let state = api.after(id, "the operation")?;
     let operation = operation::all(&state, [id]).pop().ok_or_else(|| not_found("operation", id))?;
     let place = [(header::LOCATION, format!("/v1/operations/{id}"))];
     Ok(At(state.revision(), (StatusCode::ACCEPTED, place, Json(operation)).into_response()))
@@ -33,24 +33,24 @@ pub(crate) fn accepted(api: &Api, id: Revision) -> Result<At<Response>, Fault> {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct OperationParams {
-    /// Objects on a page, 200 if not given, at most 1000.
+    /// Items per page. Default: 200. Maximum: 1000.
     #[serde(default)]
     limit: Option<u32>,
-    /// The `next_page` of the page before.
+    /// The `next_page` value of the previous page.
     #[serde(default)]
     page: Option<String>,
-    /// Only those that go on.
+    /// Return only operations in progress.
     #[serde(default)]
     running: bool,
 }
 
-/// Lists the operations that the ledger remembers.
+/// Lists the operations in the event history.
 #[utoipa::path(
     get, path = "/v1/operations", params(OperationParams), responses((status = 200, body = OperationList))
 )]
 async fn list(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Params(params): Params<OperationParams>,
 ) -> Result<At<Json<OperationList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
@@ -66,9 +66,9 @@ async fn list(
 )]
 async fn get(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(id): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Json<Operation>>, Fault> {
     let state = api.read(&fresh).await?;
     let found = id.parse::<Wide>().ok().and_then(|id| operation::all(&state, [id.into()]).pop());

@@ -1,7 +1,7 @@
-//! Blobs as what changed since others: for publishers on other machines, who do not have the version before.
+//! Uploads blobs as deltas against existing blobs, for remote publishers that lack the previous version.
 //!
-//! Must stay true: nothing is remembered between two requests but blobs, each under its own hash; so few requests hold blobs in
-//! memory at one time. The forms are those of `leaseward_sync::patch`.
+//! Invariants: only blobs, each stored under its own digest, persist between requests. The number of requests that hold
+//! blobs in memory is bounded. `leaseward_sync::patch` defines the formats.
 
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
@@ -19,7 +19,7 @@ use utoipa_axum::routes;
 
 use crate::answer::Fault;
 use crate::api::Api;
-use crate::ask::{Nothing, Params, Write, bytes};
+use crate::ask::{NoParams, Params, Write, bytes};
 use crate::limits::{BLOB_BYTES_MAX, FRAMES_BYTES_MAX, PATCHED_PLAIN_BYTES_MAX};
 use crate::problem::{self, Code};
 use crate::routes::publish::{content, digest};
@@ -34,14 +34,16 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct Manifests {
-    /// Of a version that was published.
+    /// Manifest digest of a published version.
     base: String,
-    /// Of the one that is to be.
+    /// Manifest digest of the version to publish.
     next: String,
 }
 
-/// Returns which of the blobs that are new in a manifest this node lacks, and which ones they replace. What it has, it keeps for an hour at
-/// least. Each part is two lists of hashes (32 bytes), the old and the new; a list stands behind its length (4 bytes, the lowest first).
+/// Returns the new blobs of a manifest that this node lacks, with the blobs that they replace.
+///
+/// The node keeps those that it already has for at least one hour. Each part of the response is two lists of 32-byte
+/// digests: old, then new. Each list is prefixed with its length (4 bytes, little-endian).
 #[utoipa::path(
     post, path = "/v1/blobs/parts", params(Manifests),
     responses((status = 200, body = Vec<u8>, content_type = "application/octet-stream"))
@@ -49,7 +51,7 @@ struct Manifests {
 async fn parts(State(api): State<Api>, Params(asked): Params<Manifests>, write: Write) -> Result<Vec<u8>, Fault> {
     write.without_condition()?;
     let (base, next) = (digest(&asked.base)?, digest(&asked.next)?);
-    let turn = Turn::wait(&api).await;
+    let turn = PatchPermit::wait(&api).await;
     let (old, new) = (blob(&api, base).await?, blob(&api, next).await?);
     let read = move || {
         let base = Spelled::read_named(old, base, None)?;
@@ -63,40 +65,44 @@ async fn parts(State(api): State<Api>, Params(asked): Params<Manifests>, write: 
     Ok(turn.work(find).await?.0)
 }
 
-/// Returns librsync's signature of some blobs, taken as one run of bytes. The body is an outline: the list of their hashes, and the
-/// list of the sizes (4 bytes each) of the blobs that are to be made of them.
+/// Returns the librsync signature of a concatenation of blobs.
+///
+/// The body is an outline: the list of the blobs' digests, then the list of the sizes (4 bytes each) of the blobs to be
+/// built from them.
 #[utoipa::path(
     post, path = "/v1/blobs/signature", request_body(content = Vec<u8>, content_type = "application/octet-stream"),
     responses((status = 200, body = Vec<u8>, content_type = "application/octet-stream"))
 )]
 async fn signature(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Vec<u8>, Fault> {
     write.without_condition()?;
     let (outline, _) = Outline::decode(&bytes(body)?).map_err(refused)?;
-    let turn = Turn::wait(&api).await;
+    let turn = PatchPermit::wait(&api).await;
     let old = joined(&api, &outline.old).await?;
     Ok(turn.work(move || Ok(outline.signature(&old))).await?.0)
 }
 
-/// Keeps the blobs that a patch makes, as `PUT` does one. The body is an outline, and librsync's delta as one frame of zstd.
+/// Applies a patch and stores the resulting blobs on this node.
+///
+/// The body is an outline followed by a librsync delta in one zstd frame.
 #[utoipa::path(
     post, path = "/v1/blobs/patch", request_body(content = Vec<u8>, content_type = "application/octet-stream"),
     responses((status = 204))
 )]
 async fn put_patch(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<StatusCode, Fault> {
     write.without_condition()?;
     let body = bytes(body)?;
     let (outline, patch) = Outline::decode(&body).map_err(refused)?;
-    let (patch, turn) = (body.slice_ref(patch), Turn::wait(&api).await);
+    let (patch, turn) = (body.slice_ref(patch), PatchPermit::wait(&api).await);
     let old = joined(&api, &outline.old).await?;
     let make = move || {
         let new = outline.apply(&old, &patch)?;
@@ -109,14 +115,14 @@ async fn put_patch(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Leave to hold blobs in memory.
-struct Turn {
+/// A permit to hold a patch's blobs in memory.
+struct PatchPermit {
     _permit: OwnedSemaphorePermit,
 }
 
-impl Turn {
+impl PatchPermit {
     async fn wait(api: &Api) -> Self {
-        Self { _permit: api.shared.patches.clone().acquire_owned().await.expect("nobody closes it") }
+        Self { _permit: api.shared.patches.clone().acquire_owned().await.expect("the patch semaphore is never closed") }
     }
 
     /// Works where it may block. The turn goes along: the work goes on if whoever asked has gone.
@@ -131,7 +137,7 @@ impl Turn {
 
 async fn blob(api: &Api, digest: Digest) -> Result<Vec<u8>, Fault> {
     let found = api.content.get(digest).await.map_err(content)?;
-    found.ok_or_else(|| problem::of(Code::BlobMissing, format!("the blob {digest} is not here")).into())
+    found.ok_or_else(|| problem::of(Code::BlobMissing, format!("blob {digest} is missing")).into())
 }
 
 async fn joined(api: &Api, digests: &[Digest]) -> Result<Vec<u8>, Fault> {
@@ -139,7 +145,9 @@ async fn joined(api: &Api, digests: &[Digest]) -> Result<Vec<u8>, Fault> {
     for digest in digests {
         let mut bytes = blob(api, *digest).await?;
         if joined.len() + bytes.len() > BLOB_BYTES_MAX {
-            return Err(problem::of(Code::Invalid, format!("a patch refers to {BLOB_BYTES_MAX} bytes at most")).into());
+            return Err(
+                problem::of(Code::Invalid, format!("a patch may refer to at most {BLOB_BYTES_MAX} bytes")).into()
+            );
         }
         joined.append(&mut bytes);
     }

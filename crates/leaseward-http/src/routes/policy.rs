@@ -1,4 +1,4 @@
-//! The policy of the cluster, and maintenance.
+//! Routes for the cluster policy and maintenance mode.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -10,7 +10,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Fresh, Nothing, Params, Write, name};
+use crate::ask::{Body, Freshness, NoParams, Params, Write, name};
 use crate::model::{BeginPause, Duration, Policy};
 use crate::problem::{self, Code};
 use crate::view;
@@ -21,7 +21,11 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 
 /// Returns the policy of the cluster.
 #[utoipa::path(get, path = "/v1/policy", responses((status = 200, body = Policy)))]
-async fn get(State(api): State<Api>, fresh: Fresh, Params(Nothing {}): Params<Nothing>) -> Result<At<Response>, Fault> {
+async fn get(
+    State(api): State<Api>,
+    fresh: Freshness,
+    Params(NoParams {}): Params<NoParams>,
+) -> Result<At<Response>, Fault> {
     let state = api.read(&fresh).await?;
     Ok(shown(&state))
 }
@@ -34,12 +38,12 @@ fn shown(state: &leaseward_state::State) -> At<Response> {
 #[utoipa::path(put, path = "/v1/policy", request_body = Policy, responses((status = 200, body = Policy)))]
 async fn put(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Policy>,
 ) -> Result<At<Response>, Fault> {
     if body.brake_percent > 100 {
-        return Err(problem::of(Code::Invalid, "`brake_percent` is at most 100").into());
+        return Err(problem::of(Code::Invalid, "`brake_percent` must be at most 100").into());
     }
     let candidates: Result<Vec<MachineName>, Fault> = body.candidates.iter().map(|machine| name(machine)).collect();
     let voters_min = match body.voters_min {
@@ -81,13 +85,15 @@ async fn replace(
     Ok(shown(&*api.after(revision, "the policy")?))
 }
 
-/// Begins maintenance: nothing is moved or restarted until it ends. Leases and fences go on.
+/// Starts maintenance.
+///
+/// No server is moved or restarted until maintenance ends. Leases and fencing stay in effect.
 #[utoipa::path(
     post, path = "/v1/maintenance", request_body = BeginPause, responses((status = 200, body = Policy))
 )]
 async fn begin(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<BeginPause>,
 ) -> Result<At<Response>, Fault> {
@@ -97,7 +103,11 @@ async fn begin(
 
 /// Ends maintenance.
 #[utoipa::path(delete, path = "/v1/maintenance", responses((status = 200, body = Policy)))]
-async fn end(State(api): State<Api>, Params(Nothing {}): Params<Nothing>, write: Write) -> Result<At<Response>, Fault> {
+async fn end(
+    State(api): State<Api>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+) -> Result<At<Response>, Fault> {
     write.without_version()?;
     maintain(&api, &write, None).await
 }

@@ -1,4 +1,4 @@
-//! What a server printed: its machine is asked, and only that.
+//! Serves a server's logs, which are fetched only from the agent of the machine that stores them.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -12,7 +12,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Fresh, Params, name, not_found};
+use crate::ask::{Freshness, Params, name, not_found};
 use crate::limits::LINES_USUAL;
 use crate::model::ServerOutput;
 use crate::problem::{self, Code};
@@ -24,26 +24,27 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-struct Which {
-    /// The machine; if not given, the one on which it runs, or ran last.
+struct LogParams {
+    /// The machine to read from. Default: the one where the server runs or last ran.
     #[serde(default)]
     machine: Option<String>,
-    /// The last so many lines; 200 if not given. There are at most 256 KiB of them.
+    /// Number of lines from the end. Default: 200. The output is limited to 256 KiB.
     #[serde(default)]
     lines: Option<u32>,
 }
 
-/// Returns the last lines that a server printed. The agent of the machine looks them up: while it does not answer,
-/// nobody can.
+/// Returns the last lines of a server's logs.
+///
+/// The machine's agent reads the logs, so they are unavailable while it is unreachable.
 #[utoipa::path(
-    get, path = "/v1/servers/{name}/logs", params(("name" = String, Path), Which),
+    get, path = "/v1/servers/{name}/logs", params(("name" = String, Path), LogParams),
     responses((status = 200, body = ServerOutput))
 )]
 async fn printed(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(server): Path<String>,
-    Params(which): Params<Which>,
+    Params(which): Params<LogParams>,
 ) -> Result<At<Json<ServerOutput>>, Fault> {
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
@@ -56,7 +57,8 @@ async fn printed(
         }
     };
     let at = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
-    let unheard = |why: String| problem::of(Code::Unheard, format!("{machine} has what {server} printed, and {why}"));
+    let unheard =
+        |why: String| problem::of(Code::Unheard, format!("cannot read the logs of {server} from {machine}: {why}"));
     if at.session.is_none() {
         return Err(unheard("its agent is not connected".into()).into());
     }
@@ -67,9 +69,9 @@ async fn printed(
             Ok(At(state.revision(), Json(output)))
         }
         Some(Told::NotHere | Told::Tree(_) | Told::Pieces(_)) => {
-            Err(problem::of(Code::NotFound, format!("{server} printed nothing on {machine}")).into())
+            Err(problem::of(Code::NotFound, format!("{server} has no logs on {machine}")).into())
         }
         Some(Told::Failed { code, why }) => Err(problem::with_code(&code, format!("{machine}: {why}")).into()),
-        None => Err(unheard(format!("its agent did not answer within {} s", PRINTED_WITHIN.as_secs())).into()),
+        None => Err(unheard(format!("timed out after {} s waiting for its agent", PRINTED_WITHIN.as_secs())).into()),
     }
 }

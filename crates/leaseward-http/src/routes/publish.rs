@@ -1,8 +1,11 @@
-//! Publishing: a version is committed only when everything it names is durable on a quorum, or in the very entry.
+//! Publishes and rolls back config versions. A version is committed only when all its content is durable on a quorum or
+//! is carried in the log entry itself.
 //!
-//! Must stay true: no committed manifest names a blob that a quorum does not hold, or hold what it is made of; a delta is
-//! committed upon the version that it was made for, and made anew when somebody else was faster; a rollback is a new
-//! version; nothing plain is committed in a set whose files are encrypted.
+//! Invariants:
+//! - A quorum stores every blob of a committed manifest, or the data to rebuild it.
+//! - A delta is committed only on its base version. It is recomputed if another publish wins the race.
+//! - A rollback creates a new version.
+//! - No plaintext file is committed to an encrypted set.
 
 use std::sync::Arc;
 
@@ -11,7 +14,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::{Digest, ManifestNode, Version};
-use leaseward_state::{Command, Reply, Revision, SetName, State as Clustered};
+use leaseward_state::{Command, Reply, Revision, SetName, State as ClusterState};
 use leaseward_sync::Spelled;
 use leaseward_sync::publication::{check_encrypted, not_encrypted};
 use leaseward_sync::secret::is_sealed;
@@ -20,7 +23,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault, tagged};
 use crate::api::{Api, Base, ContentError, Ready};
-use crate::ask::{Body, Nothing, Params, Write, is_here, name};
+use crate::ask::{Body, NoParams, Params, Write, is_here, name};
 use crate::limits::{DELTAS_KEPT_BYTES_MAX, PUBLISH_TRIES};
 use crate::model::{ConfigVersion, Publish, PublishSize, Rollback};
 use crate::problem::{self, Code};
@@ -31,7 +34,9 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(publish)).routes(routes!(rollback))
 }
 
-/// Publishes a version of a set. Its blobs were put before.
+/// Publishes a version of a set.
+///
+/// Upload its blobs to the same node first.
 #[utoipa::path(
     post, path = "/v1/configs/{set}/publish", params(("set" = String, Path)), request_body = Publish,
     responses((status = 201, body = ConfigVersion))
@@ -39,7 +44,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 async fn publish(
     State(api): State<Api>,
     Path(set): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Publish>,
 ) -> Result<At<Response>, Fault> {
@@ -76,7 +81,9 @@ async fn tried(
     }
 }
 
-/// Publishes an old version again, as a new one: nobody goes back in numbers.
+/// Rolls a set back by publishing an old version's content as a new version.
+///
+/// Version numbers never decrease.
 #[utoipa::path(
     post, path = "/v1/configs/{set}/rollback", params(("set" = String, Path)), request_body = Rollback,
     responses((status = 201, body = ConfigVersion))
@@ -84,7 +91,7 @@ async fn tried(
 async fn rollback(
     State(api): State<Api>,
     Path(set): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Rollback>,
 ) -> Result<At<Response>, Fault> {
@@ -101,7 +108,12 @@ async fn rollback(
 
 /// Returns the answer to a request that is sent again under its key: the version that it made. What it would be refused for now
 /// is its own doing.
-pub(crate) fn again(api: &Api, write: &Write, state: &Clustered, set: &SetName) -> Option<Result<At<Response>, Fault>> {
+pub(crate) fn again(
+    api: &Api,
+    write: &Write,
+    state: &ClusterState,
+    set: &SetName,
+) -> Option<Result<At<Response>, Fault>> {
     let (revision, number) = (0..=PUBLISH_TRIES).find_map(|step| {
         let answer = api.kept(write, step, state)?;
         let replies = match &answer.reply {
@@ -116,7 +128,7 @@ pub(crate) fn again(api: &Api, write: &Write, state: &Clustered, set: &SetName) 
     Some(made(state, set, number, revision))
 }
 
-fn made(state: &Clustered, set: &SetName, number: u64, revision: Revision) -> Result<At<Response>, Fault> {
+fn made(state: &ClusterState, set: &SetName, number: u64, revision: Revision) -> Result<At<Response>, Fault> {
     let version = published(state, set, number, revision)?;
     Ok(At(revision, tagged(StatusCode::CREATED, number, view::version(set, version))))
 }
@@ -159,13 +171,18 @@ pub(crate) async fn commit(
 }
 
 /// Returns a version that was committed at this revision.
-fn published<'a>(state: &'a Clustered, set: &SetName, number: u64, revision: Revision) -> Result<&'a Version, Fault> {
+fn published<'a>(
+    state: &'a ClusterState,
+    set: &SetName,
+    number: u64,
+    revision: Revision,
+) -> Result<&'a Version, Fault> {
     is_here(state, revision, &format!("{set} v{number}"))?;
     find(state, set, number)
 }
 
 /// Returns the number of the newest version, and what the next one may be built upon.
-fn head(state: &Clustered, set: &SetName) -> (u64, Base) {
+fn head(state: &ClusterState, set: &SetName) -> (u64, Base) {
     let deltas =
         state.set(set).into_iter().flat_map(|set| set.versions.values()).filter_map(|kept| kept.delta.as_ref());
     let is_full = deltas.map(|delta| delta.bytes.as_slice().len()).sum::<usize>() > DELTAS_KEPT_BYTES_MAX;
@@ -205,7 +222,7 @@ async fn sealed(api: &Api, set: &SetName, digest: Digest) -> Result<(), Fault> {
 /// Refuses a version of which members would make nothing: encrypted, and the set names no key now; or the other way round.
 async fn may_come_back(
     api: &Api,
-    state: &Clustered,
+    state: &ClusterState,
     set: &SetName,
     number: u64,
     manifest: Digest,
@@ -213,11 +230,11 @@ async fn may_come_back(
     let key = state.set(set).and_then(|known| known.spec.key.as_ref());
     let detail = match (key, is_encrypted(api, manifest).await?) {
         (Some(key), Some(false)) => format!(
-            "config/{set} is encrypted with the key {key} since, and v{number} is not: `leaseward config pull {set} --version {number} --to DIR`, \
-             and publish that with `--key FILE`"
+            "cannot roll back: config/{set} is encrypted with the key {key}, but v{number} is not; run `leaseward \
+             config pull {set} --version {number} --to DIR`, then publish that with `--key FILE`"
         ),
         (None, Some(true)) => {
-            format!("v{number} is encrypted, and config/{set} names no key: its members could not read it")
+            format!("cannot roll back: v{number} is encrypted, but config/{set} has no key to decrypt it")
         }
         _ => return Ok(()),
     };
@@ -244,7 +261,7 @@ pub(crate) async fn is_encrypted(api: &Api, digest: Digest) -> Result<Option<boo
 }
 
 /// Returns the fault for a plain file of a set whose files are encrypted.
-pub(crate) fn plain(state: &Clustered, set: &SetName, path: &str) -> Fault {
+pub(crate) fn plain(state: &ClusterState, set: &SetName, path: &str) -> Fault {
     let key = state.set(set).and_then(|known| known.spec.key.clone()).unwrap_or_default();
     problem::of(Code::Invalid, not_encrypted(set, &key, path)).into()
 }
@@ -252,7 +269,7 @@ pub(crate) fn plain(state: &Clustered, set: &SetName, path: &str) -> Fault {
 /// Returns a manifest.
 pub(crate) async fn manifest(api: &Api, digest: Digest) -> Result<Arc<Spelled>, Fault> {
     let found = api.content.manifest(digest).await.map_err(content)?;
-    found.ok_or_else(|| problem::of(Code::BlobMissing, format!("the manifest {digest} is not here")).into())
+    found.ok_or_else(|| problem::of(Code::BlobMissing, format!("manifest {digest} is missing")).into())
 }
 
 /// Returns the fault for what the content store says.
@@ -263,7 +280,7 @@ pub(crate) fn content(error: ContentError) -> Fault {
 /// Returns the name of a blob.
 pub(crate) fn digest(text: &str) -> Result<Digest, Fault> {
     Digest::parse(text)
-        .ok_or_else(|| problem::of(Code::Invalid, "a blob's name is its blake3 hash in 64 hexadecimal digits").into())
+        .ok_or_else(|| problem::of(Code::Invalid, "a digest must be a blake3 hash of 64 hexadecimal digits").into())
 }
 
 #[cfg(test)]
@@ -276,7 +293,7 @@ mod tests {
 
     #[test]
     fn the_log_keeps_so_many_bytes_of_deltas_for_a_set_and_the_next_version_goes_beside_it() {
-        let (mut state, set) = (Clustered::default(), SetName::new("app").unwrap());
+        let (mut state, set) = (ClusterState::default(), SetName::new("app").unwrap());
         let mut inline = 0;
         while let (base, Base::Empty | Base::Version(..)) = head(&state, &set) {
             let delta = Some(InlineDelta { base, bytes: vec![1; DELTA_BYTES_MAX].into() });
@@ -295,7 +312,7 @@ mod tests {
 
     #[test]
     fn what_is_committed_and_not_here_yet_is_not_said_to_be_missing() {
-        let (state, set) = (Clustered::default(), SetName::new("app").unwrap());
+        let (state, set) = (ClusterState::default(), SetName::new("app").unwrap());
         let code = |revision| match published(&state, &set, 3, Revision(revision)) {
             Err(Fault::Problem(problem)) => problem.code,
             other => panic!("{other:?}"),

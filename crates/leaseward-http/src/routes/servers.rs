@@ -1,4 +1,4 @@
-//! Servers: define, start, stop, move, forget.
+//! Routes to define, start, stop, move, pause and remove servers.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -8,7 +8,7 @@ use leaseward_failover::placement::{Load, Unfit, candidates, choose};
 use leaseward_failover::sane::{Misfit, misfit};
 use leaseward_state::command::Condition;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{Server as Known, ServerSpec, Wanted};
+use leaseward_state::server::{Server as StoredServer, ServerSpec, Wanted};
 use leaseward_state::{Command, MachineName, Refusal, Reply, Revision, ServerName};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -17,7 +17,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Fresh, Nothing, Params, Write, name, not_found};
+use crate::ask::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::history;
 use crate::model::{BeginPause, History, Operation, Server, ServerFile, ServerList};
 use crate::page::Page;
@@ -42,12 +42,12 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .merge(super::printed::routes())
 }
 
-/// How a server is defined.
+/// Options for defining a server.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-struct Define {
-    /// Also what no machine of the cluster could run, or what leaves no room for the loss of one.
+struct DefineParams {
+    /// Accept the spec even if no machine could run it, or if it leaves no spare capacity for the loss of a machine.
     #[serde(default)]
     force: bool,
 }
@@ -56,7 +56,7 @@ struct Define {
 #[utoipa::path(get, path = "/v1/servers", params(ListParams), responses((status = 200, body = ServerList)))]
 async fn list(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Params(params): Params<ListParams>,
 ) -> Result<At<Json<ServerList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
@@ -72,9 +72,9 @@ async fn list(
 )]
 async fn get(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(server): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
@@ -89,21 +89,23 @@ fn shown(api: &Api, server: &ServerName, committed: Revision, status: StatusCode
     Ok(At(state.revision(), tagged(status, found.version, view::server(&state, server, found))))
 }
 
-/// Defines a server, or replaces its specification. A running one goes on under the new one.
+/// Defines a server, or replaces its spec.
+///
+/// A running server continues under the new spec.
 #[utoipa::path(
-    put, path = "/v1/servers/{name}", params(("name" = String, Path), Define), request_body = ServerFile,
-    responses((status = 200, body = Server), (status = 201, body = Server, description = "It is new"))
+    put, path = "/v1/servers/{name}", params(("name" = String, Path), DefineParams), request_body = ServerFile,
+    responses((status = 200, body = Server), (status = 201, body = Server, description = "The server was created"))
 )]
 async fn put(
     State(api): State<Api>,
     Path(server): Path<String>,
-    Params(how): Params<Define>,
+    Params(how): Params<DefineParams>,
     write: Write,
     Body(file): Body<ServerFile>,
 ) -> Result<At<Response>, Fault> {
     let server: ServerName = name(&server)?;
     if file.name.as_ref().is_some_and(|name| name != server.as_str()) {
-        return Err(problem::of(Code::Invalid, format!("`name` is not {server}, as the URL says")).into());
+        return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {server}")).into());
     }
     let spec = Box::new(file.to_spec()?);
     let here = api.here();
@@ -127,12 +129,12 @@ fn can_work(state: &leaseward_state::State, server: &ServerName, spec: &ServerSp
     }
 }
 
-/// Forgets a server that runs nowhere.
+/// Removes a server that is not running.
 #[utoipa::path(delete, path = "/v1/servers/{name}", params(("name" = String, Path)), responses((status = 204)))]
 async fn remove(
     State(api): State<Api>,
     Path(server): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<StatusCode>, Fault> {
     let command = Command::RemoveServer { server: name(&server)?, if_version: write.version() };
@@ -140,7 +142,7 @@ async fn remove(
     Ok(At(revision, StatusCode::NO_CONTENT))
 }
 
-/// Wants a server running. A failed one gets a new chance.
+/// Starts a server, or retries a failed one.
 #[utoipa::path(
     post, path = "/v1/servers/{name}/start", params(("name" = String, Path)),
     responses((status = 202, body = Operation))
@@ -148,13 +150,13 @@ async fn remove(
 async fn start(
     State(api): State<Api>,
     Path(server): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<Response>, Fault> {
     want(&api, &server, &write, Wanted::Running).await
 }
 
-/// Wants a server stopped.
+/// Stops a server.
 #[utoipa::path(
     post, path = "/v1/servers/{name}/stop", params(("name" = String, Path)),
     responses((status = 202, body = Operation))
@@ -162,7 +164,7 @@ async fn start(
 async fn stop(
     State(api): State<Api>,
     Path(server): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<Response>, Fault> {
     want(&api, &server, &write, Wanted::Stopped).await
@@ -179,14 +181,14 @@ async fn want(api: &Api, server: &str, write: &Write, wanted: Wanted) -> Result<
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct MoveParams {
-    /// The machine.
+    /// The target machine.
     to: String,
-    /// Whether it goes back if it cannot be started there. True if not given.
+    /// Whether to move the server back if it fails to start on the target. Default: true.
     #[serde(default)]
     rollback: Option<bool>,
 }
 
-/// Moves a server: it stops where it is, and then starts there.
+/// Moves a server: stops it, then starts it on the target machine.
 #[utoipa::path(
     post, path = "/v1/servers/{name}/move", params(("name" = String, Path), MoveParams),
     responses((status = 202, body = Operation))
@@ -209,7 +211,7 @@ async fn relocate(
         && !why.is_passing()
         && *why != Unfit::Unknown
     {
-        let why = format!("{to} cannot take it: {why}");
+        let why = format!("{to} is not eligible: {why}");
         return Err(api.refused(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why }));
     }
     let command = Command::Move { server, to, rollback: params.rollback.unwrap_or(true) };
@@ -218,13 +220,13 @@ async fn relocate(
 }
 
 /// Returns a server as it is when somebody says where to: then it migrates.
-fn by_word(server: &Known) -> Known {
+fn by_word(server: &StoredServer) -> StoredServer {
     let mut server = server.clone();
     server.spec.migrates = true;
     server
 }
 
-/// Stops a server and starts it again on its machine, under a new token.
+/// Restarts a server on its machine, with a new fencing token.
 #[utoipa::path(
     post, path = "/v1/servers/{name}/restart", params(("name" = String, Path)),
     responses((status = 202, body = Operation))
@@ -232,7 +234,7 @@ fn by_word(server: &Known) -> Known {
 async fn restart(
     State(api): State<Api>,
     Path(server): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<Response>, Fault> {
     write.without_version()?;
@@ -241,7 +243,7 @@ async fn restart(
     accepted(&api, revision)
 }
 
-/// Moves a server to the first of its candidates that could take it now.
+/// Moves a server to its first eligible candidate.
 #[utoipa::path(
     post, path = "/v1/servers/{name}/failback", params(("name" = String, Path)),
     responses((status = 202, body = Operation))
@@ -249,7 +251,7 @@ async fn restart(
 async fn failback(
     State(api): State<Api>,
     Path(server): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<Response>, Fault> {
     write.without_version()?;
@@ -262,20 +264,22 @@ async fn failback(
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
     let in_use = |why| api.refused(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why });
     let Some(candidates) = candidates(&state, found) else {
-        return Err(in_use("it has no list of candidates, so no machine is the first one".into()));
+        return Err(in_use("failback requires a list of `candidates`".into()));
     };
     let at = found.assignment().map(|at| &at.machine);
     let choice = choose(&state, &Load::of(&state), &server, found);
     let first = candidates.iter().find(|machine| Some(*machine) == at || choice.fit.contains(*machine));
     let Some(to) = first.cloned() else {
         let why = choice.unfit.iter().map(|(machine, why)| format!("{machine}: {why}")).collect::<Vec<_>>().join("; ");
-        return Err(in_use(format!("no candidate could take it: {why}")));
+        return Err(in_use(format!("no candidate is eligible: {why}")));
     };
     let (revision, _) = api.commit(&write, 0, Vec::new(), Command::Move { server, to, rollback: true }).await?;
     accepted(&api, revision)
 }
 
-/// Leaves a server as it is: it is neither restarted nor moved. Its lease is renewed, and still fences it.
+/// Pauses a server, so that it is neither restarted nor moved.
+///
+/// Its lease is still renewed and still fences it.
 #[utoipa::path(
     post, path = "/v1/servers/{name}/pause", params(("name" = String, Path)), request_body = BeginPause,
     responses((status = 200, body = Server))
@@ -283,21 +287,21 @@ async fn failback(
 async fn pause(
     State(api): State<Api>,
     Path(server): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<BeginPause>,
 ) -> Result<At<Response>, Fault> {
     set_pause(&api, &server, &write, Some(Pause { why: body.reason, until: body.lasting.map(from_now(&api)) })).await
 }
 
-/// Ends the pause of a server.
+/// Resumes a paused server.
 #[utoipa::path(
     post, path = "/v1/servers/{name}/resume", params(("name" = String, Path)), responses((status = 200, body = Server))
 )]
 async fn resume(
     State(api): State<Api>,
     Path(server): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<Response>, Fault> {
     set_pause(&api, &server, &write, None).await
@@ -311,15 +315,15 @@ async fn set_pause(api: &Api, server: &str, write: &Write, pause: Option<Pause>)
     shown(api, &server, revision, StatusCode::OK)
 }
 
-/// Returns a server's interruptions that the ledger remembers, each phase by phase, against the computed worst case.
+/// Returns a server's incidents from the event history, with their phases and the computed worst case.
 #[utoipa::path(
     get, path = "/v1/servers/{name}/history", params(("name" = String, Path)), responses((status = 200, body = History))
 )]
 async fn incidents(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(server): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Json<History>>, Fault> {
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;

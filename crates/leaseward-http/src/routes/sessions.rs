@@ -1,4 +1,4 @@
-//! Sessions: open, renew, end.
+//! Routes to list, open, renew and end sessions.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -12,7 +12,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Fresh, Nothing, Params, Write, name};
+use crate::ask::{Body, Freshness, NoParams, Params, Write, name};
 use crate::limits::{RENEWALS_MAX, TTL_MS_USUAL};
 use crate::model::{self, KeepAlive, Lease, OpenSession, Renew, Renewed, RenewedOne, Session, SessionList};
 use crate::page::{Page, number_key};
@@ -32,7 +32,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 #[utoipa::path(get, path = "/v1/sessions", params(ListParams), responses((status = 200, body = SessionList)))]
 async fn list(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Params(params): Params<ListParams>,
 ) -> Result<At<Json<SessionList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
@@ -49,9 +49,9 @@ async fn list(
 )]
 async fn get(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Path(id): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let id = session_id(&id)?;
     let state = api.read(&fresh).await?;
@@ -60,11 +60,13 @@ async fn get(
     Ok(At(state.revision(), tagged(StatusCode::OK, found.leases_revision.0, object)))
 }
 
-/// Opens a session. Renew it at once, and then each quarter of its time to live.
+/// Opens a session.
+///
+/// Renew it immediately, and then every quarter of its time to live.
 #[utoipa::path(post, path = "/v1/sessions", request_body = OpenSession, responses((status = 201, body = Session)))]
 async fn open(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<OpenSession>,
 ) -> Result<At<Response>, Fault> {
@@ -79,12 +81,12 @@ async fn open(
     Ok(At(revision, tagged(StatusCode::CREATED, found.leases_revision.0, object)))
 }
 
-/// Ends a session; its leases are released at once.
+/// Ends a session and immediately releases its leases.
 #[utoipa::path(delete, path = "/v1/sessions/{id}", params(("id" = u64, Path)), responses((status = 204)))]
 async fn end(
     State(api): State<Api>,
     Path(id): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<StatusCode>, Fault> {
     write.without_condition()?;
@@ -93,18 +95,20 @@ async fn end(
     Ok(At(revision, StatusCode::NO_CONTENT))
 }
 
-/// Renews sessions. Answered only after a quorum has confirmed the leader in a round that began after the request
-/// came. Nothing is written.
+/// Renews sessions.
+///
+/// The response is sent only after a quorum has confirmed the leader in a round that began after the request arrived.
+/// Nothing is written to the log.
 #[utoipa::path(post, path = "/v1/leases:renew", request_body = Renew, responses((status = 200, body = Renewed)))]
 async fn renew(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Renew>,
 ) -> Result<Json<Renewed>, Fault> {
     write.without_condition()?;
     if body.sessions.len() > RENEWALS_MAX {
-        return Err(problem::of(Code::Invalid, format!("at most {RENEWALS_MAX} sessions at once")).into());
+        return Err(problem::of(Code::Invalid, format!("a request may renew at most {RENEWALS_MAX} sessions")).into());
     }
     if let Some(caller) = &write.caller {
         let state = api.here();
@@ -128,12 +132,14 @@ async fn renew(
     Ok(Json(Renewed { sessions: sessions.collect() }))
 }
 
-/// Renews the session of a lease. Fails with 409 or 410 unless the lease is still held under this token. The holder
-/// counts `ttl` from the moment at which it sent the request.
+/// Renews the session of a lease.
+///
+/// Fails with 409 or 410 unless the lease is still held under this token. The holder counts `ttl` from the moment at
+/// which it sent the request.
 #[utoipa::path(post, path = "/v1/leases:keepalive", request_body = KeepAlive, responses((status = 200, body = Lease)))]
 async fn keep_alive(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<KeepAlive>,
 ) -> Result<Json<Lease>, Fault> {
@@ -177,6 +183,6 @@ async fn confirmed(api: &Api, renewals: Vec<Renewal>) -> Result<Vec<wire::Renewe
 }
 
 fn session_id(text: &str) -> Result<SessionId, Fault> {
-    let id = text.parse().map_err(|_| problem::of(Code::Invalid, "a session's id is a number"))?;
+    let id = text.parse().map_err(|_| problem::of(Code::Invalid, "the session ID must be a number"))?;
     Ok(SessionId(id))
 }

@@ -1,4 +1,4 @@
-//! Tokens of people and programs: who may ask what.
+//! Routes to list, create and revoke access tokens.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -11,7 +11,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Body, Fresh, Nothing, OptionalBody, Params, Write, name};
+use crate::ask::{Body, Freshness, NoParams, OptionalBody, Params, Write, name};
 use crate::model::{CreateToken, RevokeToken, Token, TokenList};
 use crate::page::Page;
 use crate::problem::{self, Code};
@@ -33,11 +33,13 @@ fn shown(name: &TokenName, token: &AccessToken) -> Token {
     }
 }
 
-/// Lists tokens. While there are none, everybody who reaches the API may ask everything.
+/// Lists access tokens.
+///
+/// While there are none, requests need no token.
 #[utoipa::path(get, path = "/v1/tokens", params(ListParams), responses((status = 200, body = TokenList)))]
 async fn list(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Params(params): Params<ListParams>,
 ) -> Result<At<Json<TokenList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
@@ -48,7 +50,9 @@ async fn list(
     Ok(At(page.revision, Json(TokenList { revision: page.revision.into(), on: access.is_on(), items, next_page })))
 }
 
-/// Lets somebody ask something. The first token is an administrator's; from then on nobody is answered without one.
+/// Creates an access token.
+///
+/// The first token must have the `admin` role. Once it exists, requests require a token.
 #[utoipa::path(
     put, path = "/v1/tokens/{name}", params(("name" = String, Path)), request_body = CreateToken,
     responses((status = 201, body = Token))
@@ -56,7 +60,7 @@ async fn list(
 async fn create(
     State(api): State<Api>,
     Path(token): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<CreateToken>,
 ) -> Result<At<(StatusCode, Json<Token>)>, Fault> {
@@ -75,12 +79,18 @@ async fn create(
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
     let state = api.here();
     let found = state.access().tokens.get(&name);
-    let found =
-        found.ok_or_else(|| problem::of(Code::Unknown, "it was made, and is not here yet, or revoked already"))?;
+    let found = found.ok_or_else(|| {
+        problem::of(
+            Code::Unknown,
+            "the token was created, but this node has not applied that yet, or the token is already revoked",
+        )
+    })?;
     Ok(At(revision, (StatusCode::CREATED, Json(shown(&name, found)))))
 }
 
-/// Revokes a token. After the last one everybody may ask everything again.
+/// Revokes an access token.
+///
+/// Once the last one is revoked, requests no longer need a token.
 #[utoipa::path(
     delete, path = "/v1/tokens/{name}", params(("name" = String, Path)), request_body = RevokeToken,
     responses((status = 204))
@@ -88,7 +98,7 @@ async fn create(
 async fn revoke(
     State(api): State<Api>,
     Path(token): Path<String>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     OptionalBody(body): OptionalBody<RevokeToken>,
 ) -> Result<At<StatusCode>, Fault> {

@@ -1,4 +1,4 @@
-//! Several operations under one revision, all or none.
+//! Commits several operations atomically, at one revision.
 
 use axum::Json;
 use axum::extract::State;
@@ -10,7 +10,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::{Api, Base};
-use crate::ask::{Body, Nothing, Params, Write, name};
+use crate::ask::{Body, NoParams, Params, Write, name};
 use crate::model::{Change, Condition, Duration, Outcome, Transaction, TransactionResult, Wanted};
 use crate::problem::{self, Code};
 use crate::routes::publish::{checked, digest};
@@ -19,13 +19,13 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(transaction))
 }
 
-/// Does all of these operations, or none, if every condition holds.
+/// Applies several operations atomically, if every condition holds.
 #[utoipa::path(
     post, path = "/v1/transaction", request_body = Transaction, responses((status = 200, body = TransactionResult))
 )]
 async fn transaction(
     State(api): State<Api>,
-    Params(Nothing {}): Params<Nothing>,
+    Params(NoParams {}): Params<NoParams>,
     write: Write,
     Body(body): Body<Transaction>,
 ) -> Result<At<Json<TransactionResult>>, Fault> {
@@ -41,7 +41,7 @@ async fn transaction(
     let command = Command::Atomic { conditions, commands };
     let (revision, reply) = api.commit(&write, 0, Vec::new(), command).await?;
     let Reply::Atomic(replies) = reply else {
-        return Err(problem::with_code("LW0607", "a transaction without answers").into());
+        return Err(problem::with_code("LW0607", "unexpected reply to the transaction").into());
     };
     let outcomes = replies.into_iter().map(outcome).collect();
     Ok(At(revision, Json(TransactionResult { revision: revision.into(), outcomes })))

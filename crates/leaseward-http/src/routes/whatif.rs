@@ -1,4 +1,4 @@
-//! What would move where if machines died now.
+//! Predicts the failovers that the loss of given machines would cause.
 
 use axum::Json;
 use axum::extract::State;
@@ -11,7 +11,7 @@ use utoipa_axum::routes;
 
 use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Fresh, Params, name, not_found};
+use crate::ask::{Freshness, Params, name, not_found};
 use crate::foreseen::prediction;
 use crate::model::Prediction;
 
@@ -23,16 +23,17 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct WhatIfParams {
-    /// The machines that would die, with commas.
+    /// Comma-separated names of the machines that are assumed to fail.
     down: String,
 }
 
-/// Says what would move where, and how long it would take, if these machines died now without a word. Nothing is done:
-/// the same plan that the master follows is tried on a copy of the state.
+/// Predicts which servers would move where, and how long that would take, if the given machines crashed.
+///
+/// Nothing changes: the leader's failover planner runs on a copy of the state.
 #[utoipa::path(get, path = "/v1/whatif", params(WhatIfParams), responses((status = 200, body = Prediction)))]
 async fn deaths(
     State(api): State<Api>,
-    fresh: Fresh,
+    fresh: Freshness,
     Params(params): Params<WhatIfParams>,
 ) -> Result<At<Json<Prediction>>, Fault> {
     let state = api.read(&fresh).await?;

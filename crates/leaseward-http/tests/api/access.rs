@@ -1,4 +1,4 @@
-//! Who may ask what.
+//! Tests authentication and authorization.
 
 use std::time::Duration;
 
@@ -175,7 +175,7 @@ async fn no_page_but_our_own_has_a_browser_change_anything() {
         &[("origin", &theirs), ("x-forwarded-host", "lw.example")],
     ] {
         let refused = asked(foreign).await.problem(403, "LW0403");
-        assert!(refused["detail"].as_str().unwrap().contains("web pages"), "{refused}");
+        assert!(refused["detail"].as_str().unwrap().contains("cross-origin request"), "{refused}");
     }
     for own in [
         &[][..],

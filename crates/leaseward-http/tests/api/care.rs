@@ -1,4 +1,4 @@
-//! What operators do around servers, as the API has it: drain, pause, restart, vouch, policies, looks ahead, history.
+//! Tests drain, pause, restart, confirm-dead, the cluster policy, predictions and server history.
 
 use leaseward_state::command::{Assign, ServerReport};
 use leaseward_state::propose::Propose;
@@ -182,7 +182,7 @@ async fn without_a_quorum_no_server_counts_as_healthy_for_longer_than_it_may_run
     }
     health().await.problem(503, "LW0505");
     let status = ask(cluster.request_at(witness, "GET", "/v1/cluster")).await.ok(200);
-    assert!(status["warnings"][0].as_str().unwrap().contains("as they were when a leader was heard last"), "{status}");
+    assert!(status["warnings"][0].as_str().unwrap().contains("as of the last contact with a leader"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -197,7 +197,7 @@ async fn how_long_a_server_was_away_without_a_quorum_is_not_said_to_be_known() {
     let history = cluster.get("/v1/servers/pay/history").await.ok(200);
     let sentence = history["items"][0]["sentence"].as_str().unwrap();
     assert!(
-        sentence.contains(" or longer: most machines were lost at that moment") && !sentence.contains("at most"),
+        sentence.contains(" or longer: most machines were lost at once") && !sentence.contains("at most"),
         "{sentence}"
     );
 }
@@ -232,7 +232,10 @@ async fn a_drain_is_an_operation_that_ends_when_nothing_runs_there() {
     says(&cluster, next, ServerStatus::Running { pid: 8 }).await;
     let done = follow().await;
     assert_eq!((&done["phase"], &done["sentence"]), (&"done".into(), &"m1 runs no server".into()));
-    assert!(texts(&done, "steps", "text").iter().any(|text| text.contains("leaves its machine")), "{done}");
+    assert!(
+        texts(&done, "steps", "text").iter().any(|text| text.contains("because its machine is draining")),
+        "{done}"
+    );
     let mark = json!({ "reason": "odd", "quarantine": true, "for": "1s" });
     let marked = cluster.post("/v1/machines/m1/cordon", mark).await.ok(200);
     assert_eq!(marked["cordon"]["until"], machine["cordon"]["until"], "the drain ends no sooner");
@@ -247,14 +250,14 @@ async fn a_drain_says_which_servers_stay_and_why() {
     cluster.post("/v1/machines/m2/cordon", json!({ "reason": "new disk" })).await.ok(200);
     let why = "m2: cordoned: new disk";
     let foreseen = cluster.post("/v1/machines/m1/drain?dry_run=true", json!({ "reason": "r" })).await.ok(200);
-    assert_eq!(foreseen["sentence"], "no server would change; 1 could not leave");
+    assert_eq!(foreseen["sentence"], "no server would change; 1 could not move");
     assert_eq!(foreseen["servers"][0]["sentence"], format!("pay stays on m1: {why}"));
 
     let drain = cluster.post("/v1/machines/m1/drain", json!({ "reason": "r" })).await.ok(202);
     assert_eq!(drain["waits"], json!([{ "server": "pay", "why": why }]));
     let says = cluster.get("/v1/explain/server/pay").await.ok(200);
     let because = says["because"].as_array().unwrap();
-    assert!(because.contains(&format!("m1 is drained, and it cannot leave: {why}").into()), "{says}");
+    assert!(because.contains(&format!("m1 is draining, but the server cannot move: {why}").into()), "{says}");
     let again = cluster.get("/v1/whatif?down=m2").await.ok(200);
     assert_eq!(again["servers"], json!([]), "it stays either way");
 
@@ -303,7 +306,7 @@ async fn a_death_is_vouched_for_by_name_and_only_of_a_machine_that_is_gone() {
     assert_eq!(cluster.get("/v1/servers/pay").await.ok(200)["phase"], "fenced");
     let events = cluster.get("/v1/events?kinds=machine,server").await.ok(200);
     let texts = texts(&events, "items", "text");
-    assert!(texts.contains(&"ann@host has seen that m1 is off"), "{texts:?}");
+    assert!(texts.contains(&"m1 confirmed dead by ann@host"), "{texts:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -330,8 +333,8 @@ async fn what_is_not_as_usual_is_a_warning() {
     cluster.delete("/v1/maintenance").await.ok(200);
     let cordon = json!({ "reason": "flapping", "quarantine": true });
     cluster.post("/v1/machines/m2/cordon", cordon).await.ok(200);
-    assert!(warnings().await.contains("machine m2 gets no server: flapping"));
+    assert!(warnings().await.contains("machine m2 is quarantined: flapping"));
     says(&cluster, token, ServerStatus::Stuck { step: "unmount".into(), why: "/srv is busy".into() }).await;
-    assert!(warnings().await.contains("server pay: dead, and stuck at unmount: /srv is busy"));
+    assert!(warnings().await.contains("server pay: exited; cleanup is stuck at unmount: /srv is busy"));
     assert_eq!(cluster.get("/v1/servers/pay").await.ok(200)["phase"], "stuck");
 }

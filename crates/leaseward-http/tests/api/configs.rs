@@ -1,4 +1,4 @@
-//! Config sets: from blobs to a version that members report.
+//! Tests config sets, from blob upload to member reports.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -118,7 +118,7 @@ async fn nothing_plain_is_committed_in_a_set_whose_files_are_encrypted() {
     let sealed = Key::create(&dir.path().join("key")).unwrap().seal("new", b"password".to_vec()).unwrap();
     let change = json!({ "path": "new", "base64": BASE64_STANDARD.encode(sealed) });
     let refused = cluster.post("/v1/configs/open/changes", json!({ "changes": [change] })).await.problem(422, "LW0101");
-    assert!(refused["detail"].as_str().unwrap().contains("config/open names no key"), "{refused}");
+    assert!(refused["detail"].as_str().unwrap().contains("config/open has no key"), "{refused}");
 
     // Nor does a key go while it is of use.
     let keep = async |set: &str, policy: serde_json::Value| {
@@ -172,14 +172,14 @@ async fn the_policy_bounds_what_all_sets_have_together() {
     for path in ["/v1/configs/app/publish?dry_run=true", "/v1/configs/app/publish"] {
         let full = cluster.post(path, body.clone()).await.problem(422, "LW0112");
         let detail = full["detail"].as_str().unwrap();
-        assert!(detail.contains("would have 30 bytes; they have 20") && detail.contains("is 25"), "{path}: {detail}");
+        assert!(detail.contains("would grow from 20 to 30 bytes") && detail.contains("is 25"), "{path}: {detail}");
         assert!(full["do"].as_str().unwrap().contains("config_bytes_max"), "{full}");
     }
     // A dry run needs none of the content here.
     let unsent = json!({ "manifest": digest_of(b"unsent").to_string(), "size": { "files": 1, "bytes": 6 } });
     let path = "/v1/configs/new/publish?dry_run=true";
     let full = cluster.post(path, unsent.clone()).await.problem(422, "LW0112");
-    assert!(full["detail"].as_str().unwrap().contains("would have 26 bytes"), "{full}");
+    assert!(full["detail"].as_str().unwrap().contains("would grow from 20 to 26 bytes"), "{full}");
     cluster.delete("/v1/configs/other").await.ok(204);
     cluster.post(path, unsent).await.ok(200);
     cluster.get("/v1/configs/new").await.problem(404, "LW0404");
@@ -228,7 +228,7 @@ async fn versions_are_listed_read_and_rolled_back() {
     assert!(stale["do"].as_str().unwrap().contains("leaseward config diff app 1 2"), "{stale}");
     let gone = json!({ "changes": [{ "path": "no/such", "remove": true }] });
     let gone = cluster.post("/v1/configs/app/changes", gone).await.problem(404, "LW0404");
-    assert_eq!(gone["detail"], "config/app has no no/such that could be removed");
+    assert_eq!(gone["detail"], "cannot remove no/such: config/app has no such path");
     let hook = ask(cluster.request("PUT", "/v1/configs/app/policy").json(&json!({ "check": "nginx -t" }))).await;
     let hook = hook.json();
     assert!(hook["detail"].as_str().unwrap().contains("expected a program as { command = ["), "{hook}");
@@ -293,12 +293,9 @@ async fn the_monitor_shows_every_member() {
         "on the first page only"
     );
     let why = cluster.get("/v1/explain/config/app").await.ok(200).to_string();
-    assert!(why.contains("a program, works with v0; rejected v1: max is no number"), "{why}");
+    assert!(why.contains("program using v0; rejected v1: max is no number"), "{why}");
     let events = cluster.get("/v1/events?kinds=config&prefix=app").await.ok(200).to_string();
-    assert!(
-        events.contains("app: program limiter works with v0 of app.toml, rejected v1: max is no number"),
-        "{events}"
-    );
+    assert!(events.contains("app: program limiter uses v0 of app.toml, rejected v1: max is no number"), "{events}");
 
     let members = cluster.get("/v1/configs/app/members").await.ok(200);
     let phases: Vec<_> = members["items"].as_array().unwrap().iter().map(|member| &member["phase"]).collect();

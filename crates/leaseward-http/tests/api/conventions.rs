@@ -1,4 +1,4 @@
-//! What holds for every route, asked of every route.
+//! Checks every route against the conventions that all routes share.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The OpenAPI document and what is served are the same.
+//! Checks that the OpenAPI document matches the served routes.
 
 use std::collections::BTreeSet;
 use std::fs;

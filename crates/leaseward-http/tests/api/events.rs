@@ -1,4 +1,4 @@
-//! What happened, as a stream and as a question that waits.
+//! Tests event streams and long polls.
 
 use leaseward_http::limits::STREAM_LOOK_EACH;
 use serde_json::{Value, json};
@@ -105,7 +105,7 @@ async fn who_saw_more_than_ever_happened_here_begins_anew() {
     assert_eq!(stream.next().await.data["subject"], session, "and hears what comes");
 
     let refused = cluster.get("/v1/events?after=1000000&wait=20s").await.problem(410, "LW0207");
-    assert!(refused["detail"].as_str().unwrap().contains("an earlier life"), "{refused}");
+    assert!(refused["detail"].as_str().unwrap().contains("before a restore"), "{refused}");
     // This node may only be late.
     cluster.get("/v1/events?after=1000000&consistency=stale").await.ok(200);
 }

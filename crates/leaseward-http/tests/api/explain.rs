@@ -1,4 +1,4 @@
-//! Why something is as it is: what is said is what the state shows.
+//! Checks that explanations match the state.
 
 use leaseward_state::command::{Assign, Command, ServerReport};
 use leaseward_state::config::SyncState;
@@ -29,20 +29,20 @@ async fn a_server_says_why_it_does_not_run_and_where_it_runs() {
 
     let nowhere = explain().await;
     assert_eq!(nowhere["name"], "server/pay");
-    assert_eq!(nowhere["sentence"], "pay should run and runs NOWHERE: no machine may take it.");
+    assert_eq!(nowhere["sentence"], "pay should be running but is UNPLACED: no machine is eligible.");
     assert_eq!(
         texts(&nowhere, "facts"),
         [
-            "m1: may not take it: cordoned: new disk",
-            "m2: may not take it: it is not one of the server's candidates",
-            "m9: may not take it: the cluster does not know it",
+            "m1: not eligible: cordoned: new disk",
+            "m2: not eligible: not one of the server's candidates",
+            "m9: not eligible: unknown machine",
         ]
     );
     assert_eq!(nowhere["do"][0]["command"], "leaseward machine resume m1");
     assert_eq!(nowhere["events"][0]["text"], "pay v1 defined");
 
     cluster.post("/v1/machines/m1/resume", json!(null)).await.ok(200);
-    assert_eq!(texts(&explain().await, "because"), ["n1 leads and places it; m1 is first"]);
+    assert_eq!(texts(&explain().await, "because"), ["leader n1 will place the server; m1 is the first choice"]);
 
     let (server, machine) = (ServerName::new("pay").unwrap(), MachineName::new("m1").unwrap());
     let node = &cluster.nodes[0];
@@ -61,9 +61,9 @@ async fn a_server_says_why_it_does_not_run_and_where_it_runs() {
     assert_eq!(
         texts(&unhealthy, "because"),
         [
-            "it was started, by an operator or for the first time",
-            "its check says: 503 from /health",
-            "it was restarted in place 2 times under this token",
+            "the server was started by an operator, or for the first time",
+            "health check failed: 503 from /health",
+            "in-place restarts under this token: 2",
         ]
     );
 
@@ -71,12 +71,12 @@ async fn a_server_says_why_it_does_not_run_and_where_it_runs() {
     let waits = explain().await;
     assert_eq!(
         waits["sentence"],
-        "pay WAITS: the session of m1 is over, and the death of the copy there is not proven yet."
+        "pay is WAITING for fencing: the session of m1 ended, and the instance there is not proven dead yet."
     );
     let because = texts(&waits, "because");
     assert!(because[0].starts_with("the session of m1 ended at revision "), "{because:?}");
-    assert!(because[1].starts_with("without a proof the leader waits "), "{because:?}");
-    assert!(texts(&waits, "facts").contains(&"m1: may not take it: its agent is not connected".to_owned()), "{waits}");
+    assert!(because[1].starts_with("without proof, the leader considers the instance dead "), "{because:?}");
+    assert!(texts(&waits, "facts").contains(&"m1: not eligible: its agent is not connected".to_owned()), "{waits}");
 
     cluster.post("/v1/servers/pay/stop", json!(null)).await.ok(202);
     cluster.put("/v1/servers/off", json!({ "command": ["/bin/true"] })).await.ok(201);
@@ -107,12 +107,12 @@ async fn a_lease_says_who_has_it_and_who_waits() {
     assert!(sentence.ends_with(&format!("token {}.", held["token"].as_str().unwrap())), "{sentence}");
     let session = texts(&explained, "because");
     assert_eq!(session[0], format!("session {first} of client first is open; its time to live is 1h"));
-    assert!(texts(&explained, "facts")[0].starts_with("two: waits since revision "), "{explained}");
-    assert!(texts(&explained, "facts")[0].ends_with("place 1 in the queue"), "{explained}");
+    assert!(texts(&explained, "facts")[0].starts_with("two: waiting since revision "), "{explained}");
+    assert!(texts(&explained, "facts")[0].ends_with("position 1 in the queue"), "{explained}");
 
     cluster.post("/v1/leases:revoke", json!({ "name": "batch/nightly" })).await.ok(204);
     let revoked = explain().await;
-    assert_eq!(revoked["sentence"], "batch/nightly is held by nobody, and nobody may have it yet.");
+    assert_eq!(revoked["sentence"], "batch/nightly has no holder, but cannot be acquired yet.");
     assert!(texts(&revoked, "because")[1].contains("1h"), "the holder's whole time: {revoked}");
     waiting.abort();
 }
@@ -125,12 +125,12 @@ async fn a_node_and_a_set_say_who_lacks_what() {
     let at = |path: &str| ask(cluster.request_at(asked, "GET", path));
     let name = format!("n{}", gone + 1);
     let up = at(&format!("/v1/explain/node/{name}")).await.ok(200);
-    assert_eq!(up["sentence"], format!("{name} is up and votes."));
-    assert!(texts(&up, "because").contains(&"3 of 3 voters answer; 2 are needed to commit anything".into()), "{up}");
+    assert_eq!(up["sentence"], format!("{name} is up and is a voter."));
+    assert!(texts(&up, "because").contains(&"3 of 3 voters are up; a quorum needs 2".into()), "{up}");
     cluster.nodes[gone].stop().await;
     let down = at(&format!("/v1/explain/node/{name}")).await.ok(200);
-    assert_eq!(down["sentence"], format!("{name} does NOT ANSWER."), "{down}");
-    assert!(texts(&down, "because").contains(&"2 of 3 voters answer; 2 are needed to commit anything".into()));
+    assert_eq!(down["sentence"], format!("{name} is UNREACHABLE."), "{down}");
+    assert!(texts(&down, "because").contains(&"2 of 3 voters are up; a quorum needs 2".into()));
     assert_eq!(down["do"][0]["command"], format!("leaseward node rm {name}"));
     at("/v1/explain/node/n9").await.problem(404, "LW0404");
     let unknown = at("/v1/explain/sever/x").await.problem(422, "LW0101");
@@ -143,7 +143,7 @@ async fn a_node_and_a_set_say_who_lacks_what() {
     let behind = cluster.get("/v1/explain/config/app").await.ok(200);
     assert_eq!(behind["sentence"], "app v1 is live on 0 of 1 members.");
     assert!(texts(&behind, "because")[0].starts_with("ops published v1 at "), "{behind}");
-    assert_eq!(texts(&behind, "facts"), ["m1: never reported; none is live"]);
+    assert_eq!(texts(&behind, "facts"), ["m1: never reported; no version is live"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

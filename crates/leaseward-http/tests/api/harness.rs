@@ -1,4 +1,4 @@
-//! Starts nodes with their APIs, and asks them.
+//! Starts test nodes with their APIs and sends requests to them.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};

@@ -82,7 +82,7 @@ async fn every_node_answers_and_members_change() {
 
     cluster.nodes[third].stop().await;
     let status = ask(at("GET", "/v1/cluster")).await.ok(200);
-    assert_eq!(status["sentence"], "1 of 3 voters down, no further loss allowed", "{status}");
+    assert_eq!(status["sentence"], "1 of 3 voters down, no further failure can be tolerated", "{status}");
     let needed = cluster.nodes[leader].node();
     ask(at("DELETE", &format!("/v1/nodes/{needed}"))).await.problem(409, "LW0610");
     ask(at("POST", &format!("/v1/nodes/{needed}/demote"))).await.problem(409, "LW0610");

@@ -1,4 +1,4 @@
-//! Operations: accepted, followed step by step, done, failed, superseded, and forgotten.
+//! Tests the lifecycle of operations: accepted, running, done, failed, superseded and compacted.
 
 use leaseward_state::command::{Assign, ServerReport};
 use leaseward_state::propose::Propose;
@@ -79,7 +79,7 @@ async fn a_move_is_followed_from_the_request_to_the_first_good_check() {
     let play = Play::new().await;
     let (first, second) = (play.cluster.machine("m1").await, play.cluster.machine("m2").await);
     let start = play.asks("start").await;
-    assert_eq!((&start["phase"], &start["sentence"]), (&"running".into(), &"not yet: pay runs".into()));
+    assert_eq!((&start["phase"], &start["sentence"]), (&"running".into(), &"waiting until pay runs".into()));
     let token = play.assign("m1", first, None).await;
     assert_eq!(play.phase(&start).await, "running");
     play.runs(token).await;
@@ -100,7 +100,13 @@ async fn a_move_is_followed_from_the_request_to_the_first_good_check() {
     let moved = play.follow(&moving).await;
     assert_eq!((&moved["phase"], &moved["sentence"]), (&"done".into(), &"pay runs on m2".into()));
     let steps = texts(&moved);
-    let told = ["pay moves to m2", "pay on m1: stopping", "pay ended on m1: signal 15", "pay given to m2", "pay on m2"];
+    let told = [
+        "pay is moving to m2",
+        "pay on m1: stopping",
+        "pay stopped on m1: signal 15",
+        "pay assigned to m2",
+        "pay on m2",
+    ];
     assert!(
         steps.len() == told.len() && steps.iter().zip(told).all(|(step, told)| step.starts_with(told)),
         "{steps:?}"
@@ -145,7 +151,7 @@ async fn an_operation_that_comes_to_nothing_says_so() {
     let moved = play.follow(&moving).await;
     assert_eq!(
         (&moved["phase"], &moved["sentence"]),
-        (&"failed".into(), &"not so: pay runs on m2: it runs on m1".into())
+        (&"failed".into(), &"goal not reached (pay runs on m2): the server runs on m1 instead".into())
     );
     assert_eq!(play.phase(&start).await, "done", "what came after it is another story");
 

@@ -1,4 +1,4 @@
-//! How new an answer is, and what is refused because it is too old.
+//! Tests read consistency and staleness bounds.
 
 use serde_json::json;
 use tokio::time::{Duration, Instant, sleep};

@@ -124,7 +124,7 @@ async fn a_machine_is_cordoned_and_let_go() {
     cluster.delete(&format!("/v1/sessions/{session}")).await.ok(204);
     let status = cluster.get("/v1/cluster").await.ok(200);
     assert_eq!(status["health"], "degraded", "{status}");
-    assert!(status["sentence"].as_str().unwrap().starts_with("machine m1 is lost"), "{status}");
+    assert!(status["sentence"].as_str().unwrap().starts_with("machine m1 has been lost"), "{status}");
     cluster.delete("/v1/machines/m1").await.ok(204);
     assert_eq!(cluster.get("/v1/machines").await.ok(200)["items"], json!([]));
 }
@@ -224,7 +224,7 @@ async fn what_cannot_work_is_refused_when_it_is_applied_with_the_key_and_the_fix
     let made = ask(near()).await.ok(201);
     let far = json!({ "command": ["a"], "candidates": ["m9"] });
     let nowhere = put("five", far.clone()).await.problem(422, "LW0344");
-    assert!(nowhere["detail"].as_str().unwrap().contains("m9: the cluster does not know it"), "{nowhere}");
+    assert!(nowhere["detail"].as_str().unwrap().contains("m9: unknown machine"), "{nowhere}");
     ask(cluster.request("PUT", "/v1/servers/five?force=true").json(&far)).await.ok(201);
 
     // What was made is not refused when it is asked for again, though it could not be made now.
