@@ -1,8 +1,11 @@
-//! Whether a node that was started may take part: its peers say what it acknowledged before (`recall.rs`).
+//! Startup check for a disk rollback: the node asks its peers which entries it has acknowledged before.
 //!
-//! Must stay true: it neither votes nor acknowledges before a quorum, itself included, has answered: of the voters that it knows, or of
-//! those that somebody names who is further on. One without a log asks who they are. The only voter asks those who stand by, once, and waits for none that is
-//! away. Whoever is kept out says why, to everybody who asks.
+//! Invariants:
+//! - The node neither votes nor acknowledges entries until a quorum, itself included, has responded. The quorum is
+//!   of the voters that it knows, or of those reported by a peer with a newer log.
+//! - A node without a log first asks who the voters are.
+//! - A sole voter asks the standbys once, and does not wait for those that are unreachable.
+//! - A quarantined node reports the reason to every caller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -14,10 +17,10 @@ use tracing::{error, warn};
 
 use crate::confirm::is_quorum;
 use crate::join::exchange;
-use crate::life::{Life, Meeting};
+use crate::life::{ClusterId, ClusterRelation};
 use crate::limits::{RECALL_MISSED_AFTER, SILENT_MAX};
 use crate::net::connection::CallError;
-use crate::net::wire::{Answer, Ask, Hello, NodeStatus, PROTOCOL, Purpose};
+use crate::net::wire::{Hello, NodeStatus, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::open::Opened;
 use crate::replica::Shared;
 use crate::rules::{Rule, broken};
@@ -31,10 +34,11 @@ const RECALLED_WITHIN: Duration = Duration::from_millis(300);
 /// The longest that this becomes: a dead one must not hold up the others' words.
 const RECALLED_WITHIN_MAX: Duration = Duration::from_secs(1);
 
-const NOBODY_TO_JOIN: &str = ". It knows of no other voter; if there is none to join, see `leaseward explain LW0603`";
+const NOBODY_TO_JOIN: &str =
+    ". The node knows no other voter; if there is none to join, see `leaseward explain LW0603`";
 
-/// What a node that was started has found out so far.
-struct Hearing {
+/// The progress of the startup check for a disk rollback.
+struct RollbackCheck {
     me: NodeId,
     /// The members as its own disk has them, and as each other node has said that is further on: voters come and go while one is away.
     views: BTreeMap<NodeId, Membership>,
@@ -42,7 +46,7 @@ struct Hearing {
     answered: BTreeSet<NodeId>,
 }
 
-impl Hearing {
+impl RollbackCheck {
     fn is_enough(&self) -> bool {
         self.views.values().any(|view| match view.voters.iter().any(|voters| voters.contains(&self.me)) {
             true => is_quorum(view, &self.answered),
@@ -94,13 +98,16 @@ impl Shared {
             false => (own.voters.iter().flatten().all(|id| *id == me), &[][..]),
         };
         if own.voters.is_empty() && join.is_empty() {
-            let why =
-                format!("node {me} has lost its log, and `cluster.join` names nobody who could say what was in it");
+            let why = format!(
+                "node {me} has lost its log, and `cluster.join` lists no peer that could report which entries \
+                     it acknowledged"
+            );
             node.upgrade().inspect(|this| this.quarantine(why));
             return false;
         }
         let last_index = opened.log.last().map_or(0, |last| last.index);
-        let mut hearing = Hearing { me, views: BTreeMap::from([(me, own.clone())]), answered: BTreeSet::from([me]) };
+        let mut hearing =
+            RollbackCheck { me, views: BTreeMap::from([(me, own.clone())]), answered: BTreeSet::from([me]) };
         // Somebody does not know yet whether another process is this node: its word is waited for.
         let mut unclear: BTreeMap<NodeId, Instant> = BTreeMap::new();
         let (begun, mut said, mut is_again) = (Instant::now(), false, false);
@@ -109,7 +116,7 @@ impl Shared {
         let mut within = if is_only_voter { RECALLED_WITHIN_MAX.max(timing.election_max) } else { RECALLED_WITHIN };
         loop {
             let Some(this) = node.upgrade() else { return false };
-            let (links, ask) = (&this.links, &Ask::Recall { node: me, last_index });
+            let (links, ask) = (&this.links, &RpcRequest::Recall { node: me, last_index });
             let calls = hearing
                 .missed(is_only_voter)
                 .into_iter()
@@ -123,12 +130,12 @@ impl Shared {
             }
             for (id, answer) in answers {
                 match answer {
-                    Ok(Answer::Recalled { acknowledged }) => {
+                    Ok(RpcResponse::Recalled { acknowledged }) => {
                         if let Some(acknowledged) = acknowledged.filter(|index| *index > last_index) {
                             let advice = if is_only_voter { NOBODY_TO_JOIN } else { "" };
                             this.quarantine(format!(
-                                "node {me} acknowledged entry {acknowledged}, and its log ends at {last_index}: this \
-                                 data directory was restored from a backup, copied, or lost writes{advice}"
+                                "node {me} acknowledged entry {acknowledged}, but its log ends at {last_index}: \
+                                 this data directory was restored from a backup, copied, or lost writes{advice}"
                             ));
                             return false;
                         }
@@ -155,8 +162,9 @@ impl Shared {
                 warn!(
                     missed = ?hearing.missed(false).keys(),
                     ?join,
-                    "waits for voters that it knows: it votes once a majority of them has said what they remember of it. \
-                     If they were replaced for good meanwhile, start it with an empty data directory and `cluster.replace = true`"
+                    "waiting for a majority of the known voters to confirm that this node has lost no log entries. \
+                     If they were permanently replaced, restart it with an empty data directory and \
+                     `cluster.replace = true`"
                 );
             }
             drop(this);
@@ -169,28 +177,30 @@ impl Shared {
     async fn statuses(&self, nodes: &BTreeMap<NodeId, &str>, join: &[String], within: Duration) -> Vec<NodeStatus> {
         let (cluster, instance) = (Some(self.identity.cluster), self.instance);
         let hello = Hello { protocol: PROTOCOL, cluster, node: None, instance, purpose: Purpose::Client };
-        let known =
-            nodes.iter().map(|(id, address)| self.links.call(*id, address, Purpose::Control, &Ask::Status, within));
-        let named = join.iter().map(|address| timeout(within, exchange(&self.settings, address, &hello, &Ask::Status)));
+        let known = nodes
+            .iter()
+            .map(|(id, address)| self.links.call(*id, address, Purpose::Control, &RpcRequest::Status, within));
+        let named =
+            join.iter().map(|address| timeout(within, exchange(&self.settings, address, &hello, &RpcRequest::Status)));
         let (known, named) = tokio::join!(join_all(known), join_all(named));
         let answers = known.into_iter().chain(named.into_iter().flatten());
         answers
-            .filter_map(|answer| if let Ok(Answer::Status(status)) = answer { Some(*status) } else { None })
+            .filter_map(|answer| if let Ok(RpcResponse::Status(status)) = answer { Some(*status) } else { None })
             .collect()
     }
 
     /// Returns whether a node said that this cluster was restored meanwhile, and lives on as another one. Who only has the address of a
     /// node of ours says nothing of the others: its disk may be gone, and it began a cluster of its own.
     fn is_over(&self, code: &str, why: &str) -> bool {
-        let other = cluster_in(why).filter(|_| code == "LW0602").map(Life::of);
-        other.is_some_and(|other| Life::of(self.identity.cluster).meets(other) == Meeting::Later)
+        let other = cluster_in(why).filter(|_| code == "LW0602").map(ClusterId::of);
+        other.is_some_and(|other| ClusterId::of(self.identity.cluster).meets(other) == ClusterRelation::Later)
     }
 
     fn quarantine(&self, why: String) {
         error!(
             why,
-            "LW0603: this node takes no part. Move its data directory away and start it again with \
-             `cluster.replace = true`: it joins under a new id and copies everything from the others"
+            "LW0603: this node is quarantined. Move its data directory away and restart it with `cluster.replace = \
+             true`: it joins under a new ID and copies all data from its peers"
         );
         self.keep_out(Some(why));
         // Whoever waits for the core learns that there will be none.
@@ -199,12 +209,12 @@ impl Shared {
 
     /// Says why this node takes no part, or that it does.
     pub(crate) fn keep_out(&self, why: Option<String>) {
-        *self.quarantined.lock().expect("no holder of this lock panics") = why;
+        *self.quarantined.lock().expect("lock is not poisoned") = why;
     }
 
     /// Returns why this node is kept out of its cluster, if it is.
     pub(crate) fn quarantined(&self) -> Option<String> {
-        self.divergence().or_else(|| self.quarantined.lock().expect("no holder of this lock panics").clone())
+        self.divergence().or_else(|| self.quarantined.lock().expect("lock is not poisoned").clone())
     }
 }
 
@@ -239,8 +249,8 @@ mod tests {
     }
 
     /// Node 1 knows 6 as the only voter, who is gone; 2 has answered.
-    fn hearing() -> Hearing {
-        Hearing { me: 1, views: BTreeMap::from([(1, members(&[6]))]), answered: BTreeSet::from([1, 2]) }
+    fn hearing() -> RollbackCheck {
+        RollbackCheck { me: 1, views: BTreeMap::from([(1, members(&[6]))]), answered: BTreeSet::from([1, 2]) }
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! Keeps the right nodes voting: an odd number of them, a standby in the place of one that is lost.
+//! Autopilot: keeps the number of voters odd, and replaces a lost voter with a standby.
 //!
-//! Must stay true: it acts only while this node leads, on what it has heard in this reign, one change at a time; a node
-//! learns before it votes, and holds the content that committed versions name before it counts for a quorum of it.
-//! Who should vote is decided on values in `choose.rs`.
+//! Invariants:
+//! - It acts only while this node is the leader, on what it has observed in this term, one change at a time.
+//! - A node catches up as a learner before it votes.
+//! - A node holds the content of committed config versions before it counts towards a content quorum.
 
 mod choose;
 
@@ -18,11 +19,11 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::limits::{APPEND_ENTRIES_MAX, ASK_NODES_EACH, GONE_SHARE, MISSED_AFTER, STEADY_SHARE};
-use crate::net::wire::{Answer, Ask, MemberChange, NodeStatus, Purpose};
+use crate::net::wire::{MemberChange, NodeStatus, Purpose, RpcRequest, RpcResponse};
 use crate::replica::{Core, Shared};
 use crate::stored::Membership;
 use crate::types::{NodeId, NodeInfo};
-use choose::{Bounds, Choice, Heard, Seat, choose};
+use choose::{Bounds, Reachability, VoterCandidate, VoterChoice, choose};
 
 /// A learner is caught up when it lacks at most this many entries. Far from a busy leader it always lacks some.
 const CAUGHT_UP: u64 = APPEND_ENTRIES_MAX;
@@ -36,12 +37,12 @@ pub(crate) const SAY_WITHIN: Duration = Duration::from_secs(1);
 /// Whoever wants to vote may lack the content that came within this, as far as the log has it.
 const CONTENT_LATELY: Duration = Duration::from_millis(750);
 
-/// What the newest content was within the last moment, oldest first: where versions come all the time, nobody who learns ever has all of
-/// it.
+/// Recent samples of the newest content revision, oldest first. While versions are published continuously, a
+/// learner never has the very newest.
 #[derive(Debug, Default)]
-struct Lately(VecDeque<(Instant, Revision)>);
+struct RecentContent(VecDeque<(Instant, Revision)>);
 
-impl Lately {
+impl RecentContent {
     fn look(&mut self, state: &State) {
         while self.0.front().is_some_and(|(at, _)| at.elapsed() > CONTENT_LATELY) {
             self.0.pop_front();
@@ -58,9 +59,9 @@ impl Lately {
     }
 }
 
-/// What this leader has heard of one node in its reign.
+/// What the leader has observed of one node in its current term.
 #[derive(Debug)]
-struct Known {
+struct NodeHealth {
     /// When it answered last; at first, when the reign began.
     heard: Instant,
     /// Since when it answers without a break.
@@ -75,8 +76,8 @@ struct Known {
     content: Option<Revision>,
 }
 
-/// How a node answered.
-enum Said {
+/// The result of a status request to a node.
+enum ProbeResult {
     Status(Box<NodeStatus>),
     /// Nothing listens there.
     Refused,
@@ -86,8 +87,8 @@ enum Said {
 /// Runs until the node is gone.
 pub(crate) async fn run(weak: Weak<Shared>) {
     let mut reign: Option<Term> = None;
-    let mut known: BTreeMap<NodeId, Known> = BTreeMap::new();
-    let mut lately = Lately::default();
+    let mut known: BTreeMap<NodeId, NodeHealth> = BTreeMap::new();
+    let mut lately = RecentContent::default();
     loop {
         sleep(ASK_NODES_EACH).await;
         let Some(shared) = weak.upgrade() else { return };
@@ -95,7 +96,7 @@ pub(crate) async fn run(weak: Weak<Shared>) {
         let term = shared.leading();
         if term != reign {
             known.clear();
-            (reign, lately) = (term, Lately::default());
+            (reign, lately) = (term, RecentContent::default());
         }
         let Some(term) = term else { continue };
         let membership = shared.status().membership;
@@ -109,19 +110,24 @@ pub(crate) async fn run(weak: Weak<Shared>) {
 
 impl Shared {
     /// Asks every other node how it is.
-    async fn listen(&self, membership: &Membership, known: &mut BTreeMap<NodeId, Known>, lately: &mut Lately) {
+    async fn listen(
+        &self,
+        membership: &Membership,
+        known: &mut BTreeMap<NodeId, NodeHealth>,
+        lately: &mut RecentContent,
+    ) {
         known.retain(|id, _| membership.nodes.contains_key(id));
         let mut asked = JoinSet::new();
         for (id, node) in membership.nodes.iter().filter(|(id, _)| **id != self.identity.node) {
             let (links, id, address) = (self.links.clone(), *id, node.peer_address.clone());
             let transport = self.settings.transport;
             asked.spawn(async move {
-                let said = match links.call(id, &address, Purpose::Control, &Ask::Status, SAY_WITHIN).await {
-                    Ok(Answer::Status(status)) if status.quarantined.is_none() => Said::Status(status),
-                    Ok(_) => Said::Nothing,
+                let said = match links.call(id, &address, Purpose::Control, &RpcRequest::Status, SAY_WITHIN).await {
+                    Ok(RpcResponse::Status(status)) if status.quarantined.is_none() => ProbeResult::Status(status),
+                    Ok(_) => ProbeResult::Nothing,
                     Err(_) => match timeout(SAY_WITHIN, transport.connect(&address)).await {
-                        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Said::Refused,
-                        _ => Said::Nothing,
+                        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => ProbeResult::Refused,
+                        _ => ProbeResult::Nothing,
                     },
                 };
                 (id, said)
@@ -141,7 +147,7 @@ impl Shared {
             };
             let Ok((id, said)) = answered else { continue };
             let now = Instant::now();
-            let node = known.entry(id).or_insert(Known {
+            let node = known.entry(id).or_insert(NodeHealth {
                 heard: now,
                 steady: None,
                 faltered: false,
@@ -150,9 +156,9 @@ impl Shared {
                 content: None,
             });
             match said {
-                Said::Status(status) => {
+                ProbeResult::Status(status) => {
                     if std::mem::take(&mut node.missed) {
-                        info!(node = id, name = name(&id), after = ?node.heard.elapsed(), "a node is heard again");
+                        info!(node = id, name = name(&id), after = ?node.heard.elapsed(), "node is reachable again");
                     }
                     node.heard = now;
                     node.steady.get_or_insert(now);
@@ -164,11 +170,11 @@ impl Shared {
                     // A new node says nothing until it has opened its directory.
                     node.faltered |= node.steady.take().is_some();
                     node.content = None;
-                    node.refused = matches!(silent, Said::Refused).then(|| node.refused.unwrap_or(now));
+                    node.refused = matches!(silent, ProbeResult::Refused).then(|| node.refused.unwrap_or(now));
                     if !node.missed && node.heard.elapsed() >= MISSED_AFTER {
                         node.missed = true;
                         let gone = node.refused.is_some();
-                        warn!(node = id, name = name(&id), gone, "a node is not heard");
+                        warn!(node = id, name = name(&id), gone, "node is unreachable");
                     }
                 }
             }
@@ -179,9 +185,9 @@ impl Shared {
         &self,
         core: &Core,
         membership: &Membership,
-        known: &BTreeMap<NodeId, Known>,
+        known: &BTreeMap<NodeId, NodeHealth>,
         state: &State,
-    ) -> Option<Choice> {
+    ) -> Option<VoterChoice> {
         let policy = state.policy();
         let silence = Duration::from_millis(policy.voter_silence_ms);
         let voters = membership.voters.last()?;
@@ -193,14 +199,14 @@ impl Shared {
             let dead = MachineName::new(info.name.clone())
                 .is_ok_and(|name| state.machine(&name).is_some_and(|machine| machine.confirmed_dead));
             let heard = match known {
-                _ if mine => Heard::Well,
-                None => Heard::NotNow,
-                Some(known) if known.steady.is_some() => Heard::Well,
-                Some(known) if dead || known.heard.elapsed() >= silence => Heard::Lost,
+                _ if mine => Reachability::Well,
+                None => Reachability::NotNow,
+                Some(known) if known.steady.is_some() => Reachability::Well,
+                Some(known) if dead || known.heard.elapsed() >= silence => Reachability::Lost,
                 Some(known) if known.refused.is_some_and(|since| since.elapsed() >= silence / GONE_SHARE) => {
-                    Heard::Gone
+                    Reachability::Gone
                 }
-                Some(_) => Heard::NotNow,
+                Some(_) => Reachability::NotNow,
             };
             // What came since it said so must be in the log.
             let is_whole = |content: Revision| {
@@ -214,7 +220,7 @@ impl Shared {
             });
             // Nobody asks himself: a leader that lost its vote gets it back.
             let ready = ready || mine && is_whole(self.status().content_complete);
-            Seat {
+            VoterCandidate {
                 id: *id,
                 name: info.name.clone(),
                 standing: info.standing,
@@ -224,15 +230,15 @@ impl Shared {
                 replaces: info.replaces,
             }
         };
-        let seats: Vec<Seat> = membership.nodes.iter().map(seat).collect();
+        let seats: Vec<VoterCandidate> = membership.nodes.iter().map(seat).collect();
         let bounds = Bounds { min: policy.voters_min as usize, max: policy.voters_max as usize };
         let choice = choose(&seats, self.identity.node, bounds, policy.maintenance.is_some());
         // What a leader before us began is brought to an end first.
         choice.or_else(|| {
-            (membership.voters.len() > 1).then(|| Choice {
+            (membership.voters.len() > 1).then(|| VoterChoice {
                 voters: voters.clone(),
                 settled: None,
-                why: "a change of voters that was cut short is ended".into(),
+                why: "completed an interrupted voter change".into(),
             })
         })
     }
@@ -257,7 +263,7 @@ impl Shared {
         let votes = |id: &&NodeId| now.voters.iter().any(|voters| voters.contains(id));
         let heirs: Vec<NodeId> = self.caught_up(core).intersection(heirs).filter(votes).copied().collect();
         for heir in heirs {
-            if self.change_members(MemberChange::Transfer(Some(heir))).await == Answer::Done {
+            if self.change_members(MemberChange::Transfer(Some(heir))).await == RpcResponse::Done {
                 return true;
             }
         }
@@ -269,11 +275,11 @@ impl Shared {
     async fn seat(
         self: &Arc<Self>,
         core: &Core,
-        (among, known): (&Membership, &BTreeMap<NodeId, Known>),
-        choice: Choice,
+        (among, known): (&Membership, &BTreeMap<NodeId, NodeHealth>),
+        choice: VoterChoice,
         term: Term,
     ) {
-        let Choice { mut voters, mut settled, mut why } = choice;
+        let VoterChoice { mut voters, mut settled, mut why } = choice;
         if !voters.contains(&self.identity.node) {
             // Everything that is written waits while one is tried who died a moment ago.
             let is_heard = |id: &NodeId| known.get(id).is_some_and(|known| known.steady.is_some());
@@ -283,9 +289,9 @@ impl Shared {
             }
             voters.insert(self.identity.node);
             if among.voters == [voters.clone()] {
-                return warn!(why, "nobody takes the lead; trying again");
+                return warn!(why, "cannot transfer leadership to another voter; retrying");
             }
-            (settled, why) = (None, format!("{why}: the leader votes on until another one leads"));
+            (settled, why) = (None, format!("{why}: the leader remains a voter until leadership is transferred"));
         }
         let Ok(_one_at_a_time) = core.changing.try_lock() else { return };
         // An operator may have changed them while the nodes were asked.
@@ -301,17 +307,17 @@ impl Shared {
         }
         for step in steps {
             if let Err(answer) = self.change(step).await {
-                warn!(?answer, why, "the voters could not be changed; trying again");
+                warn!(?answer, why, "cannot change the voters; retrying");
                 return;
             }
         }
         let nodes = self.status().membership.nodes;
         let name = |id: &NodeId| nodes.get(id).map_or_else(|| id.to_string(), |node| node.name.clone());
         let voters: Vec<String> = voters.iter().map(name).collect();
-        info!(?voters, why, "other nodes vote now");
+        info!(?voters, why, "voters changed");
         let note = Command::NoteVoters { voters, why, term };
         if let Err(error) = self.propose_here(note.into()).await {
-            warn!(%error, "the change of voters is not in the ledger");
+            warn!(%error, "cannot record the voter change in the event history");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Work beside the loops: on threads of its own, some of which can wait.
+//! Runs blocking work on separate threads, and lowers the priority of threads whose work can wait.
 
 use rustix::process::{getpriority_process, setpriority_process};
 use tracing::debug;
@@ -25,6 +25,6 @@ pub(crate) async fn blocking<T: Send + 'static>(
 pub(crate) fn yield_to_commits() {
     let lowered = getpriority_process(None).and_then(|niceness| setpriority_process(None, (niceness + NICER).min(19)));
     if let Err(error) = lowered {
-        debug!(%error, "a background thread keeps its priority");
+        debug!(%error, "cannot lower the priority of a background thread");
     }
 }

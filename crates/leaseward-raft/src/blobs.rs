@@ -1,7 +1,7 @@
-//! What a node asks of the store of content beside it, and serves to peers and clients.
+//! The interface to the node's content store, which the node serves to peers and clients.
 //!
-//! Must stay true: what is said to be here is here durably. Left out on purpose: the store itself (`leaseward-sync`), and
-//! what must be on a quorum before it is named (`leaseward/content.rs`).
+//! Invariant: a blob that is reported as present is durable. The store itself is in `leaseward-sync`. The
+//! `leaseward` crate decides what must be on a quorum before a version refers to it.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,55 +11,55 @@ use leaseward_state::command::PublishSet;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 
-use crate::net::BytesHeard;
+use crate::net::BytesReceived;
 use crate::types::NodeId;
 
-/// A boxed answer, so that blob stores can be traded at run time.
-pub type Later<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+/// A boxed future, which lets a trait with async methods be used as a trait object.
+pub type BoxedFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Blobs in their stored form, each with its name.
 pub type Frames = Vec<(Digest, SharedBytes)>;
 
-/// Another node that gives this one blobs.
+/// A peer that sends blobs to this node.
 #[derive(Debug, Clone)]
-pub struct Giver {
+pub struct BlobSender {
     /// Which one.
     pub node: NodeId,
     /// What it sends on the connections that it opened for what is large. A question of megabytes is a long silence to whoever only answers it.
-    pub heard: BytesHeard,
+    pub heard: BytesReceived,
 }
 
 /// The content store of this node, for peers and clients that ask.
 pub trait Blobs: Send + Sync + 'static {
     /// Returns those that are not here durably; makes durable what is here. A node that asks is expected to give the others.
-    fn missing<'a>(&'a self, from: Option<Giver>, digests: &'a [Digest]) -> Later<'a, Vec<Digest>>;
+    fn missing<'a>(&'a self, from: Option<BlobSender>, digests: &'a [Digest]) -> BoxedFuture<'a, Vec<Digest>>;
 
     /// Returns a blob's plain bytes, verified.
-    fn get(&self, digest: Digest) -> Later<'_, Option<Vec<u8>>>;
+    fn get(&self, digest: Digest) -> BoxedFuture<'_, Option<Vec<u8>>>;
 
     /// Keeps blobs; durable when it returns.
     ///
     /// # Errors
     /// A stable code and a reason.
-    fn put(&self, blobs: Vec<(Digest, Vec<u8>)>) -> Later<'_, Result<(), (String, String)>>;
+    fn put(&self, blobs: Vec<(Digest, Vec<u8>)>) -> BoxedFuture<'_, Result<(), (String, String)>>;
 
     /// Returns blobs in their stored form, as many of the first ones as fit one answer, and those that are not here.
-    fn frames<'a>(&'a self, digests: &'a [Digest]) -> Later<'a, (Frames, Vec<Digest>)>;
+    fn frames<'a>(&'a self, digests: &'a [Digest]) -> BoxedFuture<'a, (Frames, Vec<Digest>)>;
 
     /// Keeps blobs that come in their stored form from a node that has verified them; [`Blobs::missing`] makes them durable.
     ///
     /// # Errors
     /// A stable code and a reason.
-    fn put_frames(&self, from: Option<Giver>, frames: Frames) -> Later<'_, Result<(), (String, String)>>;
+    fn put_frames(&self, from: Option<BlobSender>, frames: Frames) -> BoxedFuture<'_, Result<(), (String, String)>>;
 
     /// Keeps what a delta makes of blobs that are here, verified; [`Blobs::missing`] makes it durable.
     ///
     /// # Errors
     /// A stable code and a reason.
-    fn put_delta(&self, from: Option<Giver>, delta: SharedBytes) -> Later<'_, Result<(), (String, String)>>;
+    fn put_delta(&self, from: Option<BlobSender>, delta: SharedBytes) -> BoxedFuture<'_, Result<(), (String, String)>>;
 
     /// Returns what makes the manifest `next` and its chunks out of `base`, if that is known or soon made.
-    fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> Later<'a, Option<SharedBytes>>;
+    fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> BoxedFuture<'a, Option<SharedBytes>>;
 }
 
 /// Validates config versions before they are proposed.
@@ -68,5 +68,5 @@ pub trait PublishCheck: Send + Sync + 'static {
     ///
     /// # Errors
     /// A stable code and a reason.
-    fn check<'a>(&'a self, publish: &'a mut PublishSet) -> Later<'a, Result<(), (String, String)>>;
+    fn check<'a>(&'a self, publish: &'a mut PublishSet) -> BoxedFuture<'a, Result<(), (String, String)>>;
 }

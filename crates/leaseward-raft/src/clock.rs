@@ -1,13 +1,16 @@
-//! The clock of those who grant: it must never run fast, so it is the slower of two (rule R3).
+//! The clock that the leader expires sessions by. It must never run fast, so it is the slower of two (rule R3).
 //!
-//! Must stay true: a deadline has passed only when both the raw clock and the disciplined one say so. A stopped
-//! clock only delays an expiry. Holders need the opposite, and have a clock of their own (`leaseward::clock`).
+//! Invariant: a deadline has passed only when it has passed on both the raw and the disciplined clock. A stopped
+//! clock only delays an expiry. Lease holders need the opposite bias, and use `leaseward::clock`.
 
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
+
+#[doc(hidden)]
+pub use ClockKind as Which;
 
 /// A moment on both clocks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -72,18 +75,18 @@ pub struct KernelClock;
 
 impl GrantClock for KernelClock {
     fn now(&self) -> Reading {
-        Reading { raw: read(Which::Raw), monotonic: read(Which::Monotonic) }
+        Reading { raw: read(ClockKind::Raw), monotonic: read(ClockKind::Monotonic) }
     }
 }
 
-/// The clocks of a machine that anything is decided by.
+/// The system clocks that Leaseward reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Which {
+pub enum ClockKind {
     /// Not steered by anybody; stops while the machine sleeps.
     Raw,
     /// Steered by time synchronisation; stops while the machine sleeps.
     Monotonic,
-    /// As [`Which::Monotonic`], and goes on while the machine sleeps.
+    /// As [`ClockKind::Monotonic`], and goes on while the machine sleeps.
     Boot,
     /// Since 1970, and stepped at will.
     Wall,
@@ -91,16 +94,16 @@ pub enum Which {
 
 /// Reads a clock of this machine. Takes some tens of nanoseconds.
 #[must_use]
-pub fn read(which: Which) -> Duration {
+pub fn read(which: ClockKind) -> Duration {
     #[cfg(feature = "simulation")]
     if let Some(host) = crate::simulation::host() {
         return host.clock(which);
     }
     let time = clock_gettime(match which {
-        Which::Raw => ClockId::MonotonicRaw,
-        Which::Monotonic => ClockId::Monotonic,
-        Which::Boot => ClockId::Boottime,
-        Which::Wall => return wall(),
+        ClockKind::Raw => ClockId::MonotonicRaw,
+        ClockKind::Monotonic => ClockId::Monotonic,
+        ClockKind::Boot => ClockId::Boottime,
+        ClockKind::Wall => return wall(),
     });
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), time.tv_nsec as u32)
 }
@@ -114,7 +117,7 @@ fn wall() -> Duration {
 /// Returns the wall clock in milliseconds since 1970: for stamps that people read, never for a decision.
 #[must_use]
 pub fn wall_millis() -> u64 {
-    read(Which::Wall).as_millis() as u64
+    read(ClockKind::Wall).as_millis() as u64
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
-//! Cluster time: what a leader stamps on its entries, so that how long answers are kept depends on nobody's wall clock.
+//! Cluster time: the timestamp that a leader puts on entries, so that reply retention depends on no wall clock.
 //!
-//! Must stay true: a stamp is never smaller than the newest one in this node's state, and never ahead of the time that
-//! really passed since that one was seen here, by a clock that nobody sets and that goes on in a suspend. So cluster time
-//! never runs backwards and never jumps. It may lag: what passes before a new leader's first entry may be missing, and
-//! answers are kept for as much longer.
+//! Invariant: a timestamp is never less than the newest one in this node's state, and never exceeds it by more than
+//! the time elapsed since this node saw it. That time is measured by the boot clock, which cannot be set and runs
+//! during a suspend. Cluster time therefore never runs backwards or jumps.
+//!
+//! It may lag: the time before a new leader's first entry may be lost, and replies are then kept that much longer.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use leaseward_state::ClusterMillis;
 use tokio::sync::watch;
 
-use crate::clock::{self, Which};
+use crate::clock::{self, ClockKind};
 use crate::machine::Published;
 use crate::rules::{Rule, broken};
 
@@ -42,7 +43,7 @@ impl ClusterTime {
     /// Returns a clock that goes on from what the state knows.
     pub(crate) fn new(published: watch::Receiver<Published>) -> Self {
         let known = Duration::from_millis(published.borrow().state.elapsed().0);
-        let anchor = Anchor { at: clock::read(Which::Boot), elapsed: known };
+        let anchor = Anchor { at: clock::read(ClockKind::Boot), elapsed: known };
         Self { published, anchor: Arc::new(Mutex::new(anchor)) }
     }
 
@@ -52,8 +53,8 @@ impl ClusterTime {
             return ClusterMillis(clock::wall_millis());
         }
         let known = Duration::from_millis(self.published.borrow().state.elapsed().0);
-        let mut anchor = self.anchor.lock().expect("no holder of this lock panics");
-        ClusterMillis(anchor.advance(clock::read(Which::Boot), known).as_millis() as u64)
+        let mut anchor = self.anchor.lock().expect("lock is not poisoned");
+        ClusterMillis(anchor.advance(clock::read(ClockKind::Boot), known).as_millis() as u64)
     }
 }
 

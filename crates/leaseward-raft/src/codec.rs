@@ -1,8 +1,9 @@
-//! Bytes of everything stored or sent: bincode inside our own envelope. The one file that names bincode.
+//! The encoding of everything stored or sent: bincode in a checksummed envelope. Only this module uses bincode.
 //!
-//! Must stay true: decoding never panics and never allocates more than its input is long; trailing bytes are an
-//! error; a version this build does not know is an error, never skipped. Stored types carry no serde attributes that change
-//! their bytes.
+//! Invariants:
+//! - Decoding never panics, and never allocates more than the length of its input.
+//! - Trailing bytes and unknown versions are errors, and are never skipped.
+//! - Stored types have no serde attributes that change their encoding.
 
 use bincode::Options;
 use serde::Serialize;

@@ -1,12 +1,15 @@
-//! Confirmation rounds: a leader asks the others whether its vote is still the newest one they know of (rule R2).
+//! Confirmation rounds: the leader checks with a quorum that no newer vote exists (rule R2).
 //!
-//! Must stay true: whoever waits is answered only by a round that started after it came; a round counts only if a
-//! quorum of every set of voters, as known before and after it, said yes, the leader itself included. One round
-//! serves everybody who waits, and nothing is written to the log. It does not pass through openraft's core, so a
-//! stalled disk neither blocks it nor makes it lie: the others answer from the vote they have promised. But a leader whose
-//! disk stands still for longer than the others would wait for it asks no more: they would believe that it leads, and
-//! nothing could be committed until its disk goes on. Whoever says yes, the leader itself too, notes when and for which
-//! sessions, before it does (rule R4, `last_word.rs`).
+//! One round serves all waiting callers and writes nothing to the log. It bypasses openraft's core, and voters
+//! respond from the vote that they have promised, so a stalled disk can neither block a round nor falsify it.
+//!
+//! Invariants:
+//! - A caller is served only by a round that started after its call.
+//! - A round succeeds only if a quorum of every voter set agrees, counting the leader, under the membership both
+//!   before and after the round.
+//! - A leader stops confirming once its disk has stalled for longer than followers would wait for it. Otherwise
+//!   they would keep following a leader that cannot commit.
+//! - Before it agrees, each voter, the leader included, records the time and the sessions being renewed (rule R4).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,8 +23,8 @@ use tokio::sync::{mpsc, oneshot};
 use crate::limits::{CONFIRM_TIMEOUT, RENEWALS_WAITING_MAX, RENEWED_NAMED_MAX};
 use crate::log_store::LogStore;
 use crate::net::links::Links;
-use crate::net::wire::{Answer, Ask, Purpose};
-use crate::recall::Memory;
+use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
+use crate::recall::PeerTracker;
 use crate::stored::{Membership, Vote};
 use crate::types::{NodeId, Raft};
 
@@ -46,7 +49,7 @@ pub(crate) struct Rounds {
     /// A disk that stands still for longer is as good as none.
     pub(crate) patience: Duration,
     pub(crate) links: Links,
-    pub(crate) memory: Arc<Memory>,
+    pub(crate) memory: Arc<PeerTracker>,
 }
 
 impl Confirmer {
@@ -106,7 +109,7 @@ impl Rounds {
         }
         let (vote, before) = self.own_vote()?;
         let acknowledged = self.memory.as_leader(&self.raft);
-        let ask = Ask::Confirm { vote, acknowledged, renewed: renewed.clone() };
+        let ask = RpcRequest::Confirm { vote, acknowledged, renewed: renewed.clone() };
         let others: BTreeSet<NodeId> = before.voters.iter().flatten().copied().filter(|id| *id != self.node).collect();
         let mut answers: FuturesUnordered<_> = others
             .iter()
@@ -115,7 +118,7 @@ impl Rounds {
                 let (links, ask) = (self.links.clone(), ask.clone());
                 async move {
                     let answer = links.call(id, &address, Purpose::Control, &ask, CONFIRM_TIMEOUT).await;
-                    (id, matches!(answer, Ok(Answer::Yes(true))))
+                    (id, matches!(answer, Ok(RpcResponse::Yes(true))))
                 }
             })
             .collect();

@@ -63,7 +63,7 @@ pub(crate) struct DigestHistory(Arc<Mutex<VecDeque<(u64, u64)>>>);
 
 impl DigestHistory {
     pub(crate) fn push(&self, position: LogPosition, digest: &StateDigest) {
-        let mut all = self.0.lock().expect("no holder of this lock panics");
+        let mut all = self.0.lock().expect("lock is not poisoned");
         if all.len() == DIGESTS_KEPT {
             all.pop_front();
         }
@@ -71,7 +71,7 @@ impl DigestHistory {
     }
 
     pub(crate) fn at(&self, index: u64) -> Option<u64> {
-        let all = self.0.lock().expect("no holder of this lock panics");
+        let all = self.0.lock().expect("lock is not poisoned");
         all.binary_search_by_key(&index, |(index, _)| *index).ok().map(|found| all[found].1)
     }
 }

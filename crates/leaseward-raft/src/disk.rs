@@ -1,6 +1,7 @@
-//! The disk as the log sees it: few operations, so that a simulation can lose, tear, stall and fill it.
+//! The disk interface of the log. It is small, so that a simulation can lose, tear and stall writes, and fill the
+//! disk.
 //!
-//! Must stay true: data is durable only after [`DiskFile::sync`] returned, names only after [`Disk::sync_dir`].
+//! Invariant: data is durable only after [`DiskFile::sync`] returns, and file names only after [`Disk::sync_dir`].
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

@@ -17,7 +17,7 @@ use crate::background;
 use crate::confirm::is_quorum;
 use crate::identity::write_durably;
 use crate::limits::{COMPARE_DIGESTS_EACH, DISPUTES_MAX};
-use crate::net::wire::{Answer, Ask, Purpose};
+use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::replica::{Core, Replica, Shared};
 use crate::rules::{Rule, broken};
 use crate::stored::{LogPosition, Membership, Vote};
@@ -85,13 +85,17 @@ pub(crate) async fn run(weak: Weak<Shared>) {
                 }
             }
             Verdict::Outvoted => {
-                shared.halt(&format!("its state differs from that of a quorum of voters at log index {index}")).await;
+                shared
+                    .halt(&format!("this node's state differs from that of a quorum of voters at log index {index}"))
+                    .await;
             }
             Verdict::Disputed(other) => {
                 disputes += 1;
                 if disputes == DISPUTES_MAX {
-                    let why =
-                        format!("its state differs from that of node {other}, and no quorum confirms either (LW0617)");
+                    let why = format!(
+                        "this node's state differs from that of node {other}, and no quorum confirms either \
+                             (LW0617)"
+                    );
                     error!(why, "this node refuses clients; start the missing voters");
                     shared.divergence.send_modify(|now| _ = now.get_or_insert(Divergence { why, is_final: false }));
                 }
@@ -133,12 +137,12 @@ impl Shared {
     async fn compare_digests(&self, index: u64) -> Verdict {
         let is_supported = self.published().borrow().state.feature_level() >= STATE_DIGESTS && !broken(Rule::Digest);
         let Some(own) = self.digests.at(index).filter(|_| is_supported) else { return Verdict::Unknown };
-        let (membership, me, ask) = (self.status().membership, self.identity.node, &Ask::Digest(index));
+        let (membership, me, ask) = (self.status().membership, self.identity.node, &RpcRequest::Digest(index));
         let voters: BTreeSet<_> = membership.voters.iter().flatten().collect();
         let others = membership.nodes.iter().filter(|(id, _)| **id != me && voters.contains(id));
         let calls = others.map(|(id, node)| async move {
             match self.links.call(*id, &node.peer_address, Purpose::Control, ask, SAY_WITHIN).await {
-                Ok(Answer::Digest(Some(digest))) => Some((*id, digest)),
+                Ok(RpcResponse::Digest(Some(digest))) => Some((*id, digest)),
                 _ => None,
             }
         });
@@ -152,7 +156,7 @@ impl Shared {
         core: &Core,
         vote: &Vote,
         positions: impl Iterator<Item = LogPosition>,
-    ) -> Result<(), Answer> {
+    ) -> Result<(), RpcResponse> {
         let applied = self.published().borrow().applied.position;
         // A deposed leader may name entries of its successor, or entries that were never committed.
         let positions = positions.filter(|at| (at.term, at.node) <= (vote.term, vote.node));
@@ -165,7 +169,7 @@ impl Shared {
             vote.node, at.index
         );
         self.halt(&why).await;
-        Err(Answer::Failed { code: "LW0617".into(), why })
+        Err(RpcResponse::Failed { code: "LW0617".into(), why })
     }
 
     async fn halt(&self, why: &str) {

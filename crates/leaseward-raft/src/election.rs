@@ -1,10 +1,10 @@
-//! Elections: when to campaign, and whom to ask first.
+//! Election timing and pre-vote. The election itself is run by openraft.
 //!
-//! Must stay true: nobody campaigns before a quorum has said that it would vote for it and has lost the leader too
-//! (pre-vote), so a node that was cut off deposes nobody when it returns, and a single cut link deposes nobody at
-//! all. A broken connection to the leader starts the question at once; silence starts it after the election timeout.
-//! A leader that was started again asks at once, and its followers take its word that it is gone.
-//! Left out on purpose: the vote itself, which is openraft's.
+//! A pre-vote starts at once when the connection to the leader breaks, and after the election timeout when the
+//! leader is silent. A restarted leader starts one at once, which tells its followers that they have no leader.
+//!
+//! Invariant: a node campaigns only after a quorum has confirmed that it would grant the vote and has also lost the
+//! leader. So neither a node that returns from a partition nor a single broken link deposes the leader.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -22,12 +22,15 @@ use crate::confirm::is_quorum;
 use crate::limits::VOTE_WITHIN;
 use crate::log_store::LogStore;
 use crate::net::links::Links;
-use crate::net::wire::{Answer, Ask, Purpose};
+use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::random;
 use crate::rules::{Rule, broken};
 use crate::settings::Timing;
 use crate::stored::{LogPosition, Membership, Vote};
 use crate::types::{Metrics, NodeId, Raft};
+
+#[doc(hidden)]
+pub use LeaderContact as Heard;
 
 /// How long a pre-vote waits for answers, and for an election timeout if that is more: voters may be far apart, and have yet to meet.
 const PRE_VOTE_WITHIN: Duration = Duration::from_millis(200);
@@ -38,16 +41,16 @@ const LET_OTHERS_TRY: Duration = Duration::from_millis(150);
 /// So often in a row the next try comes after twice the time.
 const TRIES_LONGER_MAX: u32 = 5;
 
-/// What this node knows of its leader.
+/// Tracks this node's contact with its leader.
 #[derive(Debug, Default)]
-pub struct Heard {
-    inner: Mutex<HeardInner>,
+pub struct LeaderContact {
+    inner: Mutex<LeaderContactState>,
     changed: Notify,
     succeeded: Notify,
 }
 
 #[derive(Debug, Default)]
-struct HeardInner {
+struct LeaderContactState {
     at: Option<Instant>,
     /// The connection to this leader broke, and it was not heard since.
     lost: bool,
@@ -57,7 +60,7 @@ struct HeardInner {
     newest: Option<(u64, NodeId)>,
 }
 
-impl Heard {
+impl LeaderContact {
     /// Notes that this node was spoken to under a vote. Only whom a quorum has voted for leads.
     pub(crate) fn vote(&self, vote: &Vote) {
         if broken(Rule::Successor) {
@@ -130,8 +133,8 @@ impl Heard {
         self.lock().yes_to_other.is_some_and(|at| at.elapsed() < LET_OTHERS_TRY)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HeardInner> {
-        self.inner.lock().expect("no holder of this lock panics")
+    fn lock(&self) -> std::sync::MutexGuard<'_, LeaderContactState> {
+        self.inner.lock().expect("lock is not poisoned")
     }
 }
 
@@ -148,7 +151,7 @@ pub(crate) struct Elections {
     pub(crate) raft: Raft,
     pub(crate) log: LogStore,
     pub(crate) links: Links,
-    pub(crate) heard: Arc<Heard>,
+    pub(crate) heard: Arc<LeaderContact>,
     pub(crate) timing: Timing,
     pub(crate) started: Instant,
 }
@@ -208,7 +211,7 @@ impl Elections {
                 continue;
             }
             if self.quorum_would_vote(&membership).await && self.has_lost_leader() {
-                info!("campaigning: a quorum has lost the leader too");
+                info!("starting an election: a quorum has no leader");
                 let term = self.raft.metrics().borrow().current_term;
                 if self.raft.trigger().elect().await.is_err() {
                     return;
@@ -244,7 +247,7 @@ impl Elections {
 
     async fn quorum_would_vote(&self, membership: &Membership) -> bool {
         let term = self.raft.metrics().borrow().current_term + 1;
-        let ask = Ask::PreVote { term, last: self.log.last() };
+        let ask = RpcRequest::PreVote { term, last: self.log.last() };
         let voters: BTreeSet<NodeId> =
             membership.voters.iter().flatten().copied().filter(|id| *id != self.node).collect();
         let within = PRE_VOTE_WITHIN.max(self.timing.election_min);
@@ -260,11 +263,11 @@ impl Elections {
         let mut yes = BTreeSet::from([self.node]);
         while !is_quorum(membership, &yes) {
             match answers.next().await {
-                Some((id, Ok(Answer::Yes(true)))) => {
+                Some((id, Ok(RpcResponse::Yes(true)))) => {
                     yes.insert(id);
                 }
                 Some((id, answer)) => {
-                    debug!(id, ?answer, "no pre-vote");
+                    debug!(id, ?answer, "pre-vote not granted");
                     may.remove(&id);
                     if !is_quorum(membership, &may) {
                         // Whoever is dead is not waited for.

@@ -1,7 +1,8 @@
-//! Asking the leader from anywhere: proposals, renewals, reads. One hop, and again until there is an answer.
+//! Routes proposals, renewals and reads from any node to the leader, with one hop and with retries.
 //!
-//! Must stay true: a proposal that is sent again keeps its key, so it is applied once however often the leader dies;
-//! a leader's own commands stay on the leader.
+//! Invariants:
+//! - A retried proposal keeps its idempotency key, so it is applied once however often the leader changes.
+//! - The leader's internal commands are never forwarded.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::limits::{COMMAND_BYTES_MAX, REMOVED_AFTER};
 use crate::machine::Published;
 use crate::net::connection::CallError;
-use crate::net::wire::{Answer, Ask, Outcome, Purpose, Renewal, Renewed};
+use crate::net::wire::{Outcome, Purpose, Renewal, Renewed, RpcRequest, RpcResponse};
 use crate::replica::{Core, Replica, Shared};
 use crate::rules::{Rule, broken};
 use crate::types::{NodeId, NodeInfo};
@@ -165,10 +166,12 @@ impl Shared {
 
     pub(crate) async fn propose(&self, mut request: Request, may_forward: bool) -> Result<Committed, NotCommitted> {
         if crate::codec::encoded_len(&request) > COMMAND_BYTES_MAX {
-            return Err(NotCommitted::Overloaded(format!("LW0105: a command has at most {COMMAND_BYTES_MAX} bytes")));
+            return Err(NotCommitted::Overloaded(format!(
+                "LW0105: the command exceeds the limit of {COMMAND_BYTES_MAX} bytes"
+            )));
         }
         if request.command.is_internal() {
-            return Err(NotCommitted::Overloaded("LW0206: only a leader proposes this, for itself".into()));
+            return Err(NotCommitted::Overloaded("LW0206: only the leader can propose an internal command".into()));
         }
         // A forwarded request was checked by the node that received it.
         if may_forward {
@@ -200,7 +203,7 @@ impl Shared {
                     match self.may_forward_level(needs).await {
                         true => self.propose_there(id, &info, request.clone()).await,
                         false => Err(NotCommitted::Overloaded(format!(
-                            "LW0612: this needs feature level {needs}, and the cluster is below it"
+                            "LW0612: this command needs feature level {needs}, but the cluster is at a lower level"
                         ))),
                     }
                 }
@@ -240,9 +243,9 @@ impl Shared {
     }
 
     async fn propose_there(&self, id: NodeId, info: &NodeInfo, request: Request) -> Result<Committed, NotCommitted> {
-        let ask = Ask::Propose(request);
+        let ask = RpcRequest::Propose(request);
         match self.links.call(id, &info.peer_address, Purpose::Control, &ask, ATTEMPT).await {
-            Ok(Answer::Proposed(outcome)) => Outcome::into(outcome),
+            Ok(RpcResponse::Proposed(outcome)) => Outcome::into(outcome),
             // Nobody was there to hear it.
             Err(CallError::Refused { .. }) => Err(NotCommitted::NoLeader),
             Ok(_) | Err(_) => Err(NotCommitted::Unknown),
@@ -298,12 +301,12 @@ impl Shared {
                         }
                     }
                     Some((id, info)) if may_forward => {
-                        let ask = Ask::Renew(renewals.clone());
+                        let ask = RpcRequest::Renew(renewals.clone());
                         tokio::select! {
                             biased;
                             answer = self.links.call(id, &info.peer_address, Purpose::Control, &ask, ATTEMPT) => {
                                 return match answer {
-                                    Ok(Answer::Renewed(renewed)) => renewed,
+                                    Ok(RpcResponse::Renewed(renewed)) => renewed,
                                     Ok(_) | Err(_) => None,
                                 };
                             }
@@ -389,8 +392,8 @@ impl Shared {
                 }
             }
             (id, info) if may_forward => {
-                match self.links.call(id, &info.peer_address, Purpose::Control, &Ask::ReadPoint, ATTEMPT).await {
-                    Ok(Answer::ReadPoint(point)) => point,
+                match self.links.call(id, &info.peer_address, Purpose::Control, &RpcRequest::ReadPoint, ATTEMPT).await {
+                    Ok(RpcResponse::ReadPoint(point)) => point,
                     Ok(_) | Err(_) => None,
                 }
             }

@@ -1,7 +1,8 @@
-//! How new the state of a follower is.
+//! Tracks how stale a follower's state is.
 //!
-//! Must stay true: what the leader had committed when it spoke is in the state, before the state is said to be as new as that. To
-//! hear the leader is not enough: what it says waits for a slow disk, or is yet to come.
+//! Invariant: the state counts as current at the time of a leader's message only once everything that was committed
+//! by then has been applied. Contact with the leader is not enough: entries may wait for a slow disk, or be in
+//! transit.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -9,10 +10,10 @@ use tokio::time::Instant;
 
 /// As of when the state here has everything. Both the log that was committed and the log that is applied are told by their last entry.
 #[derive(Debug, Default)]
-pub(crate) struct Freshness(Mutex<Known>);
+pub(crate) struct Freshness(Mutex<FreshnessState>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct FreshnessState {
     as_of: Option<Instant>,
     /// What was committed at a moment, and is yet to be applied.
     awaited: Option<(u64, Instant)>,
@@ -34,8 +35,8 @@ impl Freshness {
         self.known(applied).as_of
     }
 
-    fn known(&self, applied: u64) -> MutexGuard<'_, Known> {
-        let mut known = self.0.lock().expect("no holder of this lock panics");
+    fn known(&self, applied: u64) -> MutexGuard<'_, FreshnessState> {
+        let mut known = self.0.lock().expect("lock is not poisoned");
         if let Some((_, at)) = known.awaited.take_if(|(index, _)| *index <= applied) {
             known.as_of = known.as_of.max(Some(at));
         }

@@ -1,4 +1,4 @@
-//! What a node looks after from time to time: its core, its snapshots, its disk.
+//! Periodic maintenance: watches the consensus core, takes snapshots, purges the log and checks free disk space.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -21,7 +21,7 @@ pub(crate) async fn watchdog(raft: Raft, fatal: crate::settings::Fatal) {
         ticks.tick().await;
         if let Err(gone) = raft.with_raft_state(|_| ()).await {
             if !matches!(gone, openraft::error::Fatal::Stopped) {
-                fatal(&format!("the consensus core is gone: {gone}"));
+                fatal(&format!("the consensus core failed: {gone}"));
             }
             return;
         }
@@ -39,7 +39,7 @@ pub(crate) async fn run(weak: Weak<Shared>) {
     let mut last_bytes = 0;
     // Up to where the log may go, and is gone.
     let (mut superfluous, mut purged) = (0, 0);
-    let mut remember = Remember::default();
+    let mut remember = PeerAckPersister::default();
     let mut stepped_aside = None;
     loop {
         ticks.tick().await;
@@ -89,7 +89,7 @@ pub(crate) async fn run(weak: Weak<Shared>) {
 /// somebody leads whose disk has room, if there is one.
 async fn step_aside(shared: Arc<Shared>) {
     if let Ok(to) = shared.hand_over(|| shared.disk_full.load(Ordering::Relaxed)).await {
-        info!(to, "another one leads, for the disk is nearly full here");
+        info!(to, "transferred leadership because this node's disk is nearly full");
     }
 }
 
@@ -101,14 +101,14 @@ fn is_due(behind: u64, least: u64, last_bytes: u64, has_room: impl Fn(u64) -> bo
     behind > least && has_room(0) && (behind > due || !has_room(due - behind))
 }
 
-/// Keeps on disk what this node knows of the others, and tells them, now and then; never if nothing changed.
+/// Periodically persists the peers' acknowledged indexes and sends them to the voters, if they have changed.
 #[derive(Default)]
-struct Remember {
+struct PeerAckPersister {
     at: Option<Instant>,
     told: Vec<(NodeId, u64)>,
 }
 
-impl Remember {
+impl PeerAckPersister {
     async fn now_and_then(&mut self, shared: &Arc<Shared>, core: &Core) {
         if self.at.is_some_and(|at| at.elapsed() < REMEMBER_EACH) {
             return;
@@ -122,7 +122,7 @@ impl Remember {
         let memory = Arc::clone(&shared.memory);
         let kept = background::blocking(move || memory.keep()).await;
         if let Ok(Err(error)) = kept {
-            warn!(%error, "what the others acknowledged is not kept on disk");
+            warn!(%error, "cannot persist the peers' acknowledged log indexes");
         }
     }
 }
@@ -147,9 +147,9 @@ impl Shared {
         let full = free < self.settings.free_bytes_min;
         if self.disk_full.swap(full, Ordering::Relaxed) != full {
             if full {
-                error!(dir = %self.settings.data.display(), "LW0605: the disk is nearly full; no proposals are taken");
+                error!(dir = %self.settings.data.display(), "LW0605: the disk is nearly full; refusing proposals");
             } else {
-                info!("the disk has room again");
+                info!("the disk has enough free space again");
             }
         }
     }

@@ -1,9 +1,10 @@
-//! Whose data directory this is: one cluster, one node, one process.
+//! Ownership of a data directory: one cluster, one node, one process.
 //!
-//! Must stay true: a directory is used by one process at a time; it is written by no older version than its own; a
-//! copy of it is noticed, because the anchor file remembers its own inode. What a copy may do is decided with the
-//! peers (`recall.rs`). No identity is believed, whoever left it, before its name is durable. A cluster that was to begin here
-//! begins at the next start if the first one ended too early, and never twice.
+//! Invariants:
+//! - One process uses a directory at a time, and no release writes to a directory of a newer format.
+//! - A copy is detected, because the inode of the anchor file is recorded. The peers decide whether it may be used.
+//! - An identity is used only once its file name is durable, whichever process wrote it.
+//! - An interrupted bootstrap resumes at the next start, and a cluster is never bootstrapped twice.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

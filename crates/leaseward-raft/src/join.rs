@@ -1,4 +1,4 @@
-//! A new data directory asks to be let in.
+//! Joins a node with a new data directory to an existing cluster.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use crate::net::connection::{CallError, Connection};
-use crate::net::wire::{Answer, Ask, Hello, PROTOCOL, Purpose};
+use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::replica::StartError;
 use crate::settings::Settings;
 use crate::types::{NodeId, NodeInfo};
@@ -32,18 +32,18 @@ pub(crate) async fn ask(
         replaces: None,
     };
     let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance, purpose: Purpose::Client };
-    let question = Ask::Join { info, replace, feature_level: settings.feature_level };
+    let question = RpcRequest::Join { info, replace, feature_level: settings.feature_level };
     let mut told = false;
     loop {
         let (mut kept_out, mut last) = (Vec::new(), String::new());
         for address in addresses {
             match exchange(settings, address, &hello, &question).await {
-                Ok(Answer::Joined { cluster, node }) => {
+                Ok(RpcResponse::Joined { cluster, node }) => {
                     info!(node, cluster = format!("{cluster:032x}"), "joined");
                     return Ok(Joined { cluster, node });
                 }
-                Ok(Answer::Failed { code, why }) | Err(CallError::Refused { code, why }) => {
-                    debug!(address, code, why, "not let in yet");
+                Ok(RpcResponse::Failed { code, why }) | Err(CallError::Refused { code, why }) => {
+                    debug!(address, code, why, "join request refused");
                     last = format!("{address}: {code}: {why}");
                     match code.as_str() {
                         // That node takes no part itself; the next one may.
@@ -52,7 +52,7 @@ pub(crate) async fn ask(
                         _ => return Err(StartError::Refused { code, why }),
                     }
                 }
-                Ok(other) => last = format!("{address}: a strange answer: {other:?}"),
+                Ok(other) => last = format!("{address}: unexpected response to the join request: {other:?}"),
                 Err(error) => last = format!("{address}: {error}"),
             }
         }
@@ -63,7 +63,7 @@ pub(crate) async fn ask(
         }
         if !told {
             told = true;
-            warn!(?addresses, why = last, "nobody lets us in yet; asking again");
+            warn!(?addresses, why = last, "cannot join the cluster; retrying");
         }
         sleep(Duration::from_millis(100)).await;
     }
@@ -80,8 +80,8 @@ pub(crate) async fn exchange(
     settings: &Settings,
     address: &str,
     hello: &Hello,
-    ask: &Ask,
-) -> Result<Answer, CallError> {
+    ask: &RpcRequest,
+) -> Result<RpcResponse, CallError> {
     let connection = Connection::open(settings.transport, address, hello).await?;
     connection.call(ask, Duration::from_secs(10)).await
 }
@@ -108,10 +108,10 @@ mod tests {
             Welcome::Welcome { cluster: 7, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, _: Ask) -> Answer {
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, _: RpcRequest) -> RpcResponse {
             match self.codes.get(self.asked.fetch_add(1, Ordering::Relaxed)) {
-                Some(code) => Answer::Failed { code: (*code).into(), why: "w".into() },
-                None => Answer::Joined { cluster: 7, node: 4 },
+                Some(code) => RpcResponse::Failed { code: (*code).into(), why: "w".into() },
+                None => RpcResponse::Joined { cluster: 7, node: 4 },
             }
         }
 

@@ -1,16 +1,18 @@
-//! What voters heard of leaders, and what a new leader learns of it: no right of an earlier reign is newer (rule R4).
+//! The time of each voter's last acknowledgement to a leader, which a new leader collects with the votes (rule R4).
 //!
-//! Must stay true:
-//! - a voter notes the moment before its word can count for a leader: before it says yes to a confirmation round, for
-//!   each session that the round renews; before an entry that opens sessions is acknowledged, for every session that it
-//!   has not noted by name; before one that changes the members, for all. It notes nothing of a leader whose term it may
-//!   not confirm any more;
-//! - a voter says how long ago that was only after it has promised its vote, so that nothing older can follow;
-//! - a candidate counts the newest of what the voters said and of its own; a process that was started again gave its
-//!   word to everybody when it was;
-//! - what was counted for a term is used once: a second reign in the same term has rights of the first.
+//! Every renewal that a previous leader acknowledged was sent before the latest of these times. The session
+//! timekeeper derives its first deadlines from them. The proof is in `docs/design/consensus.md`.
 //!
-//! The argument is in `docs/notes/0012-what-voters-heard.md`. Left out on purpose: deadlines (`sessions.rs`).
+//! Invariants:
+//! - A voter records the time before its acknowledgement can count. For a confirmation round, it does so for each
+//!   session being renewed; for an entry that opens sessions, for every session that it does not track
+//!   individually; for a membership entry, for all sessions. It records nothing for a leader whose term it may no
+//!   longer confirm.
+//! - A voter reports these times only after it has promised its vote, so no older leader can be acknowledged later.
+//! - A candidate uses the latest of the voters' times and its own. A restarted process uses its start time for all
+//!   sessions.
+//! - The times collected for a term are used once: a second leadership in the same term inherits renewals from the
+//!   first.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -20,17 +22,20 @@ use leaseward_state::{SessionId, Term};
 
 use crate::clock::{GrantClock, KernelClock, Reading};
 use crate::limits::WORDS_NAMED_MAX;
-use crate::net::wire::HeardAgo;
+use crate::net::wire::LeaderAckAges;
 use crate::stored::{Entry, Payload};
 
-/// Moments, one for each session: of some by name, and one for all others.
+#[doc(hidden)]
+pub use self::{AckTimes as Words, LastLeaderAck as LastWord};
+
+/// The last acknowledgement time of each session: tracked individually for some, and as one value for the rest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Words {
+pub struct AckTimes {
     others: Reading,
     named: BTreeMap<SessionId, Reading>,
 }
 
-impl Words {
+impl AckTimes {
     /// Returns that the word was given to everybody at the same time.
     #[must_use]
     pub fn at(others: Reading) -> Self {
@@ -88,25 +93,25 @@ impl Words {
     }
 }
 
-/// When this process last gave its word to a leader, itself included. Clones share it.
+/// When this process last acknowledged a leader, itself included. Clones share the times.
 #[derive(Debug, Clone)]
-pub struct LastWord {
+pub struct LastLeaderAck {
     clock: Arc<dyn GrantClock>,
-    words: Arc<Mutex<Words>>,
+    words: Arc<Mutex<AckTimes>>,
 }
 
-impl Default for LastWord {
+impl Default for LastLeaderAck {
     fn default() -> Self {
         Self::on(Arc::new(KernelClock))
     }
 }
 
-impl LastWord {
+impl LastLeaderAck {
     /// Returns what a process says that has just begun: the one before it may have given its word until now. `clock`
     /// says when another one is given.
     #[must_use]
     pub fn on(clock: Arc<dyn GrantClock>) -> Self {
-        let words = Words::at(clock.now());
+        let words = AckTimes::at(clock.now());
         Self { clock, words: Arc::new(Mutex::new(words)) }
     }
 
@@ -144,37 +149,37 @@ impl LastWord {
     /// Notes that it is given now for every session.
     pub fn give_to_all(&self) {
         let mut words = self.lock();
-        *words = Words::at(words.newest().max(self.clock.now()));
+        *words = AckTimes::at(words.newest().max(self.clock.now()));
     }
 
     /// Returns how long ago it was given, rather less.
     #[must_use]
-    pub fn ago(&self) -> HeardAgo {
+    pub fn ago(&self) -> LeaderAckAges {
         let words = self.lock();
         let now = self.clock.now();
         let ago = |at: Reading| now.since(at).as_millis() as u64;
-        HeardAgo {
+        LeaderAckAges {
             others_ms: ago(words.others),
             named_ms: words.named.iter().map(|(session, at)| (*session, ago(*at))).collect(),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Words> {
-        self.words.lock().expect("no holder of this lock panics")
+    fn lock(&self) -> MutexGuard<'_, AckTimes> {
+        self.words.lock().expect("lock is not poisoned")
     }
 }
 
 /// What the voters said to this candidate. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub struct Ballots {
-    own: LastWord,
-    counted: Arc<Mutex<Counted>>,
+    own: LastLeaderAck,
+    counted: Arc<Mutex<BallotTally>>,
 }
 
 #[derive(Debug, Default)]
-struct Counted {
+struct BallotTally {
     /// The newest term with a vote, and the newest words that its voters gave to an earlier leader.
-    newest: Option<(Term, Words)>,
+    newest: Option<(Term, AckTimes)>,
     /// Of this term and those before nothing is counted any more.
     used: Term,
 }
@@ -182,26 +187,26 @@ struct Counted {
 impl Ballots {
     /// Returns that nobody has voted yet. `own` is what this node itself says.
     #[must_use]
-    pub fn of(own: LastWord) -> Self {
+    pub fn of(own: LastLeaderAck) -> Self {
         Self { own, counted: Arc::default() }
     }
 
     /// Counts a vote for this node that has just come. `said` is what came with it: on the way it only got older, which
     /// makes it newer here. Must be called after this node has promised its own vote.
-    pub fn count(&self, term: Term, said: &HeardAgo) {
+    pub fn count(&self, term: Term, said: &LeaderAckAges) {
         let mut counted = self.lock();
         if term <= counted.used || counted.newest.as_ref().is_some_and(|(of, _)| *of > term) {
             return;
         }
         let now = self.own.clock.now();
         let before = |ago: u64| now.before(Duration::from_millis(ago));
-        let said = Words {
+        let said = AckTimes {
             others: before(said.others_ms),
             named: said.named_ms.iter().map(|(session, ago)| (*session, before(*ago))).collect(),
         };
         let mut newest = match counted.newest.take() {
             Some((of, newest)) if of == term => newest,
-            _ => Words::default(),
+            _ => AckTimes::default(),
         };
         newest.join(&self.own.lock());
         newest.join(&said);
@@ -211,7 +216,7 @@ impl Ballots {
     /// Returns the newest words that the voters of this term gave before they voted: no right of an earlier reign was
     /// asked for after them. `None` if that is not known, or was used already.
     #[must_use]
-    pub fn take(&self, term: Term) -> Option<Words> {
+    pub fn take(&self, term: Term) -> Option<AckTimes> {
         let mut counted = self.lock();
         let newest = counted.newest.take_if(|(of, _)| *of <= term);
         let unused = term > counted.used;
@@ -219,8 +224,8 @@ impl Ballots {
         newest.filter(|(of, _)| *of == term && unused).map(|(_, newest)| newest)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Counted> {
-        self.counted.lock().expect("no holder of this lock panics")
+    fn lock(&self) -> MutexGuard<'_, BallotTally> {
+        self.counted.lock().expect("lock is not poisoned")
     }
 }
 
@@ -256,15 +261,15 @@ mod tests {
     }
 
     /// What a voter says that heard of everybody so long ago, and of some sessions at other times.
-    fn ago(others_ms: u64, named: &[(SessionId, u64)]) -> HeardAgo {
-        HeardAgo { others_ms, named_ms: named.to_vec() }
+    fn ago(others_ms: u64, named: &[(SessionId, u64)]) -> LeaderAckAges {
+        LeaderAckAges { others_ms, named_ms: named.to_vec() }
     }
 
     /// A process that began at 100.
-    fn process() -> (HandClock, LastWord) {
+    fn process() -> (HandClock, LastLeaderAck) {
         let clock = HandClock::default();
         clock.set(100);
-        let word = LastWord::on(Arc::new(clock.clone()));
+        let word = LastLeaderAck::on(Arc::new(clock.clone()));
         (clock, word)
     }
 
@@ -284,7 +289,7 @@ mod tests {
             clock.set(1_000);
             ballots.count(Term(2), &ago(1_000 - first, &[]));
             ballots.count(Term(2), &ago(1_000 - second, &[]));
-            assert_eq!(ballots.take(Term(2)), Some(Words::at(at(newest))), "{own}, {first}, {second}");
+            assert_eq!(ballots.take(Term(2)), Some(AckTimes::at(at(newest))), "{own}, {first}, {second}");
         }
     }
 
@@ -335,7 +340,7 @@ mod tests {
         clock.set(1_200);
         assert_eq!(word.ago(), ago(100, &[(ONE, 900), (TWO, 800)]), "what was opened has no name yet");
 
-        for give_to_all in [LastWord::give_to_all, |word: &LastWord| word.give(None)] {
+        for give_to_all in [LastLeaderAck::give_to_all, |word: &LastLeaderAck| word.give(None)] {
             give_to_all(&word);
             assert_eq!(word.ago(), ago(0, &[]));
             word.give(Some(&[ONE]));
@@ -413,7 +418,7 @@ mod tests {
         ballots.count(Term(2), &ago(0, &[]));
         assert_eq!(
             ballots.take(Term(3)),
-            Some(Words::at(at(500))),
+            Some(AckTimes::at(at(500))),
             "a late vote of another term is no vote of this one"
         );
         ballots.count(Term(3), &ago(500, &[]));

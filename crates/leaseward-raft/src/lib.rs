@@ -1,10 +1,13 @@
-//! Agrees on entries: openraft, the log on disk, the wire, membership, leadership, session timekeeping.
+//! Consensus for Leaseward: Raft, log storage, the peer protocol, membership and session timekeeping.
 //!
-//! This crate alone knows openraft, sled and bincode. It knows nothing of servers, and nothing of files on members.
+//! [`Replica`] is one node of a cluster.
 //!
-//! To find your way: an entry's life is `proposer.rs` (gathered, forwarded) → `log_store.rs` and `wal/` (durable) →
-//! `machine.rs` (applied, published). A renewal's life is `sessions.rs` → `confirm.rs`. A leader's death is
-//! `election.rs`. Who votes at all is `autopilot.rs`. Everything is put together in `replica.rs`.
+//! - A proposal is forwarded to the leader, batched into an entry, made durable in the write-ahead log and applied.
+//!   Readers then see it in the [`Published`] state.
+//! - A session renewal writes no entry. The leader confirms its leadership with a quorum and moves a deadline.
+//! - When the leader fails, a pre-vote precedes the election. Autopilot decides which nodes vote.
+//!
+//! Only this crate uses openraft, sled and bincode. It neither runs servers nor manages config files on members.
 
 mod admission;
 mod autopilot;
@@ -57,14 +60,17 @@ pub mod types;
 mod upgrade;
 pub mod wal;
 
-pub use blobs::{Blobs, Frames, Giver, Later, PublishCheck};
+pub use blobs::{BlobSender, Blobs, BoxedFuture, Frames, PublishCheck};
 pub use forward::Internal;
 pub use machine::Published;
 pub use replica::{Replica, Start, StartError};
 pub use serve::machine_view;
 pub use settings::{Settings, Timing};
-pub use types::{NodeId, NodeInfo, Standing};
+pub use types::{NodeId, NodeInfo, VotingEligibility};
 
-/// Targets of log lines in which openraft says of each attempt to reach a dead peer that it failed, dozens of times a second.
-/// What ends the core is said elsewhere.
+#[doc(hidden)]
+pub use self::{BlobSender as Giver, BoxedFuture as Later, VotingEligibility as Standing};
+
+/// Log targets under which openraft reports every failed attempt to reach a peer, dozens of times a second. Fatal
+/// errors of the core are logged under other targets.
 pub const REPETITIONS: [&str; 2] = ["openraft::replication", "openraft::engine::handler::replication_handler"];

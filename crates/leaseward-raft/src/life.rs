@@ -1,38 +1,42 @@
-//! Which life of which cluster: a cluster that is restored from a backup begins a new one, under a new id.
+//! Cluster IDs and recovery generations. Restoring a backup starts a new generation with a new ID.
 //!
-//! Must stay true: all lives of a cluster share its lineage; a later life has a greater generation; two clusters that
-//! were restored from one backup are different ones, and nobody goes from one to the other.
+//! An ID has a fixed layout, so that any peer or client can compare two of them: the lineage (64 random bits, drawn
+//! once), the generation (16 bits) and a salt (48 random bits, drawn at each restore).
 //!
-//! An id has its parts in fixed places, so that everybody who meets it can tell: lineage (64 bits, drawn once),
-//! generation (16 bits), and a number drawn at each restore (48 bits).
+//! Invariants:
+//! - All generations of a cluster share its lineage, and a later one has a greater number.
+//! - Two clusters restored from the same backup are distinct, and no node or client moves between them.
 
 use leaseward_state::Generation;
+
+#[doc(hidden)]
+pub use self::{ClusterId as Life, ClusterRelation as Meeting};
 
 const SALT_BITS: u32 = 48;
 const LINEAGE_BITS: u32 = 64;
 
-/// One life of a cluster.
+/// The ID of one recovery generation of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Life {
+pub struct ClusterId {
     lineage: u64,
     generation: Generation,
     salt: u64,
 }
 
-/// What somebody who knows one life makes of another one that answers him.
+/// How another cluster ID relates to the known one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Meeting {
-    /// It is the one he knows.
+pub enum ClusterRelation {
+    /// The IDs are equal.
     Same,
-    /// His cluster was restored meanwhile: he goes with the later life.
+    /// The known cluster has been restored since. Clients follow the later generation.
     Later,
-    /// His cluster as it was before it was restored: he stays away from it.
+    /// The known cluster as it was before a restore. It must not be used.
     Earlier,
-    /// Another cluster, or the same backup restored twice: he stays away from it.
+    /// Another cluster, or a second restore of the same backup. It must not be used.
     Foreign,
 }
 
-impl Life {
+impl ClusterId {
     /// Returns the first life of a new cluster, out of a number that nobody else draws.
     #[must_use]
     pub fn first(random: u128) -> Self {
@@ -77,15 +81,15 @@ impl Life {
 
     /// Returns what somebody who knows this life makes of another one.
     #[must_use]
-    pub fn meets(self, other: Self) -> Meeting {
+    pub fn meets(self, other: Self) -> ClusterRelation {
         if self == other {
-            Meeting::Same
+            ClusterRelation::Same
         } else if self.lineage != other.lineage || self.generation == other.generation {
-            Meeting::Foreign
+            ClusterRelation::Foreign
         } else if self.generation < other.generation {
-            Meeting::Later
+            ClusterRelation::Later
         } else {
-            Meeting::Earlier
+            ClusterRelation::Earlier
         }
     }
 }
@@ -96,18 +100,18 @@ mod tests {
 
     #[test]
     fn a_member_goes_with_the_later_life_and_never_back() {
-        let first = Life::first(0x0123_4567_89ab_cdef_ffff_1111_2222_3333);
+        let first = ClusterId::first(0x0123_4567_89ab_cdef_ffff_1111_2222_3333);
         assert_eq!(first.generation(), Generation(0));
-        assert_eq!(Life::of(first.id()), first);
+        assert_eq!(ClusterId::of(first.id()), first);
         let second = first.restored(Generation(1), 0x42);
-        assert_eq!(Life::of(second.id()), second);
-        assert_eq!(first.meets(second), Meeting::Later);
-        assert_eq!(second.meets(first), Meeting::Earlier);
-        assert_eq!(second.meets(second), Meeting::Same);
+        assert_eq!(ClusterId::of(second.id()), second);
+        assert_eq!(first.meets(second), ClusterRelation::Later);
+        assert_eq!(second.meets(first), ClusterRelation::Earlier);
+        assert_eq!(second.meets(second), ClusterRelation::Same);
         let twin = first.restored(Generation(1), 0x43);
-        assert_eq!(second.meets(twin), Meeting::Foreign, "one backup restored twice");
-        let other = Life::first(0xfedc_0000_0000_0000_0000_1111_2222_3333);
-        assert_eq!(first.meets(other), Meeting::Foreign);
-        assert_eq!(other.restored(Generation(7), 1).meets(first), Meeting::Foreign);
+        assert_eq!(second.meets(twin), ClusterRelation::Foreign, "one backup restored twice");
+        let other = ClusterId::first(0xfedc_0000_0000_0000_0000_1111_2222_3333);
+        assert_eq!(first.meets(other), ClusterRelation::Foreign);
+        assert_eq!(other.restored(Generation(7), 1).meets(first), ClusterRelation::Foreign);
     }
 }

@@ -1,4 +1,4 @@
-//! Every bound of this crate: its unit and its reason.
+//! The limits and timeouts of this crate, each with its unit and reason.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub const ENTRY_CACHE_BYTES: usize = 32 << 20;
 /// Entries sent to a follower at once, in bytes, or one that is larger: a slow link must not hold back the heartbeat behind it for long.
 pub const APPEND_BYTES_MAX: usize = 256 << 10;
 
-/// A follower may take so long for them, also for the largest one on the slowest link.
+/// Timeout of an append, long enough for the largest entry on the slowest link.
 pub const APPENDED_WITHIN: Duration = Duration::from_secs(15);
 
 /// Commands in one entry. Beyond it, latency grows without gain in throughput.
@@ -29,17 +29,18 @@ pub const COMMAND_BYTES_MAX: usize = 1 << 20;
 /// Commands that wait for their turn on a leader. Beyond it, callers are told to slow down.
 pub const PROPOSALS_WAITING_MAX: usize = 65_536;
 
-/// Commands that a leader does in good time, however they came: so many may wait as long as their askers like.
+/// Queue length below which proposals are never refused for having waited: the leader handles this many promptly.
 pub const PROPOSALS_PATIENT_MAX: usize = 4 * BATCH_COMMANDS_MAX;
 
-/// Where more of them wait, whoever waited for so long is refused: what is done after its asker gave up is of use to nobody. Half of
-/// what an asker waits for one leader.
+/// With a longer queue, a proposal that has waited this long is refused, because work done after the caller's
+/// timeout is wasted. Half of the caller's timeout for one attempt.
 pub const PROPOSAL_WAITS_MAX: Duration = Duration::from_millis(500);
 
 /// Entries proposed and not yet applied. Two: one is written while the next one is gathered.
 pub const BATCHES_IN_FLIGHT_MAX: usize = 2;
 
-/// What a deposed leader proposed is answered by its core within this, or never: it waits for the new leader's entries.
+/// How long a deposed leader waits for the results of its proposals. The core may never deliver them, because they
+/// depend on the new leader's entries.
 pub const DEPOSED_ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 
 /// Largest frame on a control connection, in bytes.
@@ -57,19 +58,20 @@ pub const SNAPSHOT_PIECE_BYTES: usize = 1 << 20;
 /// Requests of one connection that are worked on at the same time.
 pub const REQUESTS_PER_CONNECTION_MAX: usize = 4_096;
 
-/// The same in bytes, as they came: one of the largest, and what else is on its way. Whoever asks for more waits in its own socket.
+/// Bytes of requests in progress on one connection: the largest frame plus headroom. Further requests stay in the
+/// socket.
 pub const QUESTIONS_BYTES_MAX: usize = 32 << 20;
 
-/// Questions up to this size, in bytes, count as small: renewals, reads, most commands.
+/// Largest request that counts as small, in bytes: renewals, reads and most commands.
 pub const SMALL_QUESTION_BYTES_MAX: usize = 64 << 10;
 
-/// Small questions of all clients of a node that are worked on at the same time, in bytes: a million renewals.
+/// Bytes of small requests in progress for all clients of a node: a million renewals.
 pub const CLIENTS_SMALL_QUESTIONS_BYTES_MAX: usize = 64 << 20;
 
-/// Larger ones, in bytes: as many commands of the largest size. What nodes ask does not count: there are few of them.
+/// Bytes of larger requests in progress for all clients of a node. Peers are few, and are not counted.
 pub const CLIENTS_LARGE_QUESTIONS_BYTES_MAX: usize = 64 << 20;
 
-/// A client that began a question and sends nothing for so long is cut off: it has room that others wait for.
+/// A client that stalls this long within a request is disconnected, because it holds budget that others need.
 pub const QUESTION_STALLED_MAX: Duration = Duration::from_secs(10);
 
 /// Connections of clients that one node serves.
@@ -84,18 +86,19 @@ pub const FRAMES_WAITING_MAX: usize = 1_024;
 /// The same in bytes: one of the largest, and what else is on its way. A peer that reads slowly, or not at all, costs no more.
 pub const FRAMES_WAITING_BYTES_MAX: usize = 32 << 20;
 
-/// Questions of one connection for content, each answered with up to a frame of it, that are worked on at the same time. Enough to
-/// keep a line full; the others wait, and are small.
+/// Concurrent content requests per connection, each with a response of up to one frame. Enough to saturate a link;
+/// the waiting requests are small.
 pub const CONTENT_ANSWERS_MAX: usize = 8;
 
 /// Renewals that wait for one confirmation round.
 pub const RENEWALS_WAITING_MAX: usize = 262_144;
 
-/// Sessions whose last renewal a voter remembers by name. Beyond it, those that were heard longest ago count as one; a
-/// vote tells of all of them.
+/// Sessions whose last renewal a voter tracks individually and reports with its vote. Beyond it, the oldest share
+/// one timestamp.
 pub const WORDS_NAMED_MAX: usize = 16_384;
 
-/// Sessions that one confirmation round names, so that it stays a short question. Beyond it, it counts for everybody.
+/// Sessions listed in one confirmation round, to keep the request small. Beyond it, the round counts for all
+/// sessions.
 pub const RENEWED_NAMED_MAX: usize = 4_096;
 
 /// A confirmation round without an answer of a quorum is given up after this.
@@ -104,31 +107,33 @@ pub const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 /// A new connection to a peer is given up after this.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A connection on which the other machine was silent for so long is looked after by the kernel, and again each time.
+/// Idle time before the first TCP keepalive probe, and the interval between probes.
 pub const KEEPALIVE_EACH: Duration = Duration::from_secs(1);
 
-/// So many of those looks without an answer end a connection.
+/// Unanswered TCP keepalive probes that close a connection.
 pub const KEEPALIVE_LOOKS: u32 = 4;
 
-/// What was sent and is not acknowledged for so long ends a connection: a machine that lost power says nothing.
+/// `TCP_USER_TIMEOUT`: closes connections to a machine that lost power and so sends no reset.
 pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
 
-/// A node says something so often on each connection that it opened to another one, so that both know that it lives.
+/// Interval between pings on each connection that a node opens to a peer.
 pub const SPEAK_EACH: Duration = Duration::from_millis(500);
 
-/// A process that was not heard for so long may be followed by another one with its id: six words are missing by then.
+/// After this much silence (six missed pings), another process may take over a node's ID.
 pub const SILENT_MAX: Duration = Duration::from_secs(3);
 
-/// What was on its way when a process ended is heard within this time, and proves no life.
+/// Messages from a process can arrive this long after it exits, so they do not prove that it is alive.
 pub const ON_ITS_WAY_MAX: Duration = Duration::from_secs(1);
 
-/// A node that owes an answer and says nothing for so long is asked for a word: a round trip around the world.
+/// Silence during a request after which the node is pinged: one round trip around the world.
 pub const QUIET_BEFORE_ASKING: Duration = Duration::from_millis(300);
 
-/// If that word does not come within this, the node is silent: another one is asked. With the quiet before it a second.
+/// Timeout of that ping, after which the caller tries another node. Together with the silence before it, one
+/// second.
 pub const SILENT_AFTER: Duration = Duration::from_millis(700);
 
-/// A question goes out at so many bytes in a millisecond at least (1 Mbit/s): a word that is asked for behind it comes later.
+/// Assumed minimum send rate, in bytes per millisecond (1 Mbit/s). Extends the timeout of a ping behind a large
+/// request.
 pub const SENT_AT_LEAST_PER_MILLI: u64 = 125;
 
 /// The other side has this long to say who it is.
@@ -148,16 +153,18 @@ pub const APPEND_ENTRIES_MAX: u64 = 1_024;
 /// Entries kept behind a snapshot, so that a follower that was away briefly needs no snapshot.
 pub const ENTRIES_KEPT: u64 = 10_000;
 
-/// For a node that is brought a snapshot the log stays until it is this many times as long as usual, or as that snapshot.
+/// While a node catches up from a snapshot, the log may grow to this multiple of its usual size or of the
+/// snapshot's.
 pub const HELD_FOR_SNAPSHOTS: u64 = 4;
 
 /// Log bytes kept behind a snapshot, whatever the number of entries: the log is purged by size.
 pub const LOG_BYTES_KEPT: u64 = 64 << 20;
 
-/// What nodes acknowledged is told and kept this often while it changes: what a whole-cluster stop may forget of it.
+/// Interval at which changed acknowledged indexes are distributed and persisted. A full outage can lose this much
+/// of them.
 pub const REMEMBER_EACH: Duration = Duration::from_secs(5);
 
-/// Nodes that are remembered, each with one number, in encoded bytes.
+/// Largest file of acknowledged indexes, in bytes. It holds one index per node.
 pub const RECALL_BYTES_MAX: usize = 64 << 10;
 
 /// Snapshots kept on disk.
@@ -191,49 +198,49 @@ pub const SLED_LOCK_RETRY: Duration = Duration::from_millis(5);
 /// What a snapshot holds must be readable, whatever was committed.
 pub const STATE_RECORD_BYTES_MAX: usize = 64 << 20;
 
-/// A leader that was not scheduled for longer than this was deaf, and shifts its deadlines (rule R6).
+/// A leader that was not scheduled for longer than this has stalled, and extends its deadlines (rule R6).
 pub const DEAF_AFTER: Duration = Duration::from_millis(100);
 
-/// A leader whose disk stands still for longer than this, and for longer than an election timeout, lets others lead. A busy
-/// disk is slow for as long now and then, and where all have the same one nobody else would do better.
+/// A leader yields once its disk has stalled for longer than both this and the election timeout. Busy disks have
+/// shorter stalls, and on a shared disk no other node would do better.
 pub const DISK_WAIT_MIN: Duration = Duration::from_secs(1);
 
-/// A vote is waited for so long: two disks keep it, one after the other, before it is told.
+/// Timeout of a vote request. It covers two consecutive disk syncs: the candidate's and the voter's.
 pub const VOTE_WITHIN: Duration = Duration::from_secs(3);
 
-/// A leader whose disk is nearly full asks the others so often to lead.
+/// Interval at which a leader with a nearly full disk tries to transfer leadership.
 pub const STEPS_ASIDE_EACH: Duration = Duration::from_secs(5);
 
-/// A node that hears no leader for so long asks the others whether it still belongs to them: no election takes so long.
+/// After this long without a leader, which is longer than an election, a node checks whether it was removed.
 pub const REMOVED_AFTER: Duration = Duration::from_secs(2);
 
-/// The leader asks every node so often how it is.
+/// Interval at which the leader requests the status of every node.
 pub const ASK_NODES_EACH: Duration = Duration::from_millis(250);
 
-/// A node that was started says whom it waits for when it took so long: before, they may be starting too.
+/// A starting node logs the peers that it waits for after this long. Until then, they may be starting too.
 pub const RECALL_MISSED_AFTER: Duration = Duration::from_secs(10);
 
-/// A node that was silent for so long is missed by the leader, in its log and once: a pause of a busy machine is no news.
+/// The leader logs a node as unreachable, once, after this much silence. Shorter pauses are normal on a busy
+/// machine.
 pub const MISSED_AFTER: Duration = Duration::from_secs(1);
 
-/// A voter where nothing listens any more is gone after this share of the silence after which it is lost: a standby
-/// takes its place, if there is one. A restart takes less.
+/// A standby replaces a voter that has refused connections for the voter silence timeout divided by this. A restart
+/// takes less.
 pub const GONE_SHARE: u32 = 6;
 
-/// A node that was silent once must answer for this share of that silence before it votes again.
+/// After an outage, a node must be reachable for the voter silence timeout divided by this before it votes again.
 pub const STEADY_SHARE: u32 = 3;
 
-/// Questions to machines that wait at one node: people ask them, not programs.
+/// Pending agent queries per node. They come from operators, not programs, so they are few.
 pub const QUESTIONS_WAITING_MAX: usize = 64;
 
-/// An agent that asks for questions is told that there are none after this, so that it notices a lost node.
+/// Duration of an agent's long poll for queries. The empty response lets the agent detect a lost node.
 pub const ASKED_ABOUT_WITHIN: Duration = Duration::from_secs(3);
 
-/// A machine has so long to say what a server printed there: longer than [`ASKED_ABOUT_WITHIN`], as its agent may wait
-/// for a node that is lost.
+/// Timeout of an agent query. Longer than [`ASKED_ABOUT_WITHIN`], because the agent may be polling a lost node.
 pub const PRINTED_WITHIN: Duration = Duration::from_secs(5);
 
-/// What a machine says of a server's output, in bytes: about two thousand lines, and no burden for other answers.
+/// Server logs in one query result, in bytes: about two thousand lines, too little to delay other responses.
 pub const PRINTED_BYTES_MAX: usize = 256 << 10;
 
 /// With fewer free inodes a disk counts as full: segments, snapshots and packs of content are new files.

@@ -9,7 +9,7 @@ use leaseward_state::{Command, Revision, SessionId, State};
 
 use crate::net::origin::Origin;
 use crate::net::transport::Transport;
-use crate::net::wire::{Ask, Hello};
+use crate::net::wire::{Hello, RpcRequest};
 use crate::replica::{Replica, Shared};
 
 impl Replica {
@@ -46,7 +46,7 @@ impl Shared {
     }
 
     /// Returns why a connection may not send this hello, or this request.
-    pub(crate) fn forbids(&self, origin: &Origin, hello: &Hello, ask: Option<&Ask>) -> Option<String> {
+    pub(crate) fn forbids(&self, origin: &Origin, hello: &Hello, ask: Option<&RpcRequest>) -> Option<String> {
         if self.trusts_local_users() || origin.is_privileged() {
             return None;
         }
@@ -56,20 +56,20 @@ impl Shared {
     }
 }
 
-fn is_unprivileged(state: &State, ask: &Ask) -> bool {
+fn is_unprivileged(state: &State, ask: &RpcRequest) -> bool {
     match ask {
-        Ask::Propose(request) => is_of_lease_holders(state, &request.command),
-        Ask::Renew(renewals) => renewals.iter().all(|renewal| !is_machine(state, renewal.session)),
-        Ask::Ping
-        | Ask::Status
-        | Ask::Full
-        | Ask::ReadPoint
-        | Ask::View { .. }
-        | Ask::Drained { .. }
-        | Ask::Set { .. }
-        | Ask::GetBlob(_)
-        | Ask::GetFrames(_)
-        | Ask::Delta { .. } => true,
+        RpcRequest::Propose(request) => is_of_lease_holders(state, &request.command),
+        RpcRequest::Renew(renewals) => renewals.iter().all(|renewal| !is_machine(state, renewal.session)),
+        RpcRequest::Ping
+        | RpcRequest::Status
+        | RpcRequest::Full
+        | RpcRequest::ReadPoint
+        | RpcRequest::View { .. }
+        | RpcRequest::Drained { .. }
+        | RpcRequest::Set { .. }
+        | RpcRequest::GetBlob(_)
+        | RpcRequest::GetFrames(_)
+        | RpcRequest::Delta { .. } => true,
         _ => false,
     }
 }

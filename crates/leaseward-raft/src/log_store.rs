@@ -1,9 +1,12 @@
-//! openraft's log on our own log: an index in memory, recent entries in memory, the rest read back from segments.
+//! openraft's log storage on the write-ahead log. The index and recent entries are in memory; older entries are
+//! read from the segments.
 //!
-//! Must stay true: openraft is told that an entry is flushed only by the log's thread, after its sync. What is
-//! appended can be read at once. [`Promise`] is raised before a vote is written, so that whoever reads it never
-//! confirms an older term after a newer vote may have been given (rule R2). The last word to a leader is noted before
-//! an entry is written, and before a confirmation that the promise allows (rule R4).
+//! Invariants:
+//! - Only the writer thread reports an entry as flushed, after its sync. An appended entry is readable at once.
+//! - [`Promise`] is raised before a vote is written, so an older term is never confirmed after a newer vote may
+//!   have been granted (rule R2).
+//! - The acknowledgement time is recorded before an entry is written, and before a confirmation is granted (rule
+//!   R4).
 
 #![expect(clippy::result_large_err, reason = "openraft's error type, in openraft's signatures")]
 
@@ -23,12 +26,12 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::codec;
-use crate::last_word::LastWord;
+use crate::last_word::LastLeaderAck;
 use crate::limits::{APPEND_BYTES_MAX, ENTRY_CACHE_BYTES};
 use crate::rules::{Rule, broken};
 use crate::stored::{Entry, LogPosition, Vote};
 use crate::types::{NodeId, TypeConfig};
-use crate::wal::{Place, Record, RecordKind, Recovered, Writer, read_entry};
+use crate::wal::{EntryLocation, Record, RecordKind, Recovered, Writer, read_entry};
 
 type Failure = StorageError<NodeId>;
 type RaftEntry = openraft::Entry<TypeConfig>;
@@ -42,15 +45,15 @@ impl Promise {
     /// leader in the same term.
     #[must_use]
     pub fn allows(&self, vote: &Vote) -> bool {
-        let promised = self.0.lock().expect("no holder of this lock panics");
+        let promised = self.0.lock().expect("lock is not poisoned");
         is_allowed(*promised, vote)
     }
 
     /// As [`Promise::allows`]; if it does, the word is given before a newer vote can be promised, for the sessions that
-    /// are renewed ([`LastWord::give`]).
+    /// are renewed ([`LastLeaderAck::give`]).
     #[must_use]
-    pub fn confirms(&self, vote: &Vote, word: &LastWord, renewed: Option<&[SessionId]>) -> bool {
-        let promised = self.0.lock().expect("no holder of this lock panics");
+    pub fn confirms(&self, vote: &Vote, word: &LastLeaderAck, renewed: Option<&[SessionId]>) -> bool {
+        let promised = self.0.lock().expect("lock is not poisoned");
         let allowed = is_allowed(*promised, vote);
         if allowed {
             word.give(renewed);
@@ -59,7 +62,7 @@ impl Promise {
     }
 
     pub(crate) fn raise(&self, vote: Vote) {
-        let mut promised = self.0.lock().expect("no holder of this lock panics");
+        let mut promised = self.0.lock().expect("lock is not poisoned");
         if promised.is_none_or(|given| (given.term, given.node) < (vote.term, vote.node)) {
             *promised = Some(vote);
         }
@@ -75,7 +78,7 @@ struct Slot {
     /// Distinguishes this entry from one that stood at the same index before.
     stamp: u64,
     bytes: Option<Arc<Vec<u8>>>,
-    place: Option<Place>,
+    place: Option<EntryLocation>,
 }
 
 impl Slot {
@@ -104,7 +107,7 @@ pub struct LogStore {
     writer: Arc<Writer>,
     index: Arc<Mutex<Index>>,
     promise: Promise,
-    word: LastWord,
+    word: LastLeaderAck,
 }
 
 impl LogStore {
@@ -130,18 +133,18 @@ impl LogStore {
             next_stamp: 1,
             waits_since: None,
         };
-        Self { writer: Arc::new(writer), index: Arc::new(Mutex::new(index)), promise, word: LastWord::default() }
+        Self { writer: Arc::new(writer), index: Arc::new(Mutex::new(index)), promise, word: LastLeaderAck::default() }
     }
 
     /// Returns the log, with the last word to a leader kept by the caller.
     #[must_use]
-    pub fn with_word(self, word: LastWord) -> Self {
+    pub fn with_word(self, word: LastLeaderAck) -> Self {
         Self { word, ..self }
     }
 
     /// Returns when this process last gave its word to a leader.
     #[must_use]
-    pub fn word(&self) -> &LastWord {
+    pub fn word(&self) -> &LastLeaderAck {
         &self.word
     }
 
@@ -154,7 +157,7 @@ impl LogStore {
     /// Has the core that is about to start find this node not elected, if it led when it ended. Returns whether it did.
     ///
     /// openraft would let it lead on in its term. If its disk lost entries that a follower has and nobody knew to be committed, it
-    /// would write others under the same positions, and that follower would apply its own (`docs/notes/0004-restarted-leader.md`).
+    /// would write others under the same positions, and that follower would apply its own (`docs/design/consensus.md`).
     pub(crate) fn resign(&self, node: NodeId) -> bool {
         let mut index = self.lock();
         index.vote.as_mut().filter(|vote| vote.node == node).is_some_and(|vote| std::mem::take(&mut vote.committed))
@@ -249,7 +252,7 @@ impl LogStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().expect("no holder of this lock panics")
+        self.index.lock().expect("lock is not poisoned")
     }
 
     async fn write_and_wait(&self, record: Record) -> io::Result<()> {
@@ -279,22 +282,21 @@ impl LogStore {
         wanted.into_iter().map(|(bytes, place)| self.load(bytes, place)).collect()
     }
 
-    fn load(&self, bytes: Option<Arc<Vec<u8>>>, place: Option<Place>) -> Result<RaftEntry, Failure> {
+    fn load(&self, bytes: Option<Arc<Vec<u8>>>, place: Option<EntryLocation>) -> Result<RaftEntry, Failure> {
         let read_failed = |error: io::Error| failure(ErrorSubject::Logs, ErrorVerb::Read, &error);
         let bytes = match (bytes, place) {
             (Some(bytes), _) => bytes,
             (None, Some(place)) => {
-                let file = self
-                    .writer
-                    .file(place.segment)
-                    .ok_or_else(|| read_failed(io::Error::other(format!("segment {} is gone", place.segment))))?;
+                let file = self.writer.file(place.segment).ok_or_else(|| {
+                    read_failed(io::Error::other(format!("log segment {} is missing", place.segment)))
+                })?;
                 let bytes = read_entry(&*file, place.offset, place.length as usize);
                 let named = |error: io::Error| {
                     io::Error::new(error.kind(), format!("{error}, in log segment {}", place.segment))
                 };
                 Arc::new(bytes.map_err(named).map_err(read_failed)?)
             }
-            (None, None) => return Err(read_failed(io::Error::other("an entry has neither bytes nor a place"))),
+            (None, None) => return Err(read_failed(io::Error::other("a log entry is neither in memory nor on disk"))),
         };
         let entry: Entry =
             codec::decode("entry", &bytes).map_err(|error| read_failed(io::Error::other(error.to_string())))?;
@@ -316,7 +318,7 @@ impl Index {
         (position.index, stamp)
     }
 
-    fn placed(&mut self, index: u64, stamp: u64, place: Place) {
+    fn placed(&mut self, index: u64, stamp: u64, place: EntryLocation) {
         if let Some(slot) = self.slots.get_mut(&index)
             && slot.stamp == stamp
         {
@@ -420,8 +422,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             index.waits_since.get_or_insert_with(Instant::now);
         }
         let shared = Arc::clone(&self.index);
-        let then = move |outcome: io::Result<Vec<Place>>| {
-            let mut index = shared.lock().expect("no holder of this lock panics");
+        let then = move |outcome: io::Result<Vec<EntryLocation>>| {
+            let mut index = shared.lock().expect("lock is not poisoned");
             index.waits_since = None;
             let outcome = outcome.map(|places| {
                 for ((at, stamp), place) in stamps.into_iter().zip(places) {

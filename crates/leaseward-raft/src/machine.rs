@@ -1,7 +1,9 @@
-//! openraft's state machine: applies entries to the state, publishes it, and keeps it on disk in the background.
+//! The Raft state machine: applies entries, publishes the state and persists it in the background.
 //!
-//! Must stay true: exactly one answer per entry; the state is published only after the whole apply call, so readers
-//! see no half of a batch; the store may lag behind, for commits go first, and is caught up by replaying the log.
+//! Invariants:
+//! - Each entry produces exactly one response.
+//! - The state is published only at the end of an apply call, so readers never see part of a batch.
+//! - Commits take priority, so the state store may lag. Replaying the log brings it up to date.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -25,7 +27,10 @@ use crate::limits::{STORE_BACKLOG_RECORDS_MAX, STORE_BATCH_RECORDS, STORE_GATHER
 use crate::snapshot::{SnapshotFile, Snapshots};
 use crate::store::{AppliedTo, Change, StateStore};
 use crate::stored::{LogPosition, StoredMembership};
-use crate::types::{Answers, Batch, NodeId, NodeInfo, TypeConfig};
+use crate::types::{Batch, BatchReplies, NodeId, NodeInfo, TypeConfig};
+
+#[doc(hidden)]
+pub use StateMachine as Machine;
 
 type Failure = StorageError<NodeId>;
 type RaftEntry = openraft::Entry<TypeConfig>;
@@ -41,25 +46,25 @@ pub struct Published {
     pub began: Option<(Term, Revision)>,
 }
 
-/// openraft's state machine on our state.
-pub struct Machine {
+/// Implements openraft's state machine on [`State`].
+pub struct StateMachine {
     state: State,
     applied: AppliedTo,
     began: Option<(Term, Revision)>,
     publish: watch::Sender<Published>,
     digest: StateDigest,
     digests: DigestHistory,
-    keep: Sender<Keep>,
+    keep: Sender<StoreJob>,
     snapshots: Snapshots,
     current: Option<(SnapshotMeta<NodeId, NodeInfo>, SnapshotFile)>,
 }
 
-enum Keep {
+enum StoreJob {
     Changes(Vec<Change>, AppliedTo),
     Replace(Box<State>, AppliedTo),
 }
 
-impl Machine {
+impl StateMachine {
     /// Returns a machine that goes on from `state`, which is applied as far as `applied` says; what it publishes;
     /// and the thread that keeps the state on disk, which ends after the machine. A simulated host has none.
     pub fn new(
@@ -91,7 +96,7 @@ impl Machine {
 
     /// Has the whole state kept instead of what the store holds. Until that is done a start begins with the snapshot.
     pub fn keep_whole(&self) {
-        self.keep.send(Keep::Replace(Box::new(self.state.clone()), self.applied.clone())).ok();
+        self.keep.send(StoreJob::Replace(Box::new(self.state.clone()), self.applied.clone())).ok();
     }
 
     fn publish(&self) {
@@ -99,18 +104,18 @@ impl Machine {
         self.publish.send_replace(Published { state, applied: self.applied.clone(), began: self.began });
     }
 
-    fn apply_one(&mut self, entry: RaftEntry, changes: &mut Vec<Change>) -> Answers {
+    fn apply_one(&mut self, entry: RaftEntry, changes: &mut Vec<Change>) -> BatchReplies {
         let position = LogPosition::from(entry.log_id);
         if self.applied.position.is_none_or(|before| before.term < position.term) {
             self.began = Some((Term(position.term), self.state.revision()));
         }
         self.applied.position = Some(position);
         let answers = match entry.payload {
-            EntryPayload::Blank => Answers::default(),
+            EntryPayload::Blank => BatchReplies::default(),
             EntryPayload::Membership(membership) => {
                 self.applied.membership = StoredMembership { at: Some(position), membership: (&membership).into() };
                 info!(voters = ?self.applied.membership.membership.voters, "membership changed");
-                Answers::default()
+                BatchReplies::default()
             }
             EntryPayload::Normal(batch) => {
                 let before = self.state.clone();
@@ -130,7 +135,7 @@ impl Machine {
 }
 
 /// Applies the requests of one log entry.
-pub(crate) fn apply_batch(state: &mut State, term: Term, batch: Batch) -> Answers {
+pub(crate) fn apply_batch(state: &mut State, term: Term, batch: Batch) -> BatchReplies {
     let mut replies = Vec::with_capacity(batch.requests.len());
     for request in batch.requests {
         let revision = state.revision().next();
@@ -140,7 +145,7 @@ pub(crate) fn apply_batch(state: &mut State, term: Term, batch: Batch) -> Answer
         }
         replies.push((applied.revision, applied.reply));
     }
-    Answers { replies }
+    BatchReplies { replies }
 }
 
 fn meta(applied: &AppliedTo) -> SnapshotMeta<NodeId, NodeInfo> {
@@ -154,7 +159,7 @@ fn meta(applied: &AppliedTo) -> SnapshotMeta<NodeId, NodeInfo> {
 }
 
 /// Starts the thread that keeps the state on disk. If the store fails it stops writing: the next start rebuilds.
-fn start_keeper(mut store: Box<dyn StateStore>) -> (Sender<Keep>, Option<JoinHandle<()>>) {
+fn start_keeper(mut store: Box<dyn StateStore>) -> (Sender<StoreJob>, Option<JoinHandle<()>>) {
     let (keep, work) = channel();
     #[cfg(feature = "simulation")]
     if crate::simulation::host().is_some() {
@@ -168,25 +173,25 @@ fn start_keeper(mut store: Box<dyn StateStore>) -> (Sender<Keep>, Option<JoinHan
             let mut backlog = Backlog::default();
             while receive(&work, &mut backlog) {
                 let outcome = match backlog.take() {
-                    Some(Keep::Changes(changes, applied)) => store.write(&changes, &applied),
-                    Some(Keep::Replace(state, applied)) => {
+                    Some(StoreJob::Changes(changes, applied)) => store.write(&changes, &applied),
+                    Some(StoreJob::Replace(state, applied)) => {
                         let records: Vec<_> = state.records().collect();
                         store.replace(&records, &applied)
                     }
                     None => Ok(()),
                 };
                 if let Err(error) = outcome {
-                    error!(%error, "the state store stopped; it is rebuilt at the next start");
+                    error!(%error, "cannot write to the state store; it will be rebuilt at the next start");
                     return;
                 }
             }
         })
-        .expect("a thread can be started");
+        .expect("failed to start the state store thread");
     (keep, Some(keeper))
 }
 
 /// Gathers the work of a moment, or a batch of it. Returns whether there is any; if not, the machine is gone.
-fn receive(work: &Receiver<Keep>, backlog: &mut Backlog) -> bool {
+fn receive(work: &Receiver<StoreJob>, backlog: &mut Backlog) -> bool {
     let mut until = Instant::now();
     if backlog.is_empty() {
         let Ok(first) = work.recv() else { return false };
@@ -221,14 +226,14 @@ impl Backlog {
         self.replace.is_some() || self.records >= STORE_BATCH_RECORDS
     }
 
-    fn push(&mut self, job: Keep) {
+    fn push(&mut self, job: StoreJob) {
         match job {
-            Keep::Changes(changes, applied) => {
+            StoreJob::Changes(changes, applied) => {
                 self.records += changes.len();
                 self.changes.push_back((changes, applied));
             }
             // The whole state holds everything that came before it.
-            Keep::Replace(state, applied) => {
+            StoreJob::Replace(state, applied) => {
                 *self = Self { replace: Some((state, applied)), ..Self::default() };
             }
         }
@@ -236,9 +241,9 @@ impl Backlog {
 
     /// Returns what is written next: a batch of whole entries; all that waits, if the store does not keep up. Later changes
     /// win, so that its backlog never outgrows the state itself: an event that is kept and dropped again costs nothing.
-    fn take(&mut self) -> Option<Keep> {
+    fn take(&mut self) -> Option<StoreJob> {
         if let Some((state, applied)) = self.replace.take() {
-            return Some(Keep::Replace(state, applied));
+            return Some(StoreJob::Replace(state, applied));
         }
         let all = self.records > STORE_BACKLOG_RECORDS_MAX;
         let (mut merged, mut to) = (BTreeMap::new(), None);
@@ -251,24 +256,24 @@ impl Backlog {
             to = Some(applied);
         }
         self.records -= taken;
-        to.map(|applied| Keep::Changes(merged.into_iter().collect(), applied))
+        to.map(|applied| StoreJob::Changes(merged.into_iter().collect(), applied))
     }
 }
 
 /// The keeper of a simulated host: as late as the thread may be.
 #[cfg(feature = "simulation")]
-async fn keep_simulated(mut store: Box<dyn StateStore>, work: Receiver<Keep>) {
+async fn keep_simulated(mut store: Box<dyn StateStore>, work: Receiver<StoreJob>) {
     loop {
         tokio::time::sleep(STORE_GATHERS_FOR).await;
         loop {
             let outcome = match work.try_recv() {
-                Ok(Keep::Changes(changes, applied)) => store.write(&changes, &applied),
-                Ok(Keep::Replace(state, applied)) => store.replace(&state.records().collect::<Vec<_>>(), &applied),
+                Ok(StoreJob::Changes(changes, applied)) => store.write(&changes, &applied),
+                Ok(StoreJob::Replace(state, applied)) => store.replace(&state.records().collect::<Vec<_>>(), &applied),
                 Err(std::sync::mpsc::TryRecvError::Empty) => break,
                 Err(std::sync::mpsc::TryRecvError::Disconnected) => return,
             };
             if let Err(error) = outcome {
-                error!(%error, "the state store stopped; it is rebuilt at the next start");
+                error!(%error, "cannot write to the state store; it will be rebuilt at the next start");
                 return;
             }
         }
@@ -279,7 +284,7 @@ fn failure(verb: ErrorVerb, error: &(impl std::error::Error + 'static)) -> Failu
     StorageError::IO { source: StorageIOError::new(ErrorSubject::StateMachine, verb, AnyError::new(error)) }
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(
@@ -288,7 +293,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok((self.applied.position.map(Into::into), self.applied.membership.clone().into()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Answers>, Failure>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<BatchReplies>, Failure>
     where
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -296,7 +301,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut changes = Vec::new();
         let answers = entries.into_iter().map(|entry| self.apply_one(entry, &mut changes)).collect();
         self.publish();
-        self.keep.send(Keep::Changes(changes, self.applied.clone())).ok();
+        self.keep.send(StoreJob::Changes(changes, self.applied.clone())).ok();
         Ok(answers)
     }
 
@@ -321,7 +326,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             self.snapshots.adopt(&snapshot.path, &head.applied).map_err(|error| failure(ErrorVerb::Write, &error))?;
         assert!(
             state.revision() >= self.state.revision() || self.state.revision() == Revision(0),
-            "a snapshot never takes the state back"
+            "a snapshot must not be older than the applied state"
         );
         info!(revision = %state.revision(), "installed a snapshot");
         self.state = state;
@@ -365,7 +370,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 // The core would end over it. It is no worse off without: the log stays, and goes once there is room.
                 Ok(Err(error)) if error.is_for_room() => {
                     if !std::mem::replace(&mut said, true) {
-                        warn!(%error, "LW0605: no room for a snapshot; it waits until there is");
+                        warn!(%error, "LW0605: not enough disk space for a snapshot; retrying until space is freed");
                     }
                     sleep(SNAPSHOT_RETRY).await;
                 }
@@ -395,9 +400,9 @@ mod tests {
     }
 
     /// The changes of one entry: so many events from `first` on, gone or not.
-    fn job(index: u64, first: u64, records: usize) -> Keep {
+    fn job(index: u64, first: u64, records: usize) -> StoreJob {
         let changes = (first..).take(records).map(|n| (RecordKey::Ledger(Revision(n), 0), None::<Record>)).collect();
-        Keep::Changes(changes, at(index))
+        StoreJob::Changes(changes, at(index))
     }
 
     fn at(index: u64) -> AppliedTo {
@@ -408,8 +413,8 @@ mod tests {
     fn batches(backlog: &mut Backlog) -> Vec<(u64, usize)> {
         std::iter::from_fn(|| backlog.take())
             .map(|job| match job {
-                Keep::Changes(changes, to) => (to.position.expect("it has one").index, changes.len()),
-                Keep::Replace(_, to) => (to.position.expect("it has one").index, usize::MAX),
+                StoreJob::Changes(changes, to) => (to.position.expect("it has one").index, changes.len()),
+                StoreJob::Replace(_, to) => (to.position.expect("it has one").index, usize::MAX),
             })
             .collect()
     }
@@ -440,7 +445,7 @@ mod tests {
     fn a_whole_state_takes_the_place_of_what_came_before_it() {
         let mut backlog = Backlog::default();
         backlog.push(job(1, 0, 10));
-        backlog.push(Keep::Replace(Box::default(), at(7)));
+        backlog.push(StoreJob::Replace(Box::default(), at(7)));
         backlog.push(job(8, 0, 3));
         assert_eq!(batches(&mut backlog), [(7, usize::MAX), (8, 3)]);
     }

@@ -1,8 +1,12 @@
-//! The wire: framed requests and answers over TCP, to peers and from clients.
+//! The peer protocol: framed requests and responses over TCP, between nodes and from clients.
 //!
-//! Must stay true: who speaks is known before anything is allocated for it; every frame is bounded, and so are all that wait; a slow reader
-//! slows its own connection only. A peer has two connections: `control` for consensus and `bulk` for what is large,
-//! so that a snapshot never delays a heartbeat. Left out on purpose: TLS, which wraps the stream in `transport.rs`.
+//! Each peer has two connections: `control` for consensus and `bulk` for large transfers, so that a snapshot never
+//! delays a heartbeat. Encryption is a concern of the transport.
+//!
+//! Invariants:
+//! - The other side identifies itself before resources are allocated for it.
+//! - Every frame and every queue of frames is bounded.
+//! - A slow reader slows only its own connection.
 
 pub mod connection;
 pub mod frame;
@@ -16,9 +20,12 @@ pub mod slots;
 pub mod transport;
 pub mod wire;
 
-pub use heard::BytesHeard;
+pub use heard::BytesReceived;
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+
+#[doc(hidden)]
+pub use BytesReceived as BytesHeard;
 
 /// Returns whether an address is one of this machine: then it can be listened on.
 #[must_use]

@@ -1,9 +1,11 @@
-//! openraft's network on our links.
+//! openraft's network layer on the peer connections.
 //!
-//! Must stay true: openraft gives an append as long as a heartbeat lasts, and then sends it anew. What a follower needs longer for, on a
-//! slow link or with much to catch up, is sent once and waited for by the next ones, or it would never get on. And a new leader looks
-//! for what each follower has with a thousand entries at a time: it is asked first, without them, or a slow link would cost it the lead.
-//! A node hears that it has no vote only once that is committed.
+//! Invariants:
+//! - A slow append is sent once, and retries wait for it. openraft resends after one heartbeat interval, so a
+//!   follower that is far behind or on a slow link would otherwise never progress.
+//! - A new leader probes a follower's log without entries. openraft searches with a thousand entries at a time,
+//!   which on a slow link would cost the leadership.
+//! - A node receives the entry that removes its vote only once that entry is committed.
 
 use std::fs::File;
 use std::future::Future;
@@ -25,7 +27,7 @@ use crate::limits::{APPENDED_WITHIN, SNAPSHOT_PIECE_BYTES, VOTE_WITHIN};
 use crate::log_store::Promise;
 use crate::net::connection::CallError;
 use crate::net::links::Links;
-use crate::net::wire::{Answer, Appended, Ask, Purpose};
+use crate::net::wire::{Appended, Purpose, RpcRequest, RpcResponse};
 use crate::outgoing::Outgoing;
 use crate::rules::{Rule, broken};
 use crate::stored::{Entry, LogPosition, Payload, StoredMembership, Vote};
@@ -60,16 +62,16 @@ pub(crate) struct Peer {
     node: NodeId,
     address: String,
     /// The append that has no answer yet.
-    underway: Option<Underway>,
+    underway: Option<InFlightAppend>,
     /// Up to where it is known to have what this leader has.
     agreed: Option<(Vote, LogPosition)>,
 }
 
 /// What came of an append, with the last entry that it is about, and when.
-type Outcome = (Result<(Answer, Option<LogPosition>), CallError>, Instant);
+type Outcome = (Result<(RpcResponse, Option<LogPosition>), CallError>, Instant);
 
-/// An append that goes on though nobody waits for its answer just now.
-struct Underway {
+/// An append that continues after openraft has stopped waiting for it.
+struct InFlightAppend {
     vote: Vote,
     previous: Option<LogPosition>,
     last: Option<LogPosition>,
@@ -77,7 +79,7 @@ struct Underway {
     answer: Option<Outcome>,
 }
 
-impl Underway {
+impl InFlightAppend {
     /// Returns whether what it brings is the beginning of what is asked for now.
     fn begins(&self, vote: Vote, previous: Option<LogPosition>, last: Option<LogPosition>) -> bool {
         (self.vote, self.previous) == (vote, previous) && self.last <= last
@@ -94,7 +96,7 @@ impl Underway {
     }
 }
 
-impl Drop for Underway {
+impl Drop for InFlightAppend {
     fn drop(&mut self) {
         self.asked.abort();
     }
@@ -111,7 +113,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl Peer {
-    async fn call(&self, ask: &Ask, within: Duration) -> Result<Answer, CallError> {
+    async fn call(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
         self.links.call(self.node, &self.address, Purpose::Control, ask, within).await
     }
 
@@ -123,22 +125,22 @@ impl Peer {
         entries: Vec<Entry>,
         committed: Option<LogPosition>,
         within: Duration,
-    ) -> Result<(Answer, Option<LogPosition>), CallError> {
+    ) -> Result<(RpcResponse, Option<LogPosition>), CallError> {
         let last = entries.last().map(|entry| entry.position);
         let (links, node, address) = (self.links.clone(), self.node, self.address.clone());
         let is_known = self.underway.as_ref().is_some_and(|underway| underway.begins(vote, previous, last));
         if is_known {
             // Meanwhile it must hear that somebody leads.
-            let beat = Ask::Append { vote, previous: None, entries: Vec::new(), committed: None };
+            let beat = RpcRequest::Append { vote, previous: None, entries: Vec::new(), committed: None };
             tokio::spawn(async move { links.call(node, &address, Purpose::Control, &beat, within).await.ok() });
         } else {
             let is_search = previous.is_some() && self.agreed != previous.map(|previous| (vote, previous));
-            let way = Way { links, node, address, patience: within.max(APPENDED_WITHIN) };
+            let way = FollowerRoute { links, node, address, patience: within.max(APPENDED_WITHIN) };
             let asked = tokio::spawn(async move {
                 let found = if is_search { way.search(vote, previous, &entries).await } else { Ok(None) };
                 let answer = match found {
                     Ok(None) => {
-                        let sent = way.call(&Ask::Append { vote, previous, entries, committed }).await;
+                        let sent = way.call(&RpcRequest::Append { vote, previous, entries, committed }).await;
                         sent.map(|answer| (answer, last))
                     }
                     Ok(Some(found)) => Ok(found),
@@ -146,31 +148,33 @@ impl Peer {
                 };
                 (answer, Instant::now())
             });
-            self.underway = Some(Underway { vote, previous, last, asked, answer: None });
+            self.underway = Some(InFlightAppend { vote, previous, last, asked, answer: None });
         }
         let Some(underway) = self.underway.as_mut() else { return Err(CallError::Timeout) };
         let vote = underway.vote;
-        if let (Ok((Answer::Appended(Appended::Success), last)), at) = underway.answered().await
+        if let (Ok((RpcResponse::Appended(Appended::Success), last)), at) = underway.answered().await
             && at.elapsed() > within * HEARTBEATS_FRESH
         {
             let last = *last;
             // Whoever hears an old answer takes it for a new one: so it is asked whether it still follows. Not each time: from far away
             // that would take as long again as openraft waits.
-            let ask = Ask::Append { vote, previous: last, entries: Vec::new(), committed };
+            let ask = RpcRequest::Append { vote, previous: last, entries: Vec::new(), committed };
             (self.underway, self.agreed) = (None, None);
             let answer = self.call(&ask, within).await?;
             return match answer {
-                Answer::Appended(Appended::Success) => {
+                RpcResponse::Appended(Appended::Success) => {
                     self.has(vote, last);
                     Ok((answer, last))
                 }
-                Answer::Appended(Appended::HigherVote(_)) => Ok((answer, last)),
-                other => Err(CallError::Broken(format!("it had the entries, and says {other:?}"))),
+                RpcResponse::Appended(Appended::HigherVote(_)) => Ok((answer, last)),
+                other => Err(CallError::Broken(format!(
+                    "unexpected response from a follower that had acknowledged the entries: {other:?}"
+                ))),
             };
         }
         let answer = self.underway.take().and_then(|mut underway| underway.answer.take());
         let answer = answer.map_or(Err(CallError::Timeout), |(answer, _)| answer);
-        if let Ok((Answer::Appended(Appended::Success), last)) = &answer {
+        if let Ok((RpcResponse::Appended(Appended::Success), last)) = &answer {
             self.has(vote, *last);
         }
         answer
@@ -199,16 +203,16 @@ impl Peer {
     }
 }
 
-/// The way to a follower for an append that openraft need not wait for.
-struct Way {
+/// The route to a follower, for an append that runs in the background.
+struct FollowerRoute {
     links: Links,
     node: NodeId,
     address: String,
     patience: Duration,
 }
 
-impl Way {
-    async fn call(&self, ask: &Ask) -> Result<Answer, CallError> {
+impl FollowerRoute {
+    async fn call(&self, ask: &RpcRequest) -> Result<RpcResponse, CallError> {
         self.links.call(self.node, &self.address, Purpose::Control, ask, self.patience).await
     }
 
@@ -218,13 +222,14 @@ impl Way {
         vote: Vote,
         previous: Option<LogPosition>,
         entries: &[Entry],
-    ) -> Result<Option<(Answer, Option<LogPosition>)>, CallError> {
+    ) -> Result<Option<(RpcResponse, Option<LogPosition>)>, CallError> {
         let [.., nearly_last, _] = entries else { return Ok(None) };
         for at in [Some(nearly_last.position), previous] {
-            let answer = self.call(&Ask::Append { vote, previous: at, entries: Vec::new(), committed: None }).await?;
+            let answer =
+                self.call(&RpcRequest::Append { vote, previous: at, entries: Vec::new(), committed: None }).await?;
             match answer {
-                Answer::Appended(Appended::Success) if at == previous => {}
-                Answer::Appended(Appended::Conflict) if at != previous => {}
+                RpcResponse::Appended(Appended::Success) if at == previous => {}
+                RpcResponse::Appended(Appended::Conflict) if at != previous => {}
                 answer => return Ok(Some((answer, at))),
             }
         }
@@ -240,8 +245,8 @@ fn unreachable<E: std::error::Error>(error: &(impl std::error::Error + 'static))
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("an answer to another question: {0}")]
-struct Strange(String);
+#[error("unexpected response: {0}")]
+struct UnexpectedResponse(String);
 
 impl RaftNetwork<TypeConfig> for Peer {
     async fn append_entries(
@@ -253,7 +258,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         // openraft lets a deposed leader's replication run on for a while, over a log that follows another leader by now: what it
         // has read may not go on from `previous`. The newer vote was promised before the log changed.
         if !self.promise.allows(&vote) {
-            return Err(unreachable(&CallError::Broken("this node leads no more".to_owned())));
+            return Err(unreachable(&CallError::Broken("this node is no longer the leader".to_owned())));
         }
         let mut entries: Vec<Entry> = request.entries.iter().map(Into::into).collect();
         let committed = request.leader_commit.map(Into::into);
@@ -266,21 +271,23 @@ impl RaftNetwork<TypeConfig> for Peer {
             }
         }
         let (answer, last) = if entries.is_empty() {
-            let ask = Ask::Append { vote, previous, entries, committed };
+            let ask = RpcRequest::Append { vote, previous, entries, committed };
             (self.call(&ask, option.hard_ttl()).await.map_err(|error| unreachable(&error))?, previous)
         } else {
             let appended = self.append(vote, previous, entries, committed, option.hard_ttl()).await;
             appended.map_err(|error| unreachable(&error))?
         };
         match answer {
-            Answer::Appended(Appended::Success) if last < wanted => {
+            RpcResponse::Appended(Appended::Success) if last < wanted => {
                 Ok(AppendEntriesResponse::PartialSuccess(last.map(Into::into)))
             }
-            Answer::Appended(Appended::Success) => Ok(AppendEntriesResponse::Success),
-            Answer::Appended(Appended::Partial(at)) => Ok(AppendEntriesResponse::PartialSuccess(at.map(Into::into))),
-            Answer::Appended(Appended::Conflict) => Ok(AppendEntriesResponse::Conflict),
-            Answer::Appended(Appended::HigherVote(vote)) => Ok(AppendEntriesResponse::HigherVote(vote.into())),
-            other => Err(unreachable(&Strange(format!("{other:?}")))),
+            RpcResponse::Appended(Appended::Success) => Ok(AppendEntriesResponse::Success),
+            RpcResponse::Appended(Appended::Partial(at)) => {
+                Ok(AppendEntriesResponse::PartialSuccess(at.map(Into::into)))
+            }
+            RpcResponse::Appended(Appended::Conflict) => Ok(AppendEntriesResponse::Conflict),
+            RpcResponse::Appended(Appended::HigherVote(vote)) => Ok(AppendEntriesResponse::HigherVote(vote.into())),
+            other => Err(unreachable(&UnexpectedResponse(format!("{other:?}")))),
         }
     }
 
@@ -289,10 +296,10 @@ impl RaftNetwork<TypeConfig> for Peer {
         request: VoteRequest<NodeId>,
         option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, Rpc<openraft::error::Infallible>> {
-        let ask = Ask::Vote { vote: request.vote.into(), last: request.last_log_id.map(Into::into) };
+        let ask = RpcRequest::Vote { vote: request.vote.into(), last: request.last_log_id.map(Into::into) };
         let within = option.hard_ttl().max(VOTE_WITHIN);
         match self.call(&ask, within).await.map_err(|error| unreachable(&error))? {
-            Answer::Voted { vote, last, granted, heard_ago } => {
+            RpcResponse::Voted { vote, last, granted, heard_ago } => {
                 if granted {
                     // Before the core counts the vote, and after it has promised our own.
                     let term = Term(request.vote.leader_id().term);
@@ -300,7 +307,7 @@ impl RaftNetwork<TypeConfig> for Peer {
                 }
                 Ok(VoteResponse::new(openraft::Vote::from(vote), last.map(Into::into), granted))
             }
-            other => Err(unreachable(&Strange(format!("{other:?}")))),
+            other => Err(unreachable(&UnexpectedResponse(format!("{other:?}")))),
         }
     }
 
@@ -335,7 +342,7 @@ impl Peer {
             StreamingError::Unreachable(Unreachable::from(openraft::AnyError::error(error.to_string())))
         };
         let piece_within = within.max(Duration::from_secs(5));
-        let call = async |ask: &Ask| {
+        let call = async |ask: &RpcRequest| {
             self.links.call(self.node, &self.address, Purpose::Bulk, ask, piece_within).await.map_err(|e| later(&e))
         };
         let file = File::open(&snapshot.snapshot.path).map_err(|e| later(&e))?;
@@ -343,27 +350,28 @@ impl Peer {
         let transfer = format!("{}-{size}", snapshot.meta.snapshot_id);
         let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
         self.outgoing.goes_on(self.node, last_index);
-        let Answer::SnapshotAt(mut at) = call(&Ask::SnapshotBegin { vote, transfer: transfer.clone(), size }).await?
+        let RpcResponse::SnapshotAt(mut at) =
+            call(&RpcRequest::SnapshotBegin { vote, transfer: transfer.clone(), size }).await?
         else {
-            return Err(later(&Strange("SnapshotBegin".into())));
+            return Err(later(&UnexpectedResponse("SnapshotBegin".into())));
         };
         while at < size {
             let mut bytes = vec![0; SNAPSHOT_PIECE_BYTES.min((size - at) as usize)];
             file.read_exact_at(&mut bytes, at).map_err(|e| later(&e))?;
             let length = bytes.len() as u64;
-            match call(&Ask::SnapshotPiece { transfer: transfer.clone(), offset: at, bytes }).await? {
-                Answer::Done => {
+            match call(&RpcRequest::SnapshotPiece { transfer: transfer.clone(), offset: at, bytes }).await? {
+                RpcResponse::Done => {
                     at += length;
                     self.outgoing.goes_on(self.node, last_index);
                 }
-                other => return Err(later(&Strange(format!("{other:?}")))),
+                other => return Err(later(&UnexpectedResponse(format!("{other:?}")))),
             }
         }
         let last = snapshot.meta.last_log_id.map(Into::into);
         let membership = StoredMembership::from(&snapshot.meta.last_membership);
-        match call(&Ask::SnapshotEnd { vote, transfer, last, membership }).await? {
-            Answer::SnapshotInstalled { vote } => Ok(SnapshotResponse::new(vote.into())),
-            other => Err(later(&Strange(format!("{other:?}")))),
+        match call(&RpcRequest::SnapshotEnd { vote, transfer, last, membership }).await? {
+            RpcResponse::SnapshotInstalled { vote } => Ok(SnapshotResponse::new(vote.into())),
+            other => Err(later(&UnexpectedResponse(format!("{other:?}")))),
         }
     }
 }
@@ -376,7 +384,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::last_word::LastWord;
+    use crate::last_word::LastLeaderAck;
     use crate::net::listener::{self, Serve};
     use crate::net::transport::Transport;
     use crate::net::wire::{Hello, Welcome};
@@ -394,15 +402,15 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 2, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: Ask) -> Answer {
-            let Ask::Append { entries, .. } = ask else { return Answer::Done };
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
+            let RpcRequest::Append { entries, .. } = ask else { return RpcResponse::Done };
             if entries.is_empty() {
                 self.beats.fetch_add(1, Ordering::Relaxed);
             } else {
                 self.appends.fetch_add(1, Ordering::Relaxed);
                 sleep(Duration::from_millis(300)).await;
             }
-            Answer::Appended(Appended::Success)
+            RpcResponse::Appended(Appended::Success)
         }
 
         fn hears(&self, _: &Hello) -> bool {
@@ -413,7 +421,7 @@ mod tests {
     }
 
     async fn peer(links: Links, address: String) -> Peer {
-        let ballots = Ballots::of(LastWord::default());
+        let ballots = Ballots::of(LastLeaderAck::default());
         let node = NodeInfo { peer_address: address, ..NodeInfo::default() };
         Network {
             links,
@@ -457,7 +465,7 @@ mod tests {
             sleep(pause).await;
             assert!(tries < 100, "it never gets on");
         };
-        assert_eq!((answer, upto), (Answer::Appended(Appended::Success), Some(at(7))));
+        assert_eq!((answer, upto), (RpcResponse::Appended(Appended::Success), Some(at(7))));
         assert!(tries > 1, "it was not slow");
         assert_eq!(busy.appends.load(Ordering::Relaxed), 1);
         assert!(!pause.is_zero() || busy.beats.load(Ordering::Relaxed) > 0);
@@ -494,11 +502,11 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 2, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: Ask) -> Answer {
-            let Ask::Append { previous, entries, .. } = ask else { return Answer::Done };
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
+            let RpcRequest::Append { previous, entries, .. } = ask else { return RpcResponse::Done };
             self.entries.fetch_add(entries.len(), Ordering::Relaxed);
             let fits = previous.is_none_or(|previous| previous.index <= self.upto);
-            Answer::Appended(if fits { Appended::Success } else { Appended::Conflict })
+            RpcResponse::Appended(if fits { Appended::Success } else { Appended::Conflict })
         }
 
         fn hears(&self, _: &Hello) -> bool {
@@ -527,7 +535,7 @@ mod tests {
                 indices.map(|index| Entry { position: at(index), payload: Payload::Blank }).collect()
             };
             let said = peer.append(vote, Some(at(500)), entries(501..=1_000), None, within).await.expect("it answers");
-            assert_eq!(said, (Answer::Appended(answer), Some(at(about))), "up to {upto}");
+            assert_eq!(said, (RpcResponse::Appended(answer), Some(at(about))), "up to {upto}");
             assert_eq!(has.entries.load(Ordering::Relaxed), sent, "up to {upto}");
             // What follows on what is known to be there is sent at once.
             if about > 500 {

@@ -1,8 +1,9 @@
-//! Opening what a node has on its disk: the log, the state, the snapshots.
+//! Opens a node's log, state store and snapshots.
 //!
-//! Must stay true: the stored state is used only if the log can take it on from there and no readable snapshot is newer; else the
-//! newest snapshot is; if neither can, the node does not start. A snapshot from a leader that was not installed to its end is
-//! installed here: what the core is told of the snapshot, the state and the log is of one piece.
+//! Invariants:
+//! - The stored state is used only if the log continues from it and no readable snapshot is newer. Otherwise the
+//!   newest snapshot is used. If the log continues from neither, the node does not start.
+//! - An interrupted snapshot installation is completed here, so the core sees a consistent snapshot, state and log.
 
 use std::io;
 use std::path::Path;
@@ -16,9 +17,9 @@ use tracing::warn;
 use crate::background;
 use crate::disk::{Disk, RealDisk};
 use crate::identity::{DataDir, Identity};
-use crate::last_word::LastWord;
+use crate::last_word::LastLeaderAck;
 use crate::log_store::LogStore;
-use crate::machine::{Machine, Published};
+use crate::machine::{Published, StateMachine};
 use crate::replica::StartError;
 use crate::rules::{Rule, broken};
 use crate::settings::Settings;
@@ -32,7 +33,7 @@ use crate::wal::{Wal, WalError, WalIdentity, Writer};
 /// What a node has on its disk.
 pub(crate) struct Opened {
     pub(crate) log: LogStore,
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     /// The newest members that are known, committed or not.
     pub(crate) membership: Membership,
     /// The index of an entry after which these were the members.
@@ -45,7 +46,7 @@ pub(crate) async fn stores(
     data: &DataDir,
     identity: &Identity,
     snapshots: &Snapshots,
-    word: LastWord,
+    word: LastLeaderAck,
 ) -> Result<(Opened, watch::Receiver<Published>, Option<JoinHandle<()>>), StartError> {
     let (wal_dir, state_dir) = (data.join("wal"), data.join("state"));
     let (identity, snapshots) = (identity.clone(), snapshots.clone());
@@ -68,10 +69,10 @@ pub(crate) async fn stores(
         let (wal, recovered) = Wal::open(Arc::clone(&disk), whose, segment_bytes)?;
         let purged = recovered.purged.map_or(0, |purged| purged.index);
         let in_log = recovered.memberships.last_key_value().map(|(index, membership)| (*index, membership.clone()));
-        let writer = Writer::start(wal, disk, segment_bytes, fatal).map_err(io("cannot start the log"))?;
+        let writer = Writer::start(wal, disk, segment_bytes, fatal).map_err(io("cannot start the log writer"))?;
         let log = LogStore::new(writer, recovered).with_word(word);
 
-        let mut store = state_store(&state_dir).map_err(io("cannot open the state"))?;
+        let mut store = state_store(&state_dir).map_err(io("cannot open the state store"))?;
         let newest = snapshots.newest().map_err(io("cannot read the snapshots"))?;
         let newest = newest.filter(|(_, head, _)| head.applied.position.map_or(0, |at| at.index) >= purged);
         let stored = load_store(store.as_mut(), purged);
@@ -97,7 +98,7 @@ pub(crate) async fn stores(
             return Err(StartError::Refused {
                 code: "LW0601".into(),
                 why: format!(
-                    "the data is at feature level {}, and this release reads {feature_level}",
+                    "the data directory is at feature level {}, but this node supports only level {feature_level}",
                     state.feature_level()
                 ),
             });
@@ -106,7 +107,7 @@ pub(crate) async fn stores(
         let in_log = in_log.filter(|(index, _)| applied.position.is_none_or(|at| at.index < *index));
         let (membership, membership_as_of) =
             (applied.membership.membership.clone(), applied.position.map_or(0, |at| at.index));
-        let (machine, published, keeper) = Machine::new(state, applied, snapshots, current, store);
+        let (machine, published, keeper) = StateMachine::new(state, applied, snapshots, current, store);
         if !is_kept {
             machine.keep_whole();
         }

@@ -1,7 +1,7 @@
-//! Snapshots on their way to others, and what of the log they will need behind them.
+//! Tracks outgoing snapshots, and the log entries that their receivers will need next.
 //!
-//! Must stay true: whoever is brought a snapshot finds the entries after it still there. Otherwise a large state under load, on a slow link,
-//! would be sent again and again: each time it arrived, it would be too old.
+//! Invariant: the entries after a snapshot are retained for its receiver. Otherwise, under load and on a slow link,
+//! a large snapshot would be outdated each time it arrived, and would be resent forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -40,7 +40,7 @@ impl Outgoing {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, (u64, Instant)>> {
-        self.0.lock().expect("no holder of this lock panics")
+        self.0.lock().expect("lock is not poisoned")
     }
 }
 

@@ -1,9 +1,13 @@
-//! Proposals: gathered into entries on the leader, forwarded to it elsewhere, sent again until there is an answer.
+//! Batches proposals into log entries on the leader.
 //!
-//! Must stay true: every proposal that may be sent twice carries a key, so that it is applied once; a leader's own
-//! commands are never forwarded (rule R5); no answer never means "no"; an entry that the core never answers holds no
-//! turn for ever. One entry carries all commands that wait, and the next one is gathered meanwhile, so throughput does
-//! not depend on the latency of one commit.
+//! One entry carries the waiting commands while the next batch is collected, so throughput does not depend on the
+//! latency of one commit.
+//!
+//! Invariants:
+//! - Every proposal that may be retried carries an idempotency key, so it is applied once.
+//! - The leader's internal commands are never forwarded (rule R5).
+//! - A missing response means an unknown outcome, never a refusal.
+//! - An entry that the core never responds to does not hold an in-flight slot forever.
 
 use std::sync::Arc;
 
@@ -22,7 +26,7 @@ use crate::limits::{
     BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCHES_IN_FLIGHT_MAX, DEPOSED_ANSWERS_WITHIN, PROPOSAL_WAITS_MAX,
     PROPOSALS_PATIENT_MAX, PROPOSALS_WAITING_MAX,
 };
-use crate::types::{Answers, Batch, Metrics, Raft};
+use crate::types::{Batch, BatchReplies, Metrics, Raft};
 
 type Respond = oneshot::Sender<Result<Committed, NotCommitted>>;
 
@@ -79,7 +83,7 @@ fn comes_first(command: &Command) -> bool {
 }
 
 fn too_many() -> NotCommitted {
-    NotCommitted::Overloaded("too many proposals wait".into())
+    NotCommitted::Overloaded("too many proposals are queued".into())
 }
 
 /// What waits for its turn.
@@ -169,7 +173,7 @@ async fn commit(raft: &Raft, time: &ClusterTime, batch: Vec<Proposal>) {
         biased;
         written = raft.client_write(data) => written,
         () = deposed(raft) => {
-            debug!("a batch of a leader that was deposed was never answered");
+            debug!("timed out waiting for the result of a batch after losing leadership");
             return responds.into_iter().for_each(|respond| drop(respond.send(Err(NotCommitted::Unknown))));
         }
     };
@@ -214,8 +218,8 @@ async fn deposed(raft: &Raft) {
     sleep(DEPOSED_ANSWERS_WITHIN).await;
 }
 
-fn answer(responds: Vec<Respond>, answers: Answers) {
-    debug_assert_eq!(responds.len(), answers.replies.len(), "each command has one answer");
+fn answer(responds: Vec<Respond>, answers: BatchReplies) {
+    debug_assert_eq!(responds.len(), answers.replies.len(), "each command has one reply");
     for (respond, (revision, reply)) in responds.into_iter().zip(answers.replies) {
         respond.send(Ok(Committed { revision, reply })).ok();
     }

@@ -1,12 +1,13 @@
-//! What people want to know of a machine and only its agent can say: what a server printed
-//! there, and what stands in the directory of a config set.
+//! Agent queries: server logs and the contents of config directories, which only a machine's agent can provide.
 //!
-//! An agent opens connections and nobody opens one to it. So it asks a node again and again whether anybody has a
-//! question, and says the answer on the same connection. Nobody knows which node that is: whoever is asked by a person
-//! asks all of them.
+//! Agents accept no connections. Each agent long-polls one node for queries and returns results on the same
+//! connection. Which node it polls is unknown, so a query is sent to all nodes.
 //!
-//! Must stay true: nothing of it goes through the log; a question is handed out until it is answered or its time is
-//! over, so an agent that breaks off, or moves to another node, still gets it; questions, answers and waiting are bounded.
+//! Invariants:
+//! - Queries and results never enter the log.
+//! - A query is redelivered until it is answered or times out, so it reaches an agent that reconnects or changes
+//!   nodes.
+//! - Queries, results and waiting times are bounded.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -17,48 +18,48 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::limits::{ASKED_ABOUT_WITHIN, PRINTED_WITHIN, QUESTIONS_WAITING_MAX};
-use crate::net::wire::{About, Answer, Ask, Purpose, Question, Told};
+use crate::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult, Purpose, RpcRequest, RpcResponse};
 use crate::random;
 use crate::replica::Replica;
 
 /// What a node says that has no room for a question.
 const FULL: &str = "LW0503";
 
-/// The questions that wait at this node.
-pub(crate) struct Questions {
+/// The agent queries that are pending at this node.
+pub(crate) struct AgentQueries {
     waiting: Mutex<BTreeMap<u128, Waiting>>,
     changed: watch::Sender<()>,
 }
 
 struct Waiting {
     machine: MachineName,
-    question: Question,
-    answer: Option<oneshot::Sender<Told>>,
+    question: AgentQuery,
+    answer: Option<oneshot::Sender<AgentQueryResult>>,
 }
 
-impl Default for Questions {
+impl Default for AgentQueries {
     fn default() -> Self {
         Self { waiting: Mutex::default(), changed: watch::Sender::new(()) }
     }
 }
 
-impl Questions {
+impl AgentQueries {
     fn waiting(&self) -> std::sync::MutexGuard<'_, BTreeMap<u128, Waiting>> {
-        self.waiting.lock().expect("no holder of this lock panics")
+        self.waiting.lock().expect("lock is not poisoned")
     }
 
     /// Returns what a machine's agent says; `None` if it does not come for the question, or does not answer in time.
     /// Dropping the future withdraws the question.
-    pub(crate) async fn ask(&self, machine: MachineName, about: About) -> Option<Told> {
+    pub(crate) async fn ask(&self, machine: MachineName, about: AgentQueryKind) -> Option<AgentQueryResult> {
         let id = random::unique();
         let (send, answer) = oneshot::channel();
         {
             let mut waiting = self.waiting();
             if waiting.len() >= QUESTIONS_WAITING_MAX {
-                let why = format!("{QUESTIONS_WAITING_MAX} questions to machines wait at this node");
-                return Some(Told::Failed { code: FULL.into(), why });
+                let why = format!("too many agent queries are pending at this node (limit {QUESTIONS_WAITING_MAX})");
+                return Some(AgentQueryResult::Failed { code: FULL.into(), why });
             }
-            let question = Question { id, about };
+            let question = AgentQuery { id, about };
             waiting.insert(id, Waiting { machine, question, answer: Some(send) });
         }
         let _withdraw = Withdraw { questions: self, id };
@@ -67,7 +68,7 @@ impl Questions {
     }
 
     /// Returns a question to a machine as soon as there is one; `None` after a while without. Cancel safe.
-    pub(crate) async fn next(&self, machine: &MachineName) -> Option<Question> {
+    pub(crate) async fn next(&self, machine: &MachineName) -> Option<AgentQuery> {
         let mut changed = self.changed.subscribe();
         let found = async {
             loop {
@@ -83,7 +84,7 @@ impl Questions {
     }
 
     /// Gives an answer to whoever waits for it, if anybody still does.
-    pub(crate) fn answered(&self, id: u128, told: Told) {
+    pub(crate) fn answered(&self, id: u128, told: AgentQueryResult) {
         if let Some(waiting) = self.waiting().remove(&id)
             && let Some(answer) = waiting.answer
         {
@@ -93,7 +94,7 @@ impl Questions {
 }
 
 struct Withdraw<'a> {
-    questions: &'a Questions,
+    questions: &'a AgentQueries,
     id: u128,
 }
 
@@ -106,15 +107,15 @@ impl Drop for Withdraw<'_> {
 impl Replica {
     /// Returns what a machine's agent says; `None` if it does not answer in time. Lines are at most the last
     /// [`crate::limits::PRINTED_BYTES_MAX`] of them.
-    pub async fn told(&self, machine: MachineName, about: About) -> Option<Told> {
+    pub async fn told(&self, machine: MachineName, about: AgentQueryKind) -> Option<AgentQueryResult> {
         let mut asked = JoinSet::new();
         for node in self.status().membership.nodes.into_keys().filter(|node| *node != self.node()) {
             let replica = self.clone();
-            let ask = Ask::Told { machine: machine.clone(), about: about.clone() };
+            let ask = RpcRequest::Told { machine: machine.clone(), about: about.clone() };
             asked.spawn(async move {
                 // Not on the connection of the consensus: a node of an older release closes it when it is asked this.
                 match replica.ask(node, Purpose::Bulk, &ask, PRINTED_WITHIN).await {
-                    Ok(Answer::Told(told)) => told,
+                    Ok(RpcResponse::Told(told)) => told,
                     Ok(_) | Err(_) => None,
                 }
             });
@@ -126,7 +127,7 @@ impl Replica {
 }
 
 /// Returns the first word of the machine, also if it refuses; that a node has no room, once nobody can say more.
-async fn first(mut asked: JoinSet<Option<Told>>) -> Option<Told> {
+async fn first(mut asked: JoinSet<Option<AgentQueryResult>>) -> Option<AgentQueryResult> {
     let until = Instant::now() + PRINTED_WITHIN;
     let mut full = None;
     while let Ok(Some(answer)) = timeout_at(until, asked.join_next()).await {
@@ -141,8 +142,8 @@ async fn first(mut asked: JoinSet<Option<Told>>) -> Option<Told> {
 }
 
 /// Returns whether a node said this itself, as it has no room for a question.
-fn is_of_node(told: &Told) -> bool {
-    matches!(told, Told::Failed { code, .. } if code == FULL)
+fn is_of_node(told: &AgentQueryResult) -> bool {
+    matches!(told, AgentQueryResult::Failed { code, .. } if code == FULL)
 }
 
 #[cfg(test)]
@@ -154,14 +155,14 @@ mod tests {
 
     use super::*;
 
-    fn names() -> (MachineName, About) {
+    fn names() -> (MachineName, AgentQueryKind) {
         let server = leaseward_state::ServerName::new("pay").unwrap();
-        (MachineName::new("m1").unwrap(), About::Printed { server, lines: 2 })
+        (MachineName::new("m1").unwrap(), AgentQueryKind::Printed { server, lines: 2 })
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_question_is_handed_out_until_it_is_answered() {
-        let questions = Arc::new(Questions::default());
+        let questions = Arc::new(AgentQueries::default());
         let (machine, about) = names();
         let asking = Arc::clone(&questions);
         let asked = tokio::spawn({
@@ -173,29 +174,32 @@ mod tests {
         // The agent broke off, and comes again.
         assert_eq!(questions.next(&machine).await.as_ref(), Some(&first));
         assert_eq!(questions.next(&MachineName::new("m2").unwrap()).await, None, "it is no question to m2");
-        questions.answered(first.id + 1, Told::NotHere);
-        questions.answered(first.id, Told::Lines(vec!["hello".into()]));
-        assert_eq!(asked.await.unwrap(), Some(Told::Lines(vec!["hello".into()])));
+        questions.answered(first.id + 1, AgentQueryResult::NotHere);
+        questions.answered(first.id, AgentQueryResult::Lines(vec!["hello".into()]));
+        assert_eq!(asked.await.unwrap(), Some(AgentQueryResult::Lines(vec!["hello".into()])));
         assert!(questions.waiting().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn nobody_waits_for_ever_and_nothing_is_left() {
-        let questions = Questions::default();
+        let questions = AgentQueries::default();
         let (machine, about) = names();
         assert_eq!(questions.ask(machine.clone(), about.clone()).await, None);
         assert_eq!(questions.next(&machine).await, None, "its time is over");
         let asks = (0..=QUESTIONS_WAITING_MAX).map(|_| questions.ask(machine.clone(), about.clone()));
         let answers = futures_of(asks).await;
-        let refused = |answer: &Option<Told>| matches!(answer, Some(Told::Failed { code, .. }) if code == "LW0503");
+        let refused = |answer: &Option<AgentQueryResult>| match answer {
+            Some(AgentQueryResult::Failed { code, .. }) => code == "LW0503",
+            _ => false,
+        };
         assert_eq!(answers.iter().filter(|answer| refused(answer)).count(), 1);
         assert!(questions.waiting().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_a_machine_refuses_is_its_answer_and_a_full_node_is_heard_last() {
-        let failed = |code: &str| Some(Told::Failed { code: code.into(), why: "w".into() });
-        let asked = |answers: Vec<Option<Told>>| {
+        let failed = |code: &str| Some(AgentQueryResult::Failed { code: code.into(), why: "w".into() });
+        let asked = |answers: Vec<Option<AgentQueryResult>>| {
             let mut asked = JoinSet::new();
             for (seconds, answer) in answers.into_iter().enumerate() {
                 asked.spawn(async move {

@@ -1,4 +1,4 @@
-//! Randomness, seedable: elections and retries draw from here, so that a simulation can replay them.
+//! Seedable randomness for elections and retries, so that a simulation can replay them.
 
 use std::cell::RefCell;
 use std::time::Duration;

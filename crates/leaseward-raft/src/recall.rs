@@ -1,14 +1,16 @@
-//! What nodes remember of each other, so that one whose disk went back in time is recognised before it votes.
+//! Records what each peer has acknowledged, to detect a rolled-back or cloned data directory before its node votes.
 //!
-//! Must stay true: a node that was started again neither votes nor acknowledges until, together with itself, a quorum
-//! has answered what it remembers; if anybody remembers more than its log holds, it stays out until an operator
-//! replaces it. Nobody is suspected falsely: what is remembered of a node is only what it acknowledged as durable and
-//! what was committed besides, so no later leader takes it out of its log again.
-//! A second process of a node is a clone only if the first one was heard beside it: an open connection proves nothing,
-//! because a machine that lost power closes none. Until then the second one asks again.
-//! What was acknowledged is carried from the leader to everybody with each confirmation round; what the leader has itself, with each
-//! append that says what is committed. It is kept on disk now and then and at a clean stop: what the disk has is a lower bound, and a
-//! lost or damaged file only means that less is noticed.
+//! The leader distributes the acknowledged indexes with each confirmation round, and its own with each append that
+//! carries a commit position. They are persisted periodically and at a clean shutdown. The file is a lower bound,
+//! so losing it only weakens detection.
+//!
+//! Invariants:
+//! - A restarted node neither votes nor acknowledges until a quorum, itself included, has reported its index. If
+//!   any reported index is beyond its log, it stays quarantined until an operator replaces it.
+//! - There are no false positives: only entries that were both acknowledged as durable and committed are recorded,
+//!   and no later leader truncates those.
+//! - A second process with a node's ID is a clone only if the first one keeps sending. An open connection proves
+//!   nothing, because a machine that lost power closes none. Until that is decided, the second process retries.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,21 +27,24 @@ use crate::identity::write_durably;
 use crate::limits::{ON_ITS_WAY_MAX, RECALL_BYTES_MAX, SILENT_MAX, SPEAK_EACH};
 use crate::types::{NodeId, Raft};
 
+#[doc(hidden)]
+pub use self::{PeerTracker as Memory, StoredPeerAcks as Remembered};
+
 const RECALL: Kind = Kind { name: "recall", code: 0x11, version: 1, max: RECALL_BYTES_MAX };
 
 /// The file in the data directory.
 const FILE: &str = "recall";
 
-/// What is kept of it on disk.
+/// The peers' acknowledged indexes, as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Remembered {
+pub struct StoredPeerAcks {
     /// The cluster whose nodes they are.
     pub cluster: u128,
     /// The greatest committed index that each node is known to have acknowledged.
     pub acknowledged: BTreeMap<NodeId, u64>,
 }
 
-impl Remembered {
+impl StoredPeerAcks {
     fn read(dir: &Path) -> io::Result<Option<Self>> {
         let bytes = match std::fs::read(dir.join(FILE)) {
             Ok(bytes) => bytes,
@@ -51,11 +56,11 @@ impl Remembered {
     }
 }
 
-/// Where it is kept, and what was kept last.
+/// The directory of the file, and its last written contents.
 #[derive(Debug)]
-struct Kept {
+struct PeerAckFile {
     dir: PathBuf,
-    last: Remembered,
+    last: StoredPeerAcks,
 }
 
 /// What becomes of a process that says which node it is.
@@ -72,9 +77,9 @@ pub enum Arrival {
     Clone,
 }
 
-/// The process that speaks for a node.
+/// The process that currently uses a node ID.
 #[derive(Debug)]
-struct Speaker {
+struct PeerProcess {
     instance: u128,
     connections: usize,
     heard: Instant,
@@ -90,7 +95,7 @@ struct Challenge {
     answered: Option<Instant>,
 }
 
-impl Speaker {
+impl PeerProcess {
     fn new(instance: u128, now: Instant) -> Self {
         Self { instance, connections: 0, heard: now, challenge: None }
     }
@@ -118,32 +123,32 @@ impl Speaker {
     }
 }
 
-/// What this node remembers.
+/// Tracks each peer's acknowledged index and current process.
 #[derive(Debug, Default)]
-pub struct Memory {
+pub struct PeerTracker {
     acknowledged: Mutex<BTreeMap<NodeId, u64>>,
-    speakers: Mutex<BTreeMap<NodeId, Speaker>>,
+    speakers: Mutex<BTreeMap<NodeId, PeerProcess>>,
     /// `None` if nothing is kept, or no more: the directory is somebody else's then.
-    kept: Mutex<Option<Kept>>,
+    kept: Mutex<Option<PeerAckFile>>,
 }
 
-impl Memory {
-    /// Returns what a data directory remembers. It may be used by this process until [`Memory::close`].
+impl PeerTracker {
+    /// Returns what a data directory remembers. It may be used by this process until [`PeerTracker::close`].
     #[must_use]
     pub fn open(dir: &Path, cluster: u128) -> Self {
-        let nothing = Remembered { cluster, acknowledged: BTreeMap::new() };
-        let last = match Remembered::read(dir) {
+        let nothing = StoredPeerAcks { cluster, acknowledged: BTreeMap::new() };
+        let last = match StoredPeerAcks::read(dir) {
             Ok(Some(last)) if last.cluster == cluster => last,
             Ok(_) => nothing,
             Err(error) => {
-                warn!(%error, "what the other nodes acknowledged is forgotten");
+                warn!(%error, "cannot read the peers' acknowledged log indexes; continuing without them");
                 nothing
             }
         };
         Self {
             acknowledged: Mutex::new(last.acknowledged.clone()),
             speakers: Mutex::default(),
-            kept: Mutex::new(Some(Kept { dir: dir.to_owned(), last })),
+            kept: Mutex::new(Some(PeerAckFile { dir: dir.to_owned(), last })),
         }
     }
 
@@ -152,11 +157,11 @@ impl Memory {
     /// # Errors
     /// What the operating system says; it may be tried again.
     pub fn keep(&self) -> io::Result<()> {
-        let mut kept = self.kept.lock().expect("no holder of this lock panics");
+        let mut kept = self.kept.lock().expect("lock is not poisoned");
         let Some(kept) = kept.as_mut() else { return Ok(()) };
-        let acknowledged = self.acknowledged.lock().expect("no holder of this lock panics").clone();
+        let acknowledged = self.acknowledged.lock().expect("lock is not poisoned").clone();
         if acknowledged != kept.last.acknowledged {
-            let now = Remembered { cluster: kept.last.cluster, acknowledged };
+            let now = StoredPeerAcks { cluster: kept.last.cluster, acknowledged };
             write_durably(&kept.dir, FILE, &codec::seal(RECALL, &codec::encode(&now)))?;
             kept.last = now;
         }
@@ -166,14 +171,14 @@ impl Memory {
     /// Keeps it for the last time: afterwards the directory is not touched any more. Blocks on the disk.
     pub fn close(&self) {
         if let Err(error) = self.keep() {
-            warn!(%error, "what the others acknowledged is not kept on disk");
+            warn!(%error, "cannot persist the peers' acknowledged log indexes");
         }
-        self.kept.lock().expect("no holder of this lock panics").take();
+        self.kept.lock().expect("lock is not poisoned").take();
     }
 
     /// Learns what the leader knows.
     pub fn learn(&self, acknowledged: &[(NodeId, u64)]) {
-        let mut known = self.acknowledged.lock().expect("no holder of this lock panics");
+        let mut known = self.acknowledged.lock().expect("lock is not poisoned");
         for (node, index) in acknowledged {
             let entry = known.entry(*node).or_default();
             *entry = (*entry).max(*index);
@@ -183,7 +188,7 @@ impl Memory {
     /// Returns the greatest index that a node is known to have acknowledged.
     #[must_use]
     pub fn acknowledged(&self, node: NodeId) -> Option<u64> {
-        self.acknowledged.lock().expect("no holder of this lock panics").get(&node).copied()
+        self.acknowledged.lock().expect("lock is not poisoned").get(&node).copied()
     }
 
     /// Returns what the leader's replication knows, as far as it is committed, and learns it.
@@ -198,14 +203,14 @@ impl Memory {
 
     /// Notes that a process wants to speak for a node. Whoever is welcome has one connection more.
     pub fn arrive(&self, node: NodeId, instance: u128, now: Instant) -> Arrival {
-        let mut speakers = self.speakers.lock().expect("no holder of this lock panics");
-        let speaker = speakers.entry(node).or_insert_with(|| Speaker::new(instance, now));
+        let mut speakers = self.speakers.lock().expect("lock is not poisoned");
+        let speaker = speakers.entry(node).or_insert_with(|| PeerProcess::new(instance, now));
         let mut after = None;
         if speaker.instance != instance {
             match speaker.lives_beside(instance, now) {
                 Some(true) => return Arrival::Clone,
                 None => return Arrival::Unclear,
-                Some(false) => after = Some(std::mem::replace(speaker, Speaker::new(instance, now)).instance),
+                Some(false) => after = Some(std::mem::replace(speaker, PeerProcess::new(instance, now)).instance),
             }
         }
         speaker.connections += 1;
@@ -215,14 +220,14 @@ impl Memory {
 
     /// Notes that a process said something. Returns false if another one has taken its place.
     pub fn hear(&self, node: NodeId, instance: u128, now: Instant) -> bool {
-        let mut speakers = self.speakers.lock().expect("no holder of this lock panics");
+        let mut speakers = self.speakers.lock().expect("lock is not poisoned");
         let speaker = speakers.get_mut(&node).filter(|speaker| speaker.instance == instance);
         speaker.map(|speaker| speaker.hear(now)).is_some()
     }
 
     /// Notes that a connection of that process is over.
     pub fn leave(&self, node: NodeId, instance: u128) {
-        let mut speakers = self.speakers.lock().expect("no holder of this lock panics");
+        let mut speakers = self.speakers.lock().expect("lock is not poisoned");
         if let Some(speaker) = speakers.get_mut(&node).filter(|speaker| speaker.instance == instance) {
             speaker.connections = speaker.connections.saturating_sub(1);
         }
@@ -249,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_second_process_with_the_same_id_is_a_clone_once_the_first_one_is_heard_beside_it() {
-        let (memory, start) = (Memory::default(), Instant::now());
+        let (memory, start) = (PeerTracker::default(), Instant::now());
         let arrive = |instance, millis| memory.arrive(3, instance, at(start, millis));
         assert_eq!(arrive(111, 0), Arrival::Welcome { after: None });
         assert_eq!(arrive(111, 0), Arrival::Welcome { after: None }, "its second connection");
@@ -272,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_process_that_falls_silent_without_a_word_is_followed_by_another_one() {
-        let (memory, start) = (Memory::default(), Instant::now());
+        let (memory, start) = (PeerTracker::default(), Instant::now());
         let arrive = |instance, millis| memory.arrive(3, instance, at(start, millis));
         assert_eq!(arrive(111, 0), Arrival::Welcome { after: None });
         assert_eq!(arrive(222, 2_000), Arrival::Unclear);
@@ -287,7 +292,7 @@ mod tests {
 
     #[test]
     fn what_was_acknowledged_is_never_unlearnt() {
-        let memory = Memory::default();
+        let memory = PeerTracker::default();
         memory.learn(&[(2, 10), (3, 4)]);
         memory.learn(&[(2, 7)]);
         assert_eq!(memory.acknowledged(2), Some(10));
@@ -303,24 +308,24 @@ mod tests {
     #[test]
     fn it_is_kept_across_a_restart_and_a_damaged_file_is_no_obstacle() {
         let dir = tempfile::tempdir().expect("a directory");
-        let memory = Memory::open(dir.path(), 0xc);
+        let memory = PeerTracker::open(dir.path(), 0xc);
         memory.learn(&[(2, 10), (3, 4)]);
         memory.close();
         memory.learn(&[(2, 99)]);
         memory.keep().expect("nothing is written any more");
 
-        let again = Memory::open(dir.path(), 0xc);
+        let again = PeerTracker::open(dir.path(), 0xc);
         assert_eq!((again.acknowledged(2), again.acknowledged(3)), (Some(10), Some(4)));
-        assert_eq!(Memory::open(dir.path(), 0xd).acknowledged(2), None, "another cluster's nodes");
+        assert_eq!(PeerTracker::open(dir.path(), 0xd).acknowledged(2), None, "another cluster's nodes");
 
         let path = dir.path().join(FILE);
         let mut bytes = std::fs::read(&path).expect("readable");
         *bytes.last_mut().expect("not empty") ^= 1;
         std::fs::write(&path, bytes).expect("written");
-        let damaged = Memory::open(dir.path(), 0xc);
+        let damaged = PeerTracker::open(dir.path(), 0xc);
         assert_eq!(damaged.acknowledged(2), None);
         damaged.learn(&[(2, 11)]);
         damaged.keep().expect("written");
-        assert_eq!(Memory::open(dir.path(), 0xc).acknowledged(2), Some(11));
+        assert_eq!(PeerTracker::open(dir.path(), 0xc).acknowledged(2), Some(11));
     }
 }

@@ -1,4 +1,4 @@
-//! When a leader may act: the beginning of its reign.
+//! Determines when an elected leader may act: once it has applied the log that it inherited.
 
 use leaseward_state::Term;
 use openraft::ServerState;

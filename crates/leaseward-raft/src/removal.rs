@@ -1,7 +1,8 @@
-//! Whether the cluster has removed this node: nobody tells it, for nothing is sent to it any more.
+//! Detects that this node was removed from the cluster. A removed node receives no messages, so it has to ask.
 //!
-//! Must stay true: only the word of one who leads counts, and only while no leader is heard here; who is taken in again takes part
-//! again.
+//! Invariants:
+//! - Only a leader's response counts, and only while no leader contacts this node.
+//! - A node that is added again resumes service.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -11,7 +12,7 @@ use tracing::{info, warn};
 
 use crate::autopilot::SAY_WITHIN;
 use crate::limits::REMOVED_AFTER;
-use crate::net::wire::{Answer, Ask, Purpose};
+use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::replica::Shared;
 
 /// Runs until the node is gone.
@@ -27,10 +28,10 @@ pub(crate) async fn run(weak: Weak<Shared>) {
         }
         is_removed = !is_led;
         let node = shared.identity.node;
-        let why = is_removed.then(|| format!("node {node} was removed from the cluster: others are it now"));
+        let why = is_removed.then(|| format!("node {node} was removed from the cluster"));
         match &why {
-            Some(why) => warn!(why, "LW0603: this node takes no part any more, and answers nobody: stop it"),
-            None => info!(node, "takes part again"),
+            Some(why) => warn!(why, "LW0603: this node is no longer a cluster member and refuses clients; stop it"),
+            None => info!(node, "this node is a cluster member again"),
         }
         shared.keep_out(why);
     }
@@ -45,8 +46,8 @@ impl Shared {
             nodes.iter().find(|(id, _)| !asked.contains(*id)).map(|(id, info)| (*id, info.clone()))
         {
             asked.insert(id);
-            let said = self.links.call(id, &info.peer_address, Purpose::Control, &Ask::Status, SAY_WITHIN).await;
-            let Ok(Answer::Status(said)) = said else { continue };
+            let said = self.links.call(id, &info.peer_address, Purpose::Control, &RpcRequest::Status, SAY_WITHIN).await;
+            let Ok(RpcResponse::Status(said)) = said else { continue };
             if said.leader == Some(said.node) && said.quarantined.is_none() && said.term >= own.term {
                 return !said.membership.nodes.contains_key(&own.node);
             }

@@ -1,8 +1,8 @@
-//! A node: everything of this crate put together, and the handle that the rest of the house holds.
+//! [`Replica`], the handle to a running node, and its startup and shutdown.
 //!
-//! Must stay true: the consensus core starts only after the peers have said that this data directory did not go back
-//! in time (`admission.rs`); a core that is gone takes the process with it, because its metrics would still say that
-//! all is well.
+//! Invariants:
+//! - The consensus core starts only after the peers have confirmed that the data directory was not rolled back.
+//! - A failure of the core is fatal to the node, because the core's metrics would keep reporting it as healthy.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -27,28 +27,28 @@ use crate::cluster_time::ClusterTime;
 use crate::confirm::{Confirmer, Rounds};
 use crate::digest::DigestHistory;
 use crate::divergence::{self, Divergence};
-use crate::election::{self, Elections, Heard};
+use crate::election::{self, Elections, LeaderContact};
 use crate::freshness::Freshness;
 use crate::housekeeping;
 use crate::identity::{DataDir, Identity, IdentityError};
 use crate::join;
-use crate::last_word::{Ballots, LastWord};
-use crate::life::Life;
+use crate::last_word::{Ballots, LastLeaderAck};
+use crate::life::ClusterId;
 use crate::limits::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, DISK_WAIT_MIN, FRAME_BYTES_MAX};
 use crate::log_store::LogStore;
 use crate::machine::Published;
-use crate::net::BytesHeard;
+use crate::net::BytesReceived;
 use crate::net::connection::CallError;
 use crate::net::links::Links;
 use crate::net::listener;
-use crate::net::wire::{Answer, Ask, Hello, NodeStatus, PROTOCOL, Purpose};
+use crate::net::wire::{Hello, NodeStatus, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::network::{CoreMetrics, Network};
 use crate::open::{self, Opened};
 use crate::outgoing::Outgoing;
 use crate::proposer::Batcher;
-use crate::questions::Questions;
+use crate::questions::AgentQueries;
 use crate::random;
-use crate::recall::Memory;
+use crate::recall::PeerTracker;
 use crate::reign;
 use crate::removal;
 use crate::serve::Server;
@@ -98,7 +98,7 @@ pub enum StartError {
         why: String,
     },
     /// openraft does not start.
-    #[error("the consensus core does not start: {0}")]
+    #[error("cannot start the consensus core: {0}")]
     Core(String),
 }
 
@@ -134,8 +134,8 @@ pub(crate) struct Shared {
     pub(crate) identity: Identity,
     pub(crate) instance: u128,
     pub(crate) links: Links,
-    pub(crate) memory: Arc<Memory>,
-    pub(crate) heard: Arc<Heard>,
+    pub(crate) memory: Arc<PeerTracker>,
+    pub(crate) heard: Arc<LeaderContact>,
     pub(crate) fresh: Freshness,
     pub(crate) snapshots: Snapshots,
     pub(crate) outgoing: Outgoing,
@@ -152,10 +152,10 @@ pub(crate) struct Shared {
     pub(crate) trusts_local_users: OnceLock<bool>,
     pub(crate) publish_check: OnceLock<Weak<dyn PublishCheck>>,
     pub(crate) disk_full: AtomicBool,
-    pub(crate) bulk_heard: Mutex<BTreeMap<NodeId, BytesHeard>>,
+    pub(crate) bulk_heard: Mutex<BTreeMap<NodeId, BytesReceived>>,
     pub(crate) sequence: std::sync::atomic::AtomicU64,
     /// What people ask machines that speak with this node.
-    pub(crate) questions: Questions,
+    pub(crate) questions: AgentQueries,
     published: watch::Receiver<Published>,
     pub(crate) core_started: watch::Sender<bool>,
     /// Everything that runs for this node; it ends with the handle.
@@ -201,16 +201,16 @@ impl Replica {
         let identity = match data.identity() {
             Some(identity) => identity.clone(),
             None => match &start {
-                Start::Bootstrap => data.begin(Life::first(random::unique()).id(), 1)?,
+                Start::Bootstrap => data.begin(ClusterId::first(random::unique()).id(), 1)?,
                 Start::Join { addresses, replace } => {
                     let joined = join::ask(&settings, addresses, *replace, instance).await?;
-                    data.claim(joined.cluster, joined.node, Life::of(joined.cluster).generation().0)?
+                    data.claim(joined.cluster, joined.node, ClusterId::of(joined.cluster).generation().0)?
                 }
             },
         };
         let bootstrap = data.is_beginning();
         if !data.is_in_place() {
-            warn!(dir = %settings.data.display(), "this data directory was copied or moved; asking the peers about it");
+            warn!(dir = %settings.data.display(), "this data directory was copied or moved; checking with peers");
         }
         let listener = settings
             .transport
@@ -220,10 +220,10 @@ impl Replica {
         let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster)
             .map_err(|error| StartError::Io { what: "cannot open the snapshots".into(), error })?;
         let clock: Arc<dyn GrantClock> = Arc::from(clock);
-        let word = LastWord::on(Arc::clone(&clock));
+        let word = LastLeaderAck::on(Arc::clone(&clock));
         let (opened, published, keeper) = open::stores(&settings, &data, &identity, &snapshots, word).await?;
 
-        let memory = Memory::open(data.path(), identity.cluster);
+        let memory = PeerTracker::open(data.path(), identity.cluster);
         let links = Links::new(settings.transport, identity.cluster, identity.node, instance);
         let (core_started, _) = watch::channel(false);
         let shared = Arc::new(Shared {
@@ -248,7 +248,7 @@ impl Replica {
             disk_full: AtomicBool::new(false),
             bulk_heard: Mutex::default(),
             sequence: std::sync::atomic::AtomicU64::new(1),
-            questions: Questions::default(),
+            questions: AgentQueries::default(),
             published,
             core_started,
             tasks: Mutex::new(JoinSet::new()),
@@ -402,7 +402,7 @@ impl Replica {
     }
 
     /// Answers a question as if a client of this node had asked it.
-    pub async fn ask_self(&self, ask: Ask) -> Answer {
+    pub async fn ask_self(&self, ask: RpcRequest) -> RpcResponse {
         let hello = Hello {
             protocol: PROTOCOL,
             cluster: Some(self.shared.identity.cluster),
@@ -417,7 +417,13 @@ impl Replica {
     ///
     /// # Errors
     /// [`CallError`]; the question may have been heard.
-    pub async fn ask(&self, node: NodeId, purpose: Purpose, ask: &Ask, within: Duration) -> Result<Answer, CallError> {
+    pub async fn ask(
+        &self,
+        node: NodeId,
+        purpose: Purpose,
+        ask: &RpcRequest,
+        within: Duration,
+    ) -> Result<RpcResponse, CallError> {
         let address = self
             .status()
             .membership
@@ -431,7 +437,7 @@ impl Replica {
     /// Stops the node. What is acknowledged is durable already; this only saves the others a timeout. When it
     /// returns, the data directory may be opened again.
     pub async fn stop(&self) {
-        let mut tasks = std::mem::take(&mut *self.shared.tasks.lock().expect("no holder of this lock panics"));
+        let mut tasks = std::mem::take(&mut *self.shared.tasks.lock().expect("lock is not poisoned"));
         tasks.abort_all();
         if self.shared.core.get().is_none() {
             // It waits for its peers, or is kept out: a task has the log and the state.
@@ -440,7 +446,7 @@ impl Replica {
         let core = self.shared.core.get();
         if let Some(core) = core {
             // Those of a core that came about meanwhile.
-            self.shared.tasks.lock().expect("no holder of this lock panics").abort_all();
+            self.shared.tasks.lock().expect("lock is not poisoned").abort_all();
             self.shared.memory.as_leader(&core.raft);
             core.raft.shutdown().await.ok();
         }
@@ -448,11 +454,11 @@ impl Replica {
         let close = move || {
             shared.memory.close();
             shared.log.writer().close();
-            let keeper = shared.keeper.lock().expect("no holder of this lock panics").take();
+            let keeper = shared.keeper.lock().expect("lock is not poisoned").take();
             if let Some(keeper) = keeper {
                 keeper.join().ok();
             }
-            shared.data.lock().expect("no holder of this lock panics").take();
+            shared.data.lock().expect("lock is not poisoned").take();
         };
         background::blocking(close).await.ok();
     }
@@ -460,7 +466,7 @@ impl Replica {
 
 impl Shared {
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.lock().expect("no holder of this lock panics").spawn(task);
+        self.tasks.lock().expect("lock is not poisoned").spawn(task);
     }
 
     pub(crate) fn info(&self) -> NodeInfo {
@@ -497,7 +503,7 @@ impl Shared {
         const { assert!(APPEND_BYTES_MAX < FRAME_BYTES_MAX, "an append fits a frame") };
         let config = match config.validate() {
             Ok(config) => Arc::new(config),
-            Err(error) => return (self.settings.fatal)(&format!("openraft refuses its configuration: {error}")),
+            Err(error) => return (self.settings.fatal)(&format!("invalid openraft configuration: {error}")),
         };
         let ballots = Ballots::of(log.word().clone());
         let metrics = CoreMetrics::default();
@@ -510,7 +516,7 @@ impl Shared {
         };
         let raft = match Raft::new(self.identity.node, config, network, log.clone(), machine).await {
             Ok(raft) => raft,
-            Err(error) => return (self.settings.fatal)(&format!("the consensus core does not start: {error}")),
+            Err(error) => return (self.settings.fatal)(&format!("cannot start the consensus core: {error}")),
         };
         metrics.get_or_init(|| raft.metrics());
         if bootstrap {
@@ -519,7 +525,7 @@ impl Shared {
                 Ok(()) => {}
                 // It has begun, and its process ended before that was said.
                 Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-                Err(error) => return (self.settings.fatal)(&format!("the cluster cannot begin: {error}")),
+                Err(error) => return (self.settings.fatal)(&format!("cannot bootstrap the cluster: {error}")),
             }
         }
         let confirmer = Confirmer::start(Rounds {
@@ -560,7 +566,7 @@ impl Shared {
             return;
         }
         self.core_started.send_replace(true);
-        info!(node = self.identity.node, "takes part");
+        info!(node = self.identity.node, "consensus started");
         let weak = Arc::downgrade(&self);
         drop(self);
         housekeeping::run(weak).await;
@@ -572,10 +578,9 @@ impl Shared {
             return;
         }
         let Some(shared) = shared.upgrade() else { return };
-        let said =
-            shared.data.lock().expect("no holder of this lock panics").as_ref().map_or(Ok(()), DataDir::has_begun);
+        let said = shared.data.lock().expect("lock is not poisoned").as_ref().map_or(Ok(()), DataDir::has_begun);
         if let Err(error) = said {
-            warn!(%error, "the cluster has begun, and it cannot be said in the data directory");
+            warn!(%error, "cannot record the completed bootstrap in the data directory");
         }
     }
 

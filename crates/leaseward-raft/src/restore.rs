@@ -1,8 +1,11 @@
-//! A data directory for the first voter of a restored cluster, out of a state: an identity and a snapshot, no log.
+//! Creates the data directory of a restored cluster's first voter: an identity and a snapshot, without a log.
 //!
-//! Must stay true: it is a directory like any other, so that whatever starts a node starts this one; nothing is written
-//! into a directory that holds anything; the identity comes last, so that a restore that was cut short starts nothing.
-//! The voter's name and addresses are not known here: it says them itself when it starts (`open.rs`).
+//! The voter's name and addresses are not known here. It fills them in at its first start.
+//!
+//! Invariants:
+//! - The result is an ordinary data directory, which needs no special startup.
+//! - A directory that is not empty is never written to.
+//! - The identity is written last, so an interrupted restore cannot be started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -11,12 +14,12 @@ use std::path::Path;
 use leaseward_state::State;
 
 use crate::identity::DataDir;
-use crate::life::Life;
+use crate::life::ClusterId;
 use crate::replica::StartError;
 use crate::snapshot::{SnapshotError, Snapshots};
 use crate::store::AppliedTo;
 use crate::stored::{LogPosition, Membership, StoredMembership};
-use crate::types::{NodeId, NodeInfo, Standing};
+use crate::types::{NodeId, NodeInfo, VotingEligibility};
 
 /// The node that begins a cluster.
 const FIRST: NodeId = 1;
@@ -46,7 +49,7 @@ fn occupied(dir: &Path) -> StartError {
 ///
 /// # Errors
 /// [`StartError`]; then the directory must be emptied before it is tried again.
-pub fn lay_down(dir: &Path, life: Life, state: &State) -> Result<(), StartError> {
+pub fn lay_down(dir: &Path, life: ClusterId, state: &State) -> Result<(), StartError> {
     let mut data = DataDir::open(dir)?;
     if data.identity().is_some() {
         return Err(occupied(dir));
@@ -59,7 +62,7 @@ pub fn lay_down(dir: &Path, life: Life, state: &State) -> Result<(), StartError>
         name: String::new(),
         peer_address: String::new(),
         api_address: String::new(),
-        standing: Standing::Voter,
+        standing: VotingEligibility::Voter,
         replaces: None,
     };
     let membership = Membership { voters: vec![BTreeSet::from([FIRST])], nodes: BTreeMap::from([(FIRST, nobody)]) };

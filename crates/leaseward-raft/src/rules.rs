@@ -1,8 +1,9 @@
-//! The rules that a test can switch off, to show that it would notice: R1 to R6 with their parts, and those of reads,
-//! of cluster time, of leaders that are none any more, of changes of voters, of disks that went back in time and of upgrades (`sessions.rs`, `reign.rs`,
-//! `serve.rs`, `forward.rs`, `election.rs`, `network.rs`, `cluster_time.rs`, `open.rs`, `replica.rs`, `upgrade.rs`, `leaseward::keeper`, `leaseward::clock`).
+//! Safety rules that a test can disable, to show that it detects the violation.
 //!
-//! Must stay true: only a build for tests can switch anything off, and only on the thread that asks for it.
+//! They cover the lease rules R1 to R6, reads, cluster time, deposed leaders, voter changes, disk rollbacks,
+//! upgrades and corruption.
+//!
+//! Invariant: a rule can be disabled only in a test build, and only on the calling thread.
 
 /// A rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

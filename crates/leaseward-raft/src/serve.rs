@@ -1,7 +1,10 @@
-//! What a node answers to peers and clients.
+//! Handles requests from peers and clients.
 //!
-//! Must stay true: nobody of another cluster is answered; a second process that speaks for a node is refused while
-//! the first one lives, and told to wait while that is not known; a node that does not take part yet answers nothing that counts as a vote.
+//! Invariants:
+//! - A caller from another cluster is refused.
+//! - A second process with a node's ID is refused while the first one is alive, and told to retry while that is
+//!   unknown.
+//! - Until its startup check has passed, a node sends no response that counts as a vote.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,14 +22,15 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::background;
-use crate::blobs::Giver;
+use crate::blobs::BlobSender;
 use crate::limits::SNAPSHOT_PIECE_BYTES;
 use crate::machine::Published;
-use crate::net::BytesHeard;
+use crate::net::BytesReceived;
 use crate::net::listener::Serve;
 use crate::net::origin::Origin;
 use crate::net::wire::{
-    Answer, Appended, Ask, Hello, MachineView, Outcome, PROTOCOL, Purpose, SetOrder, SetView, VersionOrder, Welcome,
+    Appended, Hello, MachineView, Outcome, PROTOCOL, Purpose, RpcRequest, RpcResponse, SetOrder, SetView, VersionOrder,
+    Welcome,
 };
 use crate::recall::Arrival;
 use crate::replica::{Core, Shared};
@@ -43,8 +47,8 @@ const VIEW_WITHIN: Duration = Duration::from_secs(10);
 /// Answers for a node.
 pub(crate) struct Server(pub(crate) Weak<Shared>);
 
-fn failed(code: &str, why: impl Into<String>) -> Answer {
-    Answer::Failed { code: code.into(), why: why.into() }
+fn failed(code: &str, why: impl Into<String>) -> RpcResponse {
+    RpcResponse::Failed { code: code.into(), why: why.into() }
 }
 
 /// What a node of another cluster is told.
@@ -63,9 +67,9 @@ fn refused(code: &str, why: String) -> Welcome {
 
 impl Serve for Server {
     fn welcome(&self, hello: &Hello) -> Welcome {
-        let Some(shared) = self.0.upgrade() else { return refused("LW0501", "shutting down".into()) };
+        let Some(shared) = self.0.upgrade() else { return refused("LW0501", "the node is shutting down".into()) };
         if hello.protocol != PROTOCOL {
-            return refused("LW0703", format!("this node speaks protocol {PROTOCOL}, not {}", hello.protocol));
+            return refused("LW0703", format!("this node uses protocol version {PROTOCOL}, not {}", hello.protocol));
         }
         let identity = &shared.identity;
         if hello.cluster.is_some_and(|cluster| cluster != identity.cluster) {
@@ -73,47 +77,49 @@ impl Serve for Server {
         }
         match hello.node {
             None if hello.purpose != Purpose::Client => {
-                return refused("LW0701", "only nodes open such connections".into());
+                return refused("LW0701", "only cluster nodes may open control or bulk connections".into());
             }
             None => {}
             // Our own words: a node that we replaced, and that is still a voter, had our address.
             Some(node) if node == identity.node && hello.instance == shared.instance => {
-                return refused("LW0501", format!("this is node {node} itself"));
+                return refused("LW0501", format!("node {node} connected to itself"));
             }
             Some(node) if node == identity.node => {
-                return refused("LW0603", format!("this node is node {node}; another process claims to be it too"));
+                return refused("LW0603", format!("two processes claim to be node {node}"));
             }
             Some(node) => match shared.memory.arrive(node, hello.instance, Instant::now()) {
                 Arrival::Welcome { after: None } => {}
                 Arrival::Welcome { after: Some(old) } => shared.links.retire(node, old),
                 Arrival::Unclear => {
-                    return refused("LW0613", format!("another process was node {node} a moment ago: ask again"));
+                    return refused("LW0613", format!("another process was recently connected as node {node}; retry"));
                 }
                 Arrival::Clone => {
                     let why = "one of the two runs on a copied data directory";
-                    return refused("LW0603", format!("another process is node {node} already: {why}"));
+                    return refused("LW0603", format!("another process is already running as node {node}: {why}"));
                 }
             },
         }
         Welcome::Welcome { cluster: identity.cluster, node: identity.node, instance: shared.instance }
     }
 
-    async fn answer(self: Arc<Self>, from: Arc<Hello>, ask: Ask) -> Answer {
-        let Some(shared) = self.0.upgrade() else { return failed("LW0501", "shutting down") };
+    async fn answer(self: Arc<Self>, from: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
+        let Some(shared) = self.0.upgrade() else { return failed("LW0501", "the node is shutting down") };
         if ask.is_for_peers() && from.node.is_none() {
-            return failed("LW0701", "only nodes of the cluster ask that");
+            return failed("LW0701", "only cluster nodes may send this request");
         }
         if from.node.is_none() && shared.asks_too_much(&ask) {
-            let why = "this is asked of the API, by somebody who may: the cluster has access tokens";
+            let why = "access control is enabled: send this request to the HTTP API with an access token";
             return match ask {
-                Ask::Propose(_) => Answer::Proposed(Err(NotCommitted::Overloaded(format!("LW0403: {why}"))).into()),
+                RpcRequest::Propose(_) => {
+                    RpcResponse::Proposed(Err(NotCommitted::Overloaded(format!("LW0403: {why}"))).into())
+                }
                 _ => failed("LW0403", why),
             };
         }
         shared.answer(&from, ask).await
     }
 
-    fn forbids(&self, origin: &Origin, hello: &Hello, ask: Option<&Ask>) -> Option<String> {
+    fn forbids(&self, origin: &Origin, hello: &Hello, ask: Option<&RpcRequest>) -> Option<String> {
         self.0.upgrade()?.forbids(origin, hello, ask)
     }
 
@@ -124,7 +130,7 @@ impl Serve for Server {
         }
     }
 
-    fn counter(&self, hello: &Hello) -> BytesHeard {
+    fn counter(&self, hello: &Hello) -> BytesReceived {
         self.0.upgrade().and_then(|shared| shared.giver(hello)).map(|giver| giver.heard).unwrap_or_default()
     }
 
@@ -137,65 +143,67 @@ impl Serve for Server {
 
 impl Shared {
     /// Returns who gives blobs on such a connection, if anybody does.
-    fn giver(&self, hello: &Hello) -> Option<Giver> {
+    fn giver(&self, hello: &Hello) -> Option<BlobSender> {
         let node = hello.node.filter(|_| hello.purpose == Purpose::Bulk)?;
-        let mut all = self.bulk_heard.lock().expect("no holder of this lock panics");
-        Some(Giver { node, heard: all.entry(node).or_default().clone() })
+        let mut all = self.bulk_heard.lock().expect("lock is not poisoned");
+        Some(BlobSender { node, heard: all.entry(node).or_default().clone() })
     }
 
     /// Returns whether somebody who is no node asks for what only the API gives, by roles: machines and programs speak for
     /// themselves here.
-    fn asks_too_much(&self, ask: &Ask) -> bool {
+    fn asks_too_much(&self, ask: &RpcRequest) -> bool {
         let is_more = match ask {
-            Ask::Propose(request) => !request.command.is_of_programs(),
-            Ask::Members(_) => true,
+            RpcRequest::Propose(request) => !request.command.is_of_programs(),
+            RpcRequest::Members(_) => true,
             _ => false,
         };
         is_more && self.published().borrow().state.access().is_on()
     }
 
-    pub(crate) async fn answer(self: Arc<Self>, from: &Hello, ask: Ask) -> Answer {
+    pub(crate) async fn answer(self: Arc<Self>, from: &Hello, ask: RpcRequest) -> RpcResponse {
         match ask {
-            Ask::Recall { node, .. } => {
+            RpcRequest::Recall { node, .. } => {
                 // A leader knows more than its last confirmation round has said, and could not go on with a follower that lost that.
                 if let Some(core) = self.core.get() {
                     self.memory.as_leader(&core.raft);
                 }
-                Answer::Recalled { acknowledged: self.memory.acknowledged(node) }
+                RpcResponse::Recalled { acknowledged: self.memory.acknowledged(node) }
             }
-            Ask::Ping => Answer::Done,
-            Ask::Full => Answer::Yes(self.disk_full.load(Ordering::Relaxed)),
-            Ask::Status => Answer::Status(Box::new(self.status())),
-            Ask::MissingBlobs(digests) => match self.blobs.get() {
-                Some(blobs) => Answer::Missing(blobs.missing(self.giver(from), &digests).await),
-                None => failed("LW0801", "this node keeps no blobs"),
+            RpcRequest::Ping => RpcResponse::Done,
+            RpcRequest::Full => RpcResponse::Yes(self.disk_full.load(Ordering::Relaxed)),
+            RpcRequest::Status => RpcResponse::Status(Box::new(self.status())),
+            RpcRequest::MissingBlobs(digests) => match self.blobs.get() {
+                Some(blobs) => RpcResponse::Missing(blobs.missing(self.giver(from), &digests).await),
+                None => failed("LW0801", "this node has no content store"),
             },
-            Ask::GetBlob(digest) => match self.blobs.get() {
-                Some(blobs) => Answer::Blob(blobs.get(digest).await),
-                None => Answer::Blob(None),
+            RpcRequest::GetBlob(digest) => match self.blobs.get() {
+                Some(blobs) => RpcResponse::Blob(blobs.get(digest).await),
+                None => RpcResponse::Blob(None),
             },
-            Ask::PutBlobs(all) => kept(self.blobs.get().map(|blobs| blobs.put(all))).await,
-            Ask::GetFrames(digests) => match self.blobs.get() {
+            RpcRequest::PutBlobs(all) => kept(self.blobs.get().map(|blobs| blobs.put(all))).await,
+            RpcRequest::GetFrames(digests) => match self.blobs.get() {
                 Some(blobs) => {
                     let (frames, lacking) = blobs.frames(&digests).await;
-                    Answer::Frames { frames, lacking }
+                    RpcResponse::Frames { frames, lacking }
                 }
-                None => Answer::Frames { frames: Vec::new(), lacking: digests },
+                None => RpcResponse::Frames { frames: Vec::new(), lacking: digests },
             },
-            Ask::PutFrames(frames) => {
+            RpcRequest::PutFrames(frames) => {
                 kept(self.blobs.get().map(|blobs| blobs.put_frames(self.giver(from), frames))).await
             }
-            Ask::PutDelta(delta) => kept(self.blobs.get().map(|blobs| blobs.put_delta(self.giver(from), delta))).await,
-            Ask::Delta { set, base, next } => match self.blobs.get() {
-                Some(blobs) => Answer::Delta(blobs.delta(&set, base, next).await),
-                None => Answer::Delta(None),
-            },
-            Ask::Questions { machine } => Answer::Question(self.questions.next(&machine).await),
-            Ask::Answered { id, told } => {
-                self.questions.answered(id, told);
-                Answer::Done
+            RpcRequest::PutDelta(delta) => {
+                kept(self.blobs.get().map(|blobs| blobs.put_delta(self.giver(from), delta))).await
             }
-            Ask::Told { machine, about } => Answer::Told(self.questions.ask(machine, about).await),
+            RpcRequest::Delta { set, base, next } => match self.blobs.get() {
+                Some(blobs) => RpcResponse::Delta(blobs.delta(&set, base, next).await),
+                None => RpcResponse::Delta(None),
+            },
+            RpcRequest::Questions { machine } => RpcResponse::Question(self.questions.next(&machine).await),
+            RpcRequest::Answered { id, told } => {
+                self.questions.answered(id, told);
+                RpcResponse::Done
+            }
+            RpcRequest::Told { machine, about } => RpcResponse::Told(self.questions.ask(machine, about).await),
             other => match (self.core.get(), self.quarantined()) {
                 (Some(core), None) => self.answer_with_core(core, from, other).await,
                 // A node that was removed may be taken in again, by peers.
@@ -203,16 +211,16 @@ impl Shared {
                     self.answer_with_core(core, from, other).await
                 }
                 (_, Some(why)) => failed("LW0603", why),
-                (None, None) => failed("LW0501", "this node does not take part yet"),
+                (None, None) => failed("LW0501", "this node is still starting"),
             },
         }
     }
 
-    async fn answer_with_core(self: &Arc<Self>, core: &Core, from: &Hello, ask: Ask) -> Answer {
+    async fn answer_with_core(self: &Arc<Self>, core: &Core, from: &Hello, ask: RpcRequest) -> RpcResponse {
         // Whoever was forwarded to does not forward again.
         let may_forward = from.node.is_none();
         match ask {
-            Ask::Append { vote, previous, entries, committed } => {
+            RpcRequest::Append { vote, previous, entries, committed } => {
                 self.heard.vote(&vote);
                 // openraft 0.9 commits nothing while its own log waits for the disk.
                 self.memory.learn(committed.map(|at| (vote.node, at.index)).as_slice());
@@ -222,43 +230,43 @@ impl Shared {
                 }
                 self.append(core, vote, previous, entries, committed).await
             }
-            Ask::Vote { vote, last } => vote_answer(core, vote, last).await,
-            Ask::PreVote { term, last } => Answer::Yes(core.elections.would_vote(from.node, term, last)),
-            Ask::Confirm { vote, acknowledged, renewed } => {
+            RpcRequest::Vote { vote, last } => vote_answer(core, vote, last).await,
+            RpcRequest::PreVote { term, last } => RpcResponse::Yes(core.elections.would_vote(from.node, term, last)),
+            RpcRequest::Confirm { vote, acknowledged, renewed } => {
                 self.memory.learn(&acknowledged);
                 self.heard.vote(&vote);
                 let allowed = core.log.promise().confirms(&vote, core.log.word(), renewed.as_deref());
                 if allowed {
                     self.heard.leader();
                 }
-                Answer::Yes(allowed)
+                RpcResponse::Yes(allowed)
             }
-            Ask::SnapshotBegin { transfer, size, .. } => self.snapshot_begin(&transfer, size),
-            Ask::SnapshotPiece { transfer, offset, bytes } => self.snapshot_piece(transfer, offset, bytes).await,
-            Ask::SnapshotEnd { vote, transfer, last, membership } => {
+            RpcRequest::SnapshotBegin { transfer, size, .. } => self.snapshot_begin(&transfer, size),
+            RpcRequest::SnapshotPiece { transfer, offset, bytes } => self.snapshot_piece(transfer, offset, bytes).await,
+            RpcRequest::SnapshotEnd { vote, transfer, last, membership } => {
                 self.snapshot_end(core, vote, &transfer, last, membership).await
             }
-            Ask::Digest(index) => Answer::Digest(self.digests.at(index)),
-            Ask::TakeOver { term } => take_over(self, core, term).await,
-            Ask::Propose(request) => {
+            RpcRequest::Digest(index) => RpcResponse::Digest(self.digests.at(index)),
+            RpcRequest::TakeOver { term } => take_over(self, core, term).await,
+            RpcRequest::Propose(request) => {
                 if request.command.is_internal() {
-                    return Answer::Proposed(Outcome::from(Err(NotCommitted::Overloaded(
-                        "LW0206: only a leader proposes this, for itself".into(),
+                    return RpcResponse::Proposed(Outcome::from(Err(NotCommitted::Overloaded(
+                        "LW0206: only the leader can propose an internal command".into(),
                     ))));
                 }
-                Answer::Proposed(self.propose(request, may_forward).await.into())
+                RpcResponse::Proposed(self.propose(request, may_forward).await.into())
             }
-            Ask::Renew(renewals) => Answer::Renewed(self.renew(renewals, may_forward).await),
-            Ask::ReadPoint => Answer::ReadPoint(self.read_point(may_forward).await),
-            Ask::View { machine, known } => self.view(&machine, known).await,
-            Ask::Set { set, known } => self.set_view(&set, known).await,
-            Ask::Drained { machine, known } => self.drained(&machine, known).await,
-            Ask::Join { info, replace, feature_level } => {
-                let ask = Ask::Join { info: info.clone(), replace, feature_level };
+            RpcRequest::Renew(renewals) => RpcResponse::Renewed(self.renew(renewals, may_forward).await),
+            RpcRequest::ReadPoint => RpcResponse::ReadPoint(self.read_point(may_forward).await),
+            RpcRequest::View { machine, known } => self.view(&machine, known).await,
+            RpcRequest::Set { set, known } => self.set_view(&set, known).await,
+            RpcRequest::Drained { machine, known } => self.drained(&machine, known).await,
+            RpcRequest::Join { info, replace, feature_level } => {
+                let ask = RpcRequest::Join { info: info.clone(), replace, feature_level };
                 self.on_leader(may_forward, &ask, self.let_in(info, replace, feature_level)).await
             }
-            Ask::Members(change) => {
-                let ask = Ask::Members(change.clone());
+            RpcRequest::Members(change) => {
+                let ask = RpcRequest::Members(change.clone());
                 // Once more, if it was sent here because this node led.
                 let may_forward = match self.gives_up_lead_for(&change).await {
                     Ok(gave_up) => gave_up || may_forward,
@@ -266,20 +274,20 @@ impl Shared {
                 };
                 self.on_leader(may_forward, &ask, self.change_members(change)).await
             }
-            Ask::Recall { .. }
-            | Ask::Status
-            | Ask::Full
-            | Ask::MissingBlobs(_)
-            | Ask::GetBlob(_)
-            | Ask::PutBlobs(_)
-            | Ask::GetFrames(_)
-            | Ask::PutFrames(_)
-            | Ask::PutDelta(_)
-            | Ask::Delta { .. }
-            | Ask::Ping
-            | Ask::Questions { .. }
-            | Ask::Answered { .. }
-            | Ask::Told { .. } => failed("LW0701", "answered elsewhere"),
+            RpcRequest::Recall { .. }
+            | RpcRequest::Status
+            | RpcRequest::Full
+            | RpcRequest::MissingBlobs(_)
+            | RpcRequest::GetBlob(_)
+            | RpcRequest::PutBlobs(_)
+            | RpcRequest::GetFrames(_)
+            | RpcRequest::PutFrames(_)
+            | RpcRequest::PutDelta(_)
+            | RpcRequest::Delta { .. }
+            | RpcRequest::Ping
+            | RpcRequest::Questions { .. }
+            | RpcRequest::Answered { .. }
+            | RpcRequest::Told { .. } => failed("LW0701", "internal error: the request reached the wrong handler"),
         }
     }
 
@@ -294,7 +302,12 @@ impl Shared {
     }
 
     /// Answers here if this node leads, else asks the leader, once.
-    pub(crate) async fn on_leader(&self, may_forward: bool, ask: &Ask, here: impl Future<Output = Answer>) -> Answer {
+    pub(crate) async fn on_leader(
+        &self,
+        may_forward: bool,
+        ask: &RpcRequest,
+        here: impl Future<Output = RpcResponse>,
+    ) -> RpcResponse {
         self.begins_to_reign().await;
         let leader = self.leader();
         let me = self.identity.node;
@@ -309,7 +322,7 @@ impl Shared {
                     .await
                     .unwrap_or_else(|error| failed("LW0501", error.to_string()))
             }
-            _ => failed("LW0501", "the cluster has no leader that answers"),
+            _ => failed("LW0501", "the cluster has no reachable leader"),
         }
     }
 
@@ -320,14 +333,14 @@ impl Shared {
         previous: Option<LogPosition>,
         entries: Vec<Entry>,
         committed: Option<LogPosition>,
-    ) -> Answer {
+    ) -> RpcResponse {
         // openraft looks at this in debug builds only, and a deposed leader of an earlier release may send it.
         if entries.first().is_some_and(|first| first.position.index != previous.map_or(0, |at| at.index + 1)) {
-            return failed("LW0607", "these entries do not go on from the one that is named before them");
+            return failed("LW0607", "append rejected: the entries do not follow the given previous entry");
         }
         // Or what its successor wrote into its log, behind an entry that is no longer there.
         if entries.iter().any(|entry| (entry.position.term, entry.position.node) > (vote.term, vote.node)) {
-            return failed("LW0607", "these entries are those of a later leader");
+            return failed("LW0607", "append rejected: the entries are from a later leader than the sender");
         }
         let positions: Vec<_> = previous.into_iter().chain(entries.iter().map(|entry| entry.position)).collect();
         if let Err(halted) = self.check_leaders_log(core, &vote, positions.into_iter()).await {
@@ -341,7 +354,7 @@ impl Shared {
             leader_commit: committed.map(Into::into),
         };
         match core.raft.append_entries(request).await {
-            Ok(answer) => Answer::Appended(match answer {
+            Ok(answer) => RpcResponse::Appended(match answer {
                 AppendEntriesResponse::Success => {
                     // A sign of life beside a slow append does not say what is committed.
                     if let Some(upto) = committed {
@@ -367,18 +380,18 @@ impl Shared {
         answer
     }
 
-    fn snapshot_begin(&self, transfer: &str, size: u64) -> Answer {
+    fn snapshot_begin(&self, transfer: &str, size: u64) -> RpcResponse {
         if !is_plain(transfer) {
-            return failed("LW0701", "a strange name for a transfer");
+            return failed("LW0701", "invalid snapshot transfer ID");
         }
         self.snapshots.forget_incoming(transfer).ok();
         let have = std::fs::metadata(self.snapshots.incoming(transfer)).map_or(0, |meta| meta.len());
-        Answer::SnapshotAt(if have <= size { have } else { 0 })
+        RpcResponse::SnapshotAt(if have <= size { have } else { 0 })
     }
 
-    async fn snapshot_piece(&self, transfer: String, offset: u64, bytes: Vec<u8>) -> Answer {
+    async fn snapshot_piece(&self, transfer: String, offset: u64, bytes: Vec<u8>) -> RpcResponse {
         if !is_plain(&transfer) || bytes.len() > SNAPSHOT_PIECE_BYTES {
-            return failed("LW0701", "a strange piece");
+            return failed("LW0701", "the snapshot chunk is too large or has an invalid transfer ID");
         }
         let path = self.snapshots.incoming(&transfer);
         let write = move || -> io::Result<()> {
@@ -389,7 +402,7 @@ impl Shared {
             file.sync_data()
         };
         match background::blocking(write).await {
-            Ok(Ok(())) => Answer::Done,
+            Ok(Ok(())) => RpcResponse::Done,
             Ok(Err(error)) => failed("LW0605", error.to_string()),
             Err(error) => failed("LW0605", error.to_string()),
         }
@@ -402,9 +415,9 @@ impl Shared {
         transfer: &str,
         last: Option<LogPosition>,
         membership: StoredMembership,
-    ) -> Answer {
+    ) -> RpcResponse {
         if !is_plain(transfer) {
-            return failed("LW0701", "a strange name for a transfer");
+            return failed("LW0701", "invalid snapshot transfer ID");
         }
         if let Err(halted) = self.check_leaders_log(core, &vote, last.into_iter()).await {
             return halted;
@@ -421,7 +434,7 @@ impl Shared {
             Ok(Ok(head)) => head,
             Err(error) => return failed("LW0605", error.to_string()),
             Ok(Err(error)) => {
-                warn!(%error, "a snapshot from the leader is not whole; it is fetched again");
+                warn!(%error, "cannot read the snapshot received from the leader; it will be transferred again");
                 std::fs::remove_file(&path).ok();
                 return failed("LW0604", error.to_string());
             }
@@ -445,12 +458,12 @@ impl Shared {
         let snapshot = Snapshot { meta, snapshot: Box::new(snapshot) };
         core.log.word().give_to_all();
         match core.raft.install_full_snapshot(vote.into(), snapshot).await {
-            Ok(response) => Answer::SnapshotInstalled { vote: response.vote.into() },
+            Ok(response) => RpcResponse::SnapshotInstalled { vote: response.vote.into() },
             Err(error) => failed("LW0607", error.to_string()),
         }
     }
 
-    async fn view(&self, machine: &MachineName, known: Revision) -> Answer {
+    async fn view(&self, machine: &MachineName, known: Revision) -> RpcResponse {
         // Whoever knows nothing may have known more before it was started again: it is told what is so now, and not what
         // a voter that is behind believes.
         if known == Revision(0)
@@ -476,10 +489,10 @@ impl Shared {
         };
         let view = timeout(VIEW_WITHIN, changed).await;
         let view = view.unwrap_or_else(|_| machine_view(&self.published().borrow().state, machine));
-        Answer::View(Box::new(view))
+        RpcResponse::View(Box::new(view))
     }
 
-    async fn drained(&self, machine: &MachineName, known: bool) -> Answer {
+    async fn drained(&self, machine: &MachineName, known: bool) -> RpcResponse {
         let is_drained = |now: &Published| {
             let cordon = now.state.machine(machine).and_then(|machine| machine.cordoned.as_ref());
             cordon.is_some_and(|cordon| cordon.drains)
@@ -489,12 +502,12 @@ impl Shared {
         // Only what is so now is said: a voter that is behind would send a drained machine its clients again, and one that is cut
         // off would keep from everybody that it is drained.
         match self.read(self.settings.propose_within).await {
-            Ok(now) => Answer::Yes(is_drained(&now)),
+            Ok(now) => RpcResponse::Yes(is_drained(&now)),
             Err(error) => failed("LW0501", error.to_string()),
         }
     }
 
-    async fn set_view(&self, set: &SetName, known: Option<Revision>) -> Answer {
+    async fn set_view(&self, set: &SetName, known: Option<Revision>) -> RpcResponse {
         if let Some(known) = known {
             let mut published = self.published();
             // A set that is gone is news, too. Whoever knows more than this node is not taken back.
@@ -503,14 +516,14 @@ impl Shared {
                 None => known > Revision(0) && state.revision() > known,
             };
             match timeout(VIEW_WITHIN, published.wait_for(|published| is_news(&published.state))).await {
-                Ok(Ok(published)) => return Answer::Set(set_view(&published.state, set)),
-                Ok(Err(_)) => return failed("LW0501", "shutting down"),
+                Ok(Ok(published)) => return RpcResponse::Set(set_view(&published.state, set)),
+                Ok(Err(_)) => return failed("LW0501", "the node is shutting down"),
                 // That nothing is new is said only if it is so: a node whose disk stands still passes renewals on, and would be asked for ever.
                 Err(_) => {}
             }
         }
         match self.read(self.settings.propose_within).await {
-            Ok(published) => Answer::Set(set_view(&published.state, set)),
+            Ok(published) => RpcResponse::Set(set_view(&published.state, set)),
             Err(error) => failed("LW0501", error.to_string()),
         }
     }
@@ -542,10 +555,10 @@ fn view_revision(state: &State, machine: &MachineName) -> Revision {
     state.sets().map(|(_, set)| set.modified).fold(orders, Revision::max)
 }
 
-async fn vote_answer(core: &Core, vote: Vote, last: Option<LogPosition>) -> Answer {
+async fn vote_answer(core: &Core, vote: Vote, last: Option<LogPosition>) -> RpcResponse {
     let request = VoteRequest { vote: vote.into(), last_log_id: last.map(Into::into) };
     match core.raft.vote(request).await {
-        Ok(answer) => Answer::Voted {
+        Ok(answer) => RpcResponse::Voted {
             vote: answer.vote.into(),
             last: answer.last_log_id.map(Into::into),
             granted: answer.vote_granted,
@@ -557,16 +570,16 @@ async fn vote_answer(core: &Core, vote: Vote, last: Option<LogPosition>) -> Answ
 }
 
 /// The leader wants this node to lead: campaign as soon as the others no longer protect the old leader.
-async fn take_over(shared: &Shared, core: &Core, term: u64) -> Answer {
+async fn take_over(shared: &Shared, core: &Core, term: u64) -> RpcResponse {
     if core.raft.metrics().borrow().current_term != term {
-        return failed("LW0611", "that term is over");
+        return failed("LW0611", "the term has changed");
     }
     if shared.disk_full.load(Ordering::Relaxed) {
-        return failed("LW0605", "its disk is nearly full");
+        return failed("LW0605", "the node's disk is nearly full");
     }
     sleep(shared.settings.timing.heartbeat + Duration::from_millis(10)).await;
     match core.raft.trigger().elect().await {
-        Ok(()) => Answer::Done,
+        Ok(()) => RpcResponse::Done,
         Err(error) => failed("LW0607", error.to_string()),
     }
 }
@@ -577,9 +590,9 @@ fn is_plain(name: &str) -> bool {
 }
 
 /// Returns the answer to whoever gave blobs, if this node keeps any.
-async fn kept(keeping: Option<crate::Later<'_, Result<(), (String, String)>>>) -> Answer {
+async fn kept(keeping: Option<crate::BoxedFuture<'_, Result<(), (String, String)>>>) -> RpcResponse {
     match keeping {
-        Some(keeping) => keeping.await.map_or_else(|(code, why)| failed(&code, why), |()| Answer::Done),
-        None => failed("LW0801", "this node keeps no blobs"),
+        Some(keeping) => keeping.await.map_or_else(|(code, why)| failed(&code, why), |()| RpcResponse::Done),
+        None => failed("LW0801", "this node has no content store"),
     }
 }

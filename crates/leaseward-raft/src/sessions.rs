@@ -1,17 +1,17 @@
-//! Session timekeeping on the leader: renewals, deadlines, expiry (rules R2 to R6).
+//! Session timekeeping on the leader: renewals, deadlines and expiry (rules R2 to R6).
 //!
-//! Must stay true:
-//! - R2: a renewal is answered only after a confirmation round that started after it arrived, and only in a reign,
-//!   which begins when everything that was in the log at its start is applied.
-//! - R3: a renewal sets the deadline to a whole time to live after a reading taken after it arrived.
-//! - R4: a new reign gives every session of an earlier term a whole time to live after the newest word that its voters
-//!   gave for it to an earlier leader, and half of one after it began (a quarter of a second at least); if that word is not known, or for anything else, a
-//!   whole time after a reading taken after it began.
-//! - R5: a session is marked closing before its end is proposed; from then on it is never answered again. The
-//!   proposal counts only in the term in which it was made.
-//! - R6: a leader that was itself deaf shifts all deadlines by the gap before it judges anybody.
+//! Invariants:
+//! - R2: a renewal is acknowledged only after a confirmation round that started after it arrived, and only once the
+//!   leader has applied the log that it inherited.
+//! - R3: a renewal sets the deadline to a full TTL after a clock reading taken after it arrived.
+//! - R4: a new leader gives each session of an earlier term a full TTL after its voters last acknowledged that
+//!   session to a previous leader, and at least half a TTL (250 ms or more) after taking over. If that time is
+//!   unknown, and for every other timer, the full duration counts from a reading taken after the takeover.
+//! - R5: a session is marked as closing before its end is proposed, and is never renewed after that. The proposal
+//!   is valid only in the term in which it was made.
+//! - R6: after a stall, the leader extends all deadlines by the length of the stall before it expires any session.
 //!
-//! Left out on purpose: what a session holds, and what follows its end (`leaseward-state`).
+//! `leaseward-state` defines what a session holds, and what happens when it ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -26,10 +26,10 @@ use tracing::{debug, info, warn};
 
 use crate::clock::{GrantClock, Reading};
 use crate::confirm::Confirmer;
-use crate::last_word::{Ballots, Words};
+use crate::last_word::{AckTimes, Ballots};
 use crate::limits::DEAF_AFTER;
 use crate::machine::Published;
-use crate::net::wire::{Held, Renewal, Renewed};
+use crate::net::wire::{HeldLeases, Renewal, Renewed};
 use crate::rules::{Rule, broken};
 
 /// How often the timekeeper notes that it is awake: fine enough to see deafness, too coarse to cost anything.
@@ -77,7 +77,7 @@ struct Table {
     /// The reign in which everything below was set.
     term: Option<Term>,
     began: Option<Reading>,
-    earlier: Option<Earlier>,
+    earlier: Option<InheritedRenewals>,
     /// The state that the timers follow.
     seen: Arc<State>,
     sessions: BTreeMap<SessionId, (Reading, Duration)>,
@@ -91,11 +91,11 @@ struct Table {
     judging: BTreeSet<SessionId>,
 }
 
-/// What is known of the rights of earlier reigns.
+/// What the leader knows of the renewals that previous leaders acknowledged.
 #[derive(Debug, Clone)]
-struct Earlier {
+struct InheritedRenewals {
     /// None of them was asked for after this.
-    words: Words,
+    words: AckTimes,
     /// Sessions up to this revision are of earlier terms.
     upto: Revision,
 }
@@ -183,7 +183,7 @@ fn renew_one(table: &mut Table, state: &State, now: Reading, renewal: &Renewal) 
     }
     table.heard.insert(id);
     let leases = (session.leases_revision != renewal.known)
-        .then(|| Held { revision: session.leases_revision, leases: state.held(session) });
+        .then(|| HeldLeases { revision: session.leases_revision, leases: state.held(session) });
     let orders = match &session.owner {
         Owner::Machine(name) => state.machine(name).map_or(Revision(0), |machine| machine.orders_revision),
         Owner::Client(_) => Revision(0),
@@ -199,7 +199,7 @@ impl Shared {
     fn lock(&self) -> MutexGuard<'_, Table> {
         #[cfg(test)]
         self.asked.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
-        self.table.lock().expect("no holder of this lock panics")
+        self.table.lock().expect("lock is not poisoned")
     }
 }
 
@@ -221,7 +221,7 @@ impl Table {
     }
 
     /// Returns whether a session is of an earlier term, and seen for the first time in this reign.
-    fn is_earlier(&self, id: SessionId, earlier: &Earlier) -> bool {
+    fn is_earlier(&self, id: SessionId, earlier: &InheritedRenewals) -> bool {
         id.0 <= earlier.upto.0 && !self.sessions.contains_key(&id)
     }
 
@@ -257,7 +257,7 @@ impl Table {
     }
 
     /// R4: forgets everything of the reign before; deadlines are set anew by [`Table::follow`].
-    fn begin_reign(&mut self, term: Option<Term>, earlier: Option<Earlier>, now: Reading) {
+    fn begin_reign(&mut self, term: Option<Term>, earlier: Option<InheritedRenewals>, now: Reading) {
         if broken(Rule::R4) {
             self.term = term;
             return;
@@ -378,7 +378,7 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                 let earlier = term.and_then(|term| {
                     let words = shared.ballots.take(term)?;
                     let (_, upto) = began.filter(|(of, _)| *of == term)?;
-                    Some(Earlier { words, upto })
+                    Some(InheritedRenewals { words, upto })
                 });
                 let heard = earlier.as_ref().map(|earlier| now.since(earlier.words.newest()));
                 table.begin_reign(term, earlier, now);
@@ -386,13 +386,16 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                 awake = now;
                 if let Some(term) = term {
                     let heard_ms = heard.map(|heard| heard.as_millis() as u64);
-                    info!(%term, sessions = state.sessions().count(), ?heard_ms, "keeping time");
+                    info!(%term, sessions = state.sessions().count(), ?heard_ms, "tracking session deadlines");
                 }
             }
             let gap = now.since(awake);
             if term.is_some() {
                 if gap > DEAF_AFTER {
-                    warn!(gap_ms = gap.as_millis() as u64, "was deaf: every deadline is shifted by that");
+                    warn!(
+                        gap_ms = gap.as_millis() as u64,
+                        "the leader stalled; extending all deadlines by the length of the stall"
+                    );
                     table.shift(gap);
                 }
                 table.follow(&state, now);
@@ -432,7 +435,7 @@ fn close(shared: &Arc<Shared>, propose: &impl Propose, term: Term, sessions: Vec
     if sessions.is_empty() {
         return;
     }
-    info!(count = sessions.len(), first = %sessions[0], "sessions were not renewed in time");
+    info!(count = sessions.len(), first = %sessions[0], "expiring sessions that were not renewed in time");
     let (shared, propose) = (Arc::clone(shared), propose.clone());
     tokio::spawn(async move {
         let command = Command::CloseSessions { sessions, term };
@@ -472,9 +475,9 @@ async fn insist(shared: &Shared, propose: &impl Propose, term: Term, command: Co
                 let command = command.name();
                 // There may be thousands of them, and nobody's rights depend on it.
                 if is_about_looks {
-                    debug!(%error, command, "not committed yet");
+                    debug!(%error, command, "cannot commit an internal command; retrying");
                 } else {
-                    warn!(%error, command, "not committed yet");
+                    warn!(%error, command, "cannot commit an internal command; retrying");
                 }
                 sleep(CLOSE_RETRY).await;
             }

@@ -1,4 +1,4 @@
-//! The rules of the timekeeper, each with a test, and each test shown to fail when its rule is switched off.
+//! Tests each timekeeping rule, and checks that the test fails when the rule is disabled.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,8 +13,8 @@ use tokio::time::{self, timeout};
 
 use super::*;
 use crate::confirm::Waiter;
-use crate::last_word::LastWord;
-use crate::net::wire::HeardAgo;
+use crate::last_word::LastLeaderAck;
+use crate::net::wire::LeaderAckAges;
 use crate::rules::break_rule;
 
 /// The story holds, and fails without the rule: so it is the rule that it tests.
@@ -120,7 +120,7 @@ fn second_reign(word: Option<u64>) -> Table {
     let state = opened(3);
     let mut table = reigning(&state, at(0));
     table.begin_reign(None, None, at(980));
-    let earlier = word.map(|word| Earlier { words: Words::at(at(word)), upto: Revision(2) });
+    let earlier = word.map(|word| InheritedRenewals { words: AckTimes::at(at(word)), upto: Revision(2) });
     table.begin_reign(Some(Term(2)), earlier, at(990));
     table.follow(&state, at(990));
     table
@@ -144,10 +144,10 @@ fn r4_each_session_has_the_time_that_its_own_word_gives_it() {
         let state = opened(2);
         let mut table = reigning(&state, at(0));
         table.begin_reign(None, None, at(980));
-        let mut words = Words::at(at(0));
+        let mut words = AckTimes::at(at(0));
         words.give(&[ONE], at(600));
         words.give(&[SessionId(2)], at(900));
-        table.begin_reign(Some(Term(2)), Some(Earlier { words, upto: Revision(2) }), at(990));
+        table.begin_reign(Some(Term(2)), Some(InheritedRenewals { words, upto: Revision(2) }), at(990));
         table.follow(&state, at(990));
         assert_eq!(table.take_due(at(1_599)).0, []);
         assert_eq!(table.take_due(at(1_600)).0, [ONE], "that others were heard later is nothing to it");
@@ -178,7 +178,7 @@ fn r4_after_a_long_election_whoever_lives_is_heard_first() {
 fn r4_who_has_little_time_is_listened_for_all_the_same() {
     needs(Rule::R4Listen, || {
         let mut table = Table::default();
-        let earlier = Earlier { words: Words::at(at(0)), upto: Revision(1) };
+        let earlier = InheritedRenewals { words: AckTimes::at(at(0)), upto: Revision(1) };
         table.begin_reign(Some(Term(2)), Some(earlier), at(990));
         assert_eq!(table.first_deadline(ONE, at(990), ms(200)), at(990 + 250));
     });
@@ -359,7 +359,7 @@ impl Bench {
         let (published, states) = watch::channel(publish);
         let (reign, reigns) = watch::channel(Some(Term(1)));
         let (send, proposals) = mpsc::unbounded_channel();
-        let own = LastWord::on(Arc::new(clock.clone()));
+        let own = LastLeaderAck::on(Arc::new(clock.clone()));
         let ballots = Ballots::of(own);
         let keeping = (Box::new(clock.clone()), ballots.clone());
         let sessions = Sessions::start(keeping.0, confirmer, keeping.1, states, reigns, HandPropose(send));
@@ -521,7 +521,7 @@ fn r4_the_word_of_the_voters_is_used_for_one_reign() {
         bench.pass(0, 900).await;
         bench.reign.send_replace(None);
         bench.settle().await;
-        bench.ballots.count(Term(2), &HeardAgo { others_ms: 200, ..HeardAgo::default() });
+        bench.ballots.count(Term(2), &LeaderAckAges { others_ms: 200, ..LeaderAckAges::default() });
         bench.published.send_modify(|now| now.began = Some((Term(2), Revision(1))));
         bench.reign.send_replace(Some(Term(2)));
         bench.settle().await;
@@ -533,7 +533,7 @@ fn r4_the_word_of_the_voters_is_used_for_one_reign() {
         for (term, left) in [(Term(2), ms(TTL)), (Term(3), ms(TTL / 2))] {
             bench.reign.send_replace(None);
             bench.settle().await;
-            bench.ballots.count(term, &HeardAgo { others_ms: 700, ..HeardAgo::default() });
+            bench.ballots.count(term, &LeaderAckAges { others_ms: 700, ..LeaderAckAges::default() });
             bench.published.send_modify(|now| now.began = Some((term, Revision(1))));
             bench.reign.send_replace(Some(term));
             bench.settle().await;

@@ -1,4 +1,4 @@
-//! How a replica runs. `Default` runs; every field says its consequence.
+//! The settings of a replica, with working defaults.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,15 +9,15 @@ use leaseward_state::apply::feature::FEATURE_LEVEL;
 
 use crate::limits::{FREE_BYTES_MIN, LOG_BYTES_KEPT, SEGMENT_BYTES, SNAPSHOT_AFTER_BYTES};
 use crate::net::transport::Transport;
-use crate::types::Standing;
+use crate::types::VotingEligibility;
 
-/// How patient nodes are with each other.
+/// The heartbeat interval and election timeouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// The leader says at least this often that it is there.
+    /// The longest interval between two messages from the leader.
     pub heartbeat: Duration,
-    /// After this long without a word from the leader, a node may think of an election. Shorter: faster failover of
-    /// a silent leader, more elections on a busy machine.
+    /// How long the leader must be silent before an election may start. A shorter time replaces a silent leader
+    /// sooner, but causes more elections on a busy machine.
     pub election_min: Duration,
     /// Each node waits a random time between `election_min` and this, so that they do not all campaign at once.
     pub election_max: Duration,
@@ -59,10 +59,10 @@ impl Timing {
 /// Called once if this node can no longer be trusted with its data or its core is gone.
 pub type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// How a replica runs.
+/// The settings of a replica.
 #[derive(Clone)]
 pub struct Settings {
-    /// What people call this node.
+    /// The node's name.
     pub name: String,
     /// Its data directory.
     pub data: PathBuf,
@@ -70,28 +70,28 @@ pub struct Settings {
     pub listen: SocketAddr,
     /// Where others reach it, as `host:port`.
     pub advertise: String,
-    /// Where its HTTP API is, for others to know.
+    /// The advertised address of its HTTP API.
     pub api_address: String,
-    /// Whether it may vote, as it says when it joins.
-    pub standing: Standing,
-    /// How patient nodes are with each other.
+    /// The voting eligibility that it requests when it joins.
+    pub standing: VotingEligibility,
+    /// The heartbeat interval and election timeouts.
     pub timing: Timing,
     /// Whether connections may leave the machine.
     pub transport: Transport,
-    /// A proposal without an answer is given up after this.
+    /// The timeout of a proposal or a linearizable read, including retries.
     pub propose_within: Duration,
     /// Size of a log segment, in bytes.
     pub segment_bytes: u64,
-    /// Log bytes after which a snapshot is made, and half of what the last one had if that is more.
+    /// Log bytes that trigger a snapshot. Half the size of the last snapshot applies if that is more.
     pub snapshot_after_bytes: u64,
     /// Log bytes kept behind a snapshot, for followers that were away briefly. Less: they need the whole snapshot.
     pub log_bytes_kept: u64,
     /// Free space below which no proposals are taken, in bytes.
     pub free_bytes_min: u64,
-    /// The feature level that this node says it can read. Lower than the build's own: the cluster keeps to it, so that
-    /// an older release can still be put back.
+    /// The feature level that this node advertises. A value below the build's own keeps the cluster at that level,
+    /// so that a downgrade stays possible.
     pub feature_level: u32,
-    /// What to do when this node must not go on. The default ends the process with 70.
+    /// Called on a fatal error. The default exits the process with status 70.
     pub fatal: Fatal,
 }
 
@@ -105,7 +105,7 @@ impl Settings {
             listen,
             advertise: listen.to_string(),
             api_address: String::new(),
-            standing: Standing::default(),
+            standing: VotingEligibility::default(),
             timing: Timing::default(),
             transport: Transport::default(),
             propose_within: Duration::from_secs(5),
@@ -115,7 +115,7 @@ impl Settings {
             free_bytes_min: FREE_BYTES_MIN,
             feature_level: FEATURE_LEVEL,
             fatal: Arc::new(|why| {
-                tracing::error!(why, "this node cannot go on");
+                tracing::error!(why, "fatal error; exiting");
                 std::process::exit(70);
             }),
         }

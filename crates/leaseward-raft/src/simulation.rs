@@ -1,9 +1,11 @@
-//! A simulated host under a node: its clocks, its network, its disk, its threads. Only with the feature `simulation`.
+//! A simulated host for a node: clocks, network, disk and threads. Built only with the `simulation` feature.
 //!
-//! Must stay true: what a node asks of its machine goes through here while a host is entered, and to the kernel
-//! otherwise; all that runs for one host runs on one thread, so that one seed decides everything. A build without the
-//! feature has none of it. Snapshots, the identity and what a node remembers of others stay real files; the host is told
-//! when their names are made durable.
+//! Invariants:
+//! - While a host is entered, the node uses it instead of the kernel.
+//! - All work of a host runs on one thread, so one seed determines the run.
+//!
+//! Snapshots, the identity and the peers' acknowledged indexes remain real files. The host is notified when their
+//! directories are synced.
 
 mod disk;
 
@@ -16,8 +18,8 @@ use std::time::Duration;
 
 pub use disk::SimDisk;
 
-use crate::blobs::Later;
-use crate::clock::Which;
+use crate::blobs::BoxedFuture;
+use crate::clock::ClockKind;
 use crate::disk::Disk;
 use crate::net::transport::Duplex;
 use crate::store::StateStore;
@@ -25,10 +27,10 @@ use crate::store::StateStore;
 /// A machine that a node runs on.
 pub trait Host: Send + Sync {
     /// Reads one of its clocks.
-    fn clock(&self, which: Which) -> Duration;
+    fn clock(&self, which: ClockKind) -> Duration;
 
     /// Opens a stream to `address` (`host:port`).
-    fn connect(&self, address: &str) -> Later<'static, io::Result<Box<dyn Duplex>>>;
+    fn connect(&self, address: &str) -> BoxedFuture<'static, io::Result<Box<dyn Duplex>>>;
 
     /// Returns a listener on `address`.
     ///
@@ -40,7 +42,7 @@ pub trait Host: Send + Sync {
     fn log_disk(&self, dir: &Path) -> Arc<dyn Disk>;
 
     /// Waits for as long as a write to the log takes now.
-    fn log_written(&self) -> Later<'static, ()>;
+    fn log_written(&self) -> BoxedFuture<'static, ()>;
 
     /// Returns the store of the state in this directory.
     fn state_store(&self, dir: &Path) -> Box<dyn StateStore>;
@@ -55,7 +57,7 @@ pub trait Host: Send + Sync {
 /// Takes connections.
 pub trait Accept: Send {
     /// Returns the next one. Cancel safe.
-    fn accept(&mut self) -> Later<'_, io::Result<(Box<dyn Duplex>, SocketAddr)>>;
+    fn accept(&mut self) -> BoxedFuture<'_, io::Result<(Box<dyn Duplex>, SocketAddr)>>;
 }
 
 thread_local! {

@@ -1,10 +1,12 @@
-//! The materialised state in sled. The one file that names sled.
+//! The state store on sled. Only this module uses sled.
 //!
-//! Must stay true: one tree; keys are a kind byte and big-endian parts, so that order on disk is order in memory;
-//! values stay below [`SLED_VALUE_BYTES_MAX`], because sled leaks larger ones; nothing relies on sled's own flush,
-//! which on Linux is no fsync: the barrier is `flush` and our own `fdatasync`. sled keeps every page that a batch replaces
-//! until the batch ends, so batches are small; what does not fit one is written while the store counts as empty. Any trouble at opening moves the
-//! directory aside, and the state is rebuilt.
+//! Invariants:
+//! - There is one tree. A key is a kind byte followed by big-endian parts, so disk order equals memory order.
+//! - Values are at most [`SLED_VALUE_BYTES_MAX`], because sled leaks space with larger ones.
+//! - sled's flush is not an fsync on Linux, so the durability barrier is `flush` followed by `fdatasync`.
+//! - Batches are small, because sled retains every replaced page until a batch ends. A larger change is written
+//!   while the store is marked as empty.
+//! - A store that cannot be opened is moved aside and rebuilt, unless the cause is a full disk.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -115,7 +117,7 @@ impl SledStore {
             Ok(db) => Ok(Self::with(dir, db)),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(error),
             Err(why) => {
-                warn!(%why, "the state store cannot be opened and is rebuilt");
+                warn!(%why, "cannot open the state store; rebuilding it");
                 set_aside(dir)?;
                 let db = open_guarded(dir)?;
                 Ok(Self::with(dir, db))
@@ -128,7 +130,7 @@ impl SledStore {
     }
 
     fn db(&self) -> &sled::Db {
-        self.db.as_ref().expect("it is taken when the store is dropped")
+        self.db.as_ref().expect("the database is present until the store is dropped")
     }
 
     /// Returns up to where everything is here, and the sum over it.
@@ -276,7 +278,7 @@ impl SledStore {
             if !self.db().is_empty() {
                 // Whoever finds it empty replaces it. A full disk is no damage.
                 if let Err(error) = self.alone(|db| db.clear()) {
-                    warn!(%error, "what was left half in the state store stays until it is replaced");
+                    warn!(%error, "cannot clear an incomplete write from the state store until it is rebuilt");
                 }
                 self.long.clear();
             }
@@ -313,7 +315,7 @@ impl SledStore {
         }
         finish(&mut whole, &mut records)?;
         if noted != sum {
-            return Err(unusable(&"its records are of different moments"));
+            return Err(unusable(&"the records do not match the store's checksum"));
         }
         self.sum = Some(sum);
         Ok(Some((applied, records)))
@@ -324,12 +326,12 @@ impl StateStore for SledStore {
     fn load(&mut self) -> Result<Loaded, Unusable> {
         // A panic is one of sled's ways to say that a page is damaged, also long after opening.
         let read = catch_unwind(AssertUnwindSafe(|| self.read()));
-        let why = match read.unwrap_or_else(|_| Err(Unusable("it panicked when it was read".into()))) {
+        let why = match read.unwrap_or_else(|_| Err(Unusable("sled panicked while reading".into()))) {
             Err(why) => why,
             found => return found,
         };
         // Whoever writes to it again would meet the damage again.
-        self.begin_anew().map_err(|error| Unusable(format!("{why}, and no other can be made: {error}")))?;
+        self.begin_anew().map_err(|error| Unusable(format!("{why}; cannot create a new store: {error}")))?;
         Err(why)
     }
 
@@ -438,7 +440,7 @@ fn open_guarded(dir: &Path) -> io::Result<sled::Db> {
         // As the operating system said it, with its kind.
         Ok(Err(sled::Error::Io(error))) => Err(error),
         Ok(Err(error)) => Err(io::Error::other(error)),
-        Err(_) => Err(io::Error::other("it panicked at opening")),
+        Err(_) => Err(io::Error::other("sled panicked while opening the store")),
     }
 }
 

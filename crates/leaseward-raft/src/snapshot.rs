@@ -1,8 +1,12 @@
-//! Snapshots: the whole state in one file, record by record, named by the last entry in it.
+//! Snapshots: every record of the state in one file, named after the last applied entry.
 //!
-//! Must stay true: a file has its final name only when it is whole and durable (temporary name, checksum, fsync,
-//! rename, fsync of the directory); the newest valid one is loaded at boot by us; the log is purged only behind a
-//! durable one. Blobs of config sets are not in it, only their names.
+//! A snapshot holds the digests of config content, not the content itself.
+//!
+//! Invariants:
+//! - A file gets its final name only when it is complete and durable: temporary name, checksums, fsync, rename,
+//!   directory fsync.
+//! - This crate, not openraft, loads the newest valid snapshot at startup.
+//! - The log is purged only up to a durable snapshot.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -189,7 +193,7 @@ impl Snapshots {
                     let size = fs::metadata(&path)?.len();
                     return Ok(Some((SnapshotFile { path, size }, head, state)));
                 }
-                Err(error) => warn!(snapshot = name, %error, "passed over a snapshot"),
+                Err(error) => warn!(snapshot = name, %error, "skipping an unusable snapshot"),
             }
         }
         Ok(None)

@@ -1,8 +1,10 @@
-//! The materialised state on disk: a cache that saves replaying the log after a restart.
+//! The state store: an on-disk cache of the applied state, which saves replaying the log after a restart.
 //!
-//! Must stay true: it can be thrown away at any time and is rebuilt from a snapshot and the log. After a crash it holds
-//! everything up to an entry and nothing of later ones, or counts as empty. `sled_store.rs` is the real one; the one
-//! here lives in memory, for tests and simulation, and both pass the same tests.
+//! Nodes use the sled implementation; tests and simulations use [`MemoryStore`]. Both pass the same tests.
+//!
+//! Invariants:
+//! - The store can be discarded at any time, and is rebuilt from a snapshot and the log.
+//! - After a crash it holds exactly the state as of some entry, or counts as empty.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -68,21 +70,21 @@ pub struct MemoryStore(Arc<Mutex<Memory>>);
 
 #[derive(Debug, Default)]
 struct Memory {
-    now: Whole,
+    now: StoreContents,
     /// What is there after any loss of power.
-    durable: Whole,
+    durable: StoreContents,
     /// What was written since, oldest first.
     since: VecDeque<(Vec<Change>, AppliedTo)>,
 }
 
 /// All that a store holds at a moment.
 #[derive(Debug, Clone, Default)]
-struct Whole {
+struct StoreContents {
     applied: Option<AppliedTo>,
     records: BTreeMap<RecordKey, Record>,
 }
 
-impl Whole {
+impl StoreContents {
     fn write(&mut self, changes: &[Change], applied: &AppliedTo) {
         for (key, record) in changes {
             match record {
@@ -95,14 +97,14 @@ impl Whole {
 }
 
 impl MemoryStore {
-    fn holding(now: Whole) -> Self {
+    fn holding(now: StoreContents) -> Self {
         Self(Arc::new(Mutex::new(Memory { durable: now.clone(), now, since: VecDeque::new() })))
     }
 
     /// Returns a copy of all that it holds, for a simulated disk that goes back in time.
     #[must_use]
     pub fn copy(&self) -> Self {
-        Self::holding(self.0.lock().expect("no holder of this lock panics").now.clone())
+        Self::holding(self.0.lock().expect("lock is not poisoned").now.clone())
     }
 
     /// Returns what a machine finds that boots again after the power failed now: the store as it was at a moment since it was made
@@ -110,7 +112,7 @@ impl MemoryStore {
     #[must_use]
     pub fn after_power_cut(&self, seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
-        let memory = self.0.lock().expect("no holder of this lock panics");
+        let memory = self.0.lock().expect("lock is not poisoned");
         if random.gen_range(0..4) == 0 {
             return Self::default();
         }
@@ -123,14 +125,14 @@ impl MemoryStore {
 
 impl StateStore for MemoryStore {
     fn load(&mut self) -> Result<Option<(AppliedTo, Vec<(RecordKey, Record)>)>, Unusable> {
-        let memory = self.0.lock().expect("no holder of this lock panics");
+        let memory = self.0.lock().expect("lock is not poisoned");
         Ok(memory.now.applied.clone().map(|applied| {
             (applied, memory.now.records.iter().map(|(key, record)| (key.clone(), record.clone())).collect())
         }))
     }
 
     fn write(&mut self, changes: &[Change], applied: &AppliedTo) -> Result<(), Unusable> {
-        let mut memory = self.0.lock().expect("no holder of this lock panics");
+        let mut memory = self.0.lock().expect("lock is not poisoned");
         memory.now.write(changes, applied);
         memory.since.push_back((changes.to_vec(), applied.clone()));
         if memory.since.len() > UNSYNCED_WRITES_MAX
@@ -142,13 +144,13 @@ impl StateStore for MemoryStore {
     }
 
     fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedTo) -> Result<(), Unusable> {
-        let now = Whole { applied: Some(applied.clone()), records: records.iter().cloned().collect() };
-        self.0.lock().expect("no holder of this lock panics").now = now;
+        let now = StoreContents { applied: Some(applied.clone()), records: records.iter().cloned().collect() };
+        self.0.lock().expect("lock is not poisoned").now = now;
         self.make_durable()
     }
 
     fn make_durable(&mut self) -> Result<(), Unusable> {
-        let mut memory = self.0.lock().expect("no holder of this lock panics");
+        let mut memory = self.0.lock().expect("lock is not poisoned");
         memory.durable = memory.now.clone();
         memory.since.clear();
         Ok(())

@@ -1,7 +1,6 @@
-//! What is stored and sent: our own mirrors of openraft's types, so that its layout is not our format.
+//! Stored and transmitted equivalents of openraft's types, which keep the formats independent of openraft's layout.
 //!
-//! Must stay true: structs are plain and never change; a new shape is a new version of its envelope. Enums grow at
-//! the end only.
+//! Invariants: structs never change, and a new shape needs a new envelope version. Enums grow only at the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 

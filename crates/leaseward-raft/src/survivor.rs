@@ -12,7 +12,7 @@ use openraft::EntryPayload;
 
 use crate::divergence::Divergence;
 use crate::identity::DataDir;
-use crate::last_word::LastWord;
+use crate::last_word::LastLeaderAck;
 use crate::log_store::LogStore;
 use crate::machine::{Published, apply_batch};
 use crate::replica::{Replica, StartError};
@@ -55,7 +55,7 @@ impl Survivor {
         let settings =
             Settings { advertise: String::new(), fatal: Arc::new(|_| ()), ..Settings::new("", dir, nowhere) };
         let (opened, published, keeper) =
-            open::stores(&settings, &data, identity, &snapshots, LastWord::default()).await?;
+            open::stores(&settings, &data, identity, &snapshots, LastLeaderAck::default()).await?;
         let others = opened.membership.nodes.iter().filter(|(id, _)| **id != identity.node);
         let others = others.map(|(_, node)| node.name.clone()).collect();
         let applied = published.borrow().clone();

@@ -1,4 +1,4 @@
-//! The types that openraft is instantiated with, and the words that the rest of the house uses instead of its own.
+//! The type parameters of openraft, and the node types that other crates use instead of openraft's.
 
 use std::fmt::Debug;
 use std::future::Future;
@@ -12,10 +12,13 @@ use serde::{Deserialize, Serialize};
 use crate::limits::VOTE_WITHIN;
 use crate::snapshot::SnapshotFile;
 
+#[doc(hidden)]
+pub use self::{BatchReplies as Answers, VotingEligibility as Standing};
+
 /// A node: the index of a committed entry, fresh for each data directory, never used again.
 pub type NodeId = u64;
 
-/// What everybody knows of a node.
+/// A node's membership record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// What people call it. A replacement may have the name of the node it replaces.
@@ -25,20 +28,20 @@ pub struct NodeInfo {
     /// Where its HTTP API is.
     pub api_address: String,
     /// Whether it may vote.
-    pub standing: Standing,
+    pub standing: VotingEligibility,
     /// The node whose place it takes then.
     pub replaces: Option<NodeId>,
 }
 
-/// Whether a node may vote. Who does is up to autopilot: an odd number of those who may.
+/// Whether a node may vote. Autopilot chooses an odd number of voters among the eligible nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
-    /// It may.
+pub enum VotingEligibility {
+    /// Eligible to vote.
     #[default]
     Voter,
-    /// It may, and is asked only when the others are too few: it runs no servers, and its machine may be small.
+    /// Votes only when there are too few other voters. It runs no servers, so its machine can be small.
     Witness,
-    /// Never: it has a copy of everything, for reading and for backups.
+    /// Never votes. It keeps a full replica for reads and backups.
     Learner,
 }
 
@@ -53,9 +56,9 @@ pub struct Batch {
     pub requests: Vec<Request>,
 }
 
-/// What the commands of one entry answered.
+/// The replies to the commands of one entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Answers {
+pub struct BatchReplies {
     /// One for each command, with the revision that made it.
     pub replies: Vec<(Revision, Reply)>,
 }
@@ -64,7 +67,7 @@ openraft::declare_raft_types!(
     /// How openraft is instantiated.
     pub TypeConfig:
         D = Batch,
-        R = Answers,
+        R = BatchReplies,
         NodeId = NodeId,
         Node = NodeInfo,
         Entry = openraft::Entry<TypeConfig>,

@@ -1,7 +1,9 @@
-//! The feature level, on the leader: a new cluster begins with its first node's, an upgrade ends by raising it.
+//! Manages the feature level on the leader. A new cluster starts at its first node's level, and an upgrade raises
+//! it.
 //!
-//! Must stay true: it rises only to what every node has just said it can read, while no node can be let in; a node
-//! that cannot read the level is not let in.
+//! Invariants:
+//! - The level rises only to one that every node has just reported as supported. No node can join meanwhile.
+//! - A node that does not support the cluster's level cannot join.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,15 +12,15 @@ use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Command, Reply};
 use tracing::info;
 
-use crate::net::wire::{Answer, Ask, Purpose};
+use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::replica::{Core, Shared};
 use crate::rules::{Rule, broken};
 
 /// A node that does not say what it can read within this is not there.
 const SAY_WITHIN: Duration = Duration::from_secs(2);
 
-fn failed(why: String) -> Answer {
-    Answer::Failed { code: "LW0612".into(), why }
+fn failed(why: String) -> RpcResponse {
+    RpcResponse::Failed { code: "LW0612".into(), why }
 }
 
 impl Shared {
@@ -39,7 +41,8 @@ impl Shared {
             return Ok(());
         }
         Err(NotCommitted::Overloaded(format!(
-            "LW0612: the cluster is at feature level {level}, and this needs {needs}: some node may run an older release"
+            "LW0612: the cluster is at feature level {level}, but this command needs {needs}: some node may run an \
+             older release"
         )))
     }
 
@@ -54,38 +57,49 @@ impl Shared {
     }
 
     /// Returns why a node that can read this much may not come in.
-    pub(crate) fn too_old(&self, readable: u32) -> Option<Answer> {
+    pub(crate) fn too_old(&self, readable: u32) -> Option<RpcResponse> {
         let level = self.feature_level();
-        (readable < level)
-            .then(|| failed(format!("the cluster is at feature level {level}, the node reads {readable}")))
+        (readable < level).then(|| {
+            failed(format!(
+                "the cluster is at feature level {level}, but the joining node supports only level {readable}"
+            ))
+        })
     }
 
     /// Raises the feature level to what every node can read. The caller holds back other changes of members.
-    pub(crate) async fn finish_upgrade(&self) -> Answer {
+    pub(crate) async fn finish_upgrade(&self) -> RpcResponse {
         let Some(term) = self.leading() else {
-            return Answer::Failed { code: "LW0501".into(), why: "the cluster has no leader that answers".into() };
+            return RpcResponse::Failed { code: "LW0501".into(), why: "the cluster has no reachable leader".into() };
         };
         let nodes = self.status().membership.nodes;
         let mut readable = BTreeMap::from([(self.settings.name.clone(), self.settings.feature_level)]);
         for (id, node) in nodes.iter().filter(|(id, _)| **id != self.identity.node) {
-            match self.links.call(*id, &node.peer_address, Purpose::Control, &Ask::Status, SAY_WITHIN).await {
-                Ok(Answer::Status(status)) => readable.insert(node.name.clone(), status.feature_level),
-                Ok(_) | Err(_) => return failed(format!("node {} does not say what it can read", node.name)),
+            match self.links.call(*id, &node.peer_address, Purpose::Control, &RpcRequest::Status, SAY_WITHIN).await {
+                Ok(RpcResponse::Status(status)) => readable.insert(node.name.clone(), status.feature_level),
+                Ok(_) | Err(_) => {
+                    return failed(format!(
+                        "cannot finish the upgrade: node {} did not report its feature level",
+                        node.name
+                    ));
+                }
             };
         }
         let most = readable.values().copied().max().unwrap_or(0);
         let behind: Vec<_> = readable.iter().filter(|(_, level)| **level < most).collect();
         if !behind.is_empty() && !broken(Rule::Upgrade) {
-            let names: Vec<_> = behind.iter().map(|(name, level)| format!("{name} reads level {level}")).collect();
-            return failed(format!("not every node can read level {most}: {}", names.join(", ")));
+            let names: Vec<_> = behind.iter().map(|(name, level)| format!("{name} supports level {level}")).collect();
+            return failed(format!("not every node supports feature level {most}: {}", names.join(", ")));
         }
         match self.propose_here(Command::RaiseFeatureLevel { to: most, term }.into()).await.map(|done| done.reply) {
             Ok(Reply::Done) => {
-                info!(level = most, "every node can read this feature level");
-                Answer::Done
+                info!(level = most, "upgrade finished: every node supports this feature level");
+                RpcResponse::Done
             }
-            Ok(Reply::Refused(why)) => Answer::Failed { code: why.code().into(), why: why.to_string() },
-            Ok(_) | Err(_) => Answer::Failed { code: "LW0502".into(), why: "the outcome is unknown".into() },
+            Ok(Reply::Refused(why)) => RpcResponse::Failed { code: why.code().into(), why: why.to_string() },
+            Ok(_) | Err(_) => RpcResponse::Failed {
+                code: "LW0502".into(),
+                why: "cannot confirm that the feature level was raised; the outcome is unknown".into(),
+            },
         }
     }
 }

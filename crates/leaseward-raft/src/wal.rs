@@ -1,9 +1,11 @@
-//! The log on disk: entries, votes and markers in one ordered stream of records.
+//! The write-ahead log: entries, votes and markers in one ordered stream of records. It is independent of openraft
+//! and does not interpret commands.
 //!
-//! Must stay true: nothing is acknowledged before `fdatasync` returned; a vote is never reordered with entries; a
-//! torn tail is cut only where nothing written later is valid, everything else is bit rot and is refused by name;
-//! an error of a sync is fatal, because the kernel may have dropped the pages. Left out on purpose: what entries
-//! mean, and openraft (`log_store.rs`).
+//! Invariants:
+//! - Nothing is acknowledged before `fdatasync` returns, and a vote is never reordered with entries.
+//! - A torn tail is truncated only if nothing written later is valid. Any other damage is corruption, and is
+//!   refused with its location.
+//! - A failed sync is fatal, because the kernel may have dropped the pages.
 
 mod format;
 mod segments;
@@ -11,5 +13,8 @@ mod writer;
 
 pub(crate) use format::read_entry;
 pub use format::{Record, RecordKind};
-pub use segments::{Place, Recovered, Wal, WalError, WalIdentity};
+pub use segments::{EntryLocation, Recovered, Wal, WalError, WalIdentity};
 pub use writer::{Writer, WriterStats};
+
+#[doc(hidden)]
+pub use EntryLocation as Place;

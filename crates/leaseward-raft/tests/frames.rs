@@ -1,4 +1,4 @@
-//! Whatever a stranger sends, it is told why or cut off, and the node goes on.
+//! Tests invalid input on the peer port: the sender gets an error or is disconnected, and the node keeps serving.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use leaseward_raft::codec::{self, ENVELOPE_BYTES, Kind};
 use leaseward_raft::limits::{BULK_FRAME_BYTES_MAX, FRAME_BYTES_MAX, HELLO_BYTES_MAX, ON_ITS_WAY_MAX};
 use leaseward_raft::net::frame::{self, FrameError};
-use leaseward_raft::net::wire::{Answer, Ask, Hello, PROTOCOL, Purpose, Welcome};
+use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
 use leaseward_raft::{Replica, Settings, Start, Timing};
 use leaseward_state::propose::Propose;
 use leaseward_state::{Command, Reply};
@@ -148,7 +148,7 @@ async fn whoever_means_somebody_else_is_told_so() {
     let began = Instant::now();
     while node.refusal(&second).await != "LW0603" {
         assert!(began.elapsed() < PATIENCE, "a clone is never refused");
-        let ping = frame::bytes(frame::message(Purpose::Control), &(0_u64, Ask::Ping)).expect("it fits");
+        let ping = frame::bytes(frame::message(Purpose::Control), &(0_u64, RpcRequest::Ping)).expect("it fits");
         first.write_all(&ping).await.expect("it is still listened to");
     }
     assert!(began.elapsed() >= ON_ITS_WAY_MAX, "what was on its way proves nothing");
@@ -159,8 +159,8 @@ async fn whoever_means_somebody_else_is_told_so() {
 async fn messages_that_are_none_end_their_connection_only() {
     let node = Node::start().await;
     let mut other = node.welcomed().await;
-    let ask = frame::bytes(MESSAGE(), &(1_u64, Ask::Status)).expect("it fits");
-    let mut unknown = codec::encode(&(1_u64, Ask::Status));
+    let ask = frame::bytes(MESSAGE(), &(1_u64, RpcRequest::Status)).expect("it fits");
+    let mut unknown = codec::encode(&(1_u64, RpcRequest::Status));
     unknown[8..12].copy_from_slice(&999_u32.to_le_bytes());
     let oversized = {
         let mut head = codec::seal(MESSAGE(), b"");
@@ -173,7 +173,7 @@ async fn messages_that_are_none_end_their_connection_only() {
         bytes[last] ^= 1;
         bytes
     };
-    let newer = codec::seal(Kind { version: 2, ..MESSAGE() }, &codec::encode(&(1_u64, Ask::Status)));
+    let newer = codec::seal(Kind { version: 2, ..MESSAGE() }, &codec::encode(&(1_u64, RpcRequest::Status)));
     let garbage: Vec<u8> = (0..200).map(|i: u32| (i * 37 % 251) as u8).collect();
     let bad = [
         ("unknown question", codec::seal(MESSAGE(), &unknown)),
@@ -193,8 +193,8 @@ async fn messages_that_are_none_end_their_connection_only() {
     drop(stream);
 
     other.write_all(&ask).await.expect("sent");
-    let (id, answer): (u64, Answer) = frame::read(&mut other, MESSAGE()).await.expect("answered");
-    assert!(id == 1 && matches!(answer, Answer::Status(_)), "the others' connections live on");
+    let (id, answer): (u64, RpcResponse) = frame::read(&mut other, MESSAGE()).await.expect("answered");
+    assert!(id == 1 && matches!(answer, RpcResponse::Status(_)), "the others' connections live on");
     node.is_unharmed().await;
 }
 
@@ -203,21 +203,21 @@ async fn a_client_cannot_speak_for_a_peer() {
     let node = Node::start().await;
     let mut stream = node.welcomed().await;
     let asks = [
-        Ask::TakeOver { term: 1 },
-        Ask::PreVote { term: 9, last: None },
-        Ask::PutFrames(Vec::new()),
-        Ask::PutDelta(Vec::new().into()),
+        RpcRequest::TakeOver { term: 1 },
+        RpcRequest::PreVote { term: 9, last: None },
+        RpcRequest::PutFrames(Vec::new()),
+        RpcRequest::PutDelta(Vec::new().into()),
     ];
     for (id, ask) in (0_u64..).zip(asks) {
         frame::write(&mut stream, MESSAGE(), &(id, ask)).await.expect("sent");
-        let (_, answer): (u64, Answer) = frame::read(&mut stream, MESSAGE()).await.expect("answered");
-        assert!(matches!(answer, Answer::Failed { code, .. } if code == "LW0701"));
+        let (_, answer): (u64, RpcResponse) = frame::read(&mut stream, MESSAGE()).await.expect("answered");
+        assert!(matches!(answer, RpcResponse::Failed { code, .. } if code == "LW0701"));
     }
     node.is_unharmed().await;
 }
 
 async fn code(kind: Kind, mut bytes: &[u8]) -> &'static str {
-    match frame::read::<Ask>(&mut bytes, kind).await {
+    match frame::read::<RpcRequest>(&mut bytes, kind).await {
         Ok(ask) => panic!("{ask:?}"),
         Err(error) => error.code(),
     }
@@ -226,7 +226,7 @@ async fn code(kind: Kind, mut bytes: &[u8]) -> &'static str {
 #[tokio::test]
 async fn each_kind_of_bad_frame_has_its_code() {
     let kind = frame::message(Purpose::Control);
-    let good = frame::bytes(kind, &Ask::Status).expect("it fits");
+    let good = frame::bytes(kind, &RpcRequest::Status).expect("it fits");
     let mut too_long = good.clone();
     too_long[4..8].copy_from_slice(&(FRAME_BYTES_MAX as u32 + 1).to_be_bytes());
     assert_eq!(code(kind, &too_long).await, "LW0702", "refused by its head alone");
@@ -237,7 +237,7 @@ async fn each_kind_of_bad_frame_has_its_code() {
     for cut in 0..good.len() {
         assert_eq!(code(kind, &good[..cut]).await, "LW0501", "cut off at {cut}: the connection broke");
     }
-    let large = Ask::SnapshotPiece { transfer: "t".into(), offset: 0, bytes: vec![0; FRAME_BYTES_MAX] };
+    let large = RpcRequest::SnapshotPiece { transfer: "t".into(), offset: 0, bytes: vec![0; FRAME_BYTES_MAX] };
     let error = FrameError::from(frame::bytes(kind, &large).expect_err("the other side would refuse it"));
     assert_eq!(error.code(), "LW0702");
 }

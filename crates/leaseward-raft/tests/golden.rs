@@ -1,8 +1,7 @@
-//! Golden bytes: every stored and sent form, byte for byte, as the files of `golden/` have it.
+//! Compares the encoding of every stored and transmitted type with the files in `golden/`.
 //!
-//! A difference here means that an older log, store, snapshot or peer cannot be read any more. New variants go to the
-//! end; `UPDATE_GOLDENFILES=1 cargo test -p leaseward-raft --test golden` adds their lines, and the difference must
-//! show additions only.
+//! A difference breaks compatibility with older logs, stores, snapshots or peers. Add new variants at the end, then
+//! run this test with `UPDATE_GOLDENFILES=1`. The resulting diff must contain only additions.
 
 mod golden_samples;
 
@@ -15,7 +14,7 @@ use leaseward_raft::disk::{Disk, RealDisk};
 use leaseward_raft::identity::{DataDir, Identity};
 use leaseward_raft::net::frame;
 use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose};
-use leaseward_raft::recall::{Memory, Remembered};
+use leaseward_raft::recall::{PeerTracker, StoredPeerAcks};
 use leaseward_raft::snapshot::Snapshots;
 use leaseward_raft::store::AppliedTo;
 use leaseward_raft::stored::{Entry, LogPosition, Payload};
@@ -232,28 +231,35 @@ fn the_log() {
 
 #[test]
 fn the_wire() {
-    use leaseward_raft::net::wire::{About, Answer, Appended, Ask, MemberChange, Outcome, Renewed, Told, Welcome};
+    use leaseward_raft::net::wire::{
+        AgentQueryKind, AgentQueryResult, Appended, MemberChange, Outcome, Renewed, RpcRequest, RpcResponse, Welcome,
+    };
     use leaseward_state::order::Action;
     check_enum!("purpose", vec![Purpose::Control, Purpose::Bulk, Purpose::Client], Purpose:
         Purpose::Control, Purpose::Bulk, Purpose::Client);
     check("hello", &samples::hellos());
     check_enum!("welcome", samples::welcomes(), Welcome: Welcome::Welcome { .. }, Welcome::Refused { .. });
-    check_enum!("ask", samples::asks(), Ask:
-        Ask::Append { .. }, Ask::Vote { .. }, Ask::PreVote { .. }, Ask::Confirm { .. }, Ask::Recall { .. },
-        Ask::SnapshotBegin { .. }, Ask::SnapshotPiece { .. }, Ask::SnapshotEnd { .. }, Ask::TakeOver { .. },
-        Ask::Propose(_), Ask::Renew(_), Ask::ReadPoint, Ask::View { .. }, Ask::Join { .. }, Ask::Members(_),
-        Ask::Status, Ask::MissingBlobs(_), Ask::GetBlob(_), Ask::PutBlobs(_), Ask::Ping,
-        Ask::Questions { .. }, Ask::Answered { .. }, Ask::Told { .. }, Ask::GetFrames(_), Ask::PutFrames(_),
-        Ask::Delta { .. }, Ask::Set { .. }, Ask::Drained { .. }, Ask::PutDelta(_), Ask::Full, Ask::Digest(_));
-    check_enum!("answer", samples::answers(), Answer:
-        Answer::Appended(_), Answer::Voted { .. }, Answer::Yes(_), Answer::Recalled { .. }, Answer::SnapshotAt(_),
-        Answer::Done, Answer::SnapshotInstalled { .. }, Answer::Proposed(_), Answer::Renewed(_), Answer::ReadPoint(_),
-        Answer::View(_), Answer::Joined { .. }, Answer::Status(_), Answer::Missing(_), Answer::Blob(_),
-        Answer::Failed { .. }, Answer::Question(_), Answer::Told(_), Answer::Frames { .. }, Answer::Delta(_),
-        Answer::Set(_), Answer::Digest(_));
-    check_enum!("about", samples::about(), About: About::Printed { .. }, About::Tree { .. }, About::Pieces { .. });
-    check_enum!("told", samples::told(), Told: Told::Lines(_), Told::NotHere, Told::Failed { .. }, Told::Tree(_),
-        Told::Pieces(_));
+    check_enum!("ask", samples::asks(), RpcRequest:
+        RpcRequest::Append { .. }, RpcRequest::Vote { .. }, RpcRequest::PreVote { .. }, RpcRequest::Confirm { .. },
+        RpcRequest::Recall { .. }, RpcRequest::SnapshotBegin { .. }, RpcRequest::SnapshotPiece { .. },
+        RpcRequest::SnapshotEnd { .. }, RpcRequest::TakeOver { .. }, RpcRequest::Propose(_), RpcRequest::Renew(_),
+        RpcRequest::ReadPoint, RpcRequest::View { .. }, RpcRequest::Join { .. }, RpcRequest::Members(_),
+        RpcRequest::Status, RpcRequest::MissingBlobs(_), RpcRequest::GetBlob(_), RpcRequest::PutBlobs(_),
+        RpcRequest::Ping, RpcRequest::Questions { .. }, RpcRequest::Answered { .. }, RpcRequest::Told { .. },
+        RpcRequest::GetFrames(_), RpcRequest::PutFrames(_), RpcRequest::Delta { .. }, RpcRequest::Set { .. },
+        RpcRequest::Drained { .. }, RpcRequest::PutDelta(_), RpcRequest::Full, RpcRequest::Digest(_));
+    check_enum!("answer", samples::answers(), RpcResponse:
+        RpcResponse::Appended(_), RpcResponse::Voted { .. }, RpcResponse::Yes(_), RpcResponse::Recalled { .. },
+        RpcResponse::SnapshotAt(_), RpcResponse::Done, RpcResponse::SnapshotInstalled { .. }, RpcResponse::Proposed(_),
+        RpcResponse::Renewed(_), RpcResponse::ReadPoint(_), RpcResponse::View(_), RpcResponse::Joined { .. },
+        RpcResponse::Status(_), RpcResponse::Missing(_), RpcResponse::Blob(_), RpcResponse::Failed { .. },
+        RpcResponse::Question(_), RpcResponse::Told(_), RpcResponse::Frames { .. }, RpcResponse::Delta(_),
+        RpcResponse::Set(_), RpcResponse::Digest(_));
+    check_enum!("about", samples::about(), AgentQueryKind:
+        AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. });
+    check_enum!("told", samples::told(), AgentQueryResult:
+        AgentQueryResult::Lines(_), AgentQueryResult::NotHere, AgentQueryResult::Failed { .. },
+        AgentQueryResult::Tree(_), AgentQueryResult::Pieces(_));
     check_enum!("outcome", samples::outcomes(), Outcome:
         Outcome::Committed { .. }, Outcome::NotLeader, Outcome::Unknown, Outcome::Overloaded(_));
     check_enum!("appended", samples::appended(), Appended:
@@ -266,7 +272,7 @@ fn the_wire() {
         Action::Prepare { .. });
 
     let hello = Hello { protocol: PROTOCOL, ..samples::hellos().remove(0) };
-    let message = frame::bytes(frame::message(Purpose::Control), &(7_u64, Ask::ReadPoint)).expect("it fits");
+    let message = frame::bytes(frame::message(Purpose::Control), &(7_u64, RpcRequest::ReadPoint)).expect("it fits");
     let frames =
         [("hello".to_owned(), frame::bytes(frame::HELLO, &hello).expect("it fits")), ("message".to_owned(), message)];
     compare("frame", &frames);
@@ -337,15 +343,15 @@ fn the_identity_of_a_directory() {
 
 #[test]
 fn what_a_directory_remembers_of_other_nodes() {
-    let remembered = Remembered { cluster: 0xabcd, acknowledged: [(1, 10), (7, 300)].into() };
+    let remembered = StoredPeerAcks { cluster: 0xabcd, acknowledged: [(1, 10), (7, 300)].into() };
     check("remembered", std::slice::from_ref(&remembered));
     let dir = tempfile::tempdir().expect("a directory");
-    let memory = Memory::open(dir.path(), 0xabcd);
+    let memory = PeerTracker::open(dir.path(), 0xabcd);
     memory.learn(&[(1, 10), (7, 300)]);
     memory.close();
     let bytes = std::fs::read(dir.path().join("recall")).expect("readable");
     let kind = Kind { name: "recall", code: 0x11, version: 1, max: 64 << 10 };
-    let found: Remembered = codec::decode("recall", codec::open(kind, &bytes).expect("sealed")).expect("whole");
+    let found: StoredPeerAcks = codec::decode("recall", codec::open(kind, &bytes).expect("sealed")).expect("whole");
     assert_eq!(found, remembered);
 }
 

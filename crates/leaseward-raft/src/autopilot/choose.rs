@@ -1,15 +1,17 @@
-//! Who should vote, on values: no clock, no network.
+//! Chooses the voters. Pure: no clock and no network.
 //!
-//! Must stay true: the number of voters is odd whenever autopilot touches it; a change is made only if a majority of
-//! those who vote afterwards is heard now; the leader votes; who votes well goes on voting.
+//! Invariants:
+//! - Whenever autopilot changes the number of voters, the result is odd.
+//! - A change is made only if a majority of the resulting voters is reachable.
+//! - The leader is a voter, and healthy voters keep their votes.
 
 use std::collections::BTreeSet;
 
-use crate::types::{NodeId, Standing};
+use crate::types::{NodeId, VotingEligibility};
 
-/// How well a node is heard.
+/// Whether the leader can reach a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Heard {
+pub(super) enum Reachability {
     /// It answers.
     Well,
     /// Not just now.
@@ -22,12 +24,12 @@ pub(super) enum Heard {
 
 /// A node, as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Seat {
+pub(super) struct VoterCandidate {
     pub(super) id: NodeId,
     pub(super) name: String,
-    pub(super) standing: Standing,
+    pub(super) standing: VotingEligibility,
     pub(super) votes: bool,
-    pub(super) heard: Heard,
+    pub(super) heard: Reachability,
     /// It answers steadily and has everything: the log and the content.
     pub(super) ready: bool,
     /// Whose place it takes, because that one's disk is gone, or somebody said so.
@@ -41,9 +43,9 @@ pub(super) struct Bounds {
     pub(super) max: usize,
 }
 
-/// Who votes from now on.
+/// The new set of voters, with the reason for the change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Choice {
+pub(super) struct VoterChoice {
     pub(super) voters: BTreeSet<NodeId>,
     /// This node has taken the place of that one, which is forgotten.
     pub(super) settled: Option<(NodeId, NodeId)>,
@@ -51,18 +53,18 @@ pub(super) struct Choice {
 }
 
 /// Returns who should vote, if others do now. `calm`: nobody is to be replaced for being silent.
-pub(super) fn choose(seats: &[Seat], leader: NodeId, bounds: Bounds, calm: bool) -> Option<Choice> {
+pub(super) fn choose(seats: &[VoterCandidate], leader: NodeId, bounds: Bounds, calm: bool) -> Option<VoterChoice> {
     let voters: BTreeSet<NodeId> = seats.iter().filter(|seat| seat.votes).map(|seat| seat.id).collect();
-    let heard = |id: &&NodeId| seats.iter().any(|seat| seat.id == **id && seat.heard == Heard::Well);
+    let heard = |id: &&NodeId| seats.iter().any(|seat| seat.id == **id && seat.heard == Reachability::Well);
     let has_quorum = |voters: &BTreeSet<NodeId>| voters.iter().filter(heard).count() * 2 > voters.len();
     let mut takeovers = seats.iter().filter_map(|heir| take_over(seats, &voters, heir));
     if let Some(choice) = takeovers.find(|choice| has_quorum(&choice.voters)) {
         return Some(choice);
     }
-    let absent = |seat: &Seat, gone: bool| match seat.heard {
-        Heard::Well | Heard::NotNow => false,
-        Heard::Gone => gone && !calm,
-        Heard::Lost => !calm,
+    let absent = |seat: &VoterCandidate, gone: bool| match seat.heard {
+        Reachability::Well | Reachability::NotNow => false,
+        Reachability::Gone => gone && !calm,
+        Reachability::Lost => !calm,
     };
     // Whoever is only gone loses its place to one who is ready, or keeps it.
     let without_gone = pick(seats, leader, bounds, |seat| absent(seat, true));
@@ -73,55 +75,66 @@ pub(super) fn choose(seats: &[Seat], leader: NodeId, bounds: Bounds, calm: bool)
         return None;
     }
     let why = reason(seats, &voters, &chosen);
-    Some(Choice { voters: chosen, settled: None, why })
+    Some(VoterChoice { voters: chosen, settled: None, why })
 }
 
 /// A node that stands in for another one, whose disk is gone, does so as soon as it is ready. One that votes already was cut short: the
 /// other one is still a member.
-fn take_over(seats: &[Seat], voters: &BTreeSet<NodeId>, seat: &Seat) -> Option<Choice> {
+fn take_over(seats: &[VoterCandidate], voters: &BTreeSet<NodeId>, seat: &VoterCandidate) -> Option<VoterChoice> {
     let old = seat.replaces.filter(|_| seat.ready || seat.votes)?;
     let mut after = voters.clone();
-    if after.remove(&old) && seat.standing != Standing::Learner {
+    if after.remove(&old) && seat.standing != VotingEligibility::Learner {
         after.insert(seat.id);
     }
     let why = match seats.iter().find(|seat| seat.id == old) {
-        Some(other) if other.name != seat.name => format!("{} takes the place of {}", seat.name, other.name),
-        _ => format!("{} comes back with a new disk", seat.name),
+        Some(other) if other.name != seat.name => format!("{} replaces {}", seat.name, other.name),
+        _ => format!("{} rejoined with a new disk", seat.name),
     };
-    (!after.is_empty()).then_some(Choice { voters: after, settled: Some((seat.id, old)), why })
+    (!after.is_empty()).then_some(VoterChoice { voters: after, settled: Some((seat.id, old)), why })
 }
 
-fn pick(seats: &[Seat], leader: NodeId, bounds: Bounds, absent: impl Fn(&Seat) -> bool) -> BTreeSet<NodeId> {
-    let fit = |seat: &&Seat| {
+fn pick(
+    seats: &[VoterCandidate],
+    leader: NodeId,
+    bounds: Bounds,
+    absent: impl Fn(&VoterCandidate) -> bool,
+) -> BTreeSet<NodeId> {
+    let fit = |seat: &&VoterCandidate| {
         let can = if seat.votes { !absent(seat) } else { seat.ready && seat.replaces.is_none() };
-        can && seat.standing != Standing::Learner
+        can && seat.standing != VotingEligibility::Learner
     };
-    let mut fit: Vec<&Seat> = seats.iter().filter(fit).collect();
+    let mut fit: Vec<&VoterCandidate> = seats.iter().filter(fit).collect();
     // Of one too many, one that is silent goes first: without one that answers, the next failure would stop the cluster.
     fit.sort_by_key(|seat| {
-        (seat.id != leader, !seat.votes, seat.heard != Heard::Well, seat.standing == Standing::Witness, seat.id)
+        (
+            seat.id != leader,
+            !seat.votes,
+            seat.heard != Reachability::Well,
+            seat.standing == VotingEligibility::Witness,
+            seat.id,
+        )
     });
     let most = fit.len().min(bounds.max);
     let odd = if most.is_multiple_of(2) { most.saturating_sub(1) } else { most };
     fit.into_iter().take(odd).map(|seat| seat.id).collect()
 }
 
-fn reason(seats: &[Seat], before: &BTreeSet<NodeId>, after: &BTreeSet<NodeId>) -> String {
-    let names = |is: &dyn Fn(&Seat) -> bool| {
+fn reason(seats: &[VoterCandidate], before: &BTreeSet<NodeId>, after: &BTreeSet<NodeId>) -> String {
+    let names = |is: &dyn Fn(&VoterCandidate) -> bool| {
         let names: Vec<&str> = seats.iter().filter(|seat| is(seat)).map(|seat| seat.name.as_str()).collect();
         names.join(" and ")
     };
-    let left = |seat: &Seat| before.contains(&seat.id) && !after.contains(&seat.id);
-    let away = |seat: &Seat| matches!(seat.heard, Heard::Gone | Heard::Lost);
-    let may_not = names(&|seat| left(seat) && seat.standing == Standing::Learner);
+    let left = |seat: &VoterCandidate| before.contains(&seat.id) && !after.contains(&seat.id);
+    let away = |seat: &VoterCandidate| matches!(seat.heard, Reachability::Gone | Reachability::Lost);
+    let may_not = names(&|seat| left(seat) && seat.standing == VotingEligibility::Learner);
     let lost = names(&|seat| left(seat) && away(seat));
     let came = names(&|seat| after.contains(&seat.id) && !before.contains(&seat.id));
     match (may_not.is_empty(), lost.is_empty(), came.is_empty()) {
-        (false, ..) => format!("no vote any more for {may_not}"),
-        (_, false, false) => format!("no word from {lost}, replaced by {came}"),
-        (_, false, true) => format!("no word from {lost}, and nobody to replace it"),
-        (_, true, false) => format!("a vote for {came}"),
-        (_, true, true) => format!("an odd number of voters without {}", names(&left)),
+        (false, ..) => format!("demoted {may_not}"),
+        (_, false, false) => format!("lost contact with {lost}, replaced by {came}"),
+        (_, false, true) => format!("lost contact with {lost}; no replacement is available"),
+        (_, true, false) => format!("promoted {came}"),
+        (_, true, true) => format!("moved {} to standby to keep an odd number of voters", names(&left)),
     }
 }
 
@@ -135,24 +148,24 @@ mod tests {
 
     /// `3`: votes and is heard; `3s`: a standby that is ready; `3?`: not just now; `3g`: gone; `3x`: lost;
     /// a `w` at the end makes it a witness, an `l` a learner, and `b` a standby that is not ready.
-    fn seats(text: &str) -> Vec<Seat> {
+    fn seats(text: &str) -> Vec<VoterCandidate> {
         text.split(' ')
             .map(|word| {
                 let has = |sign: char| word.contains(sign);
-                Seat {
+                VoterCandidate {
                     id: word.chars().take_while(char::is_ascii_digit).collect::<String>().parse().expect("a number"),
                     name: format!("n{}", word.trim_end_matches(|c: char| !c.is_ascii_digit())),
                     standing: match (has('w'), has('l')) {
-                        (true, _) => Standing::Witness,
-                        (_, true) => Standing::Learner,
-                        _ => Standing::Voter,
+                        (true, _) => VotingEligibility::Witness,
+                        (_, true) => VotingEligibility::Learner,
+                        _ => VotingEligibility::Voter,
                     },
                     votes: !has('s') && !has('b'),
                     heard: match (has('?'), has('g'), has('x')) {
-                        (true, ..) => Heard::NotNow,
-                        (_, true, _) => Heard::Gone,
-                        (.., true) => Heard::Lost,
-                        _ => Heard::Well,
+                        (true, ..) => Reachability::NotNow,
+                        (_, true, _) => Reachability::Gone,
+                        (.., true) => Reachability::Lost,
+                        _ => Reachability::Well,
                     },
                     ready: has('s'),
                     replaces: None,
@@ -177,24 +190,24 @@ mod tests {
             ("1", "as it is"),
             ("1 2s", "as it is"),
             ("1 2s 3b", "as it is"),
-            ("1 2s 3s", "1 2 3: a vote for n2 and n3"),
-            ("1 2s 3s 4s", "1 2 3: a vote for n2 and n3"),
+            ("1 2s 3s", "1 2 3: promoted n2 and n3"),
+            ("1 2s 3s 4s", "1 2 3: promoted n2 and n3"),
             ("1 2 3 4s", "as it is"),
-            ("1 2 3 4s 5s", "1 2 3 4 5: a vote for n4 and n5"),
+            ("1 2 3 4s 5s", "1 2 3 4 5: promoted n4 and n5"),
             ("1 2 3 4 5 6s 7s", "as it is"),
-            ("1 2", "1: an odd number of voters without n2"),
-            ("1 2 3 4", "1 2 3: an odd number of voters without n4"),
-            ("1 2? 3 4", "1 3 4: an odd number of voters without n2"),
+            ("1 2", "1: moved n2 to standby to keep an odd number of voters"),
+            ("1 2 3 4", "1 2 3: moved n4 to standby to keep an odd number of voters"),
+            ("1 2? 3 4", "1 3 4: moved n2 to standby to keep an odd number of voters"),
             ("1 2 3?", "as it is"),
             ("1 2 3? 4s", "as it is"),
             ("1 2 3g", "as it is"),
-            ("1 2 3g 4s", "1 2 4: no word from n3, replaced by n4"),
-            ("1 2 3x 4s", "1 2 4: no word from n3, replaced by n4"),
-            ("1 2 3x 4b", "1: no word from n3, and nobody to replace it"),
-            ("1 2 3x", "1: no word from n3, and nobody to replace it"),
-            ("1 2 3 4x 5", "1 2 3: no word from n4, and nobody to replace it"),
-            ("1 2 3 4x 5x", "1 2 3: no word from n4 and n5, and nobody to replace it"),
-            ("1 2 3l", "1: no vote any more for n3"),
+            ("1 2 3g 4s", "1 2 4: lost contact with n3, replaced by n4"),
+            ("1 2 3x 4s", "1 2 4: lost contact with n3, replaced by n4"),
+            ("1 2 3x 4b", "1: lost contact with n3; no replacement is available"),
+            ("1 2 3x", "1: lost contact with n3; no replacement is available"),
+            ("1 2 3 4x 5", "1 2 3: lost contact with n4; no replacement is available"),
+            ("1 2 3 4x 5x", "1 2 3: lost contact with n4 and n5; no replacement is available"),
+            ("1 2 3l", "1: demoted n3"),
             ("1 2s 3sl", "as it is"),
         ] {
             assert_eq!(says(seen, USUAL), expected, "{seen}");
@@ -216,19 +229,22 @@ mod tests {
 
     #[test]
     fn a_witness_votes_only_if_it_makes_the_number_odd() {
-        assert_eq!(says("1 2s 3sw", USUAL), "1 2 3: a vote for n2 and n3");
-        assert_eq!(says("1 2s 3sw 4s", USUAL), "1 2 4: a vote for n2 and n4");
+        assert_eq!(says("1 2s 3sw", USUAL), "1 2 3: promoted n2 and n3");
+        assert_eq!(says("1 2s 3sw 4s", USUAL), "1 2 4: promoted n2 and n4");
         assert_eq!(says("1 2 3w 4s", USUAL), "as it is", "who votes well goes on");
-        assert_eq!(says("1 2x 3w 4s", USUAL), "1 3 4: no word from n2, replaced by n4");
+        assert_eq!(says("1 2x 3w 4s", USUAL), "1 3 4: lost contact with n2, replaced by n4");
     }
 
     #[test]
     fn a_change_needs_a_majority_that_is_heard_and_stays_within_its_bounds() {
         assert_eq!(says("1 2? 3? 4x 5x", USUAL), "as it is", "one of three is heard");
         assert_eq!(says("1 2 3x", Bounds { min: 3, max: 5 }), "as it is");
-        assert_eq!(says("1 2 3x 4s", Bounds { min: 3, max: 5 }), "1 2 4: no word from n3, replaced by n4");
+        assert_eq!(says("1 2 3x 4s", Bounds { min: 3, max: 5 }), "1 2 4: lost contact with n3, replaced by n4");
         assert_eq!(says("1 2 3 4s 5s", Bounds { min: 1, max: 3 }), "as it is");
-        assert_eq!(says("1 2 3 4 5", Bounds { min: 1, max: 3 }), "1 2 3: an odd number of voters without n4 and n5");
+        assert_eq!(
+            says("1 2 3 4 5", Bounds { min: 1, max: 3 }),
+            "1 2 3: moved n4 and n5 to standby to keep an odd number of voters"
+        );
     }
 
     #[test]
@@ -244,9 +260,9 @@ mod tests {
         seen[3].replaces = Some(3);
         let choice = choose(&seen, 1, USUAL, false).expect("it does");
         assert_eq!((choice.voters, choice.settled), (BTreeSet::from([1, 2, 4]), Some((4, 3))));
-        assert_eq!(choice.why, "n4 takes the place of n3");
+        assert_eq!(choice.why, "n4 replaces n3");
         seen[3].name = "n3".into();
-        assert_eq!(choose(&seen, 1, USUAL, false).expect("it does").why, "n3 comes back with a new disk");
+        assert_eq!(choose(&seen, 1, USUAL, false).expect("it does").why, "n3 rejoined with a new disk");
         seen[3].ready = false;
         assert_eq!(choose(&seen, 1, USUAL, false), None, "not before it has everything");
     }
@@ -256,33 +272,47 @@ mod tests {
     fn five_nodes_that_are_lost_one_by_one_shrink_to_one() {
         let mut seen = seats("1 2 3 4 5");
         for (lost, expected) in [(5, 3), (3, 3), (4, 1), (2, 1)] {
-            seen[lost - 1].heard = Heard::Lost;
+            seen[lost - 1].heard = Reachability::Lost;
             seen[lost - 1].ready = false;
             for _ in 0..3 {
                 if let Some(choice) = choose(&seen, 1, USUAL, false) {
                     for seat in &mut seen {
                         seat.votes = choice.voters.contains(&seat.id);
-                        seat.ready = !seat.votes && seat.heard == Heard::Well;
+                        seat.ready = !seat.votes && seat.heard == Reachability::Well;
                     }
                 }
             }
             let voters = seen.iter().filter(|seat| seat.votes).count();
             assert_eq!(voters, expected, "after the loss of n{lost}");
-            assert!(seen.iter().all(|seat| !seat.votes || seat.heard == Heard::Well), "nobody who is lost votes");
+            assert!(
+                seen.iter().all(|seat| !seat.votes || seat.heard == Reachability::Well),
+                "nobody who is lost votes"
+            );
         }
     }
 
-    fn any_seat(id: NodeId) -> impl Strategy<Value = Seat> {
-        let heard = prop_oneof![Just(Heard::Well), Just(Heard::NotNow), Just(Heard::Gone), Just(Heard::Lost)];
-        let standing = prop_oneof![Just(Standing::Voter), Just(Standing::Witness), Just(Standing::Learner)];
-        (heard, standing, any::<bool>(), any::<bool>()).prop_map(move |(heard, standing, votes, ready)| Seat {
-            id,
-            name: format!("n{id}"),
-            standing,
-            votes,
-            heard,
-            ready: ready && !votes && heard == Heard::Well,
-            replaces: None,
+    fn any_seat(id: NodeId) -> impl Strategy<Value = VoterCandidate> {
+        let heard = prop_oneof![
+            Just(Reachability::Well),
+            Just(Reachability::NotNow),
+            Just(Reachability::Gone),
+            Just(Reachability::Lost)
+        ];
+        let standing = prop_oneof![
+            Just(VotingEligibility::Voter),
+            Just(VotingEligibility::Witness),
+            Just(VotingEligibility::Learner)
+        ];
+        (heard, standing, any::<bool>(), any::<bool>()).prop_map(move |(heard, standing, votes, ready)| {
+            VoterCandidate {
+                id,
+                name: format!("n{id}"),
+                standing,
+                votes,
+                heard,
+                ready: ready && !votes && heard == Reachability::Well,
+                replaces: None,
+            }
         })
     }
 
@@ -292,8 +322,9 @@ mod tests {
             mut seats in (2..9_u64).prop_flat_map(|n| (2..=n).map(any_seat).collect::<Vec<_>>()),
             max in 0..4_usize, calm: bool,
         ) {
-            seats.push(Seat {
-                id: 1, name: "n1".into(), standing: Standing::Voter, votes: true, heard: Heard::Well, ready: false,
+            seats.push(VoterCandidate {
+                id: 1, name: "n1".into(), standing: VotingEligibility::Voter, votes: true,
+                heard: Reachability::Well, ready: false,
                 replaces: None,
             });
             let bounds = Bounds { min: 1, max: max * 2 + 1 };
@@ -302,11 +333,11 @@ mod tests {
                 prop_assert!(choice.voters.len() % 2 == 1 && choice.voters.len() <= bounds.max);
                 prop_assert!(choice.voters.contains(&1));
                 prop_assert!(choice.voters.iter().all(|id| of(id).votes || of(id).ready));
-                prop_assert!(choice.voters.iter().all(|id| of(id).standing != Standing::Learner));
-                let heard = choice.voters.iter().filter(|id| of(id).heard == Heard::Well).count();
+                prop_assert!(choice.voters.iter().all(|id| of(id).standing != VotingEligibility::Learner));
+                let heard = choice.voters.iter().filter(|id| of(id).heard == Reachability::Well).count();
                 prop_assert!(heard * 2 > choice.voters.len());
                 for seat in &mut seats {
-                    seat.ready = !seat.votes && seat.ready || seat.votes && seat.heard == Heard::Well;
+                    seat.ready = !seat.votes && seat.ready || seat.votes && seat.heard == Reachability::Well;
                     seat.votes = choice.voters.contains(&seat.id);
                     seat.ready &= !seat.votes;
                 }

@@ -1,7 +1,7 @@
-//! A connection that we opened: many questions at once, each with its own deadline.
+//! An outgoing connection, which carries many concurrent requests, each with its own deadline.
 //!
-//! Must stay true: a node says something on it again and again, also when it has nothing to ask: whoever is silent may
-//! be taken for dead (`recall.rs`).
+//! Invariant: a node sends periodic pings even when it has no requests, because peers may treat a silent process as
+//! dead and accept another one under its node ID.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,25 +15,25 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::limits::{HELLO_TIMEOUT, SPEAK_EACH};
 use crate::net::frame::{self, FrameError};
-use crate::net::heard::{BytesHeard, Listening};
+use crate::net::heard::{BytesReceived, CountingReader};
 use crate::net::outbox::{Outbox, outbox};
 use crate::net::transport::Transport;
-use crate::net::wire::{Answer, Ask, Hello, Welcome};
+use crate::net::wire::{Hello, RpcRequest, RpcResponse, Welcome};
 use crate::types::NodeId;
 
-/// Why a question has no answer.
+/// Why a request got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// There is no connection, or it broke before the answer. The question may have been heard.
+    /// The connection could not be opened, or broke before the response. The request may have been received.
     #[error("no connection: {0}")]
     Broken(String),
-    /// The answer did not come in time. The question may have been heard.
-    #[error("no answer in time")]
+    /// The deadline passed. The request may have been received.
+    #[error("timed out waiting for a response")]
     Timeout,
-    /// The other side said nothing at all, not even when it was asked for a word. The question may have been heard.
-    #[error("it is silent")]
+    /// The peer sent nothing, not even in response to a ping. The request may have been received.
+    #[error("the node is unresponsive: a ping timed out")]
     Silent,
-    /// The other side wants nothing to do with us.
+    /// The peer refused the connection.
     #[error("{code}: {why}")]
     Refused {
         /// The stable code.
@@ -55,7 +55,7 @@ impl From<std::io::Error> for CallError {
     }
 }
 
-type Waiting = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<Answer>>>>>;
+type Waiting = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<RpcResponse>>>>>;
 
 /// An open connection. Clones share it; it closes when the last clone is dropped.
 #[derive(Clone)]
@@ -68,7 +68,7 @@ struct Shared {
     waiting: Waiting,
     next: AtomicU64,
     closed: watch::Sender<bool>,
-    heard: BytesHeard,
+    heard: BytesReceived,
     tasks: Vec<AbortHandle>,
     kind: crate::codec::Kind,
     node: NodeId,
@@ -106,26 +106,25 @@ impl Connection {
         let close = watch::Sender::new(false);
         let waiting: Waiting = Arc::new(Mutex::new(Some(BTreeMap::new())));
 
-        let heard = BytesHeard::default();
-        let read = Listening::to(read, heard.clone());
+        let heard = BytesReceived::default();
+        let read = CountingReader::to(read, heard.clone());
         let (pending, close_reader) = (Arc::clone(&waiting), close.clone());
         let reader = tokio::spawn(async move {
             let mut read = BufReader::with_capacity(64 << 10, read);
-            while let Ok((id, answer)) = frame::read::<(u64, Answer)>(&mut read, kind).await {
-                let waiter =
-                    pending.lock().expect("no holder of this lock panics").as_mut().and_then(|map| map.remove(&id));
+            while let Ok((id, answer)) = frame::read::<(u64, RpcResponse)>(&mut read, kind).await {
+                let waiter = pending.lock().expect("lock is not poisoned").as_mut().and_then(|map| map.remove(&id));
                 if let Some(waiter) = waiter {
                     waiter.send(answer).ok();
                 }
             }
             // Everybody who still waits learns that no answer will come.
-            pending.lock().expect("no holder of this lock panics").take();
+            pending.lock().expect("lock is not poisoned").take();
             close_reader.send_replace(true);
         });
         let (pending, close_writer) = (Arc::clone(&waiting), close.clone());
         let writer = tokio::spawn(async move {
             queue.write_to(write).await;
-            pending.lock().expect("no holder of this lock panics").take();
+            pending.lock().expect("lock is not poisoned").take();
             close_writer.send_replace(true);
         });
         let mut tasks = vec![reader.abort_handle(), writer.abort_handle()];
@@ -165,7 +164,7 @@ impl Connection {
     ///
     /// # Errors
     /// [`CallError::Broken`] or [`CallError::Timeout`]; whether the question was heard is unknown then.
-    pub async fn call(&self, ask: &Ask, within: Duration) -> Result<Answer, CallError> {
+    pub async fn call(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
         let (id, bytes) = self.question(ask)?;
         self.exchange(id, bytes, within).await
     }
@@ -175,11 +174,11 @@ impl Connection {
     ///
     /// # Errors
     /// As [`Connection::call`], and [`CallError::Silent`].
-    pub async fn call_heard(&self, ask: &Ask, within: Duration) -> Result<Answer, CallError> {
+    pub async fn call_heard(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
         let (id, bytes) = self.question(ask)?;
         let sent = bytes.len();
         // Any word will do.
-        let word = |patience| async move { drop(self.call(&Ask::Ping, patience).await) };
+        let word = |patience| async move { drop(self.call(&RpcRequest::Ping, patience).await) };
         tokio::select! {
             biased;
             answer = self.exchange(id, bytes, within) => answer,
@@ -187,21 +186,21 @@ impl Connection {
         }
     }
 
-    fn question(&self, ask: &Ask) -> Result<(u64, Vec<u8>), CallError> {
+    fn question(&self, ask: &RpcRequest) -> Result<(u64, Vec<u8>), CallError> {
         let id = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let bytes = frame::bytes(self.shared.kind, &(id, ask)).map_err(|error| CallError::Broken(error.to_string()))?;
         Ok((id, bytes))
     }
 
-    async fn exchange(&self, id: u64, bytes: Vec<u8>, within: Duration) -> Result<Answer, CallError> {
+    async fn exchange(&self, id: u64, bytes: Vec<u8>, within: Duration) -> Result<RpcResponse, CallError> {
         let (send, answer) = oneshot::channel();
         {
-            let mut waiting = self.shared.waiting.lock().expect("no holder of this lock panics");
+            let mut waiting = self.shared.waiting.lock().expect("lock is not poisoned");
             let Some(waiting) = waiting.as_mut() else { return Err(closed()) };
             waiting.insert(id, send);
         }
         // Forgets the question also when this future is dropped.
-        let _forget = Forget { waiting: &self.shared.waiting, id };
+        let _forget = PendingRequestGuard { waiting: &self.shared.waiting, id };
         let exchange = async {
             self.shared.frames.send(bytes).await.map_err(|_| closed())?;
             answer.await.map_err(|_| closed())
@@ -220,7 +219,7 @@ impl Connection {
         for task in &self.shared.tasks {
             task.abort();
         }
-        self.shared.waiting.lock().expect("no holder of this lock panics").take();
+        self.shared.waiting.lock().expect("lock is not poisoned").take();
         self.shared.closed.send_replace(true);
     }
 
@@ -236,7 +235,7 @@ const NOBODY_WAITS: u64 = 0;
 
 /// Says again and again that this node lives.
 async fn speak(frames: Outbox, kind: crate::codec::Kind) {
-    let word = frame::bytes(kind, &(NOBODY_WAITS, Ask::Ping)).expect("a short question fits");
+    let word = frame::bytes(kind, &(NOBODY_WAITS, RpcRequest::Ping)).expect("a ping fits in a frame");
     let mut each = interval(SPEAK_EACH);
     each.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -251,14 +250,14 @@ fn closed() -> CallError {
     CallError::Broken("the connection is closed".into())
 }
 
-struct Forget<'a> {
+struct PendingRequestGuard<'a> {
     waiting: &'a Waiting,
     id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for PendingRequestGuard<'_> {
     fn drop(&mut self) {
-        if let Some(waiting) = self.waiting.lock().expect("no holder of this lock panics").as_mut() {
+        if let Some(waiting) = self.waiting.lock().expect("lock is not poisoned").as_mut() {
             waiting.remove(&self.id);
         }
     }

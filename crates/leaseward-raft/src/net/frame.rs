@@ -1,4 +1,4 @@
-//! Frames: an envelope with a number that pairs answers with questions.
+//! Frames: envelopes whose payload carries an ID that pairs a response with its request.
 
 use std::io;
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub enum FrameError {
     #[error(transparent)]
     Codec(#[from] CodecError),
     /// They are an answer of an HTTP server, as the API is one.
-    #[error("an HTTP server answers there: nodes meet at `node.peer_listen`, not at the API's address")]
+    #[error("the other end is an HTTP server: use the node's `node.peer_listen` address, not its API address")]
     Http,
 }
 

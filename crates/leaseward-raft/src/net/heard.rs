@@ -1,9 +1,10 @@
-//! Whether anything is heard on a connection: what tells a voter that is silent from one that is slow.
+//! Counts the bytes received on a connection, to tell an unresponsive voter from a slow one.
 //!
-//! Must stay true: whoever moves bytes is never given up, however slowly, and neither is whoever answers that it is there;
-//! a process that is stopped, or whose packets are lost, is given up within about a second.
-//! Left out on purpose: questions that wait at a voter until something changes. They are silent for good reason, and a
-//! word each moment would cost more than they do.
+//! Invariants:
+//! - A peer that sends bytes, however slowly, or responds to pings is never abandoned.
+//! - A peer that is stopped, or whose packets are lost, is abandoned within about a second.
+//!
+//! Long polls are not covered: they are silent by design, and constant pings would cost more than the polls.
 
 use std::future::Future;
 use std::io;
@@ -18,11 +19,11 @@ use tokio::time::sleep;
 
 use crate::limits::{QUIET_BEFORE_ASKING, SENT_AT_LEAST_PER_MILLI, SILENT_AFTER};
 
-/// How many bytes came in. Clones share it.
+/// Counts received bytes. Clones share the counter.
 #[derive(Debug, Clone, Default)]
-pub struct BytesHeard(Arc<AtomicU64>);
+pub struct BytesReceived(Arc<AtomicU64>);
 
-impl BytesHeard {
+impl BytesReceived {
     /// Returns how many so far.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -48,18 +49,18 @@ impl BytesHeard {
 }
 
 /// A stream that counts what it reads.
-pub(crate) struct Listening<R> {
+pub(crate) struct CountingReader<R> {
     stream: R,
-    heard: BytesHeard,
+    heard: BytesReceived,
 }
 
-impl<R> Listening<R> {
-    pub(crate) fn to(stream: R, heard: BytesHeard) -> Self {
+impl<R> CountingReader<R> {
+    pub(crate) fn to(stream: R, heard: BytesReceived) -> Self {
         Self { stream, heard }
     }
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for Listening<R> {
+impl<R: AsyncRead + Unpin> AsyncRead for CountingReader<R> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -83,8 +84,8 @@ mod tests {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
         let (mut near, far) = tokio::io::duplex(64);
-        let heard = BytesHeard::default();
-        let mut listening = Listening::to(far, heard.clone());
+        let heard = BytesReceived::default();
+        let mut listening = CountingReader::to(far, heard.clone());
         let mut buffer = [0; 3];
         for (some, all) in [(1, 1), (2, 3), (3, 6)] {
             near.write_all(&buffer[..some]).await.unwrap();
@@ -100,10 +101,10 @@ mod tests {
     /// Returns after how long a silence is found while `say` speaks and `word` is what is answered.
     async fn found<F: Future<Output = ()>>(
         sent: usize,
-        say: impl AsyncFnOnce(&BytesHeard),
-        word: impl Fn(BytesHeard, Duration) -> F,
+        say: impl AsyncFnOnce(&BytesReceived),
+        word: impl Fn(BytesReceived, Duration) -> F,
     ) -> Option<Duration> {
-        let (heard, began) = (BytesHeard::default(), Instant::now());
+        let (heard, began) = (BytesReceived::default(), Instant::now());
         let silence = timeout(LONG, heard.silence(sent, |patience| word(heard.clone(), patience)));
         let speaking = async {
             say(&heard).await;
@@ -115,7 +116,7 @@ mod tests {
         }
     }
 
-    async fn nothing(_: BytesHeard, patience: Duration) {
+    async fn nothing(_: BytesReceived, patience: Duration) {
         sleep(patience).await;
     }
 
@@ -130,12 +131,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_moves_a_byte_now_and_then_is_slow_and_not_silent() {
-        let trickle = async |heard: &BytesHeard| loop {
+        let trickle = async |heard: &BytesReceived| loop {
             sleep(Duration::from_millis(900)).await;
             heard.0.fetch_add(1, Ordering::Relaxed);
         };
         assert_eq!(found(0, trickle, nothing).await, None);
-        let until_it_stops = async |heard: &BytesHeard| {
+        let until_it_stops = async |heard: &BytesReceived| {
             for _ in 0..10 {
                 sleep(Duration::from_millis(900)).await;
                 heard.0.fetch_add(1, Ordering::Relaxed);
@@ -147,7 +148,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_gives_a_word_is_busy_and_not_silent() {
-        let word = async |heard: BytesHeard, _: Duration| {
+        let word = async |heard: BytesReceived, _: Duration| {
             sleep(Duration::from_millis(600)).await;
             heard.0.fetch_add(30, Ordering::Relaxed);
         };

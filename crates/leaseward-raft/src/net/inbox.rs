@@ -1,9 +1,11 @@
-//! Questions of others that are read and not answered yet: bounded in bytes, for each connection, and for all clients together.
+//! Bounds the bytes of incoming requests in progress, per connection and for all clients together.
 //!
-//! Must stay true: whoever asks for more than there is room for waits in its own socket, unread; what has room is worked on, so that
-//! room comes back. Nodes share nothing with clients: neither how many these are nor what they ask ever holds up an election or the log. Small questions of clients
-//! have room of their own: no renewal waits for what somebody else uploads. Who was given room and sends nothing is cut off
-//! ([`QUESTION_STALLED_MAX`]).
+//! Invariants:
+//! - A request that exceeds the budget stays unread in its socket. Admitted requests are processed, which frees
+//!   budget.
+//! - Nodes share no budget with clients, so clients never delay an election or replication.
+//! - Small client requests have their own budget, so a renewal never waits for an upload.
+//! - A client that holds budget and sends nothing is disconnected after [`QUESTION_STALLED_MAX`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,21 +17,21 @@ use crate::limits::{
     QUESTIONS_BYTES_MAX, SMALL_QUESTION_BYTES_MAX,
 };
 
-/// The room that all clients of a node have together. Clones share it.
+/// The budget shared by all clients of a node. Clones share it.
 #[derive(Debug, Clone)]
-pub(crate) struct Common {
+pub(crate) struct ClientBudget {
     seats: Arc<Semaphore>,
     small: Arc<Semaphore>,
     large: Arc<Semaphore>,
 }
 
-impl Default for Common {
+impl Default for ClientBudget {
     fn default() -> Self {
         Self::of(CLIENTS_MAX)
     }
 }
 
-impl Common {
+impl ClientBudget {
     /// Returns the room of so many clients.
     pub(crate) fn of(clients: usize) -> Self {
         Self {
@@ -55,19 +57,19 @@ impl Common {
 pub(crate) struct Inbox {
     own: Arc<Semaphore>,
     /// None for a node's.
-    common: Option<Common>,
+    common: Option<ClientBudget>,
 }
 
-/// Room for one question, until it is dropped.
+/// The budget reserved for one request, until dropped.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct RequestPermit {
     _own: OwnedSemaphorePermit,
     _common: Option<OwnedSemaphorePermit>,
 }
 
 impl Inbox {
     /// Returns the room of a client's connection.
-    pub(crate) fn of_client(common: Common) -> Self {
+    pub(crate) fn of_client(common: ClientBudget) -> Self {
         Self { common: Some(common), ..Self::of_node() }
     }
 
@@ -77,7 +79,7 @@ impl Inbox {
     }
 
     /// Waits for room for a question of so many bytes. One that is larger than all the room goes alone.
-    pub(crate) async fn room(&self, bytes: usize) -> Room {
+    pub(crate) async fn room(&self, bytes: usize) -> RequestPermit {
         let own = take(&self.own, bytes, QUESTIONS_BYTES_MAX).await;
         // Last, so that nobody who has room of all waits for its own.
         let common = match &self.common {
@@ -87,7 +89,7 @@ impl Inbox {
             Some(common) => Some(take(&common.large, bytes, CLIENTS_LARGE_QUESTIONS_BYTES_MAX).await),
             None => None,
         };
-        Room { _own: own, _common: common }
+        RequestPermit { _own: own, _common: common }
     }
 
     /// Returns after which silence within a question its sender is cut off.
@@ -110,13 +112,13 @@ mod tests {
     const LARGE: usize = 4 << 20;
 
     /// Returns all the room that there is for questions of one size.
-    fn fill(inbox: &Inbox, bytes: usize) -> Vec<Room> {
+    fn fill(inbox: &Inbox, bytes: usize) -> Vec<RequestPermit> {
         std::iter::from_fn(|| inbox.room(bytes).now_or_never()).collect()
     }
 
     #[test]
     fn one_connection_has_a_bound_and_all_clients_have_one_and_neither_holds_up_nodes_or_what_is_small() {
-        let common = Common::default();
+        let common = ClientBudget::default();
         let first = Inbox::of_client(common.clone());
         let mut held = vec![fill(&first, LARGE)];
         assert_eq!(held[0].len(), QUESTIONS_BYTES_MAX / LARGE);
@@ -136,7 +138,7 @@ mod tests {
 
     #[test]
     fn small_questions_of_all_clients_have_a_bound_too() {
-        let common = Common::default();
+        let common = ClientBudget::default();
         // More of them than should find room.
         let of_each = |_| fill(&Inbox::of_client(common.clone()), SMALL_QUESTION_BYTES_MAX);
         let held: Vec<_> = (0..4).flat_map(of_each).collect();

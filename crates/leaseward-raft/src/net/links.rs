@@ -1,4 +1,4 @@
-//! Our connections to the other nodes: opened when needed, forgotten when broken.
+//! The pool of connections to other nodes. Connections are opened on demand and dropped when broken.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::net::connection::{CallError, Connection};
 use crate::net::transport::Transport;
-use crate::net::wire::{Answer, Ask, Hello, PROTOCOL, Purpose};
+use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::types::NodeId;
 
 /// After a failed attempt to connect, the next one waits this long: a dead peer must not cost a timeout per call.
@@ -55,7 +55,7 @@ impl Links {
     /// [`CallError`] if nobody answers there, we are refused, or another node answers.
     pub async fn connection(&self, node: NodeId, address: &str, purpose: Purpose) -> Result<Connection, CallError> {
         let link = {
-            let mut links = self.shared.links.lock().expect("no holder of this lock panics");
+            let mut links = self.shared.links.lock().expect("lock is not poisoned");
             Arc::clone(links.entry((node, purpose)).or_default())
         };
         let mut slot = link.open.lock().await;
@@ -68,7 +68,7 @@ impl Links {
             return Ok(connection.clone());
         }
         if slot.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
-            return Err(CallError::Broken(format!("{address} did not answer a moment ago")));
+            return Err(CallError::Broken(format!("a recent attempt to connect to {address} failed")));
         }
         let hello = Hello {
             protocol: PROTOCOL,
@@ -100,7 +100,7 @@ impl Links {
     /// Closes the connections to a process of a node that another one has followed. They may be open for long: a
     /// machine that lost power closes none.
     pub fn retire(&self, node: NodeId, instance: u128) {
-        let links = self.shared.links.lock().expect("no holder of this lock panics");
+        let links = self.shared.links.lock().expect("lock is not poisoned");
         let of_node: Vec<_> = links.range((node, Purpose::Control)..=(node, Purpose::Client)).collect();
         for link in of_node.into_iter().map(|(_, link)| Arc::clone(link)) {
             tokio::spawn(async move {
@@ -115,7 +115,7 @@ impl Links {
     /// Closes all connections. Whoever asks again opens new ones.
     pub async fn close(&self) {
         let links: Vec<_> = {
-            let links = self.shared.links.lock().expect("no holder of this lock panics");
+            let links = self.shared.links.lock().expect("lock is not poisoned");
             links.values().map(Arc::clone).collect()
         };
         for link in links {
@@ -134,13 +134,13 @@ impl Links {
         node: NodeId,
         address: &str,
         purpose: Purpose,
-        ask: &Ask,
+        ask: &RpcRequest,
         within: Duration,
-    ) -> Result<Answer, CallError> {
+    ) -> Result<RpcResponse, CallError> {
         let exchange = async {
             let connection = self.connection(node, address, purpose).await?;
             match ask {
-                Ask::GetFrames(_) | Ask::Delta { .. } => connection.call_heard(ask, within).await,
+                RpcRequest::GetFrames(_) | RpcRequest::Delta { .. } => connection.call_heard(ask, within).await,
                 _ => connection.call(ask, within).await,
             }
         };

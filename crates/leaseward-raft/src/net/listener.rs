@@ -1,4 +1,4 @@
-//! Connections that others opened: says who we are, reads questions for which there is room, answers each as soon as it can.
+//! Incoming connections: performs the handshake, reads requests within the budget and handles them concurrently.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use tracing::{debug, warn};
 
 use crate::limits::{CLIENTS_MAX, CONNECTIONS_MAX, CONTENT_ANSWERS_MAX, HELLO_TIMEOUT, REQUESTS_PER_CONNECTION_MAX};
 use crate::net::frame::{self, FrameError};
-use crate::net::heard::{BytesHeard, Listening};
-use crate::net::inbox::{Common, Inbox};
+use crate::net::heard::{BytesReceived, CountingReader};
+use crate::net::inbox::{ClientBudget, Inbox};
 use crate::net::origin::Origin;
 use crate::net::outbox::outbox;
 use crate::net::slots::{Slot, Slots};
 use crate::net::transport::{Duplex, Listener};
-use crate::net::wire::{Answer, Ask, Hello, Welcome};
+use crate::net::wire::{Hello, RpcRequest, RpcResponse, Welcome};
 
 /// Who answers.
 pub trait Serve: Send + Sync + 'static {
@@ -25,10 +25,10 @@ pub trait Serve: Send + Sync + 'static {
     fn welcome(&self, hello: &Hello) -> Welcome;
 
     /// Returns the answer. Dropped when the connection closes.
-    fn answer(self: Arc<Self>, from: Arc<Hello>, ask: Ask) -> impl Future<Output = Answer> + Send;
+    fn answer(self: Arc<Self>, from: Arc<Hello>, ask: RpcRequest) -> impl Future<Output = RpcResponse> + Send;
 
     /// Returns why a connection from `origin` may not send this hello, or this request.
-    fn forbids(&self, origin: &Origin, hello: &Hello, ask: Option<&Ask>) -> Option<String> {
+    fn forbids(&self, origin: &Origin, hello: &Hello, ask: Option<&RpcRequest>) -> Option<String> {
         let _ = (origin, hello, ask);
         None
     }
@@ -37,9 +37,9 @@ pub trait Serve: Send + Sync + 'static {
     fn hears(&self, hello: &Hello) -> bool;
 
     /// Returns where the bytes are counted that come in on a connection.
-    fn counter(&self, hello: &Hello) -> BytesHeard {
+    fn counter(&self, hello: &Hello) -> BytesReceived {
         let _ = hello;
-        BytesHeard::default()
+        BytesReceived::default()
     }
 
     /// Learns that a connection is over.
@@ -51,7 +51,7 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
     let mut listener = listener.into();
     let slots = Slots::new(CONNECTIONS_MAX);
     // The rest is reserved for nodes.
-    let common = Common::of(slots.capacity() * CLIENTS_MAX / CONNECTIONS_MAX);
+    let common = ClientBudget::of(slots.capacity() * CLIENTS_MAX / CONNECTIONS_MAX);
     let mut connections = JoinSet::new();
     loop {
         let (stream, peer) = match listener.accept().await {
@@ -74,7 +74,7 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
                 match error {
                     FrameError::Io(error) => debug!(%peer, %error, "connection ended"),
                     FrameError::Codec(_) | FrameError::Http => {
-                        warn!(%peer, code = error.code(), %error, "closed a connection");
+                        warn!(%peer, code = error.code(), %error, "closed a connection after an invalid frame");
                     }
                 }
             }
@@ -85,7 +85,7 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
 async fn connection<S: Serve>(
     mut stream: Box<dyn Duplex>,
     serve: Arc<S>,
-    common: Common,
+    common: ClientBudget,
     slot: &Slot,
     origin: &Origin,
 ) -> Result<(), FrameError> {
@@ -100,7 +100,8 @@ async fn connection<S: Serve>(
         .map_or_else(|| serve.welcome(&hello), |why| Welcome::Refused { code: "LW0403".into(), why });
     let hello = Arc::new(hello);
     // Before anything can fail: it was counted when it was welcome.
-    let _guest = matches!(welcome, Welcome::Welcome { .. }).then(|| Guest(Arc::clone(&serve), Arc::clone(&hello)));
+    let _guest =
+        matches!(welcome, Welcome::Welcome { .. }).then(|| ConnectionGuard(Arc::clone(&serve), Arc::clone(&hello)));
     frame::write(&mut stream, frame::HELLO, &welcome).await?;
     if let Welcome::Refused { .. } = welcome {
         stream.flush().await?;
@@ -114,17 +115,17 @@ async fn connection<S: Serve>(
 }
 
 /// Returns a free seat, or that of an idle client.
-async fn client_seat(common: &Common, slot: &Slot) -> Option<OwnedSemaphorePermit> {
+async fn client_seat(common: &ClientBudget, slot: &Slot) -> Option<OwnedSemaphorePermit> {
     match common.seat() {
         None if slot.evict_another() => timeout(HELLO_TIMEOUT / 2, common.next_seat()).await.ok()?,
         seat => seat,
     }
 }
 
-/// Somebody who was welcome, until he is gone.
-struct Guest<S: Serve>(Arc<S>, Arc<Hello>);
+/// Reports the end of an accepted connection when dropped.
+struct ConnectionGuard<S: Serve>(Arc<S>, Arc<Hello>);
 
-impl<S: Serve> Drop for Guest<S> {
+impl<S: Serve> Drop for ConnectionGuard<S> {
     fn drop(&mut self) {
         self.0.gone(&self.1);
     }
@@ -142,7 +143,7 @@ async fn exchange<S: Serve>(
     let (read, write) = split(stream);
     // There may be thousands of clients, who ask little; what is larger goes around the buffer.
     let capacity = if hello.node.is_some() { 64 << 10 } else { 4 << 10 };
-    let mut read = BufReader::with_capacity(capacity, Listening::to(read, serve.counter(&hello)));
+    let mut read = BufReader::with_capacity(capacity, CountingReader::to(read, serve.counter(&hello)));
     let (answers, queue) = outbox();
     let mut tasks = JoinSet::new();
     tasks.spawn(queue.write_to(write));
@@ -154,7 +155,7 @@ async fn exchange<S: Serve>(
         let head = frame::head(&mut read, kind).await?;
         let in_progress = slot.request();
         let room = inbox.room(head.size).await;
-        let (id, ask): (u64, Ask) = frame::body(&mut read, kind, head, inbox.patience()).await?;
+        let (id, ask): (u64, RpcRequest) = frame::body(&mut read, kind, head, inbox.patience()).await?;
         if !serve.hears(&hello) {
             return Ok(());
         }
@@ -169,12 +170,12 @@ async fn exchange<S: Serve>(
                 None => None,
             };
             let answer = match forbidden {
-                Some(why) => Answer::Failed { code: "LW0403".into(), why },
+                Some(why) => RpcResponse::Failed { code: "LW0403".into(), why },
                 None => serve.answer(hello, ask).await,
             };
             let bytes = frame::bytes(kind, &(id, answer)).unwrap_or_else(|error| {
-                let failed = Answer::Failed { code: "LW0702".into(), why: error.to_string() };
-                frame::bytes(kind, &(id, failed)).expect("a short answer fits")
+                let failed = RpcResponse::Failed { code: "LW0702".into(), why: error.to_string() };
+                frame::bytes(kind, &(id, failed)).expect("an error response fits in a frame")
             });
             answers.send(bytes).await.ok();
             drop((permit, room, in_progress));
@@ -213,12 +214,12 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: Ask) -> Answer {
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
             if !ask.is_for_content() {
-                return Answer::Done;
+                return RpcResponse::Done;
             }
             self.begun.fetch_add(1, Ordering::Relaxed);
-            Answer::Delta(Some(vec![7; BLOB].into()))
+            RpcResponse::Delta(Some(vec![7; BLOB].into()))
         }
 
         fn hears(&self, _: &Hello) -> bool {
@@ -241,12 +242,12 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: Ask) -> Answer {
-            if let Ask::PutBlobs(_) = ask {
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
+            if let RpcRequest::PutBlobs(_) = ask {
                 self.begun.fetch_add(1, Ordering::Relaxed);
                 self.may.acquire().await.expect("never closed").forget();
             }
-            Answer::Done
+            RpcResponse::Done
         }
 
         fn hears(&self, _: &Hello) -> bool {
@@ -259,7 +260,10 @@ mod tests {
     const HELLO: Hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance: 9, purpose: Purpose::Client };
 
     /// Connects a client. Returns its end, and what becomes of the other one.
-    async fn client<S: Serve>(serve: &Arc<S>, common: &Common) -> (DuplexStream, JoinHandle<Result<(), FrameError>>) {
+    async fn client<S: Serve>(
+        serve: &Arc<S>,
+        common: &ClientBudget,
+    ) -> (DuplexStream, JoinHandle<Result<(), FrameError>>) {
         let (mut ours, theirs) = duplex(64 << 10);
         let served = tokio::spawn(connection(Box::new(theirs), Arc::clone(serve), common.clone()));
         frame::write(&mut ours, frame::HELLO, &HELLO).await.expect("sent");
@@ -269,7 +273,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn clients_leave_room_for_nodes() {
-        let (serve, common) = (Arc::new(Blobs::default()), Common::of(1));
+        let (serve, common) = (Arc::new(Blobs::default()), ClientBudget::of(1));
         let (_first, served) = client(&serve, &common).await;
         let visit = async |hello: &Hello| {
             let (mut ours, theirs) = duplex(64 << 10);
@@ -292,7 +296,7 @@ mod tests {
         let serve = Arc::new(Blobs::default());
         // There is room for what it says, and none for the answer: it hangs up on that.
         let (mut ours, theirs) = duplex(1);
-        let served = tokio::spawn(connection(Box::new(theirs), Arc::clone(&serve), Common::default()));
+        let served = tokio::spawn(connection(Box::new(theirs), Arc::clone(&serve), ClientBudget::default()));
         frame::write(&mut ours, frame::HELLO, &HELLO).await.expect("sent");
         drop(ours);
         served.await.expect("it does not panic").expect_err("nobody hears the welcome");
@@ -302,12 +306,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn whoever_asks_much_waits_in_its_own_socket_and_nobody_else_does() {
         let serve = Arc::new(Slow { begun: AtomicUsize::new(0), may: Semaphore::new(0) });
-        let (kind, common) = (frame::message(HELLO.purpose), Common::default());
+        let (kind, common) = (frame::message(HELLO.purpose), ClientBudget::default());
         let (asks, _served) = client(&serve, &common).await;
         let (mut answers, mut questions) = split(asks);
         let asking = tokio::spawn(async move {
             for id in 0..PUT {
-                frame::write(&mut questions, kind, &(id, Ask::PutBlobs(vec![(Digest([1; 32]), vec![7; BLOB])])))
+                frame::write(&mut questions, kind, &(id, RpcRequest::PutBlobs(vec![(Digest([1; 32]), vec![7; BLOB])])))
                     .await
                     .expect("sent");
             }
@@ -316,11 +320,14 @@ mod tests {
         let begun = serve.begun.load(Ordering::Relaxed);
         assert!((1..=QUESTIONS_BYTES_MAX / BLOB).contains(&begun), "{begun} questions of {BLOB} bytes are held");
         let (mut other, _also) = client(&serve, &common).await;
-        frame::write(&mut other, kind, &(1_u64, Ask::Ping)).await.expect("sent");
-        assert_eq!(frame::read::<(u64, Answer)>(&mut other, kind).await.expect("an answer"), (1, Answer::Done));
+        frame::write(&mut other, kind, &(1_u64, RpcRequest::Ping)).await.expect("sent");
+        assert_eq!(
+            frame::read::<(u64, RpcResponse)>(&mut other, kind).await.expect("an answer"),
+            (1, RpcResponse::Done)
+        );
         serve.may.add_permits(PUT as usize);
         for _ in 0..PUT {
-            frame::read::<(u64, Answer)>(&mut answers, kind).await.expect("all are answered once there is room");
+            frame::read::<(u64, RpcResponse)>(&mut answers, kind).await.expect("all are answered once there is room");
         }
         asking.await.expect("all was asked");
     }
@@ -328,15 +335,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn whoever_begins_a_question_and_falls_silent_is_cut_off_and_whoever_is_slow_is_not() {
         let serve = Arc::new(Slow { begun: AtomicUsize::new(0), may: Semaphore::new(1) });
-        let (kind, common) = (frame::message(HELLO.purpose), Common::default());
+        let (kind, common) = (frame::message(HELLO.purpose), ClientBudget::default());
         let question =
-            frame::bytes(kind, &(1_u64, Ask::PutBlobs(vec![(Digest([1; 32]), vec![7; 100])]))).expect("small");
+            frame::bytes(kind, &(1_u64, RpcRequest::PutBlobs(vec![(Digest([1; 32]), vec![7; 100])]))).expect("small");
         let (mut slow, _served) = client(&serve, &common).await;
         for byte in &question {
             sleep(QUESTION_STALLED_MAX / 2).await;
             slow.write_all(&[*byte]).await.expect("read");
         }
-        assert_eq!(frame::read::<(u64, Answer)>(&mut slow, kind).await.expect("an answer"), (1, Answer::Done));
+        assert_eq!(
+            frame::read::<(u64, RpcResponse)>(&mut slow, kind).await.expect("an answer"),
+            (1, RpcResponse::Done)
+        );
         let (mut silent, cut_off) = client(&serve, &common).await;
         // Before it asks, it may be silent for as long as it likes.
         sleep(QUESTION_STALLED_MAX * 3).await;
@@ -351,9 +361,9 @@ mod tests {
     async fn whoever_asks_for_much_and_reads_nothing_costs_a_bound_in_bytes() {
         let serve = Arc::new(Blobs::default());
         let kind = frame::message(HELLO.purpose);
-        let (mut ours, served) = client(&serve, &Common::default()).await;
+        let (mut ours, served) = client(&serve, &ClientBudget::default()).await;
         for id in 0..ASKED {
-            frame::write(&mut ours, kind, &(id, Ask::GetBlob(Digest([1; 32])))).await.expect("sent");
+            frame::write(&mut ours, kind, &(id, RpcRequest::GetBlob(Digest([1; 32])))).await.expect("sent");
         }
         sleep(Duration::from_secs(1)).await;
         let begun = serve.begun.load(Ordering::Relaxed);
@@ -363,13 +373,13 @@ mod tests {
             "{begun} answers of {BLOB} bytes are held for somebody who does not read"
         );
         // Once he reads, he gets all of it; and what is small is not held up by content that was not begun.
-        frame::write(&mut ours, kind, &(ASKED, Ask::Ping)).await.expect("sent");
+        frame::write(&mut ours, kind, &(ASKED, RpcRequest::Ping)).await.expect("sent");
         let mut blobs = 0;
         let mut before_word = None;
         while blobs < ASKED {
             match frame::read(&mut ours, kind).await.expect("an answer") {
-                (_, Answer::Delta(Some(blob))) if blob.as_slice().len() == BLOB => blobs += 1,
-                (ASKED, Answer::Done) => before_word = Some(blobs),
+                (_, RpcResponse::Delta(Some(blob))) if blob.as_slice().len() == BLOB => blobs += 1,
+                (ASKED, RpcResponse::Done) => before_word = Some(blobs),
                 (id, answer) => panic!("{id}: {answer:?}"),
             }
         }
@@ -378,7 +388,11 @@ mod tests {
         served.await.expect("it does not panic").expect_err("the connection ended");
     }
 
-    async fn connection<S: Serve>(stream: Box<dyn Duplex>, serve: Arc<S>, common: Common) -> Result<(), FrameError> {
+    async fn connection<S: Serve>(
+        stream: Box<dyn Duplex>,
+        serve: Arc<S>,
+        common: ClientBudget,
+    ) -> Result<(), FrameError> {
         let slot = Slots::new(1).admit().await.expect("a free slot");
         super::connection(stream, serve, common, &slot, &Origin::default()).await
     }

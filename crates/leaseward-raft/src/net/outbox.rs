@@ -1,7 +1,8 @@
-//! Frames that wait to be written on one connection: bounded in number, and in bytes.
+//! The send queue of one connection, bounded in frames and in bytes.
 //!
-//! Must stay true: whoever has a frame to send waits while there is no room, in the order of asking; a frame keeps its room until it
-//! is written. One that is larger than all the room goes alone, so that none waits for ever.
+//! Invariants:
+//! - While the queue is full, senders wait in order of arrival. A frame counts until it is written.
+//! - A frame larger than the whole budget is sent alone, so no frame waits forever.
 
 use std::sync::Arc;
 

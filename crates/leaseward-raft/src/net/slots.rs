@@ -56,7 +56,7 @@ struct Usage {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no holder of this lock panics")
+    mutex.lock().expect("lock is not poisoned")
 }
 
 impl Slots {

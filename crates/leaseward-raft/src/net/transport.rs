@@ -1,7 +1,8 @@
-//! Byte streams between nodes. Plain TCP today; TLS will wrap the stream here, and nowhere else.
+//! Byte streams between nodes. Only plain TCP is implemented; this is the one place where TLS would wrap a stream.
 //!
-//! Must stay true: plain streams leave the machine only if the operator said so; a stream to a machine that lost power
-//! ends by itself within seconds.
+//! Invariants:
+//! - An unencrypted stream leaves the machine only if the operator has allowed it.
+//! - A stream to a machine that lost power fails within seconds.
 
 use std::io;
 use std::net::SocketAddr;
@@ -42,7 +43,8 @@ impl Transport {
             return timeout(CONNECT_TIMEOUT, host.connect(address)).await?;
         }
         let connect = async {
-            let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{address} has no address"));
+            let mut last =
+                io::Error::new(io::ErrorKind::NotFound, format!("{address} does not resolve to an IP address"));
             for address in lookup_host(address).await? {
                 self.check(address)?;
                 match TcpStream::connect(address).await {

@@ -1,6 +1,11 @@
-//! What nodes and clients say to each other.
+//! The messages of the peer protocol.
 //!
-//! Must stay true: enums grow at the end only; mirrors of consensus types are our own (`stored.rs`).
+//! A connection starts with a [`Hello`] and a [`Welcome`]. After that, the side that connected sends [`RpcRequest`]s
+//! and receives one [`RpcResponse`] for each, in any order. A request without a response may still have taken effect.
+//!
+//! Invariants:
+//! - Variants are encoded by position, so enums grow only at the end.
+//! - Messages use this crate's own consensus types, so openraft's layout is not part of the protocol.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +21,13 @@ use serde::{Deserialize, Serialize};
 use crate::stored::{Entry, LogPosition, Membership, StoredMembership, Vote};
 use crate::types::{NodeId, NodeInfo};
 
-/// The protocol of this build. Both sides must speak it.
+#[doc(hidden)]
+pub use self::{
+    AgentQuery as Question, AgentQueryKind as About, AgentQueryResult as Told, HeldLeases as Held,
+    LeaderAckAges as HeardAgo, RpcRequest as Ask, RpcResponse as Answer,
+};
+
+/// The protocol version. Both sides of a connection must use the same one.
 pub const PROTOCOL: u16 = 1;
 
 /// What a connection is for.
@@ -30,34 +41,36 @@ pub enum Purpose {
     Client,
 }
 
-/// The first frame of whoever connects.
+/// The first frame on a connection, which identifies the caller.
+///
+/// The receiver refuses another protocol version, another cluster, and a second live process with the same node ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// [`PROTOCOL`].
     pub protocol: u16,
-    /// The cluster it means; a client that does not know says `None`.
+    /// The expected cluster ID, or `None` if the client does not know it yet.
     pub cluster: Option<u128>,
-    /// Its node, if it is one.
+    /// The caller's node ID, or `None` for a client.
     pub node: Option<NodeId>,
-    /// This run of its process.
+    /// A random ID of the calling process, which tells apart two processes that claim one node ID.
     pub instance: u128,
     /// What the connection is for.
     pub purpose: Purpose,
 }
 
-/// The answer to a hello.
+/// The response to a [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Welcome {
-    /// Go on.
+    /// The connection is accepted.
     Welcome {
         /// The cluster.
         cluster: u128,
-        /// The node that answers.
+        /// The ID of the responding node.
         node: NodeId,
-        /// This run of its process.
+        /// A random ID of the responding process.
         instance: u128,
     },
-    /// Go away.
+    /// The connection is refused and will be closed.
     Refused {
         /// The stable code of the reason.
         code: String,
@@ -75,33 +88,33 @@ pub struct Renewal {
     pub known: Revision,
 }
 
-/// The answer to one renewal.
+/// The result of one renewal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Renewed {
-    /// It lives for another whole time to live, counted from the moment the renewal was sent.
+    /// The session is valid for another full TTL. The holder must count from when it sent the renewal (rule R1).
     Alive {
         /// Its leases, if they changed since the revision that the holder knows.
-        leases: Option<Held>,
+        leases: Option<HeldLeases>,
         /// The revision of the machine's orders, if it is a machine's session.
         orders: Revision,
     },
-    /// It is over, or will be within moments.
+    /// The session has ended, or the leader has begun to end it. The holder must give up its leases.
     Over,
 }
 
-/// The leases of a session.
+/// The leases that a session holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
-    /// The entry that changed them last.
+pub struct HeldLeases {
+    /// The revision at which they last changed.
     pub revision: Revision,
-    /// Each with its token.
+    /// Each lease with its fencing token.
     pub leases: Vec<(LeaseName, FencingToken)>,
 }
 
-/// What a machine should do and have.
+/// The desired state of a machine: its servers and config sets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineView {
-    /// The state that it was derived from.
+    /// The latest revision that changed the machine's orders or any config set.
     pub revision: Revision,
     /// Its servers.
     pub orders: Vec<Order>,
@@ -109,49 +122,49 @@ pub struct MachineView {
     pub sets: BTreeMap<SetName, SetOrder>,
 }
 
-/// What a machine should have of a config set.
+/// The desired state of one config set on a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetOrder {
-    /// What should be live; `None`: what is there, untouched.
+    /// The version that should be live. `None` leaves the directory untouched.
     pub live: Option<VersionOrder>,
-    /// What should be ready on its disk besides.
+    /// The version that should be staged on disk.
     pub staged: Option<VersionOrder>,
-    /// Raised when an operator asks it to begin anew.
+    /// Increases when an operator requests a retry.
     pub attempt: u64,
-    /// How the set is kept.
+    /// The config policy.
     pub spec: Arc<SetSpec>,
 }
 
-/// A version as a machine is told of it.
+/// A reference to a config version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionOrder {
     /// Its number.
     pub number: u64,
-    /// The name of its manifest.
+    /// The digest of its manifest.
     pub manifest: Digest,
 }
 
-/// What programs that follow a config set should have of it.
+/// The desired state of a config set for the programs that watch it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetView {
-    /// The entry that changed the set last; 0: there is no such set.
+    /// The revision that last changed the set, or 0 if the set does not exist.
     pub revision: Revision,
-    /// The entry that made it: a set that was forgotten and made anew is another one, whatever its numbers are.
+    /// The revision that created the set. A deleted and recreated set is a different one, whatever its version numbers.
     pub created: Revision,
-    /// The version; `None` while no version is for everybody.
+    /// The version to use, or `None` while no version is released to all members.
     pub version: Option<VersionOrder>,
-    /// How the set is kept.
+    /// The config policy.
     pub spec: Arc<SetSpec>,
 }
 
-/// How a node is.
+/// A node's own view of its status.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// The node.
     pub node: NodeId,
-    /// What people call it.
+    /// The node's name.
     pub name: String,
-    /// Its version.
+    /// The Leaseward release that it runs.
     pub version: String,
     /// Its term.
     pub term: u64,
@@ -165,7 +178,7 @@ pub struct NodeStatus {
     pub revision: Revision,
     /// The index that its newest snapshot covers.
     pub snapshot_index: u64,
-    /// Why it takes no part, if so.
+    /// Why the node is out of service, if it is quarantined, removed or diverged.
     pub quarantined: Option<String>,
     /// The members as it knows them.
     pub membership: Membership,
@@ -173,384 +186,415 @@ pub struct NodeStatus {
     pub log_syncs: u64,
     /// The feature level that it can read.
     pub feature_level: u32,
-    /// The content of every config version up to here is in its store.
+    /// The node stores the content of every config version up to this revision.
     pub content_complete: Revision,
 }
 
-/// What is asked.
+/// A request to a node.
+///
+/// Any request can fail with [`RpcResponse::Failed`]. Some are for nodes only: see [`RpcRequest::is_for_peers`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
-    /// Append entries.
+pub enum RpcRequest {
+    /// Replicates log entries (Raft's `AppendEntries`). Without entries, it is a heartbeat or a probe for a log match.
+    /// The follower accepts it only if it knows no newer vote and its log contains `previous`, and acknowledges only
+    /// durable entries. It rejects entries that do not follow `previous` or come from a later leader. If they
+    /// contradict a committed entry, the follower halts (`LW0617`).
     Append {
         /// The leader's vote.
         vote: Vote,
-        /// The entry before them.
+        /// The entry that precedes `entries` in the leader's log.
         previous: Option<LogPosition>,
         /// The entries.
         entries: Vec<Entry>,
-        /// How far they are committed.
+        /// The leader's commit position.
         committed: Option<LogPosition>,
     },
-    /// Vote for me.
+    /// Requests a vote (Raft's `RequestVote`). A voter grants it only if it knows no newer vote and the candidate's log
+    /// is at least as up to date as its own. The vote is durable before the response is sent.
     Vote {
         /// The candidate's vote.
         vote: Vote,
         /// Its last entry.
         last: Option<LogPosition>,
     },
-    /// Would you vote for me?
+    /// Checks whether the sender could win an election, without changing any term or vote. The receiver agrees only if
+    /// it too has no working leader, and the sender's log is at least as up to date as its own. This keeps a
+    /// partitioned node from deposing a healthy leader.
     PreVote {
         /// The term it would campaign in.
         term: u64,
         /// Its last entry.
         last: Option<LogPosition>,
     },
-    /// Is this still the newest vote that you know of?
+    /// Confirms that the sender is still the leader, before it serves renewals or reads (rule R2). The receiver agrees
+    /// only if it has promised no newer vote. Before it agrees, it records the time for the renewed sessions, so that
+    /// the next leader honours the renewals (rule R4). Nothing is written to the log.
     Confirm {
         /// The leader's vote.
         vote: Vote,
-        /// What the leader knows each node to have acknowledged, by index.
+        /// The highest committed index that each node has acknowledged. The receiver keeps it for
+        /// [`RpcRequest::Recall`].
         acknowledged: Vec<(NodeId, u64)>,
-        /// The sessions whose renewals wait for the answer; `None`: too many to name them.
+        /// The sessions being renewed. `None` stands for all sessions, when there are too many to list.
         renewed: Option<Vec<SessionId>>,
     },
-    /// What do you remember of me?
+    /// Requests the highest committed index that the sender is known to have acknowledged. A restarted node sends this
+    /// before it votes or acknowledges entries. If the index is beyond its log, its disk has lost writes, and it
+    /// quarantines itself.
     Recall {
-        /// The asking node.
+        /// The restarted node.
         node: NodeId,
         /// The index of its last entry.
         last_index: u64,
     },
-    /// A snapshot comes. How much of it do you have?
+    /// Starts or resumes a snapshot transfer. The receiver discards other partial transfers and returns the offset at
+    /// which to continue.
     SnapshotBegin {
         /// The leader's vote.
         vote: Vote,
-        /// Names this snapshot.
+        /// The transfer ID. It becomes part of a file name: under 100 ASCII letters, digits, `-` and `_`.
         transfer: String,
         /// Its size in bytes.
         size: u64,
     },
-    /// A piece of it.
+    /// Sends one chunk of a snapshot. The chunk is durable before the response, so a transfer survives a restart.
     SnapshotPiece {
-        /// Names this snapshot.
+        /// The transfer ID.
         transfer: String,
-        /// Where the piece goes.
+        /// The offset of the chunk in the snapshot, in bytes.
         offset: u64,
-        /// The piece.
+        /// The chunk.
         bytes: Vec<u8>,
     },
-    /// It is whole: install it.
+    /// Completes a snapshot transfer and installs the snapshot. The receiver verifies the whole file and stores it
+    /// durably before it purges its log. If `last` contradicts a committed entry, the receiver halts (`LW0617`).
     SnapshotEnd {
         /// The leader's vote.
         vote: Vote,
-        /// Names this snapshot.
+        /// The transfer ID.
         transfer: String,
         /// The last entry in it.
         last: Option<LogPosition>,
         /// The membership in it.
         membership: StoredMembership,
     },
-    /// Campaign now: the leader wants you to take over.
+    /// Transfers leadership by telling a voter that has caught up to start an election without a pre-vote. The receiver
+    /// refuses if it is in another term or its disk is nearly full. It must still win a normal election.
     TakeOver {
-        /// The term that ends with it.
+        /// The sender's current term.
         term: u64,
     },
-    /// Commit this.
+    /// Commits and applies a command. A follower forwards a client's request to the leader. A retry must carry the same
+    /// idempotency key, so that the command is applied once. The leader's internal commands are refused (`LW0206`).
     Propose(Request),
-    /// Renew these sessions.
+    /// Renews sessions without writing to the log. A follower forwards a client's request to the leader. The leader
+    /// responds only after it has applied the log that it inherited, and after a confirmation round that started after
+    /// the request arrived (rule R2).
     Renew(Vec<Renewal>),
-    /// Up to where must a read now look?
+    /// Requests the read index: the leader's commit index after a new confirmation round. A read is linearizable once
+    /// the node that serves it has applied that index.
     ReadPoint,
-    /// What should this machine do? Answered at once if anything changed since `known`, else within ten seconds.
+    /// Long-polls for a machine's desired state. Returns when it is newer than `known`, or after ten seconds. With
+    /// `known` at 0 the read is linearizable, so a restarted agent never gets older orders from a lagging node.
     View {
         /// The machine.
         machine: MachineName,
-        /// The view that the machine knows.
+        /// The revision of the view that the agent has, or 0 for none.
         known: Revision,
     },
-    /// Let me in.
+    /// Adds a node to the cluster as a learner, under an ID that was never used before. The leader refuses a node that
+    /// does not support the cluster's feature level, or has the name of a running node.
     Join {
-        /// What everybody should know of the new node.
+        /// The new node's name, addresses and voting eligibility.
         info: NodeInfo,
-        /// Whether it takes the place of the node of that name, whose disk is gone.
+        /// Whether it replaces the voter of the same name, whose disk is lost.
         replace: bool,
         /// The feature level that it can read.
         feature_level: u32,
     },
-    /// Change the members.
+    /// Changes the membership. The leader makes one change at a time, and refuses to remove or demote a voter if no
+    /// healthy quorum would remain. With access control enabled, clients must use the HTTP API instead.
     Members(MemberChange),
-    /// How are you?
+    /// Requests the node's term, leader, log indexes and membership. The response is local and may be stale.
     Status,
-    /// Which of these blobs do you not hold durably?
+    /// Requests which of these blobs the node lacks. The others are durable before the response, so the sender can
+    /// count the node towards their quorum.
     MissingBlobs(Vec<Digest>),
-    /// Give me this blob.
+    /// Requests the plain bytes of a blob. The node verifies them against the digest.
     GetBlob(Digest),
-    /// Keep these blobs: each with its name, durable before you answer.
+    /// Stores blobs, each given with its digest. They are durable before the response.
     PutBlobs(Vec<(Digest, Vec<u8>)>),
-    /// I live. Nothing is asked.
+    /// Shows that the sender is alive, and checks that the receiver is. It proves nothing about leadership.
     Ping,
-    /// Does anybody have a question to this machine? Answered when somebody has, or after a while.
+    /// Long-polls for a query to a machine's agent. A query is delivered repeatedly until it is answered or times out.
     Questions {
         /// The machine.
         machine: MachineName,
     },
-    /// What a machine answers to a question.
+    /// Delivers an agent's result for a query. The result is ignored if the query is no longer pending.
     Answered {
-        /// The question.
+        /// The query ID.
         id: u128,
-        /// The answer.
-        told: Told,
+        /// The result.
+        told: AgentQueryResult,
     },
-    /// What does this machine say to that? Answered if its agent speaks with you.
+    /// Queries a machine's agent through the receiver. It yields a result only if the agent polls that node, so the
+    /// sender tries all nodes. Nothing is written to the log.
     Told {
         /// The machine.
         machine: MachineName,
-        /// The question.
-        about: About,
+        /// The query.
+        about: AgentQueryKind,
     },
-    /// Give me these blobs in their stored form, as many of the first ones as fit one answer.
+    /// Requests blobs in their stored form. The node returns as many of the first ones as fit in one response.
     GetFrames(Vec<Digest>),
-    /// Keep these blobs, in their stored form: each with its name, which I have verified. They are durable once
-    /// [`Ask::MissingBlobs`] does not name them any more.
+    /// Stores blobs in their stored form. The sender must have verified their digests, so only nodes may send this. A
+    /// blob is durable only once [`RpcRequest::MissingBlobs`] no longer lists it.
     PutFrames(Vec<(Digest, SharedBytes)>),
-    /// What makes one manifest and its chunks out of another one of this set?
+    /// Requests a delta that builds one manifest of a set, and its chunks, from another. The node may have none.
     Delta {
         /// The set.
         set: SetName,
-        /// The manifest that is there.
+        /// The manifest that the sender has.
         base: Digest,
-        /// The manifest that is wanted.
+        /// The manifest that the sender needs.
         next: Digest,
     },
-    /// What should programs have of this set? Answered at once if the set changed since `known`, else within ten seconds.
+    /// Long-polls for the version of a set that programs should use. Returns when the set has changed since `known`, or
+    /// after ten seconds. "No change" is reported only after a linearizable read, so a stalled node cannot hide a new
+    /// version.
     Set {
         /// The set.
         set: SetName,
-        /// The view that is known; `None`: none, and the answer is to be as new as now.
+        /// The revision that the client has. `None` requests an immediate, linearizable read.
         known: Option<Revision>,
     },
-    /// Is this machine drained, so that requests should go elsewhere? Answered at once if that is not as known, else within ten
-    /// seconds.
+    /// Long-polls for whether a machine is drained, so that traffic should go elsewhere. Returns when that differs from
+    /// `known`, or after ten seconds. The read is always linearizable, because a stale one could send traffic back to a
+    /// drained machine.
     Drained {
         /// The machine.
         machine: MachineName,
-        /// What it knows.
+        /// The value that the client has.
         known: bool,
     },
-    /// Keep the manifest and the chunks that this delta makes of what you have. They are durable as those of [`Ask::PutFrames`] are.
+    /// Applies a delta to stored blobs, then verifies and stores the resulting manifest and chunks. They become durable
+    /// as with [`RpcRequest::PutFrames`].
     PutDelta(SharedBytes),
-    /// Is your disk too full to take proposals and content?
+    /// Requests whether the node's disk was too full for proposals and content at its last check.
     Full,
-    /// Requests the digest of the state after the entry with this index. Needs feature level 16.
+    /// Requests the digest of the state after the entry with this index, to detect divergence. Needs feature level 16.
     Digest(u64),
 }
 
-impl Ask {
-    /// Returns whether the answer has content, up to a whole frame of it, and comes as soon as it is read.
+impl RpcRequest {
+    /// Returns whether the response carries content, up to a full frame, and is sent without a long poll.
     #[must_use]
     pub fn is_for_content(&self) -> bool {
         matches!(self, Self::GetBlob(_) | Self::GetFrames(_) | Self::Delta { .. })
     }
 }
 
-/// A question to a machine.
+/// A pending query to a machine's agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Question {
-    /// Names the question.
+pub struct AgentQuery {
+    /// The query ID, which the result must carry.
     pub id: u128,
-    /// What is asked.
-    pub about: About,
+    /// The requested information.
+    pub about: AgentQueryKind,
 }
 
-/// What a machine is asked, because only its agent can say it.
+/// Information that only a machine's agent can provide.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum About {
-    /// What did a server print there?
+pub enum AgentQueryKind {
+    /// Requests a server's logs.
     Printed {
         /// The server.
         server: ServerName,
-        /// The last so many lines.
+        /// How many lines to return, counted from the end.
         lines: u32,
     },
-    /// What stands in a config set's directory?
+    /// Requests a manifest of the files in a config set's directory.
     Tree {
         /// The set.
         set: SetName,
-        /// Patterns of paths that are none of it.
+        /// Patterns of paths to exclude.
         ignore: Vec<String>,
-        /// Only these paths, where others have files in the directory.
+        /// Restricts the manifest to these paths, for a directory that also holds unrelated files.
         only: Option<Vec<String>>,
-        /// Whether the extended attributes of files are part of it.
+        /// Whether to include extended attributes.
         xattrs: bool,
     },
-    /// Some pieces of what the last [`About::Tree`] named, as many of the first ones as fit one answer.
+    /// Requests chunks of the last [`AgentQueryKind::Tree`] result: as many of the first ones as fit in one response.
     Pieces {
         /// The set.
         set: SetName,
-        /// Which.
+        /// The digests of the chunks.
         digests: Vec<Digest>,
     },
 }
 
-/// What a machine says.
+/// An agent's result for a query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Told {
+pub enum AgentQueryResult {
     /// The last lines, oldest first.
     Lines(Vec<String>),
-    /// There is nothing of it there.
+    /// The machine has no data for the server or set.
     NotHere,
-    /// It cannot be said.
+    /// The query failed.
     Failed {
         /// The stable code of the reason.
         code: String,
         /// The reason.
         why: String,
     },
-    /// The encoded manifest of what stands there.
+    /// The encoded manifest of the directory.
     Tree(SharedBytes),
     /// Blobs in their stored form.
     Pieces(Vec<(Digest, SharedBytes)>),
 }
 
-/// A change of members.
+/// A membership change requested by an operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberChange {
-    /// A learner may vote from now on.
+    /// Makes a node eligible to vote. Autopilot decides whether it does.
     Promote(NodeId),
-    /// A node may not vote any more.
+    /// Makes a node a learner, which never votes.
     Demote(NodeId),
-    /// A node is no longer part of the cluster.
+    /// Removes a node from the cluster.
     Remove(NodeId),
-    /// Another voter leads.
+    /// Transfers leadership to this voter, or to the most up-to-date one if `None`.
     Transfer(Option<NodeId>),
-    /// Every node runs the new release: the feature level rises to what all of them can read.
+    /// Raises the feature level. Refused unless every node responds and supports the same level.
     FinishUpgrade,
-    /// A node takes the place of another one as soon as it has everything; that one is no longer part of the cluster then.
+    /// Replaces a node once its replacement has caught up, and then removes it.
     Replace {
-        /// Who goes.
+        /// The node to remove.
         old: NodeId,
-        /// Who comes. It does not vote yet.
+        /// The replacement, which must not be a voter yet.
         by: NodeId,
     },
 }
 
-/// How long ago a voter last gave its word to a leader, in milliseconds, rather less (`last_word.rs`).
+/// How long ago a voter last acknowledged a leader, in milliseconds. Never an overestimate (rule R4).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeardAgo {
-    /// For these sessions.
+pub struct LeaderAckAges {
+    /// The ages for individually tracked sessions.
     pub named_ms: Vec<(SessionId, u64)>,
-    /// For all others.
+    /// The age for all other sessions.
     pub others_ms: u64,
 }
 
-/// What is answered.
+/// The response to an [`RpcRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
-    /// To [`Ask::Append`].
+pub enum RpcResponse {
+    /// To [`RpcRequest::Append`].
     Appended(Appended),
-    /// To [`Ask::Vote`].
+    /// To [`RpcRequest::Vote`].
     Voted {
         /// The voter's vote.
         vote: Vote,
         /// Its last entry.
         last: Option<LogPosition>,
-        /// Whether the candidate has it.
+        /// Whether the vote was granted.
         granted: bool,
-        /// If so: how long before this answer the voter last gave its word to a leader.
-        heard_ago: HeardAgo,
+        /// When the voter last acknowledged a leader. Read after the vote is promised, and used only if `granted`.
+        heard_ago: LeaderAckAges,
     },
-    /// To [`Ask::PreVote`], [`Ask::Confirm`], [`Ask::Drained`] and [`Ask::Full`]: yes or no.
+    /// To [`RpcRequest::PreVote`], [`RpcRequest::Confirm`], [`RpcRequest::Drained`] and [`RpcRequest::Full`]: yes or
+    /// no.
     Yes(bool),
-    /// To [`Ask::Recall`]: the greatest index that it is known to have acknowledged.
+    /// To [`RpcRequest::Recall`].
     Recalled {
-        /// By what is remembered.
+        /// The highest committed index that the node is known to have acknowledged. This is a lower bound.
         acknowledged: Option<u64>,
     },
-    /// To [`Ask::SnapshotBegin`]: so many bytes are there.
+    /// To [`RpcRequest::SnapshotBegin`]: the number of bytes already received.
     SnapshotAt(u64),
-    /// To [`Ask::SnapshotPiece`], [`Ask::TakeOver`], [`Ask::Members`], [`Ask::PutBlobs`], [`Ask::Ping`],
-    /// [`Ask::Answered`], [`Ask::PutFrames`], [`Ask::PutDelta`].
+    /// To [`RpcRequest::SnapshotPiece`], [`RpcRequest::TakeOver`], [`RpcRequest::Members`], [`RpcRequest::PutBlobs`],
+    /// [`RpcRequest::Ping`], [`RpcRequest::Answered`], [`RpcRequest::PutFrames`], [`RpcRequest::PutDelta`].
     Done,
-    /// To [`Ask::SnapshotEnd`].
+    /// To [`RpcRequest::SnapshotEnd`].
     SnapshotInstalled {
         /// The follower's vote.
         vote: Vote,
     },
-    /// To [`Ask::Propose`].
+    /// To [`RpcRequest::Propose`].
     Proposed(Outcome),
-    /// To [`Ask::Renew`], in the order of the renewals; `None` if nobody can confirm now.
+    /// To [`RpcRequest::Renew`], in request order. `None` if no leader could be confirmed; holders must not extend
+    /// their deadlines then.
     Renewed(Option<Vec<Renewed>>),
-    /// To [`Ask::ReadPoint`]: the index to look at least as far as; `None` if nobody can confirm now.
+    /// To [`RpcRequest::ReadPoint`]: the read index, or `None` if no leader could be confirmed.
     ReadPoint(Option<u64>),
-    /// To [`Ask::View`].
+    /// To [`RpcRequest::View`].
     View(Box<MachineView>),
-    /// To [`Ask::Join`].
+    /// To [`RpcRequest::Join`].
     Joined {
         /// The cluster.
         cluster: u128,
         /// The new node.
         node: NodeId,
     },
-    /// To [`Ask::Status`].
+    /// To [`RpcRequest::Status`].
     Status(Box<NodeStatus>),
-    /// To [`Ask::MissingBlobs`].
+    /// To [`RpcRequest::MissingBlobs`].
     Missing(Vec<Digest>),
-    /// To [`Ask::GetBlob`].
+    /// To [`RpcRequest::GetBlob`].
     Blob(Option<Vec<u8>>),
-    /// It cannot be answered.
+    /// To any request that failed. With `LW0502`, the request may still take effect.
     Failed {
         /// The stable code of the reason.
         code: String,
         /// The reason.
         why: String,
     },
-    /// To [`Ask::Questions`]; `None`: nobody has one now.
-    Question(Option<Question>),
-    /// To [`Ask::Told`]; `None`: the machine did not answer here.
-    Told(Option<Told>),
-    /// To [`Ask::GetFrames`]. What is in neither list did not fit: ask again.
+    /// To [`RpcRequest::Questions`]; `None` if no query is pending.
+    Question(Option<AgentQuery>),
+    /// To [`RpcRequest::Told`]; `None` if the agent did not respond through this node in time.
+    Told(Option<AgentQueryResult>),
+    /// To [`RpcRequest::GetFrames`]. Blobs in neither list did not fit, and must be requested again.
     Frames {
-        /// What is here.
+        /// The blobs, each with its digest.
         frames: Vec<(Digest, SharedBytes)>,
-        /// What is not.
+        /// The blobs that the node does not have.
         lacking: Vec<Digest>,
     },
-    /// To [`Ask::Delta`]; `None`: fetch what you lack.
+    /// To [`RpcRequest::Delta`]; `None` if there is no delta, and the missing blobs must be fetched.
     Delta(Option<SharedBytes>),
-    /// To [`Ask::Set`].
+    /// To [`RpcRequest::Set`].
     Set(SetView),
-    /// To [`Ask::Digest`]; `None` if the node has not applied that entry yet, or applied it long ago.
+    /// To [`RpcRequest::Digest`]; `None` if the node has not applied that entry yet, or applied it long ago.
     Digest(Option<u64>),
 }
 
-/// The answer to a proposal.
+/// The result of a proposal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// It is committed and applied.
+    /// The command is committed and applied.
     Committed {
         /// Its revision.
         revision: Revision,
-        /// Its answer.
+        /// The state machine's reply, which may be a refusal.
         reply: Reply,
     },
-    /// This node does not lead.
+    /// No leader accepted the command, so it was not appended.
     NotLeader,
-    /// The outcome is unknown.
+    /// The command may or may not take effect. Retry only with the same idempotency key.
     Unknown,
-    /// It was not accepted.
+    /// The command was rejected before it was appended. The text may start with an `LWnnnn: ` code.
     Overloaded(String),
 }
 
-/// The answer to an append.
+/// The result of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Appended {
-    /// All of it.
+    /// All entries are durable in the follower's log.
     Success,
-    /// As far as this.
+    /// The follower's log matches up to this position.
     Partial(Option<LogPosition>),
-    /// The entry before it is not there.
+    /// The follower's log does not contain `previous`. The leader must retry from an earlier entry.
     Conflict,
-    /// A newer vote was given.
+    /// The follower knows a newer vote. The sender must step down.
     HigherVote(Vote),
 }
 
@@ -576,8 +620,8 @@ impl From<Outcome> for Result<Committed, NotCommitted> {
     }
 }
 
-impl Ask {
-    /// Returns whether only nodes of the cluster may ask this.
+impl RpcRequest {
+    /// Returns whether only nodes of the cluster may send this request.
     #[must_use]
     pub fn is_for_peers(&self) -> bool {
         matches!(

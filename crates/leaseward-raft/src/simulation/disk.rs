@@ -1,4 +1,5 @@
-//! A disk that loses power: unsynced sectors survive at random, names survive as a prefix of what was done to them.
+//! A simulated disk that loses power. Unsynced sectors survive at random, as does a prefix of the unsynced
+//! directory changes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -85,7 +86,7 @@ pub struct SimDisk(Arc<Mutex<Inner>>);
 
 impl SimDisk {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().expect("no holder of this lock panics")
+        self.0.lock().expect("lock is not poisoned")
     }
 
     /// The power fails after this many more operations.
@@ -146,7 +147,7 @@ impl SimDisk {
         inner.pending_names[..kept].iter().for_each(|done| change(&mut names, done));
         let mut survivors = BTreeMap::new();
         for (name, content) in &names {
-            let content = content.lock().expect("no holder of this lock panics");
+            let content = content.lock().expect("lock is not poisoned");
             let mut bytes = content.durable.clone();
             for (offset, written) in &content.pending {
                 keep_some(&mut bytes, *offset as usize, written, &mut random);
@@ -166,7 +167,7 @@ impl SimDisk {
             .names
             .iter()
             .map(|(name, content)| {
-                let bytes = content.lock().expect("no holder of this lock panics").volatile();
+                let bytes = content.lock().expect("lock is not poisoned").volatile();
                 (name.clone(), Arc::new(Mutex::new(Content::durable(bytes))))
             })
             .collect();
@@ -186,7 +187,7 @@ impl SimDisk {
     /// If there is no such file.
     pub fn flip(&self, name: &str, at: usize, mask: u8) {
         let content = Arc::clone(&self.lock().names[name]);
-        content.lock().expect("no holder of this lock panics").durable[at] ^= mask;
+        content.lock().expect("lock is not poisoned").durable[at] ^= mask;
     }
 
     /// Returns a file as a reader sees it.
@@ -196,7 +197,7 @@ impl SimDisk {
     #[must_use]
     pub fn bytes(&self, name: &str) -> Vec<u8> {
         let content = Arc::clone(&self.lock().names[name]);
-        let content = content.lock().expect("no holder of this lock panics");
+        let content = content.lock().expect("lock is not poisoned");
         content.volatile()
     }
 
@@ -221,7 +222,7 @@ impl SimDisk {
     fn step(&self) -> io::Result<()> {
         let mut inner = self.lock();
         if inner.dead {
-            return Err(io::Error::other("the power is gone"));
+            return Err(io::Error::other("simulated power failure"));
         }
         inner.operations += 1;
         if let Some(fuel) = &mut inner.fuel {
@@ -235,7 +236,7 @@ impl SimDisk {
     }
 
     fn outcome(&self) -> io::Result<()> {
-        if self.lock().dead { Err(io::Error::other("the power is gone")) } else { Ok(()) }
+        if self.lock().dead { Err(io::Error::other("simulated power failure")) } else { Ok(()) }
     }
 
     fn rename_or_so(&self, done: NameChange) -> io::Result<()> {
@@ -321,7 +322,7 @@ struct SimFile {
 
 impl SimFile {
     fn lock(&self) -> MutexGuard<'_, Content> {
-        self.content.lock().expect("no holder of this lock panics")
+        self.content.lock().expect("lock is not poisoned")
     }
 }
 

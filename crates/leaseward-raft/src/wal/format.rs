@@ -1,12 +1,12 @@
-//! Records of a segment, and how to tell a torn tail from bit rot.
+//! The record format of a segment, and how to tell a torn tail from corruption.
 //!
-//! A record: length (4), crc32c (4), batch (8), kind (1), version (1), flags (1), payload; little-endian. A batch is
-//! what one sync made durable; its last record says so. A segment begins with zeros everywhere, so a length of zero
-//! ends it.
+//! A record is little-endian: length (4 bytes), crc32c (4), batch (8), kind (1), version (1), flags (1), payload. A
+//! batch is what one sync made durable, and a flag marks its last record. Segments start zero-filled, so a zero
+//! length marks the end.
 //!
-//! The rule of the tail: batch b+1 is written only after the sync of batch b returned. So if some record of batch b
-//! is damaged and a record of a later batch is valid, the damage came after the sync: bit rot. If nothing later is
-//! valid, the sync never returned: a torn tail, and nobody was told that it is durable.
+//! Batch b+1 is written only after the sync of batch b has returned. So if a record of batch b is damaged and a
+//! record of a later batch is valid, the damage occurred after the sync: it is corruption. If nothing later is
+//! valid, the batch is treated as a torn tail: its sync never returned, and it was never acknowledged.
 
 use std::io;
 use std::ops::Range;
@@ -104,7 +104,7 @@ fn checksum(length: &[u8], rest: &[u8], payload: &[u8]) -> u32 {
 
 /// A record as it stands in a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct ScannedRecord {
     pub(super) kind: RecordKind,
     pub(super) batch: u64,
     pub(super) last: bool,
@@ -127,14 +127,14 @@ pub(super) enum Tail {
 /// Everything valid at the beginning of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Scan {
-    pub(super) records: Vec<Found>,
+    pub(super) records: Vec<ScannedRecord>,
     /// Where the next record would stand, in bytes.
     pub(super) end: usize,
     pub(super) tail: Tail,
 }
 
 enum Parsed {
-    Record(Found, usize),
+    Record(ScannedRecord, usize),
     Newer,
     Nothing,
 }
@@ -154,7 +154,7 @@ fn parse(bytes: &[u8], at: usize) -> Parsed {
     let batch = u64::from_le_bytes(head[8..16].try_into().expect("eight bytes"));
     match RecordKind::from_code(head[16]) {
         Some(kind) if head[17] == VERSION => {
-            let found = Found { kind, batch, last: head[18] & LAST != 0, payload: start..start + length };
+            let found = ScannedRecord { kind, batch, last: head[18] & LAST != 0, payload: start..start + length };
             Parsed::Record(found, start + length)
         }
         _ => Parsed::Newer,
@@ -178,7 +178,7 @@ pub(crate) fn read_entry(file: &dyn DiskFile, offset: u64, length: usize) -> io:
 
 /// Returns everything valid at the beginning of a segment, and how it ends.
 pub(super) fn scan(bytes: &[u8]) -> Scan {
-    let mut records: Vec<Found> = Vec::new();
+    let mut records: Vec<ScannedRecord> = Vec::new();
     let mut end = 0;
     let tail = loop {
         match parse(bytes, end) {
@@ -194,7 +194,7 @@ pub(super) fn scan(bytes: &[u8]) -> Scan {
     if tail == Tail::Torn {
         // A batch is acknowledged whole or not at all: drop what stands of the unfinished one.
         while records.last().is_some_and(|found| !found.last) {
-            let dropped = records.pop().expect("it was looked at just now");
+            let dropped = records.pop().expect("the loop condition found a last record");
             end = dropped.payload.start - HEAD_BYTES;
         }
     }
@@ -202,11 +202,11 @@ pub(super) fn scan(bytes: &[u8]) -> Scan {
 }
 
 /// A segment that ends in zeros may still end inside a batch.
-fn unfinished(records: &[Found]) -> Tail {
+fn unfinished(records: &[ScannedRecord]) -> Tail {
     if records.last().is_some_and(|found| !found.last) { Tail::Torn } else { Tail::Clean }
 }
 
-fn judge(bytes: &[u8], hole: usize, records: &[Found]) -> Tail {
+fn judge(bytes: &[u8], hole: usize, records: &[ScannedRecord]) -> Tail {
     // The batch that the damaged record belongs to.
     let damaged = records.last().map_or(0, |found| if found.last { found.batch + 1 } else { found.batch });
     for at in hole + 1..bytes.len().saturating_sub(HEAD_BYTES) {

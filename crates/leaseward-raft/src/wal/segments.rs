@@ -1,4 +1,4 @@
-//! The segments of a log: opening, appending a batch, forgetting what is purged.
+//! The segment files of the log: recovery, appending batches and deleting purged segments.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,9 +31,9 @@ pub struct WalIdentity {
     pub node: u64,
 }
 
-/// Where an entry's bytes stand.
+/// The location of an entry's bytes in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct EntryLocation {
     /// The segment.
     pub segment: u64,
     /// Where its payload begins, in bytes.
@@ -52,7 +52,7 @@ pub struct Recovered {
     /// The last entry that was purged.
     pub purged: Option<LogPosition>,
     /// The entries, by index.
-    pub entries: BTreeMap<u64, (LogPosition, Place)>,
+    pub entries: BTreeMap<u64, (LogPosition, EntryLocation)>,
     /// The members that entries name, by index.
     pub memberships: BTreeMap<u64, Membership>,
 }
@@ -64,7 +64,10 @@ pub enum WalError {
     #[error("the log cannot be read or written: {0}")]
     Io(#[from] io::Error),
     /// A record that was durable has changed.
-    #[error("{segment} is damaged at byte {offset}: what follows was written later and is whole, so this is bit rot")]
+    #[error(
+        "{segment} is damaged at byte {offset}: later records are intact, so this is disk corruption, not a torn \
+         write"
+    )]
     Rotten {
         /// The segment.
         segment: String,
@@ -85,7 +88,7 @@ pub enum WalError {
         found_cluster: u128,
     },
     /// Segments or entries are missing.
-    #[error("the log has a hole: {0}")]
+    #[error("the log is incomplete: {0}")]
     Hole(String),
 }
 
@@ -173,7 +176,11 @@ impl Wal {
             Tail::Clean => {}
             Tail::Newer => return Err(WalError::Newer(name.to_owned())),
             Tail::Torn if last => {
-                warn!(segment = name, at = found.end, "cut a batch that was never acknowledged");
+                warn!(
+                    segment = name,
+                    at = found.end,
+                    "truncating a torn write at the end of the log; it was never acknowledged"
+                );
                 let zeros = vec![0; bytes.len() - found.end];
                 file.write_at(&zeros, found.end as u64)?;
             }
@@ -214,10 +221,10 @@ impl Wal {
             let payload = &bytes[record.payload.clone()];
             let damaged = |_| WalError::Rotten { segment: name.to_owned(), offset: record.payload.start as u64 };
             match record.kind {
-                RecordKind::Head => return Err(WalError::Hole(format!("{name} has two heads"))),
+                RecordKind::Head => return Err(WalError::Hole(format!("{name} has two headers"))),
                 RecordKind::Entry => {
                     let entry: Entry = codec::decode("entry", payload).map_err(damaged)?;
-                    let place = Place {
+                    let place = EntryLocation {
                         segment: head.sequence,
                         offset: record.payload.start as u64,
                         length: payload.len() as u32,
@@ -259,7 +266,7 @@ impl Wal {
             });
         }
         if segment_name(head.sequence) != name {
-            return Err(WalError::Hole(format!("{name} says that it is number {}", head.sequence)));
+            return Err(WalError::Hole(format!("the header of {name} has the wrong segment number {}", head.sequence)));
         }
         let expected = self.segments.last().map(|segment| segment.sequence + 1);
         if !first && expected != Some(head.sequence) {
@@ -272,7 +279,7 @@ impl Wal {
     ///
     /// # Errors
     /// What the operating system says. The log must not be used any more then: what is durable is unknown.
-    pub fn commit(&mut self, records: &[Record]) -> io::Result<Vec<Place>> {
+    pub fn commit(&mut self, records: &[Record]) -> io::Result<Vec<EntryLocation>> {
         let size: u64 = records.iter().map(|record| record.len() as u64).sum();
         if let Some(record) = records.iter().find(|record| record.payload.len() > RECORD_BYTES_MAX) {
             return Err(io::Error::other(format!("a record of {} bytes is too large", record.payload.len())));
@@ -291,7 +298,7 @@ impl Wal {
         segment.file.sync()?;
         let places = places
             .into_iter()
-            .map(|payload| Place {
+            .map(|payload| EntryLocation {
                 segment: segment.sequence,
                 offset: segment.end + payload.start as u64,
                 length: payload.len() as u32,
@@ -304,7 +311,7 @@ impl Wal {
 
     /// Remembers what the next segment's head must say.
     fn note(&mut self, records: &[Record]) {
-        let own = "our own record decodes";
+        let own = "a record encoded by this process decodes";
         for record in records {
             match record.kind {
                 RecordKind::Head | RecordKind::TruncateFrom => {}

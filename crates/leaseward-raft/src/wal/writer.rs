@@ -1,4 +1,5 @@
-//! The one thread that writes the log: takes what waits, writes it at once, syncs once, then tells everybody.
+//! The log's writer thread, which does group commit: it writes the queued records, syncs once and notifies the
+//! callers.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +12,7 @@ use tokio::time::Instant;
 use tracing::{error, warn};
 
 use super::format::{Record, RecordKind};
-use super::segments::{Place, Wal};
+use super::segments::{EntryLocation, Wal};
 use crate::disk::{Disk, DiskFile};
 use crate::limits::DISK_WAIT_MIN;
 
@@ -19,13 +20,13 @@ use crate::limits::DISK_WAIT_MIN;
 const QUEUE: usize = 4_096;
 
 /// Called with the outcome of a write: where its records stand.
-pub(super) type Then = Box<dyn FnOnce(io::Result<Vec<Place>>) + Send>;
+pub(super) type WriteCallback = Box<dyn FnOnce(io::Result<Vec<EntryLocation>>) + Send>;
 
 /// Called once if the log can no longer be trusted.
 pub(super) type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 
 enum Job {
-    Write { records: Vec<Record>, then: Then },
+    Write { records: Vec<Record>, then: WriteCallback },
     Purged,
     Stop,
 }
@@ -117,7 +118,7 @@ impl Writer {
 
     /// Writes the records as one batch, possibly together with others, and calls `then` once they are durable.
     /// Blocks while the queue is full.
-    pub fn write(&self, records: Vec<Record>, then: Box<dyn FnOnce(io::Result<Vec<Place>>) + Send>) {
+    pub fn write(&self, records: Vec<Record>, then: Box<dyn FnOnce(io::Result<Vec<EntryLocation>>) + Send>) {
         if let Err(refused) = self.jobs.send(Job::Write { records, then })
             && let Job::Write { then, .. } = refused
         {
@@ -127,7 +128,7 @@ impl Writer {
 
     /// Writes a record together with the next batch, whenever that is: it only saves work after a restart.
     pub fn write_lazily(&self, record: Record) {
-        *self.lazy.lock().expect("no holder of this lock panics") = Some(record);
+        *self.lazy.lock().expect("lock is not poisoned") = Some(record);
     }
 
     /// Removes segments that are not needed any more.
@@ -137,7 +138,7 @@ impl Writer {
 
     /// Writes what waits and ends the thread. Nothing is written after it; later writes fail.
     pub fn close(&self) {
-        let thread = self.thread.lock().expect("no holder of this lock panics").take();
+        let thread = self.thread.lock().expect("lock is not poisoned").take();
         if let Some(thread) = thread {
             self.jobs.send(Job::Stop).ok();
             thread.join().ok();
@@ -147,7 +148,7 @@ impl Writer {
     /// Returns the file of a segment, if it still exists.
     #[must_use]
     pub fn file(&self, segment: u64) -> Option<Arc<dyn DiskFile>> {
-        self.files.lock().expect("no holder of this lock panics").get(&segment).cloned()
+        self.files.lock().expect("lock is not poisoned").get(&segment).cloned()
     }
 
     /// Returns what was done so far.
@@ -226,7 +227,7 @@ impl Thread {
         }
     }
 
-    fn write(&mut self, jobs: Vec<(Vec<Record>, Then)>) {
+    fn write(&mut self, jobs: Vec<(Vec<Record>, WriteCallback)>) {
         let mut records = Vec::new();
         let mut counts = Vec::with_capacity(jobs.len());
         let mut thens = Vec::with_capacity(jobs.len());
@@ -235,7 +236,7 @@ impl Thread {
             records.extend(job);
             thens.push(then);
         }
-        if let Some(lazy) = self.lazy.lock().expect("no holder of this lock panics").take() {
+        if let Some(lazy) = self.lazy.lock().expect("lock is not poisoned").take() {
             records.push(lazy);
         }
         if records.is_empty() {
@@ -258,18 +259,25 @@ impl Thread {
         }
     }
 
-    fn commit(&mut self, records: &[Record]) -> io::Result<Vec<Place>> {
+    fn commit(&mut self, records: &[Record]) -> io::Result<Vec<EntryLocation>> {
         if let Some(why) = &self.failed {
             return Err(io::Error::other(why.clone()));
         }
-        debug_assert!(records.iter().all(|record| record.kind != RecordKind::Head), "heads are the log's own");
+        debug_assert!(
+            records.iter().all(|record| record.kind != RecordKind::Head),
+            "only the log itself writes segment headers"
+        );
         let began = Instant::now();
         let committed = self.wal.commit(records);
         let took = began.elapsed();
         self.stats.sync_us.fetch_add(took.as_micros() as u64, Ordering::Relaxed);
         if took > DISK_WAIT_MIN {
             let took_ms = took.as_millis() as u64;
-            warn!(took_ms, "the disk stood still: a leader to whom this happens renews nobody and lets others lead");
+            warn!(
+                took_ms,
+                "the disk stalled during a log write; a leader with a stalled disk stops renewing sessions and may \
+                 be replaced"
+            );
         }
         match committed {
             Ok(places) => {
@@ -288,13 +296,13 @@ impl Thread {
     fn fail(&mut self, error: &io::Error) {
         let code = if error.kind() == io::ErrorKind::StorageFull { "LW0605" } else { "LW0600" };
         let why = format!("{code}: the log cannot be written: {error}");
-        error!(code, %error, "the log cannot be written; nothing more is acknowledged");
+        error!(code, %error, "the log cannot be written; no further entries will be acknowledged");
         self.failed = Some(why.clone());
         (self.fatal)(&why);
     }
 
     fn after_commit(&mut self) {
-        let known = self.files.lock().expect("no holder of this lock panics").len();
+        let known = self.files.lock().expect("lock is not poisoned").len();
         if self.wal.segment_count() != known {
             self.publish_files();
         }
@@ -313,7 +321,7 @@ impl Thread {
     }
 
     fn publish_files(&self) {
-        *self.files.lock().expect("no holder of this lock panics") = self.wal.files();
+        *self.files.lock().expect("lock is not poisoned") = self.wal.files();
         self.stats.disk_bytes.store(self.wal.disk_bytes(), Ordering::Relaxed);
     }
 }

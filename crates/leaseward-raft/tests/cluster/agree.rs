@@ -1,9 +1,9 @@
-//! Agreeing: proposals, renewals, elections, members.
+//! Tests proposals, renewals, elections and membership changes.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leaseward_raft::net::wire::{Answer, Appended, Ask, MemberChange, NodeStatus, Renewal, Renewed};
+use leaseward_raft::net::wire::{Appended, MemberChange, NodeStatus, Renewal, Renewed, RpcRequest, RpcResponse};
 use leaseward_raft::stored::{Entry, LogPosition, Payload, Vote};
 use leaseward_raft::{Replica, Start};
 use leaseward_state::propose::Propose;
@@ -131,11 +131,11 @@ async fn leadership_is_handed_over_while_others_write_without_a_pause() {
     let writers = join_all((0..32).map(writer));
     let handed_over = async {
         sleep(Duration::from_millis(200)).await;
-        node.ask_self(Ask::Members(MemberChange::Transfer(None))).await
+        node.ask_self(RpcRequest::Members(MemberChange::Transfer(None))).await
     };
     tokio::select! {
         _ = writers => unreachable!("they write on"),
-        answer = timeout(PATIENCE, handed_over) => assert_eq!(answer.expect("in time"), Answer::Done),
+        answer = timeout(PATIENCE, handed_over) => assert_eq!(answer.expect("in time"), RpcResponse::Done),
     }
 }
 
@@ -144,7 +144,7 @@ async fn leadership_is_handed_over_and_a_voter_whose_disk_is_gone_is_replaced() 
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let began = Instant::now();
-    let answer = cluster.node(leader).ask_self(Ask::Members(MemberChange::Transfer(None))).await;
+    let answer = cluster.node(leader).ask_self(RpcRequest::Members(MemberChange::Transfer(None))).await;
     println!("handed over in {:?}: {answer:?}", began.elapsed());
     eventually("another one leads", || cluster.live().any(|(i, node)| i != leader && node.leading().is_some())).await;
 
@@ -156,7 +156,7 @@ async fn leadership_is_handed_over_and_a_voter_whose_disk_is_gone_is_replaced() 
     (double.data, double.listen) = (cluster.dir.path().join("double"), free_address());
     let addresses = vec![cluster.addresses[leader].to_string()];
     let refused = Replica::start(double, Start::Join { addresses, replace: true }).await.err().expect("refused");
-    assert!(refused.code() == "LW0608" && refused.to_string().contains("takes part"), "{refused}");
+    assert!(refused.code() == "LW0608" && refused.to_string().contains("is still running"), "{refused}");
     cluster.stop(lost).await;
     std::fs::remove_dir_all(cluster.settings(lost).data).expect("removed");
     let addresses = vec![cluster.addresses[leader].to_string()];
@@ -182,8 +182,8 @@ async fn a_node_that_was_removed_learns_it_and_answers_nobody() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let (removed, stays) = ((leader + 1) % 3, (leader + 2) % 3);
-    let ask = Ask::Members(MemberChange::Remove(cluster.node(removed).node()));
-    assert_eq!(cluster.node(leader).ask_self(ask).await, Answer::Done);
+    let ask = RpcRequest::Members(MemberChange::Remove(cluster.node(removed).node()));
+    assert_eq!(cluster.node(leader).ask_self(ask).await, RpcResponse::Done);
     let why = || cluster.node(removed).status().quarantined;
     eventually("it learns that", || why().is_some_and(|why| why.contains("was removed"))).await;
     for code in [
@@ -192,8 +192,8 @@ async fn a_node_that_was_removed_learns_it_and_answers_nobody() {
     ] {
         assert!(code.contains("LW0603"), "{code}");
     }
-    let answer = cluster.node(removed).ask_self(Ask::ReadPoint).await;
-    assert!(matches!(&answer, Answer::Failed { code, .. } if code == "LW0603"), "{answer:?}");
+    let answer = cluster.node(removed).ask_self(RpcRequest::ReadPoint).await;
+    assert!(matches!(&answer, RpcResponse::Failed { code, .. } if code == "LW0603"), "{answer:?}");
     for node in [leader, stays] {
         open_session(cluster.node(node), 60_000).await;
         assert_eq!(cluster.node(node).status().quarantined, None);
@@ -208,12 +208,12 @@ async fn entries_that_would_leave_a_hole_or_that_a_later_leader_wrote_are_refuse
     let (term, node) = (leader.term, leader.node);
     let at = |term, index| LogPosition { term, node, index };
     for (previous, position, said) in
-        [(None, at(term, 1_000), "do not go on"), (Some(at(term, 999)), at(term + 1, 1_000), "a later leader")]
+        [(None, at(term, 1_000), "do not follow"), (Some(at(term, 999)), at(term + 1, 1_000), "a later leader")]
     {
         let entries = vec![Entry { position, payload: Payload::Blank }];
-        let ask = Ask::Append { vote: Vote { term, node, committed: true }, previous, entries, committed: None };
+        let ask = RpcRequest::Append { vote: Vote { term, node, committed: true }, previous, entries, committed: None };
         let answer = follower.ask_self(ask).await;
-        assert!(matches!(&answer, Answer::Failed { why, .. } if why.contains(said)), "{answer:?}");
+        assert!(matches!(&answer, RpcResponse::Failed { why, .. } if why.contains(said)), "{answer:?}");
     }
 }
 
@@ -229,7 +229,8 @@ async fn a_sign_of_life_of_its_leader_makes_the_state_of_a_follower_no_newer() {
     let (follower, old) = (cluster.node(follower), Some(Duration::from_millis(200)));
     eventually("its state grows old", || follower.state_age() >= old).await;
     let vote = Vote { term, node, committed: true };
-    let answer = follower.ask_self(Ask::Append { vote, previous: None, entries: Vec::new(), committed: None }).await;
-    assert_eq!(answer, Answer::Appended(Appended::Success));
+    let answer =
+        follower.ask_self(RpcRequest::Append { vote, previous: None, entries: Vec::new(), committed: None }).await;
+    assert_eq!(answer, RpcResponse::Appended(Appended::Success));
     assert!(follower.state_age() >= old, "{:?}", follower.state_age());
 }

@@ -1,8 +1,8 @@
-//! What is on the disks: logs that are purged, directories that were restored.
+//! Tests log purging and restored data directories.
 
 use std::time::Duration;
 
-use leaseward_raft::net::wire::{Answer, Ask, MemberChange};
+use leaseward_raft::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use leaseward_raft::{NodeId, Replica, Settings};
 use leaseward_state::Reply;
 use leaseward_state::propose::Propose;
@@ -226,7 +226,7 @@ async fn a_node_waits_for_no_voters_that_a_snapshot_says_are_gone() {
     for gone in [fourth, fifth] {
         let (id, began) = (cluster.node(gone).node(), Instant::now());
         while cluster.node(leader).status().membership.nodes.contains_key(&id) {
-            let answer = cluster.node(leader).ask_self(Ask::Members(MemberChange::Remove(id))).await;
+            let answer = cluster.node(leader).ask_self(RpcRequest::Members(MemberChange::Remove(id))).await;
             assert!(began.elapsed() < PATIENCE, "{answer:?}");
         }
         cluster.stop(gone).await;
@@ -248,7 +248,7 @@ async fn a_node_waits_for_no_voters_that_a_snapshot_says_are_gone() {
 async fn change(cluster: &Cluster, leader: usize, change: MemberChange, at: usize, voters: &[NodeId]) {
     let began = Instant::now();
     // Not while the change before it is under way.
-    while cluster.node(leader).ask_self(Ask::Members(change.clone())).await != Answer::Done {
+    while cluster.node(leader).ask_self(RpcRequest::Members(change.clone())).await != RpcResponse::Done {
         assert!(began.elapsed() < PATIENCE, "never: {change:?}");
         sleep(Duration::from_millis(20)).await;
     }
@@ -344,9 +344,9 @@ async fn a_leader_remembers_what_a_follower_acknowledged_a_moment_ago() {
 
 /// Returns what one node remembers of another one.
 async fn remembered(cluster: &Cluster, node: usize, of: usize) -> Option<u64> {
-    let ask = Ask::Recall { node: cluster.node(of).node(), last_index: 0 };
+    let ask = RpcRequest::Recall { node: cluster.node(of).node(), last_index: 0 };
     match cluster.node(node).ask_self(ask).await {
-        Answer::Recalled { acknowledged } => acknowledged,
+        RpcResponse::Recalled { acknowledged } => acknowledged,
         other => panic!("{other:?}"),
     }
 }
@@ -435,7 +435,7 @@ async fn lead(cluster: &Cluster, node: usize) {
     let began = Instant::now();
     while cluster.leader().await != node {
         assert!(began.elapsed() < PATIENCE, "it never leads");
-        let ask = Ask::Members(MemberChange::Transfer(Some(cluster.node(node).node())));
+        let ask = RpcRequest::Members(MemberChange::Transfer(Some(cluster.node(node).node())));
         cluster.node(cluster.leader().await).ask_self(ask).await;
     }
 }

@@ -1,4 +1,4 @@
-//! The nodes of these stories, and what is asked of them.
+//! The nodes and requests that the cluster tests share.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};

@@ -1,6 +1,6 @@
-//! A cluster that begins with the state of another one.
+//! Tests a cluster that is restored from the state of another.
 
-use leaseward_raft::life::{Life, Meeting};
+use leaseward_raft::life::{ClusterId, ClusterRelation};
 use leaseward_raft::{Replica, restore};
 use leaseward_state::propose::Propose;
 use leaseward_state::{Generation, LeaseName, UnixMillis};
@@ -15,7 +15,7 @@ async fn a_restored_directory_begins_a_cluster_that_others_join() {
     acquire(old.node(0), session, "a").await;
     let state = old.node(0).read().await.expect("readable").state;
     let token = state.token(&LeaseName::new("a").expect("a name")).expect("granted");
-    let life = Life::of(old.node(0).cluster());
+    let life = ClusterId::of(old.node(0).cluster());
 
     let mut new = Cluster::of(1).await;
     new.stop(0).await;
@@ -34,7 +34,7 @@ async fn a_restored_directory_begins_a_cluster_that_others_join() {
         let committed = node.propose(open(60_000)).await.expect("committed");
         assert!(committed.revision > anew.revision());
         assert_eq!(node.cluster(), later.id());
-        assert_eq!(life.meets(Life::of(node.cluster())), Meeting::Later);
+        assert_eq!(life.meets(ClusterId::of(node.cluster())), ClusterRelation::Later);
         new.stop(0).await;
     }
     new.start(0).await;

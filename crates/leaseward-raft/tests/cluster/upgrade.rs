@@ -1,6 +1,6 @@
-//! Nodes of two releases side by side.
+//! Tests clusters with nodes of two releases.
 
-use leaseward_raft::net::wire::{Answer, Ask, MemberChange};
+use leaseward_raft::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use leaseward_raft::{Replica, Settings, Start};
 use leaseward_state::apply::feature::FEATURE_LEVEL;
 use leaseward_state::command::Acquire;
@@ -27,9 +27,9 @@ fn older(settings: &mut Settings) {
     settings.feature_level = 0;
 }
 
-fn refused(answer: &Answer) -> &str {
+fn refused(answer: &RpcResponse) -> &str {
     match answer {
-        Answer::Failed { code, .. } => code,
+        RpcResponse::Failed { code, .. } => code,
         other => panic!("{other:?}"),
     }
 }
@@ -55,9 +55,9 @@ async fn a_new_cluster_begins_at_its_first_nodes_level() {
 async fn finish(node: &Replica) {
     let began = Instant::now();
     loop {
-        match node.ask_self(Ask::Members(MemberChange::FinishUpgrade)).await {
-            Answer::Done => return,
-            Answer::Failed { code, .. } if code == "LW0501" || code == "LW0502" || code == "LW0612" => {}
+        match node.ask_self(RpcRequest::Members(MemberChange::FinishUpgrade)).await {
+            RpcResponse::Done => return,
+            RpcResponse::Failed { code, .. } if code == "LW0501" || code == "LW0502" || code == "LW0612" => {}
             other => panic!("{other:?}"),
         }
         assert!(began.elapsed() < PATIENCE, "never finished");
@@ -75,7 +75,7 @@ async fn what_an_older_node_cannot_read_is_proposed_only_after_the_upgrade_is_fi
         for node in cluster.live().map(|(_, node)| node.clone()).collect::<Vec<_>>() {
             assert!(refusal(&node, newer("a")).await.starts_with("LW0612"), "refused everywhere");
         }
-        let answer = cluster.node(i).ask_self(Ask::Members(MemberChange::FinishUpgrade)).await;
+        let answer = cluster.node(i).ask_self(RpcRequest::Members(MemberChange::FinishUpgrade)).await;
         let upgraded = cluster.live().filter(|(_, node)| node.status().feature_level > 0).count();
         if upgraded > 0 {
             assert_eq!(refused(&answer), "LW0612", "a node still runs the old release");

@@ -1,4 +1,4 @@
-//! Samples of who may ask what.
+//! Samples of access control types.
 
 use leaseward_state::access::{AccessToken, Role};
 use leaseward_state::config::Digest;

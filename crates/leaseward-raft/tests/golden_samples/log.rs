@@ -1,4 +1,4 @@
-//! The log: positions, members, entries, votes.
+//! Samples of log positions, memberships, entries and votes.
 
 use super::*;
 
@@ -11,7 +11,7 @@ pub(crate) fn node_info() -> NodeInfo {
         name: "n1".into(),
         peer_address: "127.0.0.1:7421".into(),
         api_address: "127.0.0.1:7420".into(),
-        standing: Standing::Witness,
+        standing: VotingEligibility::Witness,
         replaces: Some(2),
     }
 }

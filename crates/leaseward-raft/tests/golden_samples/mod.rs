@@ -1,4 +1,5 @@
-//! One value of every stored and sent form. What stands here is in golden files: add, never change.
+//! One sample of every stored and transmitted type. The golden files hold their bytes: add samples, never change
+//! them.
 
 mod access;
 mod log;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 pub(crate) use access::*;
 use leaseward_raft::store::AppliedTo;
 use leaseward_raft::stored::{Entry, LogPosition, Membership, Payload, StoredMembership, Vote};
-use leaseward_raft::{NodeInfo, Standing};
+use leaseward_raft::{NodeInfo, VotingEligibility};
 use leaseward_state::access::Access;
 use leaseward_state::command::{Acquire, Assign, Condition, OpenMachine, PublishSet, ServerReport};
 use leaseward_state::config::delta::InlineDelta;

@@ -1,4 +1,4 @@
-//! What is stored: records with their names, and what happened.
+//! Samples of state records, their keys, and events.
 
 use leaseward_state::config::terms::SaidUnder;
 use leaseward_state::state::ForgottenSet;

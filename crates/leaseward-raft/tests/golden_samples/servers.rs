@@ -1,4 +1,4 @@
-//! Servers: what they are, how they are, who has them.
+//! Samples of server specs, statuses and placements.
 
 use super::*;
 

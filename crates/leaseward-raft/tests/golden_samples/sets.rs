@@ -1,4 +1,4 @@
-//! How config sets are kept and go round.
+//! Samples of config policies and rollouts.
 
 use std::collections::BTreeMap;
 

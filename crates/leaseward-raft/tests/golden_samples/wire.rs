@@ -1,11 +1,12 @@
-//! What nodes and clients say to each other.
+//! Samples of peer protocol messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use leaseward_raft::net::wire::{
-    About, Answer, Appended, Ask, HeardAgo, Held, Hello, MachineView, MemberChange, NodeStatus, Outcome, Purpose,
-    Question, Renewal, Renewed, SetOrder, SetView, Told, VersionOrder, Welcome,
+    AgentQuery, AgentQueryKind, AgentQueryResult, Appended, HeldLeases, Hello, LeaderAckAges, MachineView,
+    MemberChange, NodeStatus, Outcome, Purpose, Renewal, Renewed, RpcRequest, RpcResponse, SetOrder, SetView,
+    VersionOrder, Welcome,
 };
 use leaseward_state::config::Digest;
 use leaseward_state::order::{Action, Order};
@@ -29,45 +30,45 @@ pub(crate) fn welcomes() -> Vec<Welcome> {
     ]
 }
 
-pub(crate) fn asks() -> Vec<Ask> {
+pub(crate) fn asks() -> Vec<RpcRequest> {
     let vote = votes()[0];
     let transfer = || "t".to_owned();
     vec![
-        Ask::Append { vote, previous: Some(position()), entries: entries(), committed: None },
-        Ask::Vote { vote, last: Some(position()) },
-        Ask::PreVote { term: 4, last: None },
-        Ask::Confirm { vote, acknowledged: vec![(1, 2)], renewed: Some(vec![SessionId(3)]) },
-        Ask::Recall { node: 1, last_index: 2 },
-        Ask::SnapshotBegin { vote, transfer: transfer(), size: 3 },
-        Ask::SnapshotPiece { transfer: transfer(), offset: 4, bytes: vec![5, 6] },
-        Ask::SnapshotEnd { vote, transfer: transfer(), last: Some(position()), membership: stored_membership() },
-        Ask::TakeOver { term: 5 },
-        Ask::Propose(requests().remove(1)),
-        Ask::Renew(vec![Renewal { session: SessionId(3), known: Revision(4) }]),
-        Ask::ReadPoint,
-        Ask::View { machine: machine(), known: Revision(5) },
-        Ask::Join { info: node_info(), replace: false, feature_level: 9 },
-        Ask::Members(MemberChange::Promote(2)),
-        Ask::Status,
-        Ask::MissingBlobs(vec![Digest([1; 32])]),
-        Ask::GetBlob(Digest([2; 32])),
-        Ask::PutBlobs(vec![(Digest([3; 32]), vec![4])]),
-        Ask::Ping,
-        Ask::Questions { machine: machine() },
-        Ask::Answered { id: 1 << 98, told: told().remove(0) },
-        Ask::Told { machine: machine(), about: about().remove(0) },
-        Ask::GetFrames(vec![Digest([2; 32])]),
-        Ask::PutFrames(vec![(Digest([3; 32]), vec![4].into())]),
-        Ask::Delta { set: set(), base: Digest([5; 32]), next: Digest([6; 32]) },
-        Ask::Set { set: set(), known: Some(Revision(7)) },
-        Ask::Drained { machine: machine(), known: true },
-        Ask::PutDelta(vec![8].into()),
-        Ask::Full,
-        Ask::Digest(7),
+        RpcRequest::Append { vote, previous: Some(position()), entries: entries(), committed: None },
+        RpcRequest::Vote { vote, last: Some(position()) },
+        RpcRequest::PreVote { term: 4, last: None },
+        RpcRequest::Confirm { vote, acknowledged: vec![(1, 2)], renewed: Some(vec![SessionId(3)]) },
+        RpcRequest::Recall { node: 1, last_index: 2 },
+        RpcRequest::SnapshotBegin { vote, transfer: transfer(), size: 3 },
+        RpcRequest::SnapshotPiece { transfer: transfer(), offset: 4, bytes: vec![5, 6] },
+        RpcRequest::SnapshotEnd { vote, transfer: transfer(), last: Some(position()), membership: stored_membership() },
+        RpcRequest::TakeOver { term: 5 },
+        RpcRequest::Propose(requests().remove(1)),
+        RpcRequest::Renew(vec![Renewal { session: SessionId(3), known: Revision(4) }]),
+        RpcRequest::ReadPoint,
+        RpcRequest::View { machine: machine(), known: Revision(5) },
+        RpcRequest::Join { info: node_info(), replace: false, feature_level: 9 },
+        RpcRequest::Members(MemberChange::Promote(2)),
+        RpcRequest::Status,
+        RpcRequest::MissingBlobs(vec![Digest([1; 32])]),
+        RpcRequest::GetBlob(Digest([2; 32])),
+        RpcRequest::PutBlobs(vec![(Digest([3; 32]), vec![4])]),
+        RpcRequest::Ping,
+        RpcRequest::Questions { machine: machine() },
+        RpcRequest::Answered { id: 1 << 98, told: told().remove(0) },
+        RpcRequest::Told { machine: machine(), about: about().remove(0) },
+        RpcRequest::GetFrames(vec![Digest([2; 32])]),
+        RpcRequest::PutFrames(vec![(Digest([3; 32]), vec![4].into())]),
+        RpcRequest::Delta { set: set(), base: Digest([5; 32]), next: Digest([6; 32]) },
+        RpcRequest::Set { set: set(), known: Some(Revision(7)) },
+        RpcRequest::Drained { machine: machine(), known: true },
+        RpcRequest::PutDelta(vec![8].into()),
+        RpcRequest::Full,
+        RpcRequest::Digest(7),
     ]
 }
 
-pub(crate) fn answers() -> Vec<Answer> {
+pub(crate) fn answers() -> Vec<RpcResponse> {
     let vote = votes()[0];
     let view = MachineView {
         revision: Revision(1),
@@ -99,53 +100,59 @@ pub(crate) fn answers() -> Vec<Answer> {
         content_complete: Revision(8),
     };
     vec![
-        Answer::Appended(Appended::Success),
-        Answer::Voted {
+        RpcResponse::Appended(Appended::Success),
+        RpcResponse::Voted {
             vote,
             last: None,
             granted: true,
-            heard_ago: HeardAgo { named_ms: vec![(SessionId(3), 1)], others_ms: 2 },
+            heard_ago: LeaderAckAges { named_ms: vec![(SessionId(3), 1)], others_ms: 2 },
         },
-        Answer::Yes(true),
-        Answer::Recalled { acknowledged: Some(1) },
-        Answer::SnapshotAt(2),
-        Answer::Done,
-        Answer::SnapshotInstalled { vote },
-        Answer::Proposed(Outcome::NotLeader),
-        Answer::Renewed(Some(renewed())),
-        Answer::ReadPoint(Some(3)),
-        Answer::View(Box::new(view)),
-        Answer::Joined { cluster: 4, node: 5 },
-        Answer::Status(Box::new(status)),
-        Answer::Missing(vec![Digest([6; 32])]),
-        Answer::Blob(Some(vec![7])),
-        Answer::Failed { code: "LW0501".into(), why: "w".into() },
-        Answer::Question(Some(Question { id: 1 << 98, about: about().remove(0) })),
-        Answer::Told(Some(Told::NotHere)),
-        Answer::Frames { frames: vec![(Digest([3; 32]), vec![4].into())], lacking: vec![Digest([2; 32])] },
-        Answer::Delta(Some(vec![7].into())),
-        Answer::Set(SetView {
+        RpcResponse::Yes(true),
+        RpcResponse::Recalled { acknowledged: Some(1) },
+        RpcResponse::SnapshotAt(2),
+        RpcResponse::Done,
+        RpcResponse::SnapshotInstalled { vote },
+        RpcResponse::Proposed(Outcome::NotLeader),
+        RpcResponse::Renewed(Some(renewed())),
+        RpcResponse::ReadPoint(Some(3)),
+        RpcResponse::View(Box::new(view)),
+        RpcResponse::Joined { cluster: 4, node: 5 },
+        RpcResponse::Status(Box::new(status)),
+        RpcResponse::Missing(vec![Digest([6; 32])]),
+        RpcResponse::Blob(Some(vec![7])),
+        RpcResponse::Failed { code: "LW0501".into(), why: "w".into() },
+        RpcResponse::Question(Some(AgentQuery { id: 1 << 98, about: about().remove(0) })),
+        RpcResponse::Told(Some(AgentQueryResult::NotHere)),
+        RpcResponse::Frames { frames: vec![(Digest([3; 32]), vec![4].into())], lacking: vec![Digest([2; 32])] },
+        RpcResponse::Delta(Some(vec![7].into())),
+        RpcResponse::Set(SetView {
             revision: Revision(8),
             created: Revision(7),
             version: Some(VersionOrder { number: 9, manifest: Digest([3; 32]) }),
             spec: Arc::default(),
         }),
-        Answer::Digest(Some(8)),
+        RpcResponse::Digest(Some(8)),
     ]
 }
 
-pub(crate) fn about() -> Vec<About> {
+pub(crate) fn about() -> Vec<AgentQueryKind> {
     vec![
-        About::Printed { server: server(), lines: 10 },
-        About::Tree { set: set(), ignore: vec!["*.pid".into()], only: Some(vec!["a".into()]), xattrs: true },
-        About::Pieces { set: set(), digests: vec![Digest([5; 32])] },
+        AgentQueryKind::Printed { server: server(), lines: 10 },
+        AgentQueryKind::Tree { set: set(), ignore: vec!["*.pid".into()], only: Some(vec!["a".into()]), xattrs: true },
+        AgentQueryKind::Pieces { set: set(), digests: vec![Digest([5; 32])] },
     ]
 }
 
-pub(crate) fn told() -> Vec<Told> {
-    let failed = Told::Failed { code: "LW0320".into(), why: "w".into() };
-    let pieces = Told::Pieces(vec![(Digest([6; 32]), vec![1].into())]);
-    vec![Told::Lines(vec!["l".into()]), Told::NotHere, failed, Told::Tree(vec![2].into()), pieces]
+pub(crate) fn told() -> Vec<AgentQueryResult> {
+    let failed = AgentQueryResult::Failed { code: "LW0320".into(), why: "w".into() };
+    let pieces = AgentQueryResult::Pieces(vec![(Digest([6; 32]), vec![1].into())]);
+    vec![
+        AgentQueryResult::Lines(vec!["l".into()]),
+        AgentQueryResult::NotHere,
+        failed,
+        AgentQueryResult::Tree(vec![2].into()),
+        pieces,
+    ]
 }
 
 pub(crate) fn outcomes() -> Vec<Outcome> {
@@ -162,7 +169,7 @@ pub(crate) fn appended() -> Vec<Appended> {
 }
 
 pub(crate) fn renewed() -> Vec<Renewed> {
-    let held = Held { revision: Revision(1), leases: vec![(lease(), TOKEN)] };
+    let held = HeldLeases { revision: Revision(1), leases: vec![(lease(), TOKEN)] };
     vec![Renewed::Alive { leases: Some(held), orders: Revision(2) }, Renewed::Over]
 }
 

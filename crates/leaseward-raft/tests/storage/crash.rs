@@ -1,4 +1,4 @@
-//! The log over a disk that loses power at every operation, again and again.
+//! Tests log recovery after repeated power failures, injected at every disk operation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

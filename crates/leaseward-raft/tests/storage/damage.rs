@@ -1,4 +1,4 @@
-//! Bytes that changed after they were durable, logs of others, and logs of the future: refused, by name.
+//! Tests that corrupt logs, other nodes' logs and newer formats are each refused with a specific error.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A data directory belongs to one node, one process, and no newer version.
+//! Tests that a data directory belongs to one node and one process, and that newer formats are refused.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Storage: what is acknowledged is there after any crash, and what is damaged is named, not guessed.
+//! Storage tests: acknowledged data survives any crash, and damage is reported.
 
 mod crash;
 mod damage;

@@ -1,4 +1,4 @@
-//! Snapshots that are damaged are passed over; older ones take their place.
+//! Tests that a damaged snapshot is skipped in favour of an older one.
 
 use std::collections::BTreeMap;
 use std::path::Path;

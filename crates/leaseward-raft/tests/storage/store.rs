@@ -1,4 +1,4 @@
-//! The materialised state: the same tests for sled and for memory.
+//! Runs the same state store tests on sled and in memory.
 
 use std::collections::BTreeMap;
 use std::path::Path;

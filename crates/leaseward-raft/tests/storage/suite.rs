@@ -1,11 +1,11 @@
-//! openraft's own storage suite, on our log and our state machine, with either store behind it.
+//! Runs openraft's storage test suite on the log and the state machine, with each state store.
 
 use std::sync::Arc;
 
 use leaseward_raft::NodeId;
 use leaseward_raft::disk::{Disk, RealDisk};
 use leaseward_raft::log_store::LogStore;
-use leaseward_raft::machine::Machine;
+use leaseward_raft::machine::StateMachine;
 use leaseward_raft::sled_store::SledStore;
 use leaseward_raft::snapshot::Snapshots;
 use leaseward_raft::store::{AppliedTo, MemoryStore, StateStore};
@@ -20,8 +20,8 @@ struct Builder {
     sled: bool,
 }
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError<NodeId>> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<NodeId>> {
         let dir = tempfile::tempdir().expect("a directory");
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(&dir.path().join("wal")).expect("a directory"));
         let segment_bytes = 64 << 10;
@@ -34,7 +34,8 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
             Box::new(MemoryStore::default())
         };
         let snapshots = Snapshots::open(&dir.path().join("snapshots"), 1).expect("a directory");
-        let (machine, _, _) = Machine::new(State::new(Generation(0)), AppliedTo::default(), snapshots, None, store);
+        let (machine, _, _) =
+            StateMachine::new(State::new(Generation(0)), AppliedTo::default(), snapshots, None, store);
         Ok((dir, LogStore::new(writer, recovered), machine))
     }
 }

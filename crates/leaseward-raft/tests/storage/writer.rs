@@ -1,4 +1,4 @@
-//! The log's thread and openraft's view of it, on a disk that fails.
+//! Tests the log writer and the log store on a failing disk.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use leaseward_raft::disk::Disk;
 use leaseward_raft::log_store::LogStore;
 use leaseward_raft::stored::{Entry, LogPosition, Payload, Vote};
 use leaseward_raft::types::TypeConfig;
-use leaseward_raft::wal::{Place, Record, RecordKind, Recovered, Wal, Writer};
+use leaseward_raft::wal::{EntryLocation, Record, RecordKind, Recovered, Wal, Writer};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::{CommittedLeaderId, LogId, RaftLogReader};
 
@@ -32,7 +32,7 @@ fn start(disk: &SimDisk) -> (Writer, Recovered, Arc<AtomicUsize>) {
     (Writer::start(wal, handle, SEGMENT, Arc::new(on_fatal)).expect("a thread"), recovered, fatal)
 }
 
-fn write(writer: &Writer, index: u64) -> io::Result<Vec<Place>> {
+fn write(writer: &Writer, index: u64) -> io::Result<Vec<EntryLocation>> {
     let entry = Entry { position: LogPosition { term: 1, node: 1, index }, payload: Payload::Blank };
     let (done, wait) = channel();
     let then = move |outcome| done.send(outcome).expect("somebody waits");
