@@ -1,9 +1,12 @@
-//! Who may ask what: tokens of people and programs, each with roles.
+//! Access control: tokens and their roles.
 //!
-//! Must stay true: nobody's place counts, only his roles; what is stored of a token is the hash of its secret; while there is
-//! any token, one of them is an administrator's. Without any token everybody may ask everything.
-//! Left out on purpose: which request needs what (`leaseward-http/access.rs`), and times: whether a token is over says the
-//! wall clock of whoever is asked.
+//! Invariants:
+//! - Permissions depend only on a token's roles, not on where the caller is.
+//! - Only the hash of a token's secret is stored.
+//! - While any token exists, at least one is an admin token that never expires. With no tokens, access control is
+//!   off.
+//!
+//! `leaseward-http` decides which permission a request needs, and checks expiry by the serving node's wall clock.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,24 +20,27 @@ use crate::name::{LeaseName, SetName, TokenName, check};
 use crate::refusal::Refusal;
 use crate::token::UnixMillis;
 
-/// What somebody may ask. Grows at the end only: it is stored by position.
+#[doc(hidden)]
+pub use Permission as Need;
+
+/// A set of permissions. Stored by position, so new variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {
-    /// Look at everything but backups.
+    /// Reads everything except backups.
     Viewer,
-    /// Everything that does not decide who is in the cluster, and who may do what.
+    /// Does everything except manage membership and access.
     Operator,
-    /// Change what this config set contains: its name, or the beginning of names and `*`.
+    /// Publishes to config sets, given as a name or as a prefix followed by `*`.
     Publisher(String),
-    /// Take, renew and give back leases whose names begin so.
+    /// Acquires, renews and releases leases with this name prefix.
     Holder(String),
     /// Everything.
     Admin,
 }
 
-/// What a request needs.
+/// The permission that a request requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Need {
+pub enum Permission {
     /// Any role.
     Look,
     /// To change what a config set contains.
@@ -79,19 +85,19 @@ pub const EDIT_LEASES: &str = "config-edit/";
 impl Role {
     /// Returns whether it is enough for that.
     #[must_use]
-    pub fn may(&self, need: &Need) -> bool {
+    pub fn may(&self, need: &Permission) -> bool {
         match (self, need) {
-            (Self::Admin, _) | (_, Need::Look) => true,
-            (Self::Operator, need) => *need != Need::Administer,
-            (Self::Publisher(sets), Need::Publish(set)) => covers(sets, set),
+            (Self::Admin, _) | (_, Permission::Look) => true,
+            (Self::Operator, need) => *need != Permission::Administer,
+            (Self::Publisher(sets), Permission::Publish(set)) => covers(sets, set),
             // Who edits a set holds a lease meanwhile.
-            (Self::Publisher(sets), Need::Hold(lease)) => {
+            (Self::Publisher(sets), Permission::Hold(lease)) => {
                 let set = lease.as_str().strip_prefix(EDIT_LEASES).and_then(|set| SetName::new(set).ok());
                 set.is_some_and(|set| covers(sets, &set))
             }
-            (Self::Publisher(_), need) => matches!(need, Need::PublishSome | Need::HoldSome),
-            (Self::Holder(prefix), Need::Hold(lease)) => lease.as_str().starts_with(prefix.as_str()),
-            (Self::Holder(_), need) => *need == Need::HoldSome,
+            (Self::Publisher(_), need) => matches!(need, Permission::PublishSome | Permission::HoldSome),
+            (Self::Holder(prefix), Permission::Hold(lease)) => lease.as_str().starts_with(prefix.as_str()),
+            (Self::Holder(_), need) => *need == Permission::HoldSome,
             (Self::Viewer, _) => false,
         }
     }
@@ -104,7 +110,7 @@ impl Role {
             Self::Holder(prefix) => check(&format!("{prefix}x")).err(),
             Self::Viewer | Self::Operator | Self::Admin => None,
         };
-        named.map_or(Ok(()), |bad| Err(Refusal::Invalid(format!("the role {self}: {bad}"))))
+        named.map_or(Ok(()), |bad| Err(Refusal::Invalid(format!("invalid role {self}: {bad}"))))
     }
 }
 
@@ -139,7 +145,7 @@ impl FromStr for Role {
             Some(("holder", prefix)) => Self::Holder(prefix.to_owned()),
             _ => {
                 let roles = "viewer, operator, publisher:SET, holder:PREFIX or admin";
-                return Err(Refusal::Invalid(format!("a role is {roles}, not `{text}`")));
+                return Err(Refusal::Invalid(format!("unknown role `{text}`: expected {roles}")));
             }
         };
         role.check().map(|()| role)
@@ -149,7 +155,7 @@ impl FromStr for Role {
 impl AccessToken {
     /// Returns whether one of its roles is enough for that.
     #[must_use]
-    pub fn may(&self, need: &Need) -> bool {
+    pub fn may(&self, need: &Permission) -> bool {
         self.roles.iter().any(|role| role.may(need))
     }
 
@@ -165,10 +171,10 @@ impl AccessToken {
 
     fn check(&self) -> Result<(), Refusal> {
         if self.roles.is_empty() || self.roles.len() > ROLES_MAX {
-            return Err(Refusal::Invalid(format!("a token has 1 to {ROLES_MAX} roles")));
+            return Err(Refusal::Invalid(format!("a token must have 1 to {ROLES_MAX} roles")));
         }
         if self.by.len() > TEXT_BYTES_MAX {
-            return Err(Refusal::Invalid(format!("`by` has at most {TEXT_BYTES_MAX} bytes")));
+            return Err(Refusal::Invalid(format!("`by` must be at most {TEXT_BYTES_MAX} bytes")));
         }
         self.roles.iter().try_for_each(Role::check)
     }
@@ -207,11 +213,12 @@ impl Access {
         match (ruled || !next.is_on(), token) {
             (true, _) => Ok(next),
             (false, Some(_)) => {
-                let why = "the first token is an administrator's that does not end by itself: with it, nobody may do anything without one";
+                let why = "the first token must have the admin role and no expiry, because creating it enables access \
+                     control";
                 Err(Refusal::Invalid(why.into()))
             }
             (false, None) => {
-                let why = "no other administrator's token stays that does not end by itself".to_owned();
+                let why = "it is the last admin token without an expiry, and other tokens still exist".to_owned();
                 Err(Refusal::InUse { kind: kind(), name: name.to_string(), why })
             }
         }
@@ -230,18 +237,18 @@ mod tests {
         LeaseName::new(name).unwrap()
     }
 
-    fn needs() -> Vec<(&'static str, Need)> {
+    fn needs() -> Vec<(&'static str, Permission)> {
         vec![
-            ("look", Need::Look),
-            ("publish app", Need::Publish(set("app"))),
-            ("publish web", Need::Publish(set("web"))),
-            ("content", Need::PublishSome),
-            ("edit app", Need::Hold(lease("config-edit/app"))),
-            ("edit web", Need::Hold(lease("config-edit/web"))),
-            ("hold batch/a", Need::Hold(lease("batch/a"))),
-            ("sessions", Need::HoldSome),
-            ("operate", Need::Operate),
-            ("administer", Need::Administer),
+            ("look", Permission::Look),
+            ("publish app", Permission::Publish(set("app"))),
+            ("publish web", Permission::Publish(set("web"))),
+            ("content", Permission::PublishSome),
+            ("edit app", Permission::Hold(lease("config-edit/app"))),
+            ("edit web", Permission::Hold(lease("config-edit/web"))),
+            ("hold batch/a", Permission::Hold(lease("batch/a"))),
+            ("sessions", Permission::HoldSome),
+            ("operate", Permission::Operate),
+            ("administer", Permission::Administer),
         ]
     }
 

@@ -1,6 +1,6 @@
-//! Takes a command apart. Each object's rules stand in its own file below.
+//! Dispatches each command to the rules of its object.
 //!
-//! Must stay true: a command either does all of what it says, or changes nothing and is refused.
+//! Invariant: a command either takes full effect, or is refused and changes nothing.
 
 mod access;
 mod anew;
@@ -34,7 +34,7 @@ impl State {
         let reply = self.dispatch(command, term, events).unwrap_or_else(Reply::Refused);
         debug_assert!(
             command.opens_session() || !self.sessions.contains_key(&SessionId(self.revision.0)),
-            "{} opened a session, and voters do not expect it to",
+            "{} opened a session, but `Command::opens_session` is false for it",
             command.name()
         );
         reply
@@ -234,7 +234,7 @@ fn check_parts(commands: &[Command]) -> Result<(), Refusal> {
             other => return Err(Refusal::Invalid(format!("{} cannot be part of a transaction", other.name()))),
         };
         if lease.is_some_and(|lease| !leases.insert(lease)) {
-            return Err(Refusal::Invalid("a transaction names each lease at most once".into()));
+            return Err(Refusal::Invalid("a transaction may name each lease only once".into()));
         }
     }
     Ok(())
@@ -245,5 +245,5 @@ fn own_term(judged: Term, appended: Term) -> Result<(), Refusal> {
     if judged == appended {
         return Ok(());
     }
-    Err(Refusal::Outdated(format!("term {judged} judged, term {appended} appended")))
+    Err(Refusal::Outdated(format!("the command was decided in term {judged}, but appended in term {appended}")))
 }

@@ -1,8 +1,10 @@
-//! What can be asked of the state, and what it answers.
+//! The commands of the state machine, and their replies.
 //!
-//! Must stay true: the enums grow at the end only, because they are stored by position; every committed command
-//! has one reply. Commands that carry a `term` are the leader's own: they count only if the entry was appended in
-//! that term (rule R5), and no member forwards them.
+//! Invariants:
+//! - Variants are stored by position, so enums grow only at the end.
+//! - Every committed command has exactly one reply.
+//! - A command with a `term` is internal to the leader. It is never forwarded, and takes effect only if it was
+//!   appended in that term (rule R5).
 
 mod kind;
 mod parts;
@@ -12,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use crate::access::AccessToken;
 use crate::config::SyncState;
 use crate::config::program::ProgramReport;
-use crate::config::rollout::{Pin, RolloutStep, Steer};
+use crate::config::rollout::{Pin, RolloutAction, RolloutStep};
 use crate::config::spec::SetSpec;
-use crate::config::terms::Terms;
+use crate::config::terms::RenderInputs;
 use crate::lease::Grant;
 use crate::machine::Cordon;
 use crate::name::{LeaseName, MachineName, ServerName, SetName, TokenName};
@@ -32,22 +34,22 @@ pub struct Entry {
     pub revision: Revision,
     /// The Raft term in which it was appended.
     pub term: Term,
-    /// The proposer's wall clock. For people, and for what people set to a time of day.
+    /// The proposer's wall clock. Used for display, and for deadlines that operators set.
     pub at: UnixMillis,
-    /// The proposer's cluster time. For how long answers are kept.
+    /// The proposer's cluster time, which determines how long replies are kept.
     pub elapsed: ClusterMillis,
-    /// What is asked.
+    /// The request to apply.
     pub request: Request,
 }
 
-/// A command, and what makes it the same command when it is sent again.
+/// A command with its idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// Two requests with one key are one request: the second gets the first one's answer.
+    /// The idempotency key. A repeated request gets the first reply and is not applied again.
     pub key: Option<RequestKey>,
-    /// Whether the answer is kept for a day, because a person or program chose the key.
+    /// Whether the caller chose the key, in which case the reply is kept for a day.
     pub named: bool,
-    /// What is asked.
+    /// The command.
     pub command: Command,
 }
 
@@ -57,7 +59,7 @@ impl From<Command> for Request {
     }
 }
 
-/// What can be asked.
+/// A change to the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Opens a session for a client program.
@@ -89,18 +91,18 @@ pub enum Command {
         lease: LeaseName,
         /// The waiter's session.
         session: SessionId,
-        /// Who in that session.
+        /// The holder name within the session.
         holder: String,
     },
-    /// Gives a lease back.
+    /// Releases a lease.
     Release {
         /// The lease.
         lease: LeaseName,
         /// The token under which it is held.
         token: FencingToken,
     },
-    /// Takes a lease away from its holder. The holder may believe in it for a last moment; the next holder has to
-    /// wait until the leader ends the delay.
+    /// Revokes a lease. The holder may consider it valid for up to one more TTL, so the next holder waits until the
+    /// leader ends the delay.
     Revoke {
         /// The lease.
         lease: LeaseName,
@@ -116,14 +118,14 @@ pub enum Command {
         /// The term of the leader that measured it.
         term: Term,
     },
-    /// Keeps new servers away from a machine, or lets them come again.
+    /// Cordons a machine, so that it gets no new servers, or uncordons it.
     Cordon {
         /// The machine.
         machine: MachineName,
-        /// Why and how long; `None` lets servers come again and forgets the machine's losses.
+        /// The reason and duration. `None` uncordons the machine and clears its recorded losses.
         cordon: Option<Cordon>,
     },
-    /// Forgets a machine that has no session.
+    /// Removes a machine that has no session.
     RemoveMachine {
         /// The machine.
         machine: MachineName,
@@ -132,19 +134,19 @@ pub enum Command {
     PutServer {
         /// The server.
         server: ServerName,
-        /// What is asked of it.
+        /// The server spec.
         spec: Box<ServerSpec>,
         /// The version it must have; 0: it must not exist.
         if_version: Option<u64>,
     },
-    /// Forgets a server that runs nowhere.
+    /// Removes a server that is not running.
     RemoveServer {
         /// The server.
         server: ServerName,
         /// The version it must have.
         if_version: Option<u64>,
     },
-    /// Starts or stops a server. Starting a failed one forgets its failures.
+    /// Starts or stops a server. Starting a failed server clears its failures.
     SetWanted {
         /// The server.
         server: ServerName,
@@ -160,9 +162,9 @@ pub enum Command {
         /// Whether it goes back if it cannot be started there.
         rollback: bool,
     },
-    /// Gives a server to a machine.
+    /// Assigns a server to a machine.
     Assign(Assign),
-    /// Gives a server up until an operator starts it again.
+    /// Marks a server as failed until an operator starts it again.
     GiveUp {
         /// The server.
         server: ServerName,
@@ -171,13 +173,13 @@ pub enum Command {
         /// The term of the leader that decided it.
         term: Term,
     },
-    /// Says what became of a server on its machine.
+    /// Reports the status of a server instance.
     ReportServer {
         /// The server.
         server: ServerName,
         /// The token it runs under.
         token: FencingToken,
-        /// What became of it.
+        /// The report.
         report: ServerReport,
     },
     /// Publishes new versions of config sets, all or none.
@@ -189,19 +191,19 @@ pub enum Command {
         /// Why.
         message: String,
     },
-    /// Forgets a config set. Members leave its files alone.
+    /// Removes a config set. Members keep its files.
     RemoveSet {
         /// The set.
         set: SetName,
     },
-    /// Says how far a member is with its sets.
+    /// Reports a member's sync status for its config sets.
     ReportSync {
         /// The member.
         machine: MachineName,
         /// By set: the version live on its disk, and what it does.
         sets: Vec<(SetName, u64, SyncState)>,
     },
-    /// All of these commands, or none, if every condition holds.
+    /// A transaction: if every condition holds, applies all of the commands or none.
     Atomic {
         /// What must be true.
         conditions: Vec<Condition>,
@@ -209,13 +211,13 @@ pub enum Command {
         #[serde(deserialize_with = "crate::nested::bounded")]
         commands: Vec<Self>,
     },
-    /// Frees a server that expired and is not wanted any more: its last copy is dead.
+    /// Frees the lease of an expired server whose last instance is fenced, without placing it again.
     Settle {
         /// The server.
         server: ServerName,
         /// The token that expired.
         token: FencingToken,
-        /// How the master knows that the copy is dead, if nobody else has proven it.
+        /// The leader's proof that the instance is dead, if none is recorded yet.
         fence: Option<FenceProof>,
         /// The term of the leader that decided it.
         term: Term,
@@ -230,7 +232,7 @@ pub enum Command {
         /// What is taken; its session is the one that is opened.
         acquire: Acquire,
     },
-    /// Lets commands be proposed that came with a newer release: every node can read them.
+    /// Raises the feature level, once every node supports it.
     RaiseFeatureLevel {
         /// The new level.
         to: u32,
@@ -242,14 +244,14 @@ pub enum Command {
         /// The server.
         server: ServerName,
     },
-    /// Keeps the master and the machine from restarting or moving a server, or ends that.
+    /// Pauses or resumes the automatic restarts and moves of a server.
     Pause {
         /// The server.
         server: ServerName,
         /// Why and how long; `None` ends it.
         pause: Option<Pause>,
     },
-    /// An operator has seen that a lost machine is off: every copy on it counts as dead.
+    /// Records an operator's confirmation that a lost machine is off. Every instance on it counts as fenced.
     ConfirmDead {
         /// The machine.
         machine: MachineName,
@@ -263,18 +265,18 @@ pub enum Command {
         /// The version that it replaces; 0: none was set yet.
         if_version: Option<u64>,
     },
-    /// The master moves a server.
+    /// Moves a server on the leader's decision, for a drain or a failback.
     Relocate {
         /// The server.
         server: ServerName,
-        /// The token under which the master saw it.
+        /// The token of the instance to move.
         token: FencingToken,
         /// Where to and why.
         to: Destination,
         /// The term of the leader that decided it.
         term: Term,
     },
-    /// The master keeps new servers away from a machine that is lost too often.
+    /// Cordons a machine that was lost too often.
     Quarantine {
         /// The machine.
         machine: MachineName,
@@ -283,7 +285,7 @@ pub enum Command {
         /// The term of the leader that decided it.
         term: Term,
     },
-    /// The leader has proof that a lost copy is dead.
+    /// Records the leader's proof that a lost instance is dead.
     ProveDead {
         /// The server.
         server: ServerName,
@@ -299,81 +301,81 @@ pub enum Command {
         /// The term of the leader that saw it.
         term: Term,
     },
-    /// Other nodes vote now. Membership itself is the log's; this is for the ledger.
+    /// Records a voter change in the event history. The membership itself is in the Raft log.
     NoteVoters {
         /// Their names.
         voters: Vec<String>,
-        /// Why they do.
+        /// The reason for the change.
         why: String,
         /// The term of the leader that changed it.
         term: Term,
     },
-    /// The leader has not heard a machine's agent for two renewals, or hears it again.
+    /// Marks a machine as suspected after two missed renewals, or clears the mark.
     Suspect {
         /// The machine.
         machine: MachineName,
         /// Its session.
         session: SessionId,
-        /// Whether it is not heard.
+        /// Whether the machine is suspected.
         suspected: bool,
-        /// The term of the leader that listens.
+        /// The term of the leader that observed it.
         term: Term,
     },
-    /// A machine should make ready to run a server whose present machine is suspected.
+    /// Tells a failover target to prepare for a server whose machine is suspected.
     Prepare {
         /// The server.
         server: ServerName,
-        /// The token of the copy that may be lost.
+        /// The token of the instance that may be lost.
         token: FencingToken,
-        /// The machine that makes ready.
+        /// The failover target.
         machine: MachineName,
         /// The term of the leader that decided it.
         term: Term,
     },
-    /// A machine says how far it is with what [`Command::Prepare`] asked of it.
+    /// Reports the result of [`Command::Prepare`].
     ReportPrepared {
         /// The machine.
         machine: MachineName,
         /// The server.
         server: ServerName,
-        /// The token of the copy that may be lost.
+        /// The token of the instance that may be lost.
         token: FencingToken,
         /// What is missing there, if anything is.
         lacking: Option<String>,
     },
-    /// Says how a config set is kept on its members. A set that does not exist is made, without a version.
+    /// Sets a config policy. Creates the set, without a version, if it does not exist.
     PutSet {
         /// The set.
         set: SetName,
-        /// What is asked of it.
+        /// The config policy.
         spec: Box<SetSpec>,
         /// The version that the specification must have; 0: none was given yet.
         if_version: Option<u64>,
     },
-    /// Keeps a member of a set at a version, or lets it go on.
+    /// Pins a member of a set to a version, or unpins it.
     PinSet {
         /// The set.
         set: SetName,
         /// The member; `None`: all of them.
         machine: Option<MachineName>,
-        /// Where it is kept; `None` lets it go on.
+        /// The pin, or `None` to unpin.
         pin: Option<Pin>,
     },
-    /// Asks members of a set to look at every file and to try again what they refused.
+    /// Tells members to rescan every file and to retry a version that they rejected.
     Resync {
         /// The set.
         set: SetName,
         /// The members; empty: all of them.
         machines: Vec<MachineName>,
     },
-    /// Halts a rollout, or lets it go on or end.
+    /// Halts, resumes, aborts or finishes a rollout.
     SteerRollout {
         /// The set.
         set: SetName,
-        /// The version that goes round.
+        /// The version being rolled out.
         version: u64,
-        /// What becomes of it.
-        steer: Steer,
+        /// The operator's action.
+        steer: RolloutAction,
         /// Who says so.
         by: String,
     },
@@ -381,23 +383,23 @@ pub enum Command {
     StepRollout {
         /// The set.
         set: SetName,
-        /// The version that goes round.
+        /// The version being rolled out.
         version: u64,
         /// The step.
         step: RolloutStep,
         /// The term of the leader that decided it.
         term: Term,
     },
-    /// Says how far a program is with the file of a config set that it follows.
+    /// Reports which version of a watched config file a program uses.
     ReportProgram {
-        /// The program's session: what it said ends with it.
+        /// The program's session. The report is deleted when it ends.
         session: SessionId,
-        /// Counts what it says, from 1: what comes late counts no more.
+        /// The report's sequence number, from 1. Reports that arrive out of order are ignored.
         step: u64,
-        /// What it says.
+        /// The report.
         report: ProgramReport,
     },
-    /// Lets somebody ask something, or nothing any more.
+    /// Creates or revokes an access token.
     ChangeToken {
         /// The token.
         name: TokenName,
@@ -406,7 +408,7 @@ pub enum Command {
         /// Who says so.
         by: String,
     },
-    /// As [`Command::ReportSync`] for one set, with what the member went by.
+    /// As [`Command::ReportSync`] for one set, with the render inputs that the member used.
     ReportSyncUnder {
         /// The member.
         machine: MachineName,
@@ -414,14 +416,14 @@ pub enum Command {
         set: SetName,
         /// The version live on its disk.
         applied: u64,
-        /// What it does.
+        /// The sync status.
         state: SyncState,
-        /// What it makes its files by.
-        terms: Box<Terms>,
+        /// The render inputs.
+        terms: Box<RenderInputs>,
     },
 }
 
-/// What an entry answers.
+/// The result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// It is done.
@@ -435,9 +437,9 @@ pub enum Reply {
         /// The right to it.
         grant: Grant,
     },
-    /// The lease is somebody else's; the caller is in the queue.
+    /// The lease is not available, and the caller is queued.
     Queued {
-        /// How many stand before it.
+        /// The number of waiters ahead of the caller.
         ahead: u32,
     },
     /// The server or set has this version now.

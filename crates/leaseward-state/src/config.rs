@@ -1,9 +1,11 @@
-//! Config sets: versioned trees of files, named by content.
+//! Config sets: versioned, content-addressed trees of files.
 //!
-//! Must stay true: versions of a set only grow, a version never changes, and a committed version names only blobs
-//! that a quorum of voters holds durably, or whose making it holds durably: the version's delta, and what that builds on.
-//! The publisher proves it before it proposes; the state cannot look.
-//! Left out on purpose: the bytes themselves (`leaseward-sync`), and everything about a member's disk.
+//! Invariants:
+//! - Version numbers only grow, and a version never changes.
+//! - A quorum of voters durably holds every blob of a committed version, or the version's delta and its base. The
+//!   publisher ensures this before it proposes, because the state machine cannot check it.
+//!
+//! The content itself and the members' disks are handled by `leaseward-sync`.
 
 pub mod delta;
 pub mod program;
@@ -194,16 +196,16 @@ pub struct BadPath {
 pub fn check_path(path: &str) -> Result<(), BadPath> {
     let refuse = |why| Err(BadPath { path: path.chars().take(256).collect(), why });
     if path.is_empty() {
-        return refuse("it is empty");
+        return refuse("the path is empty");
     }
     if path.len() > PATH_BYTES_MAX {
-        return refuse("it is longer than 4095 bytes");
+        return refuse("the path is longer than 4095 bytes");
     }
     if path.starts_with('/') {
-        return refuse("it is absolute");
+        return refuse("the path is absolute");
     }
     if path.contains('\0') {
-        return refuse("it holds a NUL byte");
+        return refuse("the path contains a NUL byte");
     }
     path.split('/').try_for_each(check_part).or_else(refuse)
 }
@@ -211,9 +213,9 @@ pub fn check_path(path: &str) -> Result<(), BadPath> {
 /// Returns why a part of a path may not stand there.
 fn check_part(part: &str) -> Result<(), &'static str> {
     match part {
-        "" => Err("a part of it is empty"),
-        "." | ".." => Err("`.` and `..` lead out of the tree"),
-        _ if part.len() > PATH_PART_BYTES_MAX => Err("a part is longer than 255 bytes"),
+        "" => Err("a path component is empty"),
+        "." | ".." => Err("`.` and `..` are not allowed as path components"),
+        _ if part.len() > PATH_PART_BYTES_MAX => Err("a path component is longer than 255 bytes"),
         _ => Ok(()),
     }
 }
@@ -274,22 +276,22 @@ impl Manifest {
             }
             let refuse = |why| Err(BadPath { path: path.to_owned(), why });
             if last.is_some_and(|last| last >= path) {
-                return refuse("paths must ascend and stand once");
+                return refuse("paths must be sorted and unique");
             }
             last = Some(path);
             if !is_in_tree {
-                return refuse("its directory is not in the tree");
+                return refuse("its parent directory is not in the tree");
             }
             match &entry.node {
                 ManifestNode::Directory { mode } => {
                     directories.insert(path);
                     if mode & !0o777 != 0 {
-                        return refuse("only permission bits are kept: no setuid, setgid or sticky bit");
+                        return refuse("setuid, setgid and sticky bits are not supported");
                     }
                 }
                 ManifestNode::File { mode, size, chunks, .. } => {
                     if mode & !0o777 != 0 {
-                        return refuse("only permission bits are kept: no setuid, setgid or sticky bit");
+                        return refuse("setuid, setgid and sticky bits are not supported");
                     }
                     if chunks.iter().map(|chunk| u64::from(chunk.size)).sum::<u64>() != *size {
                         return refuse("its chunks do not add up to its size");
@@ -390,7 +392,7 @@ impl fmt::Display for DriftedPath {
         let path = if self.path.is_empty() { "the whole directory" } else { &self.path };
         write!(f, "{path} ({}", self.what)?;
         if let Some(owner) = self.owner {
-            write!(f, ", of user {owner}")?;
+            write!(f, ", owned by user {owner}")?;
         }
         f.write_str(")")
     }

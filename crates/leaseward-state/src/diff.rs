@@ -1,5 +1,5 @@
-//! What is different between two states, at the cost of the difference and not of the whole: for the leader's
-//! timers, which follow the state and not the events.
+//! Compares two states in time proportional to their difference. The leader's timers use this to follow the state
+//! rather than events.
 
 use imbl::ordmap::DiffItem;
 
@@ -9,9 +9,12 @@ use crate::session::Session;
 use crate::state::State;
 use crate::token::{FencingToken, SessionId};
 
-/// What happened to the things that have a deadline.
+#[doc(hidden)]
+pub use TimerChanges as Timed;
+
+/// The changes to sessions and lease delays, which have deadlines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Timed {
+pub struct TimerChanges {
     /// Sessions that are open now, with their time to live in milliseconds, and were not or had another one.
     pub opened: Vec<(SessionId, u64)>,
     /// Sessions that are over.
@@ -25,8 +28,8 @@ pub struct Timed {
 impl State {
     /// Returns what is different in `newer` of the things that have a deadline.
     #[must_use]
-    pub fn timed_changes(&self, newer: &Self) -> Timed {
-        let mut timed = Timed::default();
+    pub fn timed_changes(&self, newer: &Self) -> TimerChanges {
+        let mut timed = TimerChanges::default();
         for item in self.sessions.diff(&newer.sessions) {
             match item {
                 DiffItem::Add(id, session) => timed.opened.push((*id, session.ttl_ms)),

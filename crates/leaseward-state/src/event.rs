@@ -1,6 +1,6 @@
-//! What happened, for people, logs and watchers. Nothing decides by events: loops compare states.
+//! Events, for operators, logs and watchers. Control loops compare states, and never act on events.
 //!
-//! Must stay true: the enum grows at the end only (it is stored in the ledger).
+//! Invariant: events are stored by position in the event history, so the enum grows only at the end.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +16,12 @@ use crate::server::{Cause, FenceProof, Readiness, ServerStatus, Wanted};
 use crate::session::{Owner, SessionEnd};
 use crate::token::{FencingToken, Generation, Revision, SessionId, UnixMillis};
 
-/// An event with its place in history.
+#[doc(hidden)]
+pub use RecordedEvent as Recorded;
+
+/// An event with its position in the event history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recorded {
+pub struct RecordedEvent {
     /// The entry that made it.
     pub revision: Revision,
     /// Its place among that entry's events, from 0.

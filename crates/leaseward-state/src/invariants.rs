@@ -1,4 +1,4 @@
-//! What must be true of every state. Checked after each step of each test, and when a stored state is loaded.
+//! The invariants of every state. They are checked after each test step, and when a stored state is loaded.
 
 use imbl::{OrdMap, OrdSet};
 
@@ -29,18 +29,18 @@ impl State {
             match &lease.state {
                 LeaseState::Held(grant) => {
                     let Some(session) = self.sessions.get(&grant.session) else {
-                        return Err(format!("lease/{name} is held by session {}, which is over", grant.session));
+                        return Err(format!("lease/{name} is held by session {}, which has ended", grant.session));
                     };
                     if !session.leases.contains(name) {
-                        return Err(format!("session {} does not know that it holds lease/{name}", session.id));
+                        return Err(format!("session {} holds lease/{name}, but does not list it", session.id));
                     }
                     if grant.token.revision() > self.revision || grant.token.generation() > self.generation {
-                        return Err(format!("token {} of lease/{name} is from the future", grant.token));
+                        return Err(format!("token {} of lease/{name} is newer than the state", grant.token));
                     }
                 }
                 LeaseState::Delayed { token, .. } => {
                     if token.revision() > self.revision {
-                        return Err(format!("token {token} of lease/{name} is from the future"));
+                        return Err(format!("token {token} of lease/{name} is newer than the state"));
                     }
                 }
             }
@@ -52,7 +52,7 @@ impl State {
                 }
             }
             if let Some(waiter) = lease.waiters.iter().find(|w| !self.sessions.contains_key(&w.session)) {
-                return Err(format!("session {} waits for lease/{name} and is over", waiter.session));
+                return Err(format!("session {} is queued for lease/{name}, but has ended", waiter.session));
             }
         }
         Ok(())
@@ -66,7 +66,7 @@ impl State {
             }
         }
         if waits != self.waits {
-            return Err("the index of what sessions wait for is not what the leases say".into());
+            return Err("the waiter index does not match the lease queues".into());
         }
         Ok(())
     }
@@ -76,7 +76,7 @@ impl State {
             for name in &session.leases {
                 let holder = self.leases.get(name).and_then(|lease| lease.grant()).map(|grant| grant.session);
                 if holder != Some(*id) {
-                    return Err(format!("session {id} thinks that it holds lease/{name}"));
+                    return Err(format!("session {id} lists lease/{name}, but does not hold it"));
                 }
             }
             if let Owner::Machine(machine) = &session.owner
@@ -147,7 +147,8 @@ impl State {
             let owner = self.sessions.get(session).map(|session| &session.owner);
             if !matches!(owner, Some(Owner::Client(_))) || !self.sets.contains_key(set) {
                 return Err(format!(
-                    "a program follows config/{set} under session {session}, and one of them is not there"
+                    "a program watches config/{set} under session {session}, but the set or the client session \
+                     does not exist"
                 ));
             }
         }

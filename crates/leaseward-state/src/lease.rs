@@ -1,7 +1,9 @@
-//! Leases: exclusive ownership of a name under a session.
+//! Leases: exclusive ownership of a name, tied to a session.
 //!
-//! Must stay true: at most one grant at a time; its token is the revision of the granting entry; waiters are served
-//! by priority, then first come, first served. A lease that nobody holds, waits for or delays does not exist.
+//! Invariants:
+//! - A lease has at most one grant at a time, whose token contains the revision of the granting entry.
+//! - Waiters are served by priority, then in order of arrival.
+//! - A lease exists only while it is held, delayed or waited for.
 
 use std::collections::BTreeMap;
 

@@ -1,14 +1,13 @@
-//! What a committed entry means.
+//! Leaseward's replicated state machine: sessions, leases, machines, servers and config sets.
 //!
-//! [`State`] is a value: entries go in, replies and events come out ([`State::apply`]). It knows sessions, leases,
-//! machines, servers and config sets, and nothing of clocks, disks, networks or randomness: the same entries make
-//! the same state on every member, byte for byte.
+//! [`State`] is a value. [`State::apply`] takes an [`Entry`] with one [`Command`], and returns a [`Reply`] and
+//! [`Event`]s. It uses no clock, disk, network or randomness, so the same entries produce the same state on every
+//! node. Only generated text, such as that of events and refusals, may differ between releases.
 //!
-//! Must stay true: `apply` never fails (a refusal is a [`Reply`]), one entry is one revision, and
-//! [`State::check_invariants`] holds after each.
-//!
-//! To find your way: `command.rs` lists what can be asked, `state.rs` takes an entry apart, and each object has a
-//! file with its data (`lease.rs`) and one with its rules (`apply/lease.rs`).
+//! Invariants:
+//! - `apply` never fails: a refusal is a [`Reply`].
+//! - Each entry is one revision.
+//! - [`State::check_invariants`] holds after each entry.
 
 pub mod access;
 pub mod apply;

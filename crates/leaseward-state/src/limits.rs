@@ -1,4 +1,4 @@
-//! Every bound of the replicated state: its unit and its reason. A page one can argue with.
+//! The limits of the replicated state, each with its unit and reason.
 
 /// Longest name of an object, in bytes: it must fit a file name together with our own suffixes.
 pub const NAME_BYTES_MAX: usize = 128;
@@ -7,7 +7,7 @@ pub const NAME_BYTES_MAX: usize = 128;
 /// leases by mistake (measured stalls: up to 0.2 s at ordinary priority).
 pub const TTL_MS_MIN: u64 = 200;
 
-/// Longest time to live of a session, in milliseconds: one day. A longer one is a lease nobody would wait out.
+/// Longest TTL of a session, in milliseconds: one day. Waiting for a longer one to expire is impractical.
 pub const TTL_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
 /// Longest lock-delay, in milliseconds, as in Chubby and Consul.
@@ -40,27 +40,26 @@ pub const ROLES_MAX: usize = 32;
 /// Config sets.
 pub const SETS_MAX: usize = 1_000;
 
-/// Forgotten sets whose last numbers are remembered; the one that was forgotten first goes first.
+/// Removed sets whose last version number is retained. The oldest is dropped first.
 pub const FORGOTTEN_SETS_MAX: usize = 1_000;
 
-/// Versions that a config set may keep; the oldest ones go first, never one that somebody needs.
+/// Versions that a config set may keep. The oldest are deleted first, except those in use.
 pub const VERSIONS_KEPT_MAX: usize = 1_000;
 
-/// Versions that a config set keeps where nothing is asked: weeks of work, and few enough to look through.
+/// Versions that a config set keeps by default: weeks of changes, and few enough to browse.
 pub const VERSIONS_KEPT_USUAL: u32 = 100;
 
-/// Programs that say how far they are with files of one config set. Each is an entry after each new version; where more
-/// follow a set, an agent's files serve them better.
+/// Programs that report their status for one config set. Each report costs an entry per version, so larger numbers
+/// should read an agent's files instead.
 pub const PROGRAMS_MAX: usize = 256;
 
 /// Versions of one config set that are marked as failed ones, newest last.
 pub const BAD_KEPT_MAX: usize = 100;
 
-/// How often members look for changes made by hand where nothing is asked, in milliseconds. A look at 10,000 files costs
-/// 18 ms.
+/// Default interval of drift scans, in milliseconds. A scan of 10,000 files takes 18 ms.
 pub const SCAN_EACH_MS: u64 = 60_000;
 
-/// How often they may look at most, in milliseconds.
+/// Shortest interval of drift scans, in milliseconds.
 pub const SCAN_EACH_MS_MIN: u64 = 100;
 
 /// Patterns of paths that a set ignores.
@@ -69,7 +68,7 @@ pub const IGNORES_MAX: usize = 256;
 /// Longest run of a set's check or reload, and longest wait between two steps of a rollout, in milliseconds: an hour.
 pub const HOOK_MS_MAX: u64 = 60 * 60_000;
 
-/// Entries of the ledger kept, across all objects. At two hundred bytes each: two megabytes.
+/// Events in the event history, across all objects: two megabytes at 200 bytes each.
 pub const LEDGER_MAX: usize = 10_000;
 
 /// Failures of one server that are remembered, newest last.
@@ -85,8 +84,8 @@ pub const LOSSES_KEPT_MAX: usize = 16;
 /// kilobytes in an entry that is written at most every few seconds.
 pub const CLIENTS_KEPT_MAX: usize = 32;
 
-/// Answers kept for retries that arrive late: of so many requests with a key, the newest. At a thousand writes a second that is the
-/// two minutes of [`ANSWER_KEPT_MS`]; at fifty thousand a second it is less than three seconds.
+/// Replies kept for late retries; the newest are kept. This covers the two minutes of [`ANSWER_KEPT_MS`] at 1,000
+/// writes a second, and under three seconds at 50,000.
 pub const ANSWERS_KEPT_MAX: usize = 131_072;
 
 /// How long the answer to a client's retry is kept, in milliseconds of cluster time: longer than any deadline.
@@ -117,11 +116,10 @@ pub const PATH_BYTES_MAX: usize = 4095;
 /// Length of one part of a path, in bytes, as Linux has it.
 pub const PATH_PART_BYTES_MAX: usize = 255;
 
-/// How long a server may take until its first good check where nothing is asked, in milliseconds: a slow database's
-/// recovery fits.
+/// Default time for a server to pass its first health check, in milliseconds: enough for a slow database recovery.
 pub const START_TIMEOUT_MS: u64 = 60_000;
 
-/// How long a server may take after its stop signal where nothing is asked, in milliseconds.
+/// Default time for a server to exit after its stop signal, in milliseconds.
 pub const STOP_GRACE_MS: u64 = 30_000;
 
 /// Voters at most: each commit waits for a majority of them.
@@ -134,9 +132,9 @@ pub const VOTER_SILENCE_MS_MIN: u64 = 1_000;
 /// put on a quorum of voters first.
 pub const DELTA_BYTES_MAX: usize = 256 << 10;
 
-/// Revisions that a restored cluster leaves out: more than the old one can have applied after the backup, were it to
-/// apply ten thousand a second for a hundred days. Tokens have room for 2,800 such steps.
+/// Revisions that a restore skips: more than the old cluster can apply in 100 days at 10,000 a second. Fencing
+/// tokens have room for 2,800 such steps.
 pub const ANEW_REVISIONS: u64 = 100_000_000_000;
 
-/// Numbers of versions that each set of a restored cluster leaves out: one a second for eleven days.
+/// Version numbers that a restore skips in each set: one a second for eleven days.
 pub const ANEW_VERSIONS: u64 = 1_000_000;

@@ -1,6 +1,6 @@
-//! Machines: where servers can run and config sets go.
+//! Machines: the hosts that run servers and receive config sets.
 //!
-//! Must stay true: a machine has at most one open session; while it has none, nothing may be assigned to it.
+//! Invariant: a machine has at most one open session, and nothing is assigned to a machine without one.
 
 use std::collections::BTreeMap;
 

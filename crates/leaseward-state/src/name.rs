@@ -1,8 +1,10 @@
-//! Names that operators choose: leases, servers, machines, config sets, access tokens.
+//! Validated names of leases, servers, machines, config sets and access tokens.
 //!
-//! Must stay true: every name that reaches the state has passed [`check`], so names can stand in paths, URLs,
-//! log fields and keys without escaping. A clone of a name shares its text: names stand in keys of persistent maps,
-//! whose nodes are copied often. Left out on purpose: case folding; `Pay` and `pay` are two names.
+//! Names are case-sensitive. Clones share their text, because names are keys of persistent maps, whose nodes are
+//! copied often.
+//!
+//! Invariant: every name in the state has passed [`check`], so it needs no escaping in paths, URLs, log fields or
+//! keys.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,7 +16,7 @@ use crate::limits::NAME_BYTES_MAX;
 
 /// Why a name is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{name}` is not a name: {why}")]
+#[error("`{name}` is not a valid name: {why}")]
 pub struct BadName {
     /// What was given, cut to the longest legal length.
     pub name: String,
@@ -40,8 +42,8 @@ pub fn check(name: &str) -> Result<(), BadName> {
     }
     for segment in name.split('/') {
         match segment {
-            "" => return refuse("a part between slashes is empty"),
-            "." | ".." => return refuse("`.` and `..` are not parts of a name"),
+            "" => return refuse("leading, trailing and repeated slashes are not allowed"),
+            "." | ".." => return refuse("`.` and `..` are not allowed as segments"),
             _ => {}
         }
     }

@@ -1,7 +1,6 @@
-//! Lists of things that may hold such lists.
+//! Deserializes recursive lists with a depth limit, so that untrusted input cannot exhaust the stack.
 //!
-//! Must stay true: they are read to a bounded depth, so that no bytes of others exhaust the stack. What is written, and what
-//! ordinary values are read from, is as without it.
+//! Invariant: the limit does not change the encoding.
 
 use std::cell::Cell;
 
@@ -35,7 +34,7 @@ impl Drop for Level {
 
 pub(crate) fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
     let Some(_level) = Level::enter() else {
-        return Err(serde::de::Error::custom("too many lists within lists"));
+        return Err(serde::de::Error::custom("lists are nested too deeply"));
     };
     Vec::deserialize(from)
 }

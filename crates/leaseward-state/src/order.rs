@@ -1,8 +1,10 @@
-//! What a machine's agent should do: derived from the state, never stored.
+//! Orders: what a machine's agent should do. They are derived from the state and never stored.
 //!
-//! Must stay true: an order is a hint. The agent carries it out only under a renewal that a quorum confirmed for
-//! exactly its token; a stale order is refused there. Orders are level-triggered: the list is the whole of what the
-//! machine should run, so a lost or repeated order costs nothing.
+//! Invariants:
+//! - An order is a hint. The agent executes it only under a renewal that a quorum confirmed for exactly its token,
+//!   which rules out stale orders.
+//! - Orders are level-triggered: the list is everything that the machine should run, so a lost or repeated order is
+//!   harmless.
 
 use serde::{Deserialize, Serialize};
 

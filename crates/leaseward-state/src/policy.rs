@@ -1,6 +1,6 @@
-//! What the operator decided for the whole cluster: how carefully the master acts, and when it does not act at all.
+//! The cluster policy: the operator's limits on failover, voters and storage, and maintenance mode.
 //!
-//! Must stay true: a policy only brakes the master and bounds what is kept; none of it makes a lease or a fence weaker.
+//! Invariant: a policy only restrains the leader and bounds what is stored. It never weakens a lease or a fence.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,45 +10,46 @@ use crate::token::UnixMillis;
 /// [`Policy::voters_min`] of a new cluster. [`Policy::default`] has 1: the value of older clusters that never stored a policy.
 pub const VOTERS_MIN_DEFAULT: u32 = 3;
 
-/// A time in which nobody is to be moved or restarted.
+/// A period without automatic moves or restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
     /// Why.
     pub why: String,
-    /// When it ends by itself, by wall clock; `None`: when somebody ends it.
+    /// When it ends, by wall clock. `None`: when an operator ends it.
     pub until: Option<UnixMillis>,
 }
 
-/// What the operator decided for the whole cluster.
+/// The cluster-wide policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
-    /// Counts the policies, from 1; 0 while nobody has set one.
+    /// The policy's version, from 1, or 0 if none was ever set.
     pub version: u64,
     /// For servers that name no candidates: machines that may run them, best first. Empty: every machine, by load.
     pub candidates: Vec<MachineName>,
-    /// Servers that may be on their way up at the same time in the whole cluster.
+    /// How many servers may be starting at once in the cluster.
     pub concurrent_starts: u32,
-    /// So many percent of the machines lost at once, and more than two of them, are taken for a fault of the network:
-    /// the master waits before it moves anything.
+    /// If more than this percentage of the machines, and more than two, are lost at once, the leader suspects a
+    /// network fault and delays failover.
     pub brake_percent: u32,
-    /// How long it waits then, in milliseconds.
+    /// The length of that delay, in milliseconds.
     pub brake_ms: u64,
-    /// So many unplanned losses of a machine within `quarantine_window_ms` keep new servers away from it; 0: never.
+    /// Unplanned losses within `quarantine_window_ms` after which a machine is quarantined. 0 disables quarantine.
     pub quarantine_losses: u32,
     /// The window of `quarantine_losses`, in milliseconds.
     pub quarantine_window_ms: u64,
-    /// How long they are kept away, in milliseconds.
+    /// The length of a quarantine, in milliseconds.
     pub quarantine_ms: u64,
-    /// So many machines in a row that were lost soon after they started a server make it poison; 0: never.
+    /// A server is marked as failed once this many machines in a row were lost soon after starting it. 0 disables
+    /// this.
     pub poison_after: u32,
-    /// What is soon, in milliseconds.
+    /// How soon after a placement a loss counts for `poison_after`, in milliseconds.
     pub poison_within_ms: u64,
     /// Nodes that vote, at most; odd.
     pub voters_max: u32,
-    /// So many voters stay, lost ones included, when nobody can take a lost one's place; odd. With 1 the cluster goes on
-    /// until one node is left, and what is acknowledged may be on that one's disk alone; with 3 it stops before that.
+    /// The fewest voters, lost ones included, that autopilot shrinks to; odd. With 1, the cluster runs down to a
+    /// single node, whose disk may hold the only copy of acknowledged writes. With 3, it stops before that.
     pub voters_min: u32,
-    /// A voter that nobody hears for so many milliseconds is lost.
+    /// A voter that is unreachable for this many milliseconds is lost.
     pub voter_silence_ms: u64,
     /// Bytes that all kept versions of all config sets may have together, each version counted whole, whatever it shares
     /// with others; 0: as many as the disks hold.

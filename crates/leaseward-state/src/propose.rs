@@ -1,4 +1,4 @@
-//! How floor 1 asks for an entry without knowing Raft. A signature, so still pure.
+//! The interface through which other crates propose commands without depending on Raft. It performs no I/O itself.
 
 use std::future::Future;
 
@@ -14,16 +14,17 @@ pub struct Committed {
     pub reply: Reply,
 }
 
-/// Why there is no answer. It never means that the entry was not applied, unless it says so.
+/// Why a proposal has no reply. The command may still have been applied, unless the variant rules that out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotCommitted {
-    /// Nobody leads, or no quorum answers. The entry was certainly not appended.
-    #[error("the cluster has no leader that answers")]
+    /// There is no leader or no quorum. The entry was not appended.
+    #[error("the cluster has no reachable leader")]
     NoLeader,
-    /// The answer did not come in time: the entry may be applied now, later, or never.
-    #[error("no answer in time; the outcome is unknown")]
+    /// No reply arrived. The entry may be applied now, later or never.
+    #[error("the request timed out or was interrupted; the outcome is unknown")]
     Unknown,
-    /// This node takes no proposals: its queue is full, its disk is, or it is kept out. The entry was certainly not appended.
+    /// The node rejected the proposal, for example because its queue or disk is full, or it is quarantined. The
+    /// entry was not appended.
     #[error("not accepted: {0}")]
     Overloaded(String),
 }
@@ -36,7 +37,7 @@ impl NotCommitted {
     }
 }
 
-/// Asks for entries.
+/// Proposes commands to the cluster.
 pub trait Propose: Clone + Send + Sync + 'static {
     /// Returns the answer to `request` once it is committed and applied here. Forwards to the leader (one hop).
     ///

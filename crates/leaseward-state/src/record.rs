@@ -1,7 +1,8 @@
-//! The state as records: what a store keeps and a snapshot carries, one object at a time.
+//! The state as records, one per object, for the state store and snapshots.
 //!
-//! Must stay true: `State::restore(state.records())` is the same state, and a store that writes
-//! [`State::take_touched`] after each entry holds the same records.
+//! Invariants:
+//! - `State::restore(state.records())` yields the same state.
+//! - A store that writes the keys from [`State::take_touched`] after each entry holds the same records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,9 +16,9 @@ use crate::command::Reply;
 use crate::config::program::ProgramSync;
 use crate::config::rollout::{Pin, Rollout};
 use crate::config::spec::SetSpec;
-use crate::config::terms::SaidUnder;
+use crate::config::terms::ReportContext;
 use crate::config::{MemberSync, Version};
-use crate::event::Recorded;
+use crate::event::RecordedEvent;
 use crate::lease::Lease;
 use crate::limits::{ANSWER_KEPT_MS, ANSWERS_KEPT_MAX, NAMED_ANSWER_KEPT_MS};
 use crate::machine::Machine;
@@ -25,8 +26,11 @@ use crate::name::{LeaseName, MachineName, ServerName, SetName};
 use crate::policy::Policy;
 use crate::server::Server;
 use crate::session::{Owner, Session};
-use crate::state::{ConfigSet, ForgottenSet, Said, State};
+use crate::state::{ConfigSet, ForgottenSet, MemberReport, State};
 use crate::token::{ClusterMillis, Generation, RequestKey, Revision, SessionId, UnixMillis};
+
+#[doc(hidden)]
+pub use self::{InconsistentState as NotWhole, StoredReply as Answer};
 
 /// The name of a record. Grows at the end only: it is stored by position.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -83,9 +87,9 @@ pub enum Record {
     /// How far a member is with a set.
     Sync(Arc<MemberSync>),
     /// An answer kept for retries.
-    Answer(Arc<Answer>),
+    Answer(Arc<StoredReply>),
     /// An event.
-    Ledger(Arc<Recorded>),
+    Ledger(Arc<RecordedEvent>),
     /// The policy of the cluster.
     Policy(Arc<Policy>),
     /// How far a program is with a file.
@@ -93,7 +97,7 @@ pub enum Record {
     /// Who may ask what.
     Access(Arc<Access>),
     /// How far a member is with a set, and under which terms.
-    SyncUnder(Arc<MemberSync>, Arc<SaidUnder>),
+    SyncUnder(Arc<MemberSync>, Arc<ReportContext>),
     /// A config set that was removed.
     Forgotten(ForgottenSet),
     /// The feature level at which the cluster was created.
@@ -153,9 +157,9 @@ pub struct SetRecord {
     pub bad: BTreeMap<u64, String>,
 }
 
-/// An answer kept for a retry.
+/// A reply that is stored for retries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct StoredReply {
     /// The answer.
     pub reply: Reply,
     /// The entry that made it.
@@ -164,10 +168,10 @@ pub struct Answer {
     pub until: ClusterMillis,
 }
 
-/// The records do not make a state.
+/// The records do not form a complete and consistent state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the stored state is not whole: {0}")]
-pub struct NotWhole(pub String);
+#[error("the stored state is incomplete or inconsistent: {0}")]
+pub struct InconsistentState(pub String);
 
 impl State {
     /// Returns the record of that name as it is now; `None` if the object is gone.
@@ -210,8 +214,8 @@ impl State {
             }
             RecordKey::Version(name, number) => Record::Version(self.sets.get(name)?.versions.get(number)?.clone()),
             RecordKey::Sync(set, machine) => match self.syncs.get(&(set.clone(), machine.clone()))?.clone() {
-                Said { sync, under: None } => Record::Sync(sync),
-                Said { sync, under: Some(under) } => Record::SyncUnder(sync, under),
+                MemberReport { sync, under: None } => Record::Sync(sync),
+                MemberReport { sync, under: Some(under) } => Record::SyncUnder(sync, under),
             },
             RecordKey::Answer(key) => Record::Answer(self.answers.get(key)?.clone()),
             RecordKey::Ledger(revision, part) => Record::Ledger(self.ledger.get(&(*revision, *part))?.clone()),
@@ -261,9 +265,9 @@ impl State {
     /// Returns the state that these records make. Their order does not matter.
     ///
     /// # Errors
-    /// [`NotWhole`] if a record stands under another kind's name, a set lacks its newest version, the numbers are
+    /// [`InconsistentState`] if a record has a key of another kind, a set lacks its newest version, the numbers are
     /// missing, or the objects contradict each other.
-    pub fn restore(records: impl IntoIterator<Item = (RecordKey, Record)>) -> Result<Self, NotWhole> {
+    pub fn restore(records: impl IntoIterator<Item = (RecordKey, Record)>) -> Result<Self, InconsistentState> {
         let mut state = Self::default();
         let mut found_meta = false;
         let mut versions: Vec<(SetName, u64, Arc<Version>)> = Vec::new();
@@ -317,10 +321,10 @@ impl State {
                     versions.push((name, number, version));
                 }
                 (RecordKey::Sync(set, machine), Record::Sync(sync)) => {
-                    state.syncs.insert((set, machine), Said { sync, under: None });
+                    state.syncs.insert((set, machine), MemberReport { sync, under: None });
                 }
                 (RecordKey::Sync(set, machine), Record::SyncUnder(sync, under)) => {
-                    state.syncs.insert((set, machine), Said { sync, under: Some(under) });
+                    state.syncs.insert((set, machine), MemberReport { sync, under: Some(under) });
                 }
                 (RecordKey::Answer(key), Record::Answer(answer)) => {
                     state.answers_by_expiry.insert((answer.until, key), ());
@@ -339,15 +343,15 @@ impl State {
                     state.forgotten.insert(name, set);
                 }
                 (RecordKey::InitialLevel, Record::InitialLevel(level)) => state.initial_level = Some(level),
-                (key, _) => return Err(NotWhole(format!("{key:?} holds a record of another kind"))),
+                (key, _) => return Err(InconsistentState(format!("{key:?} holds a record of another kind"))),
             }
         }
         if !found_meta {
-            return Err(NotWhole("the numbers of the whole state are missing".into()));
+            return Err(InconsistentState("the metadata record is missing".into()));
         }
         for (name, number, version) in versions {
             let Some(set) = state.sets.get_mut(&name) else {
-                return Err(NotWhole(format!("version {number} of {name} has no set")));
+                return Err(InconsistentState(format!("version {number} of {name} has no set")));
             };
             state.config_bytes += version.bytes;
             set.versions.insert(number, version);
@@ -362,7 +366,7 @@ impl State {
                 state.waits.entry(waiter.session).or_default().insert(name.clone());
             }
         }
-        state.check_invariants().map_err(NotWhole)?;
+        state.check_invariants().map_err(InconsistentState)?;
         Ok(state)
     }
 
@@ -370,7 +374,7 @@ impl State {
         let passes = matches!(reply, Reply::Refused(_)) && self.feature_level >= REFUSALS_PASS;
         let kept = if named && !passes { NAMED_ANSWER_KEPT_MS } else { ANSWER_KEPT_MS };
         let until = ClusterMillis(self.elapsed.0.saturating_add(kept));
-        let answer = Answer { reply: reply.clone(), revision: self.revision, until };
+        let answer = StoredReply { reply: reply.clone(), revision: self.revision, until };
         self.answers.insert(key, Arc::new(answer));
         self.answers_by_expiry.insert((until, key), ());
         self.answers_by_age.insert(self.revision, key);

@@ -1,19 +1,19 @@
-//! Why the state did nothing: each refusal has a stable code that people can look up.
+//! Refusals: why a command changed nothing. Each has a stable error code.
 //!
-//! Must stay true: a code never changes its meaning; every code has a page (`docs/errors/`), and a test looks.
+//! Invariants: a code never changes its meaning, and every code has a page in `docs/errors/`, which a test checks.
 
 use serde::{Deserialize, Serialize};
 
 use crate::token::{FencingToken, SessionId};
 
-/// Why nothing was done.
+/// Why a command was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// A name, path, text or number is not allowed.
     #[error("{0}")]
     Invalid(String),
     /// The time to live is outside the allowed range.
-    #[error("a time to live of {ttl_ms} ms is outside {min_ms} to {max_ms} ms")]
+    #[error("a TTL of {ttl_ms} ms is outside the allowed range of {min_ms} to {max_ms} ms")]
     Ttl {
         /// What was asked, in milliseconds.
         ttl_ms: u64,
@@ -23,7 +23,7 @@ pub enum Refusal {
         max_ms: u64,
     },
     /// A bound of the state is reached.
-    #[error("the cluster already has {max} {what}")]
+    #[error("the limit of {max} {what} has been reached")]
     TooMany {
         /// Of what.
         what: String,
@@ -39,14 +39,14 @@ pub enum Refusal {
         name: String,
     },
     /// The object exists already.
-    #[error("{kind}/{name} exists already")]
+    #[error("{kind}/{name} already exists")]
     Exists {
         /// The kind of object.
         kind: String,
         /// Its name.
         name: String,
     },
-    /// Somebody else holds the lease.
+    /// Another holder has the lease.
     #[error("lease/{lease} is held by {holder} under token {token}")]
     Held {
         /// The lease.
@@ -57,7 +57,7 @@ pub enum Refusal {
         token: FencingToken,
     },
     /// The last holder of the lease expired and its delay is not over.
-    #[error("lease/{lease} expired under token {token} and its delay is not over")]
+    #[error("lease/{lease} is still in its lock-delay after the grant with token {token} ended")]
     Delayed {
         /// The lease.
         lease: String,
@@ -75,7 +75,7 @@ pub enum Refusal {
         current: Option<FencingToken>,
     },
     /// The session is over or was never open.
-    #[error("session {session} is over")]
+    #[error("session {session} has ended or does not exist")]
     NoSession {
         /// The session.
         session: SessionId,
@@ -93,10 +93,10 @@ pub enum Refusal {
         current: u64,
     },
     /// The command came from a leader that was deposed meanwhile, or from an outdated view.
-    #[error("decided on an outdated view: {0}")]
+    #[error("the request is outdated: {0}")]
     Outdated(String),
-    /// The object does not allow it as it is now.
-    #[error("not possible with {kind}/{name}: {why}")]
+    /// The object's current state does not allow the command.
+    #[error("request refused for {kind}/{name}: {why}")]
     InUse {
         /// The kind of object.
         kind: String,
@@ -114,7 +114,9 @@ pub enum Refusal {
         refusal: Box<Self>,
     },
     /// The command came with a newer release, and some node may not be able to read it.
-    #[error("the cluster is at feature level {level}, and this needs {needs}: some node may run an older release")]
+    #[error(
+        "the cluster is at feature level {level}, but this command needs {needs}: some node may run an older release"
+    )]
     FeatureLevel {
         /// The level it came with.
         needs: u32,
@@ -123,7 +125,8 @@ pub enum Refusal {
     },
     /// The config sets would have more bytes together than the cluster's policy allows.
     #[error(
-        "all kept versions of all config sets would have {would} bytes; they have {has}, and `config_bytes_max` is {max}"
+        "the retained versions of all config sets would grow from {has} to {would} bytes, but `config_bytes_max` \
+         is {max}"
     )]
     ConfigFull {
         /// Bytes that they have.
@@ -136,7 +139,7 @@ pub enum Refusal {
 }
 
 fn present(current: &Option<FencingToken>) -> String {
-    current.map_or_else(|| "nobody holds it now".to_owned(), |token| format!("it is held under token {token} now"))
+    current.map_or_else(|| "the lease is not held".to_owned(), |token| format!("the current token is {token}"))
 }
 
 impl Refusal {

@@ -1,7 +1,7 @@
-//! The rule of the state that a test can switch off, to show that it would notice: what a lease guards takes no write under
-//! a token that is not the current one (rule R7, `apply.rs`).
+//! Lets a test disable rule R7, to show that it detects the violation. The rule refuses a fenced write whose token
+//! is not the current one.
 //!
-//! Must stay true: only a build for tests can switch it off, and only on the thread that asks for it.
+//! Invariant: the rule can be disabled only in a test build, and only on the calling thread.
 
 /// Returns whether a test has switched the rule off.
 #[cfg(not(feature = "mutants"))]

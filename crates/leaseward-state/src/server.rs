@@ -1,9 +1,12 @@
-//! Servers: what an operator asked for, where it runs, and what became of it.
+//! Servers: their specs, placements and status.
 //!
-//! Must stay true: a server is assigned only while its lease `server/<name>` is held by the machine's session under
-//! the assignment's token, and the lease of an expired assignment stays closed until its fence is proven or its
-//! grace is over. Left out on purpose: how a machine runs a server (`leaseward-node`) and who decides where
-//! (`leaseward-failover`).
+//! Invariants:
+//! - A server is assigned only while the machine's session holds the lease `server/<name>` under the assignment's
+//!   token.
+//! - The lease of an expired assignment is not granted again until fencing is proven or the grace period has
+//!   passed.
+//!
+//! `leaseward-node` runs servers, and `leaseward-failover` places them.
 
 mod spec;
 mod success_codes;
@@ -21,6 +24,9 @@ pub use spec::{
     Announce, Failback, FloatingAddress, HealthCheck, Hook, HookStep, ManagerKind, Mount, Probe, ResourceLimits,
     RestartPolicy, ServerSpec,
 };
+
+#[doc(hidden)]
+pub use FailoverTarget as Heir;
 
 /// How surely a machine can stop a server whose lease is over, and how long the master waits without a certificate.
 ///
@@ -137,7 +143,7 @@ pub struct Server {
     /// Clients that were connected to its floating addresses a while ago: the next owner of these wakes them.
     pub clients: Vec<Connection>,
     /// Who makes ready to run it next, should its machine not be heard again.
-    pub heir: Option<Heir>,
+    pub heir: Option<FailoverTarget>,
     /// The greatest token it ever ran under.
     pub last_token: Option<FencingToken>,
     /// The machine it last ran on.
@@ -156,7 +162,7 @@ impl Server {
 
     /// Returns who makes ready for the loss of its present copy, if anybody does.
     #[must_use]
-    pub fn heir(&self) -> Option<&Heir> {
+    pub fn heir(&self) -> Option<&FailoverTarget> {
         let token = match &self.placement {
             Placement::Assigned(assignment) => assignment.token,
             Placement::Expired(expired) => expired.token,
@@ -166,9 +172,9 @@ impl Server {
     }
 }
 
-/// A machine that makes ready to run a server, should the copy on another machine be lost.
+/// A machine that prepares to run a server, in case the current instance is lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Heir {
+pub struct FailoverTarget {
     /// The machine.
     pub machine: MachineName,
     /// The token of the copy that may be lost: with any other copy it is no heir.

@@ -1,7 +1,7 @@
-//! Sessions: what is renewed. One per agent, or one per client program; a session holds any number of leases.
+//! Sessions, the unit of renewal. Each agent or client program has one, which holds any number of leases.
 //!
-//! Must stay true: a session ends by an entry only. When that entry may be proposed is the leader's business
-//! (rules R3 to R6, `leaseward-raft`); the state has no deadlines.
+//! Invariant: only a log entry ends a session, and the state has no deadlines. The leader decides when to propose
+//! that entry (rules R3 to R6, in `leaseward-raft`).
 
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,9 @@
-//! The replicated state: one value, cheap to clone, so that readers keep the moment they looked at.
+//! The replicated state: one value that is cheap to clone, so that each reader keeps a consistent snapshot.
 //!
-//! Must stay true: only [`State::apply`] changes it. Maps are persistent (`imbl`), so a clone shares everything and
-//! costs a few pointer counts; their values are shared too, so that a change next to them copies pointers only. Left out on purpose: deadlines, connections, file contents.
+//! The maps are persistent (`imbl`) and their values are reference-counted, so a clone or a change copies only
+//! pointers. The state holds no deadlines, connections or file contents.
+//!
+//! Invariant: only [`State::apply`] changes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,15 +16,15 @@ use crate::command::{Entry, Reply};
 use crate::config::program::ProgramSync;
 use crate::config::rollout::{Pin, Rollout};
 use crate::config::spec::SetSpec;
-use crate::config::terms::SaidUnder;
+use crate::config::terms::ReportContext;
 use crate::config::{MemberSync, Version};
-use crate::event::{Event, Recorded};
+use crate::event::{Event, RecordedEvent};
 use crate::lease::Lease;
 use crate::limits::LEDGER_MAX;
 use crate::machine::Machine;
 use crate::name::{LeaseName, MachineName, ServerName, SetName};
 use crate::policy::{Pause, Policy};
-use crate::record::{Answer, RecordKey};
+use crate::record::{RecordKey, StoredReply};
 use crate::server::Server;
 use crate::session::Session;
 use crate::token::{ClusterMillis, FencingToken, Generation, RequestKey, Revision, SessionId, UnixMillis};
@@ -38,12 +40,12 @@ pub struct Applied {
     pub events: Vec<Event>,
 }
 
-/// The last word of a member about a set.
+/// A member's latest report on a config set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Said {
+pub(crate) struct MemberReport {
     pub(crate) sync: Arc<MemberSync>,
     /// `None` if it named no terms.
-    pub(crate) under: Option<Arc<SaidUnder>>,
+    pub(crate) under: Option<Arc<ReportContext>>,
 }
 
 /// A config set.
@@ -149,12 +151,12 @@ pub struct State {
     pub(crate) forgotten: OrdMap<SetName, ForgottenSet>,
     /// Bytes of all kept versions of all sets, each counted whole. Not stored: it follows from the versions.
     pub(crate) config_bytes: u64,
-    pub(crate) syncs: OrdMap<(SetName, MachineName), Said>,
+    pub(crate) syncs: OrdMap<(SetName, MachineName), MemberReport>,
     pub(crate) programs: OrdMap<SessionId, Arc<ProgramSync>>,
-    pub(crate) answers: OrdMap<RequestKey, Arc<Answer>>,
+    pub(crate) answers: OrdMap<RequestKey, Arc<StoredReply>>,
     pub(crate) answers_by_expiry: OrdMap<(ClusterMillis, RequestKey), ()>,
     pub(crate) answers_by_age: OrdMap<Revision, RequestKey>,
-    pub(crate) ledger: OrdMap<(Revision, u32), Arc<Recorded>>,
+    pub(crate) ledger: OrdMap<(Revision, u32), Arc<RecordedEvent>>,
     pub(crate) policy: Arc<Policy>,
     pub(crate) access: Arc<Access>,
     pub(crate) touched: BTreeSet<RecordKey>,
@@ -196,7 +198,7 @@ impl State {
     pub(crate) fn record_events(&mut self, events: &[Event]) {
         for (part, event) in (0..).zip(events) {
             let key = (self.revision, part);
-            let recorded = Recorded { revision: self.revision, part, at: self.now, event: event.clone() };
+            let recorded = RecordedEvent { revision: self.revision, part, at: self.now, event: event.clone() };
             self.ledger.insert(key, Arc::new(recorded));
             self.touched.insert(RecordKey::Ledger(self.revision, part));
         }
@@ -257,7 +259,7 @@ impl State {
 
     /// Returns what a request was answered, if that is still kept for retries that arrive late.
     #[must_use]
-    pub fn answer(&self, key: RequestKey) -> Option<&Answer> {
+    pub fn answer(&self, key: RequestKey) -> Option<&StoredReply> {
         self.answers.get(&key).map(Arc::as_ref)
     }
 
@@ -365,7 +367,7 @@ impl State {
 
     /// Returns the kept events after `revision`, oldest first, or `None` if some of them are no longer kept.
     #[must_use]
-    pub fn events_after(&self, revision: Revision) -> Option<impl Iterator<Item = &Recorded>> {
+    pub fn events_after(&self, revision: Revision) -> Option<impl Iterator<Item = &RecordedEvent>> {
         if revision < self.compacted {
             return None;
         }
@@ -373,7 +375,7 @@ impl State {
     }
 
     /// Returns all kept events, oldest first.
-    pub fn ledger(&self) -> impl DoubleEndedIterator<Item = &Recorded> {
+    pub fn ledger(&self) -> impl DoubleEndedIterator<Item = &RecordedEvent> {
         self.ledger.iter().map(|(_, recorded)| &**recorded)
     }
 }

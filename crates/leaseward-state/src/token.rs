@@ -1,7 +1,7 @@
-//! Numbers that only grow: revisions, terms, sessions, fencing tokens.
+//! Monotonic numbers: revisions, terms, session IDs and fencing tokens.
 //!
-//! Must stay true: a [`FencingToken`] is never handed out twice and never gets smaller, also across a restore from
-//! a backup (rule R7): the recovery generation stands above the revision.
+//! Invariant: a lease's [`FencingToken`] never repeats or decreases, even across a restore (rule R7), because the
+//! recovery generation occupies the bits above the revision.
 
 use std::fmt;
 
@@ -74,9 +74,10 @@ impl Revision {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Generation(pub u16);
 
-/// The fencing token: recovery generation and revision of the granting entry, as one number that only grows.
+/// A fencing token: the recovery generation and the revision of the granting entry, as one increasing number.
 ///
-/// Whoever acts under a lease sends it along; whoever is acted upon refuses a smaller one than it has seen.
+/// A lease holder sends it with each request. The protected resource rejects a token lower than one that it has
+/// seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FencingToken(pub u64);
 
@@ -84,7 +85,7 @@ impl FencingToken {
     /// Returns the token of a grant at `revision` in `generation`.
     #[must_use]
     pub fn new(generation: Generation, revision: Revision) -> Self {
-        assert!(revision.0 < 1 << REVISION_BITS, "revisions are used up");
+        assert!(revision.0 < 1 << REVISION_BITS, "the revision does not fit in a fencing token");
         Self(u64::from(generation.0) << REVISION_BITS | revision.0)
     }
 
@@ -107,7 +108,7 @@ impl fmt::Display for FencingToken {
     }
 }
 
-/// What makes a write the same write when it is sent again: the client and its own count.
+/// An idempotency key: a client ID and that client's sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestKey {
     /// The client, a random number it drew when it started.

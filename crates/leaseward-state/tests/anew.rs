@@ -1,4 +1,4 @@
-//! A restored cluster: what it knows of the old life, and what of it no longer counts.
+//! Tests what a restore preserves from the previous generation, and what it invalidates.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 

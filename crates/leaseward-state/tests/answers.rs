@@ -1,4 +1,4 @@
-//! Which answers are kept for retries when there are more than are kept at all.
+//! Tests which stored replies are evicted at the limit.
 
 use leaseward_state::apply::feature::FEATURE_LEVEL;
 use leaseward_state::limits::ANSWERS_KEPT_MAX;

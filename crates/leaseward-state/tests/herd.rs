@@ -1,7 +1,7 @@
-//! A hundred thousand leases whose holders all end in one entry, as after a switch that was away for longer than they live.
+//! Tests the expiry of 100,000 leases in one entry, as after a network outage longer than their TTL.
 //!
-//! Must stay true: whoever applies an entry does nothing else meanwhile. A leader that takes longer than an election for it loses its
-//! place, and the next one has the same entry to apply.
+//! Applying an entry blocks the node. A leader that needs longer than an election timeout loses its leadership, and
+//! its successor has to apply the same entry.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A stored state that contradicts itself is not loaded: each invariant is broken by hand and must be noticed.
+//! Tests that an inconsistent stored state is rejected, by violating each invariant in turn.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -132,21 +132,25 @@ macro_rules! shared {
 /// Which leases a session holds is read off the leases themselves, so they cannot disagree about it.
 #[test]
 fn whoever_holds_or_waits_is_open() {
-    noticed("which is over", |records| drop(records.remove(&RecordKey::Session(SessionId(1)))));
-    noticed("waits for lease/job and is over", |records| drop(records.remove(&RecordKey::Session(SessionId(2)))));
+    noticed("which has ended", |records| drop(records.remove(&RecordKey::Session(SessionId(1)))));
+    noticed("is queued for lease/job, but has ended", |records| {
+        drop(records.remove(&RecordKey::Session(SessionId(2))))
+    });
 }
 
 #[test]
 fn tokens_are_of_the_past_and_waiters_in_order() {
-    noticed("from the future", |records| match &mut shared!(records, RecordKey::Lease(lease("job")), Lease).state {
-        LeaseState::Held(grant) => grant.token = FencingToken(1_000),
-        LeaseState::Delayed { .. } => panic!("it is held"),
+    noticed("newer than the state", |records| {
+        match &mut shared!(records, RecordKey::Lease(lease("job")), Lease).state {
+            LeaseState::Held(grant) => grant.token = FencingToken(1_000),
+            LeaseState::Delayed { .. } => panic!("it is held"),
+        }
     });
-    noticed("from the future", |records| {
+    noticed("newer than the state", |records| {
         shared!(records, RecordKey::Lease(lease("job")), Lease).state =
             LeaseState::Delayed { token: FencingToken(1_000), delay_ms: 1 };
     });
-    noticed("from the future", |records| record!(records, RecordKey::Meta, Meta).revision = Revision(2));
+    noticed("newer than the state", |records| record!(records, RecordKey::Meta, Meta).revision = Revision(2));
     let waiters = |tamper: fn(&mut Vec<Waiter>)| {
         noticed("out of order", |records| {
             tamper(&mut shared!(records, RecordKey::Lease(lease("job")), Lease).waiters);
@@ -219,10 +223,10 @@ fn a_program_follows_a_set_under_an_open_session() {
         let program = records.remove(&RecordKey::Program(SessionId(2))).expect("it is there");
         records.insert(RecordKey::Program(SessionId(to)), program);
     };
-    noticed("one of them is not there", |records| rename(records, 3));
+    noticed("the set or the client session does not exist", |records| rename(records, 3));
     // Session 6 is a machine's.
-    noticed("one of them is not there", |records| rename(records, 6));
-    noticed("one of them is not there", |records| {
+    noticed("the set or the client session does not exist", |records| rename(records, 6));
+    noticed("the set or the client session does not exist", |records| {
         shared!(records, RecordKey::Program(SessionId(2)), Program).report.set = set("gone");
     });
 }
@@ -232,7 +236,7 @@ fn records_are_of_their_kind_and_complete() {
     noticed("lacks its newest version", |records| drop(records.remove(&RecordKey::Version(set("app"), 1))));
     noticed("lacks its newest version", |records| record!(records, RecordKey::Set(set("app")), Set).head = 2);
     noticed("has no set", |records| drop(records.remove(&RecordKey::Set(set("app")))));
-    noticed("the numbers of the whole state are missing", |records| drop(records.remove(&RecordKey::Meta)));
+    noticed("the metadata record is missing", |records| drop(records.remove(&RecordKey::Meta)));
     noticed("holds a record of another kind", |records| {
         let meta = records[&RecordKey::Meta].clone();
         records.insert(RecordKey::Session(SessionId(9)), meta);

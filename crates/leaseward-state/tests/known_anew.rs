@@ -1,4 +1,4 @@
-//! An agent that is started again goes on in its session, and its machine may be another one than before.
+//! Tests a restarted agent that resumes its session with a different machine profile.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 

@@ -1,4 +1,4 @@
-//! A session and a lease in one commit.
+//! Tests opening a session and acquiring a lease in one commit.
 
 use leaseward_state::apply::feature::FEATURE_LEVEL;
 use leaseward_state::command::{Acquire, Reply};

@@ -1,4 +1,4 @@
-//! Bounds of what programs may say: how many of a set, and how long a reason.
+//! Tests the limits on program reports: their number per set, and the length of a reason.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 

@@ -1,4 +1,5 @@
-//! A set that is removed: its members hear of it, or they would go on putting its files right; and its numbers are not given again.
+//! Tests removing a config set: members are notified, so that they stop repairing its files, and its version
+//! numbers are not reused.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 

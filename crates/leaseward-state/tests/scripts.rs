@@ -1,7 +1,7 @@
-//! The stories of the state, as golden scripts: what is asked, what is answered, what happens.
+//! Golden scripts for the state machine: commands, with their replies and events.
 //!
-//! Each file of `scripts/` is one story. After an intended change: `UPDATE_GOLDENFILES=1 cargo test -p leaseward-state`,
-//! and read the difference. Every step checks the invariants.
+//! Each file in `scripts/` is one scenario, and every step checks the invariants. After an intended change, run
+//! `UPDATE_GOLDENFILES=1 cargo test -p leaseward-state` and review the diff.
 
 mod script;
 

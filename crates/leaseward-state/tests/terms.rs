@@ -1,4 +1,4 @@
-//! That a member has a version counts only under the terms that hold now.
+//! Tests that a member's report counts only with the current render inputs.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
@@ -8,7 +8,7 @@ use leaseward_state::apply::feature::REPORTS_NAME_TERMS;
 use leaseward_state::command::OpenMachine;
 use leaseward_state::config::SyncState;
 use leaseward_state::config::spec::{Layout, SetSpec};
-use leaseward_state::config::terms::{Stale, Terms};
+use leaseward_state::config::terms::{RenderInputs, StaleReason};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{ClusterMillis, Command, Entry, MachineName, Reply, SetName, State, Term, UnixMillis};
@@ -57,18 +57,18 @@ impl World {
     }
 
     /// Returns the terms that the member hears of now.
-    fn terms(&self) -> Terms {
+    fn terms(&self) -> RenderInputs {
         let (set, machine) = (self.state.set(&self.set).unwrap(), self.state.machine(&self.machine).unwrap());
-        Terms::of(set.attempt_of(&self.machine), &set.spec, &machine.profile.labels)
+        RenderInputs::of(set.attempt_of(&self.machine), &set.spec, &machine.profile.labels)
     }
 
-    fn says(&mut self, terms: Terms) -> usize {
+    fn says(&mut self, terms: RenderInputs) -> usize {
         let (machine, set, terms) = (self.machine.clone(), self.set.clone(), Box::new(terms));
         self.done(Command::ReportSyncUnder { machine, set, applied: 1, state: SyncState::Applied, terms })
     }
 
     /// Asks a state that was stored and read again.
-    fn stale(&self) -> Option<Stale> {
+    fn stale(&self) -> Option<StaleReason> {
         let state = State::restore(self.state.records()).unwrap();
         state.stale(&self.set, state.set(&self.set).unwrap(), &self.machine)
     }
@@ -88,7 +88,7 @@ fn a_policy_that_makes_other_files_needs_a_new_word_and_a_late_one_does_not_do()
         let (before, said) = (world.terms(), world.state.sync(&world.set, &world.machine).cloned());
         world.policy(spec);
         assert_eq!(world.says(before), 0);
-        assert_eq!(world.stale(), Some(Stale::Terms));
+        assert_eq!(world.stale(), Some(StaleReason::Terms));
         assert_eq!(world.says(world.terms()), 1, "who waits for it is woken");
         assert_eq!(world.stale(), None);
         assert_eq!(world.state.sync(&world.set, &world.machine).cloned(), said, "it is as old as it was");
@@ -105,7 +105,7 @@ fn a_policy_that_changes_no_file_or_is_taken_back_before_anybody_heard_needs_non
 
 #[test]
 fn labels_count_where_files_are_made_from_them() {
-    for (templates, expected) in [(true, Some(Stale::Terms)), (false, None)] {
+    for (templates, expected) in [(true, Some(StaleReason::Terms)), (false, None)] {
         let mut world = World::new(SetSpec { templates, ..SetSpec::default() });
         world.opens("b");
         assert_eq!(world.stale(), expected);
@@ -116,13 +116,13 @@ fn labels_count_where_files_are_made_from_them() {
 fn who_was_asked_to_look_or_was_away_says_it_again() {
     let mut world = World::new(SetSpec::default());
     world.done(Command::Resync { set: world.set.clone(), machines: Vec::new() });
-    assert_eq!(world.stale(), Some(Stale::Resync));
+    assert_eq!(world.stale(), Some(StaleReason::Resync));
     world.says(world.terms());
     let session = world.state.machine(&world.machine).unwrap().session.unwrap();
     world.done(Command::EndSession { session });
     assert_eq!(world.stale(), None, "while it is away its last word is all there is");
     world.opens("a");
-    assert_eq!(world.stale(), Some(Stale::Session));
+    assert_eq!(world.stale(), Some(StaleReason::Session));
     world.says(world.terms());
     assert_eq!(world.stale(), None);
 }

@@ -1,4 +1,4 @@
-//! Thousands of random entries in a small universe, and what must hold after each of them.
+//! Applies thousands of random entries to a few objects, and checks the invariants after each.
 
 mod walk_commands;
 

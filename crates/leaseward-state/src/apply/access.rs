@@ -1,4 +1,4 @@
-//! Tokens of people and programs.
+//! Creates and revokes access tokens.
 
 use std::sync::Arc;
 

@@ -1,11 +1,14 @@
-//! A cluster that begins a new life with the state of a backup.
+//! Derives the initial state of a new cluster generation from a backup.
 //!
-//! Must stay true: nothing of the old life counts in the new one. Tokens, revisions, session ids and numbers of versions
-//! go on above everything that the old life may have handed out after the backup; every session is over, so nobody
-//! believes; no lease is granted again before its holder's time is over; servers are lost, and need a proof or a grace
-//! as after any loss. What was in the backup stays what it was.
-//! Left out on purpose: copies of servers that the old life started after the backup. Nobody here knows of them; whoever
-//! restores waits until their time is over (`leaseward/backup/restore.rs`).
+//! Invariants:
+//! - Fencing tokens, revisions, session IDs and version numbers continue above anything that the previous
+//!   generation may have issued after the backup.
+//! - Every session ends, and no lease is granted again before its holder's TTL has passed.
+//! - Servers count as lost, and need a fencing proof or a grace period as after any loss.
+//! - The data in the backup is otherwise preserved.
+//!
+//! Server instances that were started after the backup are unknown here. The caller of the restore must wait until
+//! their leases have expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -108,7 +111,7 @@ fn go_on(
         number,
         parent: version.number,
         author: AUTHOR.to_owned(),
-        message: format!("v{} again, of the backup of revision {from}", version.number),
+        message: format!("v{} restored from the backup of revision {from}", version.number),
         at: now,
         revision,
         delta: None,
@@ -122,7 +125,7 @@ fn go_on(
             kept: BTreeMap::new(),
             released: BTreeSet::new(),
             forgiven: BTreeSet::new(),
-            halted: Some("the cluster was restored from a backup meanwhile".to_owned()),
+            halted: Some("the cluster was restored from a backup during the rollout".to_owned()),
             stepped_at: now,
             stepped: revision,
         })

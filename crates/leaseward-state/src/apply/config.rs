@@ -1,4 +1,4 @@
-//! Config sets are published; members say how far they are.
+//! Publishes and removes config sets, and records the members' sync reports.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use super::Outcome;
 use super::feature::{NEW_SETS_GO_ON, NUMBERS_OUTLIVE_SETS, REMOVALS_ARE_HEARD};
 use super::machine::not_found as no_machine;
 use crate::command::{PublishSet, Reply};
-use crate::config::terms::{SaidUnder, Terms};
+use crate::config::terms::{RenderInputs, ReportContext};
 use crate::config::{MemberSync, SyncState, Version};
 use crate::event::Event;
 use crate::limits::{
@@ -16,7 +16,7 @@ use crate::limits::{
 use crate::name::{MachineName, SetName};
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
-use crate::state::{ConfigSet, ForgottenSet, Said, State};
+use crate::state::{ConfigSet, ForgottenSet, MemberReport, State};
 
 impl State {
     /// Publishes new versions of several sets, all or none.
@@ -31,11 +31,11 @@ impl State {
             return Err(Refusal::Invalid(format!("publish takes 1 to {ATOMIC_COMMANDS_MAX} sets")));
         }
         if author.len() > TEXT_BYTES_MAX || message.len() > TEXT_BYTES_MAX {
-            return Err(Refusal::Invalid(format!("author and message have at most {TEXT_BYTES_MAX} bytes each")));
+            return Err(Refusal::Invalid(format!("author and message must each be at most {TEXT_BYTES_MAX} bytes")));
         }
         for (i, set) in sets.iter().enumerate() {
             if sets[..i].iter().any(|other| other.set == set.set) {
-                return Err(Refusal::Invalid(format!("config/{} stands twice", set.set)));
+                return Err(Refusal::Invalid(format!("config/{} is listed twice", set.set)));
             }
             self.check_publish(set)?;
         }
@@ -68,7 +68,7 @@ impl State {
     fn check_publish(&self, publish: &PublishSet) -> Result<(), Refusal> {
         if publish.files > FILES_MAX || publish.bytes > SET_BYTES_MAX {
             return Err(Refusal::Invalid(format!(
-                "config/{} has {} files and {} bytes; at most {FILES_MAX} files and {SET_BYTES_MAX} bytes are kept",
+                "config/{} has {} files and {} bytes; the limits are {FILES_MAX} files and {SET_BYTES_MAX} bytes",
                 publish.set, publish.files, publish.bytes
             )));
         }
@@ -89,7 +89,7 @@ impl State {
             && delta.bytes.as_slice().len() > DELTA_BYTES_MAX
         {
             let size = delta.bytes.as_slice().len();
-            let why = format!("the delta of config/{} has {size} bytes; at most {DELTA_BYTES_MAX}", publish.set);
+            let why = format!("the delta of config/{} has {size} bytes; the limit is {DELTA_BYTES_MAX}", publish.set);
             return Err(Refusal::Invalid(why));
         }
         // Upon another version than the newest one, nobody can make anything of a delta.
@@ -205,11 +205,11 @@ impl State {
         &mut self,
         machine: &MachineName,
         sets: &[(SetName, u64, SyncState)],
-        terms: Option<&Terms>,
+        terms: Option<&RenderInputs>,
         events: &mut Vec<Event>,
     ) -> Outcome {
         let session = self.machines.get(machine).ok_or_else(|| no_machine(machine))?.session;
-        let under = terms.map(|terms| Arc::new(SaidUnder { terms: terms.clone(), session }));
+        let under = terms.map(|terms| Arc::new(ReportContext { terms: terms.clone(), session }));
         for (set, applied, state) in sets {
             if !self.sets.contains_key(set) {
                 continue;
@@ -237,7 +237,7 @@ impl State {
                 |same| Arc::clone(&same.sync),
             );
             self.touched.insert(RecordKey::Sync(key.0.clone(), key.1.clone()));
-            self.syncs.insert(key, Said { sync, under: under.clone() });
+            self.syncs.insert(key, MemberReport { sync, under: under.clone() });
             if news {
                 events.push(Event::SyncReported {
                     machine: machine.clone(),

@@ -1,8 +1,9 @@
-//! The feature level: what every node of the cluster can read.
+//! The feature level: the commands and behaviour that every node of the cluster supports.
 //!
-//! Must stay true: a command that came with a level is refused below it, by whoever proposes it and by the log, so
-//! that a node of an older release never meets an entry that it cannot read. The level only rises, by an entry that
-//! the leader proposes after it has asked every node.
+//! Invariants:
+//! - A command is refused below the level that introduced it, both when it is proposed and when it is applied, so a
+//!   node of an older release never receives an entry that it cannot decode.
+//! - The level only rises, through an entry that the leader proposes after checking every node.
 
 use std::sync::Arc;
 
@@ -145,7 +146,7 @@ impl State {
 
     pub(super) fn raise_feature_level(&mut self, to: u32, events: &mut Vec<Event>) -> Outcome {
         if to < self.feature_level {
-            return Err(Refusal::Outdated(format!("the feature level is {} already", self.feature_level)));
+            return Err(Refusal::Outdated(format!("the feature level is already {}", self.feature_level)));
         }
         // The first entry of a cluster sets its level.
         if self.revision == Revision(1) && to >= SAFE_DEFAULTS {

@@ -1,4 +1,5 @@
-//! Machines make ready for servers that may be lost, and are told when they need not.
+//! Failover targets: a machine prepares to run a server whose machine is suspected, and is told when that is no
+//! longer needed.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use crate::command::Reply;
 use crate::event::Event;
 use crate::name::{MachineName, ServerName};
 use crate::refusal::Refusal;
-use crate::server::{Heir, Placement, Readiness, Server};
+use crate::server::{FailoverTarget, Placement, Readiness, Server};
 use crate::state::State;
 use crate::token::FencingToken;
 
@@ -24,21 +25,23 @@ impl State {
     ) -> Outcome {
         let outdated = |why: &str| Refusal::Outdated(format!("server/{name}: {why}"));
         let server = self.known_server(name)?;
-        let Placement::Assigned(assignment) = &server.placement else { return Err(outdated("no machine has it")) };
+        let Placement::Assigned(assignment) = &server.placement else {
+            return Err(outdated("the server is not assigned to a machine"));
+        };
         if assignment.token != token || assignment.machine == *to {
-            return Err(outdated("it was placed meanwhile"));
+            return Err(outdated("the server's assignment has changed"));
         }
         let is_suspected = |name: &MachineName| self.machine(name).is_some_and(|machine| machine.suspected.is_some());
         if !is_suspected(&assignment.machine) {
-            return Err(outdated("its machine is heard again"));
+            return Err(outdated("its machine is reachable again"));
         }
         if self.machine(to).ok_or_else(|| no_machine(to))?.session.is_none() {
-            return Err(outdated("the other machine is not connected"));
+            return Err(outdated("the failover target is not connected"));
         }
         let before = server.heir.clone();
         let mut server = server.clone();
         let readiness = Readiness::Preparing;
-        server.heir = Some(Heir { machine: to.clone(), token, readiness: readiness.clone() });
+        server.heir = Some(FailoverTarget { machine: to.clone(), token, readiness: readiness.clone() });
         self.put(name, server);
         for machine in before.iter().map(|heir| &heir.machine).chain([to]) {
             self.orders_changed(machine);
@@ -56,13 +59,13 @@ impl State {
         events: &mut Vec<Event>,
     ) -> Outcome {
         let server = self.known_server(name)?;
-        let outdated = || Refusal::Outdated(format!("server/{name}: machine/{machine} is not its heir"));
+        let outdated = || Refusal::Outdated(format!("server/{name}: machine/{machine} is not its failover target"));
         let heir = server.heir().filter(|heir| heir.machine == *machine && heir.token == token).ok_or_else(outdated)?;
         let readiness = lacking.map_or(Readiness::Ready, |what| Readiness::Lacking(cut(what)));
         if heir.readiness == readiness {
             return Ok(Reply::Done);
         }
-        let heir = Heir { readiness: readiness.clone(), ..heir.clone() };
+        let heir = FailoverTarget { readiness: readiness.clone(), ..heir.clone() };
         let server = Server { heir: Some(heir), ..server.clone() };
         self.put(name, server);
         events.push(Event::ServerPrepared { server: name.clone(), machine: machine.clone(), readiness });

@@ -130,7 +130,7 @@ impl State {
         if delay_ms == 0 {
             self.pass_on(name, events);
         } else {
-            let mut lease = Lease::clone(self.leases.get(name).expect("it was granted just now"));
+            let mut lease = Lease::clone(self.leases.get(name).expect("a lease with a grant exists"));
             lease.state = LeaseState::Delayed { token: grant.token, delay_ms };
             self.put_lease(name, lease);
         }
@@ -219,7 +219,7 @@ impl State {
     pub(super) fn forget_waiters(&mut self, gone: &[SessionId]) {
         let waited: BTreeSet<LeaseName> = gone.iter().filter_map(|id| self.waits.remove(id)).flatten().collect();
         for name in waited {
-            let mut lease = Lease::clone(self.leases.get(&name).expect("it has waiters"));
+            let mut lease = Lease::clone(self.leases.get(&name).expect("a lease in the waiter index exists"));
             lease.waiters.retain(|waiter| self.sessions.contains_key(&waiter.session));
             self.put_lease(&name, lease);
         }
@@ -250,14 +250,14 @@ fn check_acquire(acquire: &Acquire) -> Result<(), Refusal> {
         return Err(server_lease(&acquire.lease));
     }
     if acquire.lock_delay_ms > LOCK_DELAY_MS_MAX {
-        return Err(Refusal::Invalid(format!("a lock-delay is at most {LOCK_DELAY_MS_MAX} ms")));
+        return Err(Refusal::Invalid(format!("the lock-delay must be at most {LOCK_DELAY_MS_MAX} ms")));
     }
     if acquire.holder.len() > NAME_BYTES_MAX {
-        return Err(Refusal::Invalid(format!("a holder's name has at most {NAME_BYTES_MAX} bytes")));
+        return Err(Refusal::Invalid(format!("the holder name must be at most {NAME_BYTES_MAX} bytes")));
     }
     let meta: usize = acquire.meta.iter().map(|(key, value)| key.len() + value.len()).sum();
     if meta > META_BYTES_MAX {
-        return Err(Refusal::Invalid(format!("metadata has at most {META_BYTES_MAX} bytes, not {meta}")));
+        return Err(Refusal::Invalid(format!("lease metadata must be at most {META_BYTES_MAX} bytes, not {meta}")));
     }
     Ok(())
 }
@@ -266,7 +266,7 @@ fn server_lease(name: &LeaseName) -> Refusal {
     Refusal::InUse {
         kind: "lease".into(),
         name: name.to_string(),
-        why: "leases under server/ follow their servers: use `leaseward server start`, `stop` or `move`".into(),
+        why: "leases under server/ are reserved for servers: use `leaseward server start`, `stop` or `move`".into(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Machines come, go, and are kept free.
+//! Registers, suspects, cordons and removes machines.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ impl State {
     pub(super) fn open_machine(&mut self, open: &OpenMachine, events: &mut Vec<Event>) -> Outcome {
         let labels: usize = open.profile.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
         if labels > META_BYTES_MAX {
-            return Err(Refusal::Invalid(format!("a machine's labels have at most {META_BYTES_MAX} bytes")));
+            return Err(Refusal::Invalid(format!("a machine's labels must total at most {META_BYTES_MAX} bytes")));
         }
         // Before the old session ends: a refusal changes nothing.
         check_ttl(open.ttl_ms)?;
@@ -54,7 +54,8 @@ impl State {
             return Err(Refusal::InUse {
                 kind: "machine".into(),
                 name: open.machine.to_string(),
-                why: "it is connected from another boot; after a reboot its old session ends within its time to live"
+                why: "the machine has an open session from another boot; after a reboot, that session expires \
+                     within its TTL"
                     .into(),
             });
         }
@@ -65,8 +66,8 @@ impl State {
             return Err(Refusal::InUse {
                 kind: "machine".into(),
                 name: open.machine.to_string(),
-                why: "another agent has its session, or this one lost its memory; that session ends within its time to live \
-                      if nobody renews it"
+                why: "another agent holds the machine's session, or this agent lost its saved state; the session \
+                     expires within its TTL unless it is renewed"
                     .into(),
             });
         }
@@ -172,7 +173,9 @@ impl State {
         let revision = self.revision;
         let machine = self.machines.get_mut(name).ok_or_else(|| not_found(name))?;
         if machine.session != Some(session) || machine.suspected.is_some() == suspected {
-            return Err(Refusal::Outdated(format!("machine/{name}: its session is another one, or it is known")));
+            return Err(Refusal::Outdated(format!(
+                "machine/{name}: the session has changed, or this status is already recorded"
+            )));
         }
         let machine = Arc::make_mut(machine);
         machine.suspected = suspected.then_some(now);
@@ -187,7 +190,7 @@ impl State {
 
     pub(super) fn cordon(&mut self, name: &MachineName, cordon: Option<&Cordon>, events: &mut Vec<Event>) -> Outcome {
         if cordon.is_some_and(|cordon| cordon.why.len() > TEXT_BYTES_MAX) {
-            return Err(Refusal::Invalid(format!("a reason has at most {TEXT_BYTES_MAX} bytes")));
+            return Err(Refusal::Invalid(format!("the reason must be at most {TEXT_BYTES_MAX} bytes")));
         }
         let revision = self.revision;
         let machine = self.machines.get_mut(name).ok_or_else(|| not_found(name))?;
@@ -214,7 +217,7 @@ impl State {
     pub(super) fn quarantine(&mut self, name: &MachineName, cordon: &Cordon, events: &mut Vec<Event>) -> Outcome {
         let machine = self.machines.get(name).ok_or_else(|| not_found(name))?;
         if machine.cordoned.is_some() {
-            return Err(Refusal::Outdated(format!("machine/{name} is cordoned already")));
+            return Err(Refusal::Outdated(format!("machine/{name} is already cordoned")));
         }
         self.cordon(name, Some(cordon), events)
     }
@@ -226,11 +229,13 @@ impl State {
             return Err(Refusal::InUse {
                 kind: "machine".into(),
                 name: name.to_string(),
-                why: "its agent is connected, so it is not dead: stop or drain it".into(),
+                why: "its agent is connected, so the machine is not dead: stop or drain it".into(),
             });
         }
         if by.is_empty() || by.len() > TEXT_BYTES_MAX / 4 {
-            return Err(Refusal::Invalid("somebody must vouch for it by name".into()));
+            return Err(Refusal::Invalid(
+                "`by` is empty or too long: it must name the person who confirms that the machine is dead".into(),
+            ));
         }
         if !machine.confirmed_dead {
             let mut machine = Machine::clone(machine);
@@ -254,7 +259,7 @@ impl State {
             _ => false,
         });
         if let Some((server, _)) = unfenced {
-            return Err(in_use(format!("the death of server/{server} on it is not proven")));
+            return Err(in_use(format!("server/{server} is not fenced and may still be running on it")));
         }
         let synced: Vec<_> = self.syncs.keys().filter(|(_, machine)| machine == name).cloned().collect();
         for key in synced {

@@ -1,4 +1,4 @@
-//! The policy of the cluster, pauses, and their ends.
+//! Changes the cluster policy, pauses servers, and ends expired pauses and cordons.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ impl State {
             return Err(Refusal::Version { kind: "policy".into(), name: "cluster".into(), expected, current });
         }
         if policy.candidates.len() > NAMES_MAX {
-            return Err(Refusal::Invalid(format!("a policy names at most {NAMES_MAX} candidates")));
+            return Err(Refusal::Invalid(format!("a policy may list at most {NAMES_MAX} candidates")));
         }
         let mut policy = policy.clone();
         if self.has_safe_defaults() && policy.voters_min == self.policy.voters_min {
@@ -30,11 +30,11 @@ impl State {
         let odd = |voters: u32| voters % 2 == 1 && voters <= VOTERS_MAX;
         if !odd(policy.voters_max) || !odd(policy.voters_min) || policy.voters_min > policy.voters_max {
             return Err(Refusal::Invalid(format!(
-                "voters_min and voters_max are odd numbers up to {VOTERS_MAX}, the first not above the second"
+                "voters_min and voters_max must be odd and at most {VOTERS_MAX}, with voters_min <= voters_max"
             )));
         }
         if policy.voter_silence_ms < VOTER_SILENCE_MS_MIN {
-            return Err(Refusal::Invalid(format!("voter_silence is at least {VOTER_SILENCE_MS_MIN} ms")));
+            return Err(Refusal::Invalid(format!("voter_silence must be at least {VOTER_SILENCE_MS_MIN} ms")));
         }
         check_pause(policy.maintenance.as_ref())?;
         let same = Policy { version: current, ..policy.clone() };
@@ -111,7 +111,7 @@ impl State {
 
 fn check_pause(pause: Option<&Pause>) -> Result<(), Refusal> {
     if pause.is_some_and(|pause| pause.why.len() > TEXT_BYTES_MAX) {
-        return Err(Refusal::Invalid(format!("a reason has at most {TEXT_BYTES_MAX} bytes")));
+        return Err(Refusal::Invalid(format!("the reason must be at most {TEXT_BYTES_MAX} bytes")));
     }
     Ok(())
 }

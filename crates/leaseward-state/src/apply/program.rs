@@ -1,6 +1,6 @@
-//! Programs say how far they are with the files that they follow.
+//! Records which version of a watched config file each program uses.
 //!
-//! Must stay true: what a program said later is never overwritten by what it said before, however late that comes.
+//! Invariant: an older report never overwrites a newer one, however late it arrives.
 
 use std::sync::Arc;
 
@@ -29,7 +29,9 @@ impl State {
         let name = match self.sessions.get(&session).map(|session| &session.owner) {
             None => return Err(Refusal::NoSession { session }),
             Some(Owner::Machine(machine)) => {
-                return Err(Refusal::Invalid(format!("session {session} is machine/{machine}'s, and no program's")));
+                return Err(Refusal::Invalid(format!(
+                    "session {session} belongs to machine/{machine}, not to a program"
+                )));
             }
             Some(Owner::Client(name)) => name.clone(),
         };
@@ -39,7 +41,7 @@ impl State {
         }
         check_path(&report.file).map_err(|bad| Refusal::Invalid(bad.to_string()))?;
         if report.rejected.as_ref().is_some_and(|rejected| rejected.why.len() > TEXT_BYTES_MAX) {
-            return Err(Refusal::Invalid(format!("a reason has at most {TEXT_BYTES_MAX} bytes")));
+            return Err(Refusal::Invalid(format!("the reason must be at most {TEXT_BYTES_MAX} bytes")));
         }
         let set = self.sets.get(&report.set).ok_or_else(|| no_set(&report.set))?;
         let newest = report.rejected.as_ref().map_or(0, |rejected| rejected.version).max(report.applied);
@@ -49,7 +51,7 @@ impl State {
         }
         let is_new = known.is_none_or(|known| known.report.set != report.set);
         if is_new && self.programs_of(&report.set).count() >= PROGRAMS_MAX {
-            let what = format!("programs that follow config/{}", report.set);
+            let what = format!("programs watching config/{}", report.set);
             return Err(Refusal::TooMany { what, max: PROGRAMS_MAX as u64 });
         }
         let is_news = known.is_none_or(|known| known.report != *report);

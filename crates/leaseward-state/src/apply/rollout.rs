@@ -1,7 +1,8 @@
-//! How a set is kept, who is pinned, and the steps of a rollout.
+//! Applies config policies, pins and rollout steps.
 //!
-//! Must stay true: a step counts only for the rollout it was decided for; going back adds a version and marks the one
-//! that failed, and never takes a number away.
+//! Invariants:
+//! - A step applies only to the rollout that it was decided for.
+//! - A rollback adds a version and marks the failed one. Version numbers never decrease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use super::feature::{
 use super::machine::not_found as no_machine;
 use crate::command::Reply;
 use crate::config::Version;
-use crate::config::rollout::{Pin, Rollout, RolloutStep, Steer};
+use crate::config::rollout::{Pin, Rollout, RolloutAction, RolloutStep};
 use crate::config::spec::SetSpec;
 use crate::event::{Event, RolloutChange};
 use crate::limits::{NAMES_MAX, SETS_MAX, TEXT_BYTES_MAX};
@@ -71,7 +72,9 @@ impl State {
         }
         if let Some(pin) = pin {
             if pin.by.len() + pin.why.len() > TEXT_BYTES_MAX {
-                return Err(Refusal::Invalid(format!("who and why have at most {TEXT_BYTES_MAX} bytes")));
+                return Err(Refusal::Invalid(format!(
+                    "a pin's author and reason must total at most {TEXT_BYTES_MAX} bytes"
+                )));
             }
             if let Some(number) = pin.version
                 && !set.versions.contains_key(&number)
@@ -79,7 +82,7 @@ impl State {
                 return Err(Refusal::NotFound { kind: "config".into(), name: format!("{name} v{number}") });
             }
             if set.pins.len() >= NAMES_MAX {
-                return Err(Refusal::TooMany { what: "pins of a set".into(), max: NAMES_MAX as u64 });
+                return Err(Refusal::TooMany { what: "pins per config set".into(), max: NAMES_MAX as u64 });
             }
         }
         let before = match pin {
@@ -222,37 +225,39 @@ impl State {
         &mut self,
         name: &SetName,
         version: u64,
-        steer: Steer,
+        steer: RolloutAction,
         by: &str,
         events: &mut Vec<Event>,
     ) -> Outcome {
         if by.len() > TEXT_BYTES_MAX {
-            return Err(Refusal::Invalid(format!("who has at most {TEXT_BYTES_MAX} bytes")));
+            return Err(Refusal::Invalid(format!("`by` must be at most {TEXT_BYTES_MAX} bytes")));
         }
         let (set, mut rollout) = self.rollout_of(name, version)?;
         let change = match steer {
-            Steer::Halt => {
+            RolloutAction::Halt => {
                 let why = format!("halted by {by}");
                 rollout.halted = Some(why.clone());
                 RolloutChange::Halted(why)
             }
-            Steer::Resume => {
+            RolloutAction::Resume => {
                 rollout.halted = None;
                 let failed = self.failed_members(name, &rollout);
                 rollout.forgiven.extend(failed);
                 RolloutChange::Resumed(by.to_owned())
             }
-            Steer::Abort if self.feature_level >= DRAINS_IN_TURN && set.is_way_back(rollout.version) => {
-                let why = "it is what everybody goes back to already, one after another";
+            RolloutAction::Abort if self.feature_level >= DRAINS_IN_TURN && set.is_way_back(rollout.version) => {
+                let why = "cannot abort this rollout: it is already a rollback";
                 return Err(Refusal::Invalid(why.to_owned()));
             }
-            Steer::Abort if self.feature_level >= FIRST_GOES_ROUND && rollout.base == 0 => {
-                let why =
-                    format!("config/{name} has no version to go back to: halt its rollout, or publish a better one");
+            RolloutAction::Abort if self.feature_level >= FIRST_GOES_ROUND && rollout.base == 0 => {
+                let why = format!(
+                    "config/{name} has no version to roll back to: halt the rollout, or publish a corrected \
+                         version"
+                );
                 return Err(Refusal::Invalid(why));
             }
-            Steer::Abort => return self.go_back(name, set, &rollout, "aborted", by, events),
-            Steer::Finish => RolloutChange::Finished,
+            RolloutAction::Abort => return self.go_back(name, set, &rollout, "aborted", by, events),
+            RolloutAction::Finish => RolloutChange::Finished,
         };
         Ok(self.stepped(name, set, rollout, change, events))
     }
@@ -289,7 +294,7 @@ impl State {
                 let rollout = Rollout::clone(rollout);
                 Ok((set, rollout))
             }
-            _ => Err(Refusal::Outdated(format!("no rollout of config/{name} v{version} is under way"))),
+            _ => Err(Refusal::Outdated(format!("no rollout of config/{name} v{version} is in progress"))),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Servers are defined, wanted, placed, and proven dead.
+//! Defines, starts, stops, assigns and moves servers, and records fencing proofs.
 
 mod reports;
 mod sane;
@@ -81,7 +81,7 @@ impl State {
             return Err(Refusal::InUse {
                 kind: "server".into(),
                 name: name.to_string(),
-                why: "it runs, or its death is not proven: stop it first".into(),
+                why: "the server is running or not yet fenced: stop it first".into(),
             });
         }
         self.servers.remove(name);
@@ -157,8 +157,8 @@ impl State {
                 let expired = expired.clone();
                 self.is_over(name, &expired, Some(next));
             }
-            Placement::Expired(_) => return Err(in_use("the death of its last copy is not proven yet")),
-            Placement::Failed { .. } => return Err(in_use("it failed too often: start it again first")),
+            Placement::Expired(_) => return Err(in_use("the previous instance is not fenced yet")),
+            Placement::Failed { .. } => return Err(in_use("the server failed too often: start it again first")),
         }
         events.push(Event::ServerMoving { server: name.clone(), to: to.clone(), cause: Cause::Moved });
         Ok(Reply::Done)
@@ -168,10 +168,10 @@ impl State {
     pub(super) fn restart_server(&mut self, name: &ServerName, events: &mut Vec<Event>) -> Outcome {
         let mut server = self.known_server(name)?.clone();
         let Placement::Assigned(assignment) = &mut server.placement else {
-            return Err(in_use(name, "it does not run: start it"));
+            return Err(in_use(name, "the server is not running: start it instead"));
         };
         if server.wanted != Wanted::Running || assignment.moving.is_some() {
-            return Err(in_use(name, "it is being stopped or moved"));
+            return Err(in_use(name, "the server is being stopped or moved"));
         }
         let machine = assignment.machine.clone();
         assignment.moving = Some(Destination { machine: machine.clone(), cause: Cause::Restarted, back_to: None });
@@ -192,7 +192,7 @@ impl State {
         let outdated = |why: &str| Refusal::Outdated(format!("server/{name}: {why}"));
         let mut server = self.known_server(name)?.clone();
         if server.wanted != Wanted::Running || self.pause_of(&server).is_some() {
-            return Err(outdated("it is to stay as it is"));
+            return Err(outdated("the server is stopped or paused"));
         }
         let is_there = self.machines.get(&to.machine).is_some_and(|machine| machine.session.is_some());
         match &mut server.placement {
@@ -205,7 +205,7 @@ impl State {
                 events.push(Event::ServerMoving { server: name.clone(), to: machine, cause });
                 Ok(Reply::Done)
             }
-            _ => Err(outdated("it changed meanwhile")),
+            _ => Err(outdated("the assignment has changed, or the target machine is not connected")),
         }
     }
 
@@ -214,14 +214,14 @@ impl State {
         let outdated = |why: &str| Refusal::Outdated(format!("server/{}: {why}", assign.server));
         let server = self.known_server(&assign.server)?;
         if server.wanted != Wanted::Running {
-            return Err(outdated("it is not wanted any more"));
+            return Err(outdated("the server has been stopped"));
         }
         if server.last_token != assign.after {
-            return Err(outdated("it was placed meanwhile"));
+            return Err(outdated("the server's assignment has changed"));
         }
         let machine = self.machines.get(&assign.machine).ok_or_else(|| no_machine(&assign.machine))?;
         if machine.session != Some(assign.session) {
-            return Err(outdated("the machine's session is another one"));
+            return Err(outdated("the machine's session has changed"));
         }
         let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
         let fence = match &server.placement {
@@ -231,10 +231,10 @@ impl State {
                     .fence
                     .clone()
                     .or_else(|| assign.fence.clone())
-                    .ok_or_else(|| outdated("the death of its last copy is not proven"))?,
+                    .ok_or_else(|| outdated("the previous instance is not fenced yet"))?,
             ),
-            Placement::Assigned(_) => return Err(outdated("it is placed")),
-            Placement::Failed { .. } => return Err(outdated("it failed too often")),
+            Placement::Assigned(_) => return Err(outdated("the server is already assigned")),
+            Placement::Failed { .. } => return Err(outdated("the server failed too often")),
         };
         let lease = assign.server.lease();
         let to = Waiter {
@@ -284,7 +284,7 @@ impl State {
     pub(super) fn give_up(&mut self, name: &ServerName, why: &str, events: &mut Vec<Event>) -> Outcome {
         let server = self.known_server(name)?;
         if !matches!(server.placement, Placement::Unplaced { .. }) {
-            return Err(Refusal::Outdated(format!("server/{name} is placed")));
+            return Err(Refusal::Outdated(format!("server/{name} is no longer waiting for placement")));
         }
         self.set_placement(name, Placement::Failed { why: why.to_owned() });
         events.push(Event::ServerFailed { server: name.clone(), why: why.to_owned() });
@@ -301,13 +301,13 @@ impl State {
     ) -> Outcome {
         let outdated = |why: &str| Refusal::Outdated(format!("server/{name}: {why}"));
         let Placement::Expired(expired) = self.known_server(name)?.placement.clone() else {
-            return Err(outdated("it is not expired"));
+            return Err(outdated("the server has no expired assignment"));
         };
         if expired.token != token {
-            return Err(outdated("it was placed meanwhile"));
+            return Err(outdated("the server's assignment has changed"));
         }
         let Some(proof) = expired.fence.as_ref().or(fence) else {
-            return Err(outdated("the death of its last copy is not proven"));
+            return Err(outdated("the previous instance is not fenced yet"));
         };
         if expired.fence.is_none() {
             events.push(Event::ServerFenced { server: name.clone(), token, proof: proof.clone() });
@@ -341,7 +341,7 @@ impl State {
                 events.push(Event::ServerFenced { server: name.clone(), token, proof: proof.clone() });
                 Ok(Reply::Done)
             }
-            _ => Err(Refusal::Outdated(format!("server/{name}: there is no such copy without a proof"))),
+            _ => Err(Refusal::Outdated(format!("server/{name}: no unfenced instance has this token"))),
         }
     }
 
@@ -371,7 +371,7 @@ impl State {
         let mut server = Server::clone(server);
         let stood_ms = self.now.0.saturating_sub(assignment.at.0);
         if why == GrantEnd::Expired && stood_ms < self.policy.poison_within_ms {
-            let why = format!("its machine was lost {stood_ms} ms after it was placed there");
+            let why = format!("the machine was lost {stood_ms} ms after the server was placed on it");
             self.count_failure(&mut server, &assignment, assignment.restarts, &why, true);
         }
         server.placement = Placement::Expired(expired);

@@ -1,4 +1,4 @@
-//! What a command is called, and who may propose it.
+//! Classifies commands: their names, and who may propose them.
 
 use super::{Command, PublishSet};
 

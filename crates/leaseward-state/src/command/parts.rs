@@ -1,4 +1,4 @@
-//! What commands are made of, where that has a name of its own.
+//! The named argument types of commands.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! A version as what changed since another one, inside the entry that commits it.
+//! Inline deltas: a version's changes from its base, carried in the entry that commits it.
 //!
-//! Must stay true: it is durable wherever its entry is, so a quorum that holds the content of its base holds this
-//! version's, too. Left out on purpose: what the bytes mean (`leaseward-sync/delta.rs`).
+//! Invariant: a delta is durable wherever its entry is, so a quorum that holds the base's content also holds this
+//! version's. `leaseward-sync` defines the encoding.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! Programs that follow a file of a config set in their memory, and how far they are.
+//! The status of programs that watch a config file and hold it in memory.
 //!
-//! Must stay true: a report lives as long as the session under which it was made, and no longer than the set; a session
-//! has one. Programs are no members: no rollout waits for one, and nobody counts them among the machines.
+//! Invariants:
+//! - A session has at most one report, which is deleted with the session or the set.
+//! - Programs are not members: no rollout waits for them, and they do not count as machines.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,9 +1,13 @@
-//! Which version of a set each member should have, while a new one goes round and after.
+//! Determines which version of a set each member should have, during and after a rollout.
 //!
-//! Must stay true: [`State::wanted_version`] is the only place that answers it; a member that a rollout has not
-//! reached keeps what it had; numbers of versions only grow, so going back is a new version with old content. Who refused a
-//! version goes on being told of it while its rollout stands still, and so goes on saying why.
-//! Left out on purpose: when the next member's turn is (`leaseward-sync/rollout.rs`, the leader's).
+//! Invariants:
+//! - Only [`State::wanted_version`] makes that decision.
+//! - A member that a rollout has not reached keeps its version.
+//! - Version numbers only grow, so a rollback is a new version with old content.
+//! - While a rollout is halted, a member that rejected the version keeps receiving the order, and so keeps
+//!   reporting why.
+//!
+//! The leader schedules the steps of a rollout, with the rules in `leaseward-sync`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +22,9 @@ use crate::machine::Machine;
 use crate::name::{MachineName, SetName};
 use crate::state::{ConfigSet, State};
 use crate::token::{Revision, UnixMillis};
+
+#[doc(hidden)]
+pub use RolloutAction as Steer;
 
 /// A new version on its way to the members, one after another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,16 +60,16 @@ pub enum RolloutStep {
     Finish,
 }
 
-/// What an operator does with a rollout.
+/// An operator's action on a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Steer {
-    /// It stands still.
+pub enum RolloutAction {
+    /// Halts the rollout.
     Halt,
-    /// It goes on; members that failed so far are passed over.
+    /// Resumes the rollout, skipping the members that have failed so far.
     Resume,
-    /// Everybody goes back.
+    /// Rolls all members back.
     Abort,
-    /// Everybody gets the version now.
+    /// Releases the version to all members at once.
     Finish,
 }
 

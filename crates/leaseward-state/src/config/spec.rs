@@ -1,8 +1,7 @@
-//! How a config set is kept on its members: what an operator asks of it beside its content.
+//! The config policy: how members install and maintain a set.
 //!
-//! Must stay true: the default asks for nothing, so that a set needs no more than a first version to be on every disk.
-//! Left out on purpose: where a set lives on a machine and with which keys it is opened there. That is the machine's
-//! own business (its settings).
+//! Invariant: the default policy requires nothing, so publishing a first version is enough to reach every member. A
+//! set's location on a machine, and its decryption keys, are in that machine's settings.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +13,7 @@ use crate::limits::{
 };
 use crate::refusal::Refusal;
 
-/// What an operator asks of a config set.
+/// The policy of a config set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetSpec {
     /// Machines that have all of these labels are its members; empty: every machine.
@@ -169,7 +168,7 @@ impl SetSpec {
         for (name, hook) in [("check", &self.check), ("reload", &self.reload)] {
             let Some(hook) = hook else { continue };
             if hook.command.first().is_none_or(String::is_empty) {
-                return refuse(format!("`{name}.command` names no program"));
+                return refuse(format!("`{name}.command` must name a program"));
             }
             if hook.timeout_ms == 0 || hook.timeout_ms > HOOK_MS_MAX {
                 return refuse(format!("`{name}.timeout` must be between 1 ms and {} s", HOOK_MS_MAX / 1000));
@@ -180,20 +179,24 @@ impl SetSpec {
         }
         if self.scan_each_ms < SCAN_EACH_MS_MIN {
             return refuse(format!(
-                "`scan_each` must be {SCAN_EACH_MS_MIN} ms at least: each scan looks at every file"
+                "`scan_each` must be at least {SCAN_EACH_MS_MIN} ms, because each scan checks every file"
             ));
         }
         if self.ignore.len() > IGNORES_MAX || self.members.len() > NAMES_MAX {
-            return refuse(format!("`ignore` takes at most {IGNORES_MAX} patterns, `members` {NAMES_MAX} labels"));
+            return refuse(format!(
+                "`ignore` takes at most {IGNORES_MAX} patterns, and `members` at most {NAMES_MAX} labels"
+            ));
         }
         if let Some(bad) = self.ignore.iter().find(|pattern| pattern.is_empty() || pattern.starts_with('/')) {
             return refuse(format!("`ignore`: `{bad}` must be relative to the set and not empty"));
         }
         if self.drain_ms > HOOK_MS_MAX || self.rollout.bake_ms > HOOK_MS_MAX {
-            return refuse(format!("`drain_wait` and `rollout.bake` are at most {} s", HOOK_MS_MAX / 1000));
+            return refuse(format!("`drain_wait` and `rollout.bake` must be at most {} s", HOOK_MS_MAX / 1000));
         }
         if self.keep_versions < 2 || self.keep_versions as usize > VERSIONS_KEPT_MAX {
-            return refuse(format!("`keep_versions` must be between 2 and {VERSIONS_KEPT_MAX}: one to go back to"));
+            return refuse(format!(
+                "`keep_versions` must be between 2 and {VERSIONS_KEPT_MAX}, so that a rollback is possible"
+            ));
         }
         let words = self.ignore.iter().map(String::len).sum::<usize>()
             + self.members.iter().chain(&self.rollout.canary_labels).map(|(k, v)| k.len() + v.len()).sum::<usize>()

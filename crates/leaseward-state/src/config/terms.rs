@@ -1,8 +1,9 @@
-//! What decides, beside the number of a version, which files a member has.
+//! Render inputs: everything besides the version that determines a member's files.
 //!
-//! Must stay true: that a member has a version counts for those who wait only under the terms that hold now, and only if the agent said
-//! it whose session is open. Who names no terms, as agents of earlier releases do, is taken at its word.
-//! Left out on purpose: rollouts. They go by numbers, for a policy reaches all members at once.
+//! Invariant: a member's report satisfies a wait only if it was made with the current inputs, by the agent whose
+//! session is open. A report without inputs, as agents of earlier releases send, is accepted as is.
+//!
+//! Rollouts use version numbers only, because a policy change reaches all members at once.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +14,12 @@ use crate::name::{MachineName, SetName};
 use crate::state::{ConfigSet, State};
 use crate::token::SessionId;
 
-/// What a member made its files by, and looked at them by.
+#[doc(hidden)]
+pub use self::{RenderInputs as Terms, ReportContext as SaidUnder, StaleReason as Stale};
+
+/// The inputs with which a member rendered and scanned its files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct RenderInputs {
     /// [`super::rollout::WantedSet::attempt`].
     pub attempt: u64,
     /// [`SetSpec::layout`].
@@ -32,7 +36,7 @@ pub struct Terms {
     pub labels: BTreeMap<String, String>,
 }
 
-impl Terms {
+impl RenderInputs {
     /// Returns the terms of a machine with these labels.
     #[must_use]
     pub fn of(attempt: u64, spec: &SetSpec, labels: &BTreeMap<String, String>) -> Self {
@@ -48,18 +52,18 @@ impl Terms {
     }
 }
 
-/// Under what a member said how far it is.
+/// The render inputs and the session under which a member reported its status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SaidUnder {
+pub struct ReportContext {
     /// The terms that it named.
-    pub terms: Terms,
+    pub terms: RenderInputs,
     /// The session that its machine had then.
     pub session: Option<SessionId>,
 }
 
-/// Why the last word of a member says nothing of its files now.
+/// Why a member's last report no longer describes its files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stale {
+pub enum StaleReason {
     /// An operator has asked it to look at every file since.
     Resync,
     /// The policy or its labels make other files of a version since.
@@ -71,16 +75,16 @@ pub enum Stale {
 impl State {
     /// Returns why what a member said last of a set is out of date; `None` if it is not, or if nobody can tell.
     #[must_use]
-    pub fn stale(&self, set_name: &SetName, set: &ConfigSet, name: &MachineName) -> Option<Stale> {
+    pub fn stale(&self, set_name: &SetName, set: &ConfigSet, name: &MachineName) -> Option<StaleReason> {
         let machine = self.machine(name)?;
         let said = self.syncs.get(&(set_name.clone(), name.clone()))?.under.as_ref()?;
-        let now = Terms::of(set.attempt_of(name), &set.spec, &machine.profile.labels);
+        let now = RenderInputs::of(set.attempt_of(name), &set.spec, &machine.profile.labels);
         if said.terms.attempt != now.attempt {
-            Some(Stale::Resync)
+            Some(StaleReason::Resync)
         } else if said.terms != now {
-            Some(Stale::Terms)
+            Some(StaleReason::Terms)
         } else {
-            (machine.session.is_some() && said.session != machine.session).then_some(Stale::Session)
+            (machine.session.is_some() && said.session != machine.session).then_some(StaleReason::Session)
         }
     }
 }

@@ -1,7 +1,10 @@
-//! What an operator asks of a server.
+//! The server spec: how an operator wants a server to run.
 //!
-//! Must stay true: enums grow at the end only (they are stored by position); what a field means here is what a machine
-//! does with it. Left out on purpose: the form that people write, with its defaults and checks (`leaseward-http`).
+//! Invariants:
+//! - Variants are stored by position, so enums grow only at the end.
+//! - Agents implement each field as it is documented here.
+//!
+//! The format that operators write, with its defaults and validation, is in `leaseward-http`.
 
 use std::collections::BTreeMap;
 

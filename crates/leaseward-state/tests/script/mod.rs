@@ -1,4 +1,4 @@
-//! The script language: one line, one entry. `parse.rs` reads it, `show.rs` writes what came of it.
+//! Runs the test script language, in which each line is one entry.
 
 mod parse;
 mod sets;

@@ -1,4 +1,4 @@
-//! Lines of a script, read into commands.
+//! Parses script lines into commands.
 
 use std::collections::BTreeMap;
 use std::error::Error;

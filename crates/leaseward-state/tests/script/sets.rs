@@ -1,9 +1,9 @@
-//! The part of the script language that speaks of how config sets are kept and go round.
+//! The script commands for config policies and rollouts.
 
 use std::error::Error;
 
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
-use leaseward_state::config::rollout::{Pin, RolloutStep, Steer};
+use leaseward_state::config::rollout::{Pin, RolloutAction, RolloutStep};
 use leaseward_state::config::spec::{SetHook, SetSpec};
 use leaseward_state::{Command, MachineName, SessionId, SetName, State, Term};
 
@@ -40,10 +40,10 @@ pub(super) fn command(name: &str, words: &mut Words, term: Term) -> Read<Option<
         "steer" => {
             let (set, version) = (SetName::new(words.next("set")?)?, words.next_number("version")?);
             let steer = match words.next("action")?.as_str() {
-                "halt" => Steer::Halt,
-                "resume" => Steer::Resume,
-                "abort" => Steer::Abort,
-                _ => Steer::Finish,
+                "halt" => RolloutAction::Halt,
+                "resume" => RolloutAction::Resume,
+                "abort" => RolloutAction::Abort,
+                _ => RolloutAction::Finish,
             };
             Command::SteerRollout { set, version, steer, by: "ann".into() }
         }

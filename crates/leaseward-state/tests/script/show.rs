@@ -1,4 +1,4 @@
-//! What came of a step, in words that stay the same and fit on a line.
+//! Formats the result of a script step as stable, single-line text.
 
 use std::fmt::{Debug, Write};
 

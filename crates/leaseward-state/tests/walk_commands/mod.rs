@@ -1,4 +1,5 @@
-//! Random commands that often make sense: names, sessions and tokens come from the state, or nearly so.
+//! Generates random commands that are often valid: names, sessions and tokens are taken from the state, or nearly
+//! so.
 
 use std::collections::BTreeMap;
 

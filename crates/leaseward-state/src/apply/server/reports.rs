@@ -1,7 +1,8 @@
-//! What agents say of their copies: how they are, that they failed, that they are dead.
+//! Applies agents' reports on server instances: status, failure and termination.
 //!
-//! Must stay true: a report counts for the copy that its token names and for no other; a failure counts once, however
-//! often it is told.
+//! Invariants:
+//! - A report applies only to the instance that its fencing token identifies.
+//! - A failure is counted once, however often it is reported.
 
 use super::cut;
 use crate::apply::Outcome;
@@ -153,8 +154,10 @@ impl State {
         self.touched.insert(RecordKey::Lease(name.lease()));
         self.orders_changed(&assignment.machine);
         events.push(Event::LeaseEnded { lease: name.lease(), token: assignment.token, why: GrantEnd::Released });
-        let exit =
-            certificate.map_or_else(|| "nothing of it was here".to_owned(), |certificate| certificate.exit.to_string());
+        let exit = certificate.map_or_else(
+            || "no instance was running on the machine".to_owned(),
+            |certificate| certificate.exit.to_string(),
+        );
         events.push(Event::ServerStopped {
             server: name.clone(),
             machine: assignment.machine,

@@ -1,4 +1,4 @@
-//! What is refused before a server is defined: what could never work, and what somebody else changed or has.
+//! Validates a server definition: refuses invalid specs, version conflicts and addresses that are in use.
 
 use crate::limits::SPEC_BYTES_MAX;
 use crate::name::ServerName;
@@ -12,14 +12,14 @@ impl State {
         for (i, address) in spec.addresses.iter().enumerate() {
             let has = |spec: &ServerSpec| spec.addresses.iter().any(|other| other.ip == address.ip);
             if spec.addresses[..i].iter().any(|other| other.ip == address.ip) {
-                return Err(Refusal::Invalid(format!("address {} is named twice", address.ip)));
+                return Err(Refusal::Invalid(format!("address {} is listed twice", address.ip)));
             }
             let mut others = self.servers.iter().filter(|(other, _)| *other != name);
             if let Some((other, _)) = others.find(|(_, other)| has(&other.spec)) {
                 return Err(Refusal::InUse {
                     kind: "address".into(),
                     name: address.ip.clone(),
-                    why: format!("it follows server/{other}: give one of them another address"),
+                    why: format!("server/{other} already uses it: give one of the servers another address"),
                 });
             }
         }
@@ -48,7 +48,7 @@ pub(super) fn check_spec(spec: &ServerSpec) -> Result<(), Refusal> {
         + spec.mounts.iter().flat_map(|mount| &mount.options).map(String::len).sum::<usize>()
         + spec.labels.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
     if texts > SPEC_BYTES_MAX {
-        return Err(Refusal::Invalid(format!("a specification has at most {SPEC_BYTES_MAX} bytes of text")));
+        return Err(Refusal::Invalid(format!("a server spec may contain at most {SPEC_BYTES_MAX} bytes of text")));
     }
     Ok(())
 }
