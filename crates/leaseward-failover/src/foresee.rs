@@ -1,7 +1,8 @@
-//! What would come of something: the same plan on a copy of the state, with machines that do as they are told.
+//! Dry runs: predicts the effect of a command or of machine failures by running the planner on a copy of the state,
+//! with machines that execute every order. Concurrent events are not modelled.
 //!
-//! Must stay true: nothing is guessed: how long a step takes is what it took the last time, or is not said; how long
-//! the master waits for a proof is the rule. Left out on purpose: what else may happen meanwhile.
+//! Invariant: durations are not guessed. They come from the last run in the event history or from a configured
+//! limit, and are omitted otherwise. The wait for fencing follows the planner's own rule.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,11 +13,14 @@ use leaseward_state::server::{Cause, Certificate, Exit, Placement, Server, Serve
 use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, State, Term, UnixMillis};
 
 use crate::limits::FORESEEN_ROUNDS_MAX;
-use crate::plan::{Observed, plan};
+use crate::plan::{LeaderObservations, plan};
 
-/// What would become of a server.
+#[doc(hidden)]
+pub use Prediction as Foreseen;
+
+/// The predicted effect on one server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Foreseen {
+pub struct Prediction {
     /// The server.
     pub server: ServerName,
     /// Where it is now.
@@ -32,7 +36,7 @@ pub struct Foreseen {
     pub why_not: Option<String>,
 }
 
-impl Foreseen {
+impl Prediction {
     /// Returns how long it would be out of service, in milliseconds, as far as that is known.
     #[must_use]
     pub fn gap_ms(&self) -> Option<u64> {
@@ -45,8 +49,8 @@ impl Foreseen {
 ///
 /// # Errors
 /// The refusal, in its reply.
-pub fn foresee(state: &State, command: &Command) -> Result<Vec<Foreseen>, Reply> {
-    let mut copy = Copy::of(state);
+pub fn foresee(state: &State, command: &Command) -> Result<Vec<Prediction>, Reply> {
+    let mut copy = DryRun::of(state);
     match copy.apply(command.clone()) {
         refused @ Reply::Refused(_) => Err(refused),
         _ => Ok(copy.settle(state)),
@@ -55,8 +59,8 @@ pub fn foresee(state: &State, command: &Command) -> Result<Vec<Foreseen>, Reply>
 
 /// Returns what would become of every server that would not stay as it is, if these machines died now without a word.
 #[must_use]
-pub fn foresee_deaths(state: &State, machines: &[MachineName]) -> Vec<Foreseen> {
-    let mut copy = Copy::of(state);
+pub fn foresee_deaths(state: &State, machines: &[MachineName]) -> Vec<Prediction> {
+    let mut copy = DryRun::of(state);
     let sessions = machines.iter().filter_map(|machine| state.machine(machine)?.session).collect();
     copy.apply(Command::CloseSessions { sessions, term: TERM });
     copy.settle(state)
@@ -65,13 +69,13 @@ pub fn foresee_deaths(state: &State, machines: &[MachineName]) -> Vec<Foreseen> 
 /// The leader's commands of the copy carry it.
 const TERM: Term = Term(u64::MAX);
 
-struct Copy {
+struct DryRun {
     state: State,
     waits: BTreeMap<ServerName, Option<u64>>,
     why_not: BTreeMap<ServerName, String>,
 }
 
-impl Copy {
+impl DryRun {
     fn of(state: &State) -> Self {
         Self { state: state.clone(), waits: BTreeMap::new(), why_not: BTreeMap::new() }
     }
@@ -82,11 +86,11 @@ impl Copy {
     }
 
     /// Lets the master and the machines do their work until nothing changes any more.
-    fn settle(mut self, before: &State) -> Vec<Foreseen> {
+    fn settle(mut self, before: &State) -> Vec<Prediction> {
         for _ in 0..FORESEEN_ROUNDS_MAX {
             let mut changed = self.machines_obey(before);
             // Every wait is over: how long it was is counted, not waited for.
-            let mut observed = Observed::default();
+            let mut observed = LeaderObservations::default();
             observed.look(&self.state, Duration::ZERO, self.state.now());
             let late = Duration::from_secs(366 * 86_400);
             let planned = plan(&self.state, &observed, late, TERM);
@@ -179,7 +183,7 @@ impl Copy {
         })
     }
 
-    fn difference(&self, before: &State, name: &ServerName) -> Option<Foreseen> {
+    fn difference(&self, before: &State, name: &ServerName) -> Option<Prediction> {
         let (old, new) = (before.server(name), self.state.server(name));
         let place = |server: Option<&Server>| Some(server?.assignment()?.machine.clone());
         let token = |server: Option<&Server>| Some(server?.assignment()?.token);
@@ -187,7 +191,7 @@ impl Copy {
         if let Some(why) = self.why_not.get(name).filter(|_| self.is_kept(before, name)) {
             let (from, to) = (place(old), place(new));
             let why_not = Some(why.clone());
-            return Some(Foreseen { server: name.clone(), from, to, wait_ms: Some(0), start_ms: None, why_not });
+            return Some(Prediction { server: name.clone(), from, to, wait_ms: Some(0), start_ms: None, why_not });
         }
         let is_anew = old.zip(new).is_some_and(|(old, new)| is_up(old) && !old.spec.runs_alike(&new.spec));
         let stays = new.is_some_and(|new| is_up(new) && !is_anew || token(Some(new)).is_none());
@@ -197,7 +201,7 @@ impl Copy {
         let stop_ms = || is_anew.then(|| last_stop_ms(before, name).or(Some(new?.spec.stop_grace_ms)));
         let wanted = new.is_some_and(|new| new.wanted == Wanted::Running);
         let to = place(new);
-        Some(Foreseen {
+        Some(Prediction {
             server: name.clone(),
             from: place(old),
             wait_ms: self.waits.get(name).copied().or_else(stop_ms).unwrap_or(Some(0)),
@@ -208,7 +212,9 @@ impl Copy {
                         Placement::Failed { why } => Some(why.clone()),
                         _ => None,
                     });
-                    failed.or_else(|| self.why_not.get(name).cloned()).or_else(|| Some("it is not placed".to_owned()))
+                    failed
+                        .or_else(|| self.why_not.get(name).cloned())
+                        .or_else(|| Some("the server would not be placed".to_owned()))
                 }
                 _ => None,
             },

@@ -1,11 +1,11 @@
-//! Where each server should run.
+//! Server placement and failover.
 //!
-//! [`plan::plan`] decides with values: the state, what the master saw with its own clock, and the time. [`master::run`]
-//! is the loop on the leader that proposes what was planned and invokes node managers. Neither knows processes,
-//! addresses or Raft.
+//! [`plan::plan`] is a pure function of the state, the leader's own observations and the time. [`master::run`] is
+//! the loop on the leader that proposes the plan and invokes node managers. Neither depends on processes, addresses
+//! or Raft.
 //!
-//! Must stay true: whatever the plan says, `leaseward-state` only carries it out if nothing changed meanwhile; so a
-//! deposed master's plan is harmless, and the policy may change between versions.
+//! Invariant: `leaseward-state` applies a planned command only if its preconditions still hold. So a deposed
+//! leader's plan is harmless, and the placement rules may change between releases.
 
 pub mod foresee;
 pub mod limits;

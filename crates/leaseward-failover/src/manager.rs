@@ -1,4 +1,4 @@
-//! Node managers as the master sees them.
+//! The interface through which the leader sends orders to machines.
 
 use leaseward_state::MachineName;
 use leaseward_state::order::Order;

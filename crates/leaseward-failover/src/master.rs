@@ -1,7 +1,9 @@
-//! The master: the loop on the leader that plans, proposes and invokes node managers.
+//! The failover loop on the leader: plans, proposes and invokes node managers.
 //!
-//! Must stay true: it acts only in a reign; everything it proposes carries the term of that reign, so what a deposed
-//! master proposed too late is refused; it reacts to the state, so it may begin anywhere.
+//! Invariants:
+//! - It acts only while this node is the leader and has applied the log that it inherited.
+//! - Every proposal carries the leader's term, so a deposed leader's late proposals are refused.
+//! - It is driven by the state, so it can start at any point.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +18,13 @@ use tracing::{info, warn};
 
 use crate::limits::{PLAN_AGAIN, PROPOSALS_AT_ONCE, PUBLISHED_WITHIN};
 use crate::manager::NodeManager;
-use crate::plan::{Observed, plan};
+use crate::plan::{LeaderObservations, plan};
 
-/// The master's clock: how long a reign lasts already. It must never run fast.
-pub trait ReignClock: Send + 'static {
+#[doc(hidden)]
+pub use LeaderClock as ReignClock;
+
+/// The clock with which the leader measures grace periods. It must never run fast.
+pub trait LeaderClock: Send + 'static {
     /// Returns the time since some fixed moment.
     fn now(&self) -> Duration;
 
@@ -36,16 +41,16 @@ pub async fn run(
     mut states: watch::Receiver<Arc<State>>,
     mut reign: watch::Receiver<Option<Term>>,
     managers: impl NodeManager,
-    clock: impl ReignClock,
+    clock: impl LeaderClock,
 ) {
-    let mut observed = Observed::default();
+    let mut observed = LeaderObservations::default();
     let mut reigned = None;
     loop {
         let term = *reign.borrow_and_update();
         let state = Arc::clone(&states.borrow_and_update());
         if term != reigned {
             // A new master counts every grace anew.
-            observed = Observed::default();
+            observed = LeaderObservations::default();
             reigned = term;
         }
         let mut again = None;
@@ -88,7 +93,9 @@ async fn carry_out(
     while let Some(Ok((command, outcome))) = under_way.join_next().await {
         match outcome {
             Ok(committed) => match committed.reply {
-                Reply::Refused(refusal) => info!(command = command.name(), %refusal, "planned on an older state"),
+                Reply::Refused(refusal) => {
+                    info!(command = command.name(), %refusal, "failover command refused: the plan is outdated");
+                }
                 _ if lags => {}
                 _ => {
                     // What is committed may reach the published state a moment later: the order is in it then.
@@ -101,7 +108,7 @@ async fn carry_out(
             },
             Err(error) => {
                 all_committed = false;
-                warn!(command = command.name(), %error, "not committed; planning again");
+                warn!(command = command.name(), %error, "cannot commit a failover command; planning again");
             }
         }
     }

@@ -1,7 +1,7 @@
-//! Which machine a server should go to, and why not to the others.
+//! Ranks the machines that can run a server, and explains why the others cannot.
 //!
-//! Must stay true: a pure function of the state and of what the same plan has given away already; the same state gives
-//! the same answer on every member.
+//! Invariant: the result is a pure function of the state and of the current plan's earlier assignments, so it is
+//! the same on every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +14,7 @@ use leaseward_state::server::{
 };
 use leaseward_state::{MachineName, ServerName, SetName, State, UnixMillis};
 
-/// Why a machine is not taken.
+/// Why a machine cannot run a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unfit {
     /// The cluster does not know it.
@@ -77,29 +77,29 @@ impl Unfit {
 impl fmt::Display for Unfit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unknown => f.write_str("the cluster does not know it"),
+            Self::Unknown => f.write_str("unknown machine"),
             Self::NotConnected => f.write_str("its agent is not connected"),
-            Self::Suspected => f.write_str("its agent was not heard for two renewals"),
+            Self::Suspected => f.write_str("its agent missed two renewals"),
             Self::Cordoned(why) => write!(f, "cordoned: {why}"),
             Self::Fence { has, required } => write!(f, "its fence level is {has}; {required} is required"),
-            Self::Label { key, required, has: None } => write!(f, "label {key}={required} is required, it has none"),
+            Self::Label { key, required, has: None } => write!(f, "label {key}={required} is required, but missing"),
             Self::Label { key, required, has: Some(has) } => {
-                write!(f, "label {key}={required} is required, it has {key}={has}")
+                write!(f, "label {key}={required} is required, but the machine has {key}={has}")
             }
-            Self::Apart(other) => write!(f, "{other} is there, and must not be on the same machine"),
-            Self::Full { free, weight } => write!(f, "{weight} is needed of its capacity, {free} is free"),
-            Self::Busy(slots) => write!(f, "it starts {slots} servers already, as many as it may at a time"),
+            Self::Apart(other) => write!(f, "runs {other}, which must not share a machine with this server"),
+            Self::Full { free, weight } => write!(f, "not enough capacity: {weight} needed, {free} free"),
+            Self::Busy(slots) => write!(f, "all start slots are in use (limit {slots})"),
             Self::FailedThere(1) => f.write_str("the server failed there"),
             Self::FailedThere(times) => write!(f, "the server failed there {times} times"),
             Self::Manager => {
-                f.write_str("a control script runs it by ssh, and the server does not say manager = \"ssh\"")
+                f.write_str("managed by a control script over SSH, but the server does not set manager = \"ssh\"")
             }
             Self::Surrounded => f.write_str(
-                "its control script brings up no addresses, mounts, hooks or limits, and the server needs some",
+                "its control script cannot provide the addresses, mounts, hooks or limits that the server needs",
             ),
-            Self::Set(set) => write!(f, "config/{set} is not there, and no version of it is on its way"),
-            Self::NotCandidate => f.write_str("it is not one of the server's candidates"),
-            Self::Pinned(machine) => write!(f, "the server waits for {machine}: it does not migrate by itself"),
+            Self::Set(set) => write!(f, "config/{set} is missing, and no version is pending"),
+            Self::NotCandidate => f.write_str("not one of the server's candidates"),
+            Self::Pinned(machine) => write!(f, "the server is waiting for {machine}: automatic migration is disabled"),
         }
     }
 }
@@ -116,7 +116,7 @@ pub struct Choice {
 /// What the machines carry, or are about to: by the state, and by what the same plan has given them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Load {
-    machines: BTreeMap<MachineName, Carried>,
+    machines: BTreeMap<MachineName, MachineLoad>,
     starting: BTreeSet<ServerName>,
     /// Those of them that wait for a config set. They hold up only their like, who would start together with them when it comes.
     awaiting: BTreeSet<ServerName>,
@@ -125,7 +125,7 @@ pub struct Load {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Carried {
+struct MachineLoad {
     servers: BTreeSet<ServerName>,
     weight: u32,
     starting: BTreeSet<ServerName>,
@@ -207,7 +207,7 @@ impl Load {
     }
 
     /// Returns what a machine carries besides this server.
-    fn besides(&self, machine: &MachineName, name: &ServerName, server: &Server) -> Carried {
+    fn besides(&self, machine: &MachineName, name: &ServerName, server: &Server) -> MachineLoad {
         let mut carried = self.machines.get(machine).cloned().unwrap_or_default();
         if carried.servers.remove(name) {
             carried.weight = carried.weight.saturating_sub(server.spec.weight);

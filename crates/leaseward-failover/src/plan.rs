@@ -1,8 +1,8 @@
-//! What the master should propose now. Pure: values in, decisions and the next time to look out.
+//! The failover planner: a pure function that returns the commands to propose, and when to plan again.
 //!
-//! Must stay true: nothing is placed before the death of its last copy is proven, or its machine's session has been
-//! over for the whole grace on this master's own clock, counted from when it saw that; a new master counts anew.
-//! Brakes only make it wait longer. `care.rs` is what it does for servers that run.
+//! Invariant: a server is placed only after its previous instance is proven dead, or after the full grace period
+//! since its machine's session ended. The leader measures that period on its own clock, from when it observed the
+//! end, and a new leader starts over. Policy limits can only lengthen the wait.
 
 mod care;
 
@@ -16,9 +16,12 @@ use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Ter
 use crate::limits::{BRAKE_WINDOW, LOST_TOGETHER_MS};
 use crate::placement::{Load, Unfit, awaits_set, choose};
 
-/// What the master saw with its own clock, in its present reign.
+#[doc(hidden)]
+pub use LeaderObservations as Observed;
+
+/// What the leader has observed in its current term, timed by its own clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Observed {
+pub struct LeaderObservations {
     /// When it first saw that an assignment was over.
     pub expired: BTreeMap<(ServerName, FencingToken), Duration>,
     /// Since when a server could return to the first of its candidates.
@@ -27,7 +30,7 @@ pub struct Observed {
     pub wall: UnixMillis,
 }
 
-impl Observed {
+impl LeaderObservations {
     /// Notes what is new in the state, and forgets what is over.
     pub fn look(&mut self, state: &State, now: Duration, wall: UnixMillis) {
         // The state's own time may be ahead, if the leader before had a faster wall clock.
@@ -73,7 +76,7 @@ impl Plan {
 
 /// Returns what to do now.
 #[must_use]
-pub fn plan(state: &State, observed: &Observed, now: Duration, term: Term) -> Plan {
+pub fn plan(state: &State, observed: &LeaderObservations, now: Duration, term: Term) -> Plan {
     let mut plan = Plan::default();
     let mut load = Load::at(state, observed.wall);
     care::ends(state, observed, &mut plan, term);
@@ -89,13 +92,14 @@ pub fn plan(state: &State, observed: &Observed, now: Duration, term: Term) -> Pl
                 Fenced::Yes(proof) => Some(proof),
                 Fenced::In(left) => {
                     plan.look_again(left);
-                    plan.waiting.insert(name.clone(), format!("grace: {} ms are left", left.as_millis()));
+                    plan.waiting
+                        .insert(name.clone(), format!("waiting for the grace period: {} ms left", left.as_millis()));
                     continue;
                 }
                 Fenced::Never => {
                     plan.waiting.insert(
                         name.clone(),
-                        format!("the death of its copy on {} is not proven, and no grace is set", expired.machine),
+                        format!("the instance on {} is not fenced, and no grace period is set", expired.machine),
                     );
                     continue;
                 }
@@ -137,7 +141,7 @@ pub fn plan(state: &State, observed: &Observed, now: Duration, term: Term) -> Pl
 #[must_use]
 pub fn waits(state: &State) -> BTreeMap<ServerName, String> {
     // Whatever takes its time is not asked for.
-    let observed = Observed { wall: state.now(), ..Observed::default() };
+    let observed = LeaderObservations { wall: state.now(), ..LeaderObservations::default() };
     let mut waits = plan(state, &observed, Duration::ZERO, Term(0)).waiting;
     waits.retain(|name, _| state.server(name).is_some_and(|server| !matches!(server.placement, Placement::Expired(_))));
     waits
@@ -146,7 +150,7 @@ pub fn waits(state: &State) -> BTreeMap<ServerName, String> {
 /// Says why none of these machines takes a server.
 fn nowhere<'a>(unfit: impl Iterator<Item = (&'a MachineName, &'a Unfit)>) -> String {
     let reasons: Vec<_> = unfit.map(|(machine, why)| format!("{machine}: {why}")).collect();
-    if reasons.is_empty() { "there is no machine for it".to_owned() } else { reasons.join("; ") }
+    if reasons.is_empty() { "no machine is available".to_owned() } else { reasons.join("; ") }
 }
 
 enum Fenced {
@@ -155,7 +159,13 @@ enum Fenced {
     Never,
 }
 
-fn fenced(observed: &Observed, now: Duration, name: &ServerName, server: &Server, expired: &Expired) -> Fenced {
+fn fenced(
+    observed: &LeaderObservations,
+    now: Duration,
+    name: &ServerName,
+    server: &Server,
+    expired: &Expired,
+) -> Fenced {
     if let Some(proof) = &expired.fence {
         return Fenced::Yes(proof.clone());
     }
@@ -172,7 +182,7 @@ fn fenced(observed: &Observed, now: Duration, name: &ServerName, server: &Server
 /// Many machines that are lost at once are more likely a fault of the network than of the machines: what is moved now
 /// may be moved for nothing. So the master waits once for them to come back. Returns why, and for how long, if it does now.
 #[must_use]
-pub fn brake(state: &State, observed: &Observed, now: Duration) -> Option<(String, Duration)> {
+pub fn brake(state: &State, observed: &LeaderObservations, now: Duration) -> Option<(String, Duration)> {
     let policy = state.policy();
     let mut lost: BTreeMap<&MachineName, Duration> = BTreeMap::new();
     for ((name, token), seen) in &observed.expired {
@@ -193,7 +203,10 @@ pub fn brake(state: &State, observed: &Observed, now: Duration) -> Option<(Strin
     }
     let left = (newest + Duration::from_millis(policy.brake_ms)).checked_sub(now).filter(|left| !left.is_zero())?;
     let count = together.len();
-    Some((format!("{count} of {all} machines were lost at once: {} ms for them to come back", left.as_millis()), left))
+    Some((
+        format!("{count} of {all} machines were lost at once: waiting {} ms for them to return", left.as_millis()),
+        left,
+    ))
 }
 
 /// Returns whether most machines were lost at this moment: nobody could renew, as when no quorum was there, and that says nothing of any of
@@ -232,7 +245,7 @@ fn place(
     let awaits = choice.fit.first().is_some_and(|machine| awaits_set(state, &server.spec, machine));
     let most = state.policy().concurrent_starts;
     if most > 0 && load.starting_besides(name, awaits) >= most {
-        plan.waiting.insert(name.clone(), format!("{most} servers are on their way up, as many as may be at a time"));
+        plan.waiting.insert(name.clone(), format!("the limit of {most} concurrent starts has been reached"));
         plan.look_when_one_is_late(load);
         return;
     }
@@ -274,7 +287,7 @@ fn exhausted(state: &State, server: &Server) -> Option<String> {
         return None;
     }
     let last = recent.last()?;
-    Some(format!("it failed {} times; last on {}: {}", recent.len(), last.machine, last.why))
+    Some(format!("failed {} times, most recently on {}: {}", recent.len(), last.machine, last.why))
 }
 
 /// Returns why a server counts as poison: machine after machine was lost soon after it was placed there.
@@ -296,7 +309,10 @@ fn poison(state: &State, server: &Server) -> Option<String> {
         return None;
     }
     let machines: Vec<_> = machines.into_iter().collect();
-    Some(format!("poison: {} were lost one after the other, each soon after it was placed there", machines.join(", ")))
+    Some(format!(
+        "poison: machines {} were lost in a row, each soon after the server was placed on it",
+        machines.join(", ")
+    ))
 }
 
 fn cause(server: &Server) -> Cause {

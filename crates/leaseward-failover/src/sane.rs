@@ -1,7 +1,8 @@
-//! Whether a specification can work at all in this cluster, asked before it is committed. Pure.
+//! Checks, before a server spec is committed, whether the cluster could ever run it. Pure, and not used by the
+//! planner.
 //!
-//! Must stay true: only what no waiting can mend is refused, and nothing while the cluster knows no machine yet: an
-//! operator may define servers first. The plan itself never asks this.
+//! Invariant: only problems that waiting cannot fix are refused. Nothing is refused while the cluster has no
+//! machines, so an operator can define servers first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,9 +12,12 @@ use leaseward_state::{MachineName, ServerName, State};
 
 use crate::placement::{Unfit, able};
 
-/// Why a specification cannot work.
+#[doc(hidden)]
+pub use UnsatisfiableSpec as Misfit;
+
+/// Why the cluster cannot run a server spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Misfit {
+pub enum UnsatisfiableSpec {
     /// No machine that the cluster knows could ever run it.
     Nowhere(BTreeMap<MachineName, Unfit>),
     /// With it, the loss of one machine could no longer be carried by the others.
@@ -27,17 +31,17 @@ pub enum Misfit {
     },
 }
 
-impl fmt::Display for Misfit {
+impl fmt::Display for UnsatisfiableSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Nowhere(machines) => {
                 let reasons: Vec<_> = machines.iter().map(|(machine, why)| format!("{machine}: {why}")).collect();
-                write!(f, "no machine could ever run it: {}", reasons.join("; "))
+                write!(f, "no machine meets the server's requirements: {}", reasons.join("; "))
             }
             Self::NoSpare { lost, needed, left } => write!(
                 f,
-                "`weight`: if {lost} were lost, the servers that can go nowhere else would need {needed}, and the \
-                 other machines have {left}"
+                "`weight`: if {lost} were lost, the servers restricted to these machines would need a capacity of \
+                 {needed}, but only {left} would remain"
             ),
         }
     }
@@ -45,7 +49,7 @@ impl fmt::Display for Misfit {
 
 /// Returns why the cluster could not run this, if it could not.
 #[must_use]
-pub fn misfit(state: &State, name: &ServerName, spec: &ServerSpec) -> Option<Misfit> {
+pub fn misfit(state: &State, name: &ServerName, spec: &ServerSpec) -> Option<UnsatisfiableSpec> {
     let unfit: BTreeMap<_, _> = known(state, spec)
         .filter_map(|machine| {
             let why = match state.machine(&machine) {
@@ -57,7 +61,7 @@ pub fn misfit(state: &State, name: &ServerName, spec: &ServerSpec) -> Option<Mis
         .collect();
     let fit = pool(state, spec);
     if fit.is_empty() && !unfit.is_empty() && state.machines().next().is_some() {
-        return Some(Misfit::Nowhere(unfit));
+        return Some(UnsatisfiableSpec::Nowhere(unfit));
     }
     let others = |server: &ServerName| *server != *name;
     let before = state.server(name).map(|server| &server.spec);
@@ -92,7 +96,7 @@ fn without_one(
     pool: &BTreeSet<MachineName>,
     counts: impl Fn(&ServerName) -> bool,
     and: Option<&ServerSpec>,
-) -> Option<Misfit> {
+) -> Option<UnsatisfiableSpec> {
     let capacity = |machine: &MachineName| state.machine(machine).and_then(|known| known.profile.capacity);
     let capacities: Option<Vec<(u64, &MachineName)>> =
         pool.iter().map(|machine| Some((u64::from(capacity(machine)?), machine))).collect();
@@ -106,5 +110,5 @@ fn without_one(
     let others = state.servers().filter(|(name, server)| counts(name) && bound_here(server));
     let weights = others.map(|(_, server)| u64::from(server.spec.weight)).sum::<u64>();
     let needed = weights + and.filter(|spec| spec.migrates).map_or(0, |spec| u64::from(spec.weight));
-    (needed > left).then(|| Misfit::NoSpare { lost: (*lost).clone(), needed, left })
+    (needed > left).then(|| UnsatisfiableSpec::NoSpare { lost: (*lost).clone(), needed, left })
 }

@@ -1,11 +1,11 @@
-//! The master's loop by itself, in a cluster that is one value in memory, with paused time.
+//! Tests the failover loop against an in-memory state, with paused time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_failover::manager::NodeManager;
-use leaseward_failover::master::{self, ReignClock};
+use leaseward_failover::master::{self, LeaderClock};
 use leaseward_state::command::OpenMachine;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::order::Order;
@@ -195,7 +195,7 @@ impl NodeManager for World {
 
 struct SinceNow(Instant);
 
-impl ReignClock for SinceNow {
+impl LeaderClock for SinceNow {
     fn now(&self) -> Duration {
         self.0.elapsed()
     }

@@ -1,21 +1,23 @@
-//! What the master does for servers that run, and for machines: drain, fail back, quarantine, end what was to end.
+//! Plans drains, failbacks, failover preparation, machine quarantine and the end of expired pauses.
 //!
-//! Must stay true: a server that runs is moved only if another machine could take it now, one at a time off each
-//! machine, and never while it is paused.
+//! Invariant: a running server is moved only if another machine can take it now, and never while it is paused. A
+//! drain moves one server at a time off each machine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_state::machine::{Cordon, Machine};
-use leaseward_state::server::{Assignment, Cause, Destination, Failback, Heir, Placement, Readiness, Server, Wanted};
+use leaseward_state::server::{
+    Assignment, Cause, Destination, Failback, FailoverTarget, Placement, Readiness, Server, Wanted,
+};
 use leaseward_state::{Command, MachineName, ServerName, State, Term, UnixMillis};
 
-use super::{Observed, Plan, nowhere, was_lost_with_most};
+use super::{LeaderObservations, Plan, nowhere, was_lost_with_most};
 use crate::limits::{CLOCK_AGAIN, QUARANTINED_PERCENT_MAX};
 use crate::placement::{Load, candidates, choose};
 
 /// Notes since when servers could return.
-pub(super) fn look(observed: &mut Observed, state: &State, now: Duration) {
+pub(super) fn look(observed: &mut LeaderObservations, state: &State, now: Duration) {
     let load = Load::of(state);
     let could: Vec<_> = state
         .servers()
@@ -53,7 +55,7 @@ fn could_go(state: &State, load: &Load, name: &ServerName, server: &Server, to: 
 }
 
 /// Ends cordons, pauses and maintenance whose time is over.
-pub(super) fn ends(state: &State, observed: &Observed, plan: &mut Plan, term: Term) {
+pub(super) fn ends(state: &State, observed: &LeaderObservations, plan: &mut Plan, term: Term) {
     let cordons = state.machines().filter_map(|(_, machine)| machine.cordoned.as_ref()?.until);
     let pauses = state.servers().filter_map(|(_, server)| server.paused.as_ref()?.until);
     let all = cordons.chain(pauses).chain(state.policy().maintenance.as_ref().and_then(|pause| pause.until));
@@ -66,7 +68,7 @@ pub(super) fn ends(state: &State, observed: &Observed, plan: &mut Plan, term: Te
 }
 
 /// Keeps new servers away from machines that were lost too often.
-pub(super) fn quarantine(state: &State, observed: &Observed, plan: &mut Plan, term: Term) {
+pub(super) fn quarantine(state: &State, observed: &LeaderObservations, plan: &mut Plan, term: Term) {
     let policy = state.policy();
     if policy.quarantine_losses == 0 {
         return;
@@ -118,7 +120,7 @@ fn prepare(
     }
     let choice = choose(state, load, name, server);
     let known = server.heir();
-    let stays = |heir: &Heir| heir.readiness != Readiness::Preparing || choice.fit.contains(&heir.machine);
+    let stays = |heir: &FailoverTarget| heir.readiness != Readiness::Preparing || choice.fit.contains(&heir.machine);
     if known.is_some_and(stays) {
         return;
     }
@@ -132,7 +134,7 @@ fn prepare(
 #[expect(clippy::too_many_arguments, reason = "the whole of what a plan looks at")]
 pub(super) fn of_assigned(
     state: &State,
-    observed: &Observed,
+    observed: &LeaderObservations,
     load: &mut Load,
     plan: &mut Plan,
     name: &ServerName,
@@ -169,7 +171,7 @@ pub(super) fn of_assigned(
         let choice = choose(state, load, name, server);
         match choice.fit.first() {
             _ if !server.spec.migrates => {
-                plan.waiting.insert(name.clone(), "it does not migrate by itself: move or stop it".into());
+                plan.waiting.insert(name.clone(), "automatic migration is disabled: move or stop the server".into());
             }
             // It is its turn next.
             _ if under_way => {}

@@ -1,4 +1,4 @@
-//! What keeps the master from doing harm: brakes, quarantine, poison.
+//! Tests the safeguards: the delay after a mass failure, machine quarantine and poison servers.
 
 use expect_test::expect;
 use leaseward_state::machine::Cordon;

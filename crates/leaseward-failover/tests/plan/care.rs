@@ -1,4 +1,4 @@
-//! Placement by label, capacity and distance; brakes; what the master does for servers that run and for machines.
+//! Tests placement by label, capacity and anti-affinity, and the plans for running servers and their machines.
 
 use expect_test::{Expect, expect};
 use leaseward_state::policy::Pause;

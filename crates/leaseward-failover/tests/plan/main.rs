@@ -1,4 +1,4 @@
-//! What the master proposes, on values only.
+//! Pure tests of the failover planner.
 
 mod brakes;
 mod care;

@@ -1,4 +1,4 @@
-//! What is refused before it is committed: what could run nowhere, and what leaves no room for a loss.
+//! Tests spec validation: servers that no machine can run, or that leave no spare capacity for a failure.
 
 use leaseward_state::server::FenceLevel;
 
@@ -21,11 +21,12 @@ fn what_no_machine_could_ever_run_is_refused_with_what_each_lacks() {
     assert_eq!(world.misfit("a", |_| ()), None);
     assert_eq!(
         world.misfit("a", |spec| spec.requires_fence = FenceLevel::F3).expect("refused"),
-        "no machine could ever run it: m1: its fence level is F1; F3 is required; m2: its fence level is F2; F3 is required"
+        "no machine meets the server's requirements: m1: its fence level is F1; F3 is required; \
+         m2: its fence level is F2; F3 is required"
     );
     assert_eq!(
         world.misfit("a", |spec| spec.candidates = machines(&["m7", "m8"])).expect("refused"),
-        "no machine could ever run it: m7: the cluster does not know it; m8: the cluster does not know it"
+        "no machine meets the server's requirements: m7: unknown machine; m8: unknown machine"
     );
     let too_large = |spec: &mut leaseward_state::server::ServerSpec| {
         spec.weight = 3;
@@ -33,11 +34,11 @@ fn what_no_machine_could_ever_run_is_refused_with_what_each_lacks() {
     };
     assert_eq!(
         world.misfit("a", too_large).expect("refused"),
-        "no machine could ever run it: m2: 3 is needed of its capacity, 2 is free"
+        "no machine meets the server's requirements: m2: not enough capacity: 3 needed, 2 free"
     );
     let labelled =
         |spec: &mut leaseward_state::server::ServerSpec| drop(spec.labels.insert("gpu".into(), "yes".into()));
-    assert!(world.misfit("a", labelled).expect("refused").contains("label gpu=yes is required, it has none"));
+    assert!(world.misfit("a", labelled).expect("refused").contains("label gpu=yes is required, but missing"));
     // One that could is enough, and one that is away may come back.
     assert_eq!(world.misfit("a", |spec| spec.candidates = machines(&["m7", "m2"])), None);
     world.close("m2");
@@ -54,7 +55,8 @@ fn the_others_must_be_able_to_carry_the_loss_of_any_machine() {
     // m3 could not take it, so it is not counted.
     assert_eq!(
         world.misfit("b", weight(3)).expect("refused"),
-        "`weight`: if m2 were lost, the servers that can go nowhere else would need 7, and the other machines have 4"
+        "`weight`: if m2 were lost, the servers restricted to these machines would need a capacity of 7, \
+         but only 4 would remain"
     );
     // The same server again, and smaller, is no new load.
     world.server("b", weight(2));

@@ -1,4 +1,4 @@
-//! How much a machine carries, and how many servers are on their way up at a time.
+//! Tests machine capacity and the limits on concurrent starts.
 
 use expect_test::expect;
 use leaseward_state::config::spec::SetSpec;

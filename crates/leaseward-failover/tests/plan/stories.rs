@@ -1,4 +1,4 @@
-//! What the master proposes, story by story: servers placed, waited for, moved, settled and given up.
+//! Planner scenarios: servers that are placed, delayed, moved, settled and marked as failed.
 
 use std::time::Duration;
 

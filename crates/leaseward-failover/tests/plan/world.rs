@@ -1,11 +1,11 @@
-//! A cluster of values: a state, a master's clock, and short words for what happens.
+//! The fixture of the planner tests: a state, the leader's clock and helpers for common steps.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
 use leaseward_failover::foresee::foresee;
-use leaseward_failover::plan::{Observed, Plan, plan};
+use leaseward_failover::plan::{LeaderObservations, Plan, plan};
 use leaseward_failover::sane::misfit;
 use leaseward_state::command::{OpenMachine, PublishSet, ServerReport};
 use leaseward_state::config::{Digest, SyncState};
@@ -23,7 +23,7 @@ use leaseward_state::{
 pub(crate) struct World {
     pub(crate) now: Duration,
     state: State,
-    observed: Observed,
+    observed: LeaderObservations,
     clock: u64,
     instance: u128,
     profiles: BTreeMap<MachineName, MachineProfile>,
@@ -237,7 +237,7 @@ impl World {
 
     /// Another member becomes the master: it knows the state, and nothing of what the one before saw.
     pub(crate) fn new_master(&mut self) {
-        self.observed = Observed::default();
+        self.observed = LeaderObservations::default();
         self.over.clear();
     }
 
