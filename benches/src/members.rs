@@ -16,7 +16,7 @@ use leaseward::client::Client;
 use leaseward::clock::Moment;
 use leaseward::keeper::Keeper;
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::net::wire::{Answer, Ask, VersionOrder};
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse, VersionOrder};
 use leaseward_raft::random;
 use leaseward_state::command::OpenMachine;
 use leaseward_state::config::terms::Terms;
@@ -129,12 +129,12 @@ impl Member {
     async fn fetch(&self, set: &SetName, base: Option<Digest>, next: Digest) {
         let within = Duration::from_secs(5);
         if let Some(base) = base {
-            let ask = Ask::Delta { set: set.clone(), base, next };
-            if matches!(self.fetches.ask(&ask, within).await, Ok(Answer::Delta(Some(_)))) {
+            let ask = RpcRequest::Delta { set: set.clone(), base, next };
+            if matches!(self.fetches.ask(&ask, within).await, Ok(RpcResponse::Delta(Some(_)))) {
                 return;
             }
         }
-        self.fetches.ask(&Ask::GetFrames(vec![next]), within).await.ok();
+        self.fetches.ask(&RpcRequest::GetFrames(vec![next]), within).await.ok();
     }
 
     async fn report(&self, set: &SetName, applied: u64, state: SyncState, terms: &Terms) {

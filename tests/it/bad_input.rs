@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use leaseward_raft::net::frame::{self, HELLO};
-use leaseward_raft::net::wire::{Answer, Ask, Hello, PROTOCOL, Purpose, Welcome};
+use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
 use leaseward_tests::stamps::boot_ns;
 use leaseward_tests::{Lab, PATIENCE, Plan, binary, eventually, is_root, signal};
 use reqwest::Method;
@@ -102,7 +102,7 @@ async fn a_voter_hangs_up_on_nonsense_and_lives() {
 
     // Whoever was welcome is not trusted either.
     let kind = frame::message(Purpose::Client);
-    let ask = frame::bytes(kind, &(1_u64, Ask::Status)).expect("a question is short");
+    let ask = frame::bytes(kind, &(1_u64, RpcRequest::Status)).expect("a question is short");
     for bytes in [
         changed(ask.clone(), 0, &[ask[0] ^ 0xff]),
         changed(ask.clone(), LENGTH_AT, &u32::MAX.to_be_bytes()),
@@ -115,10 +115,10 @@ async fn a_voter_hangs_up_on_nonsense_and_lives() {
     }
     // A client may not speak as a voter does.
     let mut stream = welcomed(&lab, Purpose::Client).await;
-    let ask = frame::bytes(kind, &(9_u64, Ask::TakeOver { term: 1 })).expect("a question is short");
+    let ask = frame::bytes(kind, &(9_u64, RpcRequest::TakeOver { term: 1 })).expect("a question is short");
     stream.write_all(&ask).await.expect("sent");
-    let (id, answer): (u64, Answer) = frame::read(&mut stream, kind).await.expect("an answer");
-    assert!(id == 9 && matches!(answer, Answer::Failed { .. }), "{answer:?}");
+    let (id, answer): (u64, RpcResponse) = frame::read(&mut stream, kind).await.expect("an answer");
+    assert!(id == 9 && matches!(answer, RpcResponse::Failed { .. }), "{answer:?}");
     serves(&mut lab, pid).await;
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use leaseward::client::Client;
 use leaseward::{Error, LeaseName, SetName};
-use leaseward_raft::net::wire::Ask;
+use leaseward_raft::net::wire::RpcRequest;
 use leaseward_state::command::{Acquire, PublishSet};
 use leaseward_state::config::Manifest;
 use leaseward_state::propose::Committed;
@@ -331,8 +331,10 @@ async fn no_acknowledged_write_is_lost() {
     let seed = number("LEASEWARD_SEED", 4_711);
     println!("crash test: seed {seed}, {kills} kills; LEASEWARD_CRASH_KILLS=150 for the slow run");
     let mut lab = Lab::start(Plan { log: "warn", ..Plan::default() }).await;
-    let empty =
-        Ask::PutBlobs(vec![(leaseward_sync::empty_tree(), leaseward_sync::manifest::encode(&Manifest::default()))]);
+    let empty = RpcRequest::PutBlobs(vec![(
+        leaseward_sync::empty_tree(),
+        leaseward_sync::manifest::encode(&Manifest::default()),
+    )]);
     for voter in 0..3 {
         lab.client_of(voter).ask(&empty, leaseward_tests::PATIENCE).await.expect("it is stored");
     }

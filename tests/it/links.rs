@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use leaseward_raft::limits::{BATCHES_IN_FLIGHT_MAX, SILENT_MAX, SNAPSHOT_PIECE_BYTES, SPEAK_EACH};
 use leaseward_raft::net::frame;
-use leaseward_raft::net::wire::{Answer, Ask, MemberChange, Purpose, Renewal, Renewed};
+use leaseward_raft::net::wire::{MemberChange, Purpose, Renewal, Renewed, RpcRequest, RpcResponse};
 use leaseward_raft::{Replica, Settings, Start, Timing};
 use leaseward_state::command::Acquire;
 use leaseward_state::propose::{NotCommitted, Propose};
@@ -132,7 +132,7 @@ async fn a_snapshot_that_is_interrupted_goes_on_from_where_it_was() {
 
 /// Returns the size of a word that only says that somebody lives.
 fn word_bytes() -> u64 {
-    frame::bytes(frame::message(Purpose::Control), &(0_u64, Ask::Ping)).expect("it fits").len() as u64
+    frame::bytes(frame::message(Purpose::Control), &(0_u64, RpcRequest::Ping)).expect("it fits").len() as u64
 }
 
 /// One follower and the leader do not hear each other, or only one hears the other; the third one hears both.
@@ -260,11 +260,11 @@ async fn of_two_changes_of_members_on_both_sides_of_a_cut_one_is_made() {
         nodes.both(old, to, Link::Silent);
     }
     let cut_off = nodes.node(old).clone();
-    let promote = Ask::Members(MemberChange::Promote(nodes.node(one).node()));
+    let promote = RpcRequest::Members(MemberChange::Promote(nodes.node(one).node()));
     let alone = tokio::spawn(async move { cut_off.ask_self(promote).await });
     let new = nodes.leader(Some(old)).await;
-    let demote = || Ask::Members(MemberChange::Demote(nodes.node(old).node()));
-    let is_done = |answer: &Answer| matches!(answer, Answer::Done);
+    let demote = || RpcRequest::Members(MemberChange::Demote(nodes.node(old).node()));
+    let is_done = |answer: &RpcResponse| matches!(answer, RpcResponse::Done);
     eventually("the others go on without it", async || is_done(&nodes.node(new).ask_self(demote()).await)).await;
 
     for to in [one, other] {
@@ -278,7 +278,7 @@ async fn of_two_changes_of_members_on_both_sides_of_a_cut_one_is_made() {
     let votes = |i: usize| members(new).voters.iter().any(|voters| voters.contains(&nodes.node(i).node()));
     assert!(!votes(old) && nodes.node(old).leading().is_none(), "{:?}", members(new));
 
-    let promote = || Ask::Members(MemberChange::Promote(nodes.node(old).node()));
+    let promote = || RpcRequest::Members(MemberChange::Promote(nodes.node(old).node()));
     eventually("it may vote again", async || {
         let leader = nodes.leader(None).await;
         is_done(&nodes.node(leader).ask_self(promote()).await)
@@ -337,7 +337,7 @@ async fn an_old_leader_that_votes_for_the_new_one_says_what_it_answered_itself()
     nodes.link(old, new, Link::Open);
     eventually("the other one leads", async || {
         let transfer = MemberChange::Transfer(Some(nodes.node(new).node()));
-        nodes.node(old).ask_self(Ask::Members(transfer)).await;
+        nodes.node(old).ask_self(RpcRequest::Members(transfer)).await;
         nodes.node(new).leading().is_some()
     })
     .await;
@@ -460,7 +460,7 @@ async fn a_handover_that_nobody_waits_for_does_not_silence_the_leader() {
     eventually("it follows", async || nodes.node(target).status().last_index >= nodes.node(leader).status().last_index)
         .await;
     nodes.link(leader, target, Link::Broken);
-    let asked = nodes.node(leader).ask_self(Ask::Members(MemberChange::Transfer(Some(heir))));
+    let asked = nodes.node(leader).ask_self(RpcRequest::Members(MemberChange::Transfer(Some(heir))));
     assert!(timeout(Duration::from_millis(100), asked).await.is_err(), "it was handed over");
     nodes.link(leader, target, Link::Open);
     let hung_up = Instant::now();
@@ -514,7 +514,7 @@ async fn a_leader_that_comes_back_by_a_snapshot_can_commit_when_it_leads_again()
 
     let heir = nodes.node(old).node();
     eventually("it leads again", async || {
-        nodes.node(new).ask_self(Ask::Members(MemberChange::Transfer(Some(heir)))).await;
+        nodes.node(new).ask_self(RpcRequest::Members(MemberChange::Transfer(Some(heir)))).await;
         nodes.node(old).leading().is_some()
     })
     .await;

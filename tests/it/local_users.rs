@@ -3,7 +3,7 @@
 use leaseward::Cluster;
 use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::net::wire::{Ask, Hello, PROTOCOL, Purpose};
+use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest};
 use leaseward_state::server::ServerSpec;
 use leaseward_state::{Command, MachineName, ServerName, SessionId};
 use leaseward_tests::{Lab, PATIENCE, Plan, eventually, owns_machine};
@@ -69,8 +69,8 @@ async fn other_user_may_only_read_and_hold_leases() {
         for command in [define_server(), nested, Command::EndSession { session: SessionId(agent) }] {
             assert_eq!(client.write(command).await.expect_err("refused").code(), "LW0403");
         }
-        let join = Ask::Join { info: Default::default(), replace: false, feature_level: u32::MAX };
-        for ask in [join, Ask::Questions { machine: MachineName::new("m1").expect("a name") }] {
+        let join = RpcRequest::Join { info: Default::default(), replace: false, feature_level: u32::MAX };
+        for ask in [join, RpcRequest::Questions { machine: MachineName::new("m1").expect("a name") }] {
             assert_eq!(client.ask(&ask, PATIENCE).await.expect_err("refused").code(), "LW0403");
         }
         let hello = Hello { protocol: PROTOCOL, cluster: None, node: Some(9), instance: 1, purpose: Purpose::Control };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use leaseward::client::Client;
 use leaseward::{Cluster, ConfigWatch, Error};
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::net::wire::{Answer, Ask};
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::{Revision, SetName};
 use leaseward_tests::{Lab, PATIENCE, Plan, free_port};
 use reqwest::Method;
@@ -321,7 +321,7 @@ async fn a_program_that_never_waits_for_long_gets_its_versions_and_no_node_tells
 
     (1..3).for_each(|voter| lab.kill_voter(voter));
     let client = Client::new(vec![lab.peer(0).to_string()], Transport::PlainLoopback);
-    let ask = Ask::Set { set: SetName::new(SET).expect("a name"), known: Some(Revision(u64::MAX)) };
+    let ask = RpcRequest::Set { set: SetName::new(SET).expect("a name"), known: Some(Revision(u64::MAX)) };
     let answer = client.ask_once(&ask, PATIENCE).await;
-    assert!(matches!(answer, Ok(Answer::Failed { .. })), "it says that nothing is new: {answer:?}");
+    assert!(matches!(answer, Ok(RpcResponse::Failed { .. })), "it says that nothing is new: {answer:?}");
 }

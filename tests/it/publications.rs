@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use leaseward_raft::net::wire::Ask;
+use leaseward_raft::net::wire::RpcRequest;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::spec::SetSpec;
@@ -18,7 +18,10 @@ fn publish(set: &str, manifest: Digest, delta: Option<InlineDelta>) -> Command {
 }
 
 async fn store(lab: &Lab, bytes: &[u8]) -> Digest {
-    lab.client_of(0).ask(&Ask::PutBlobs(vec![(digest_of(bytes), bytes.to_vec())]), PATIENCE).await.expect("stored");
+    lab.client_of(0)
+        .ask(&RpcRequest::PutBlobs(vec![(digest_of(bytes), bytes.to_vec())]), PATIENCE)
+        .await
+        .expect("stored");
     digest_of(bytes)
 }
 

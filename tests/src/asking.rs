@@ -8,7 +8,7 @@ use std::time::Duration;
 use leaseward::client::Client;
 use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::net::wire::{Answer, Ask, Hello, Outcome, PROTOCOL, Purpose};
+use leaseward_raft::net::wire::{Hello, Outcome, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use leaseward_state::{Request, RequestKey};
 use reqwest::Method;
 use serde::de::DeserializeOwned;
@@ -32,12 +32,12 @@ impl Lab {
         let hello =
             Hello { protocol: PROTOCOL, cluster: None, node: Some(999), instance: 1, purpose: Purpose::Control };
         let key = RequestKey { client: leaseward_raft::random::unique(), sequence: 1 };
-        let ask = Ask::Propose(Request { key: Some(key), named: false, command });
+        let ask = RpcRequest::Propose(Request { key: Some(key), named: false, command });
         self.until_some("the leader commits it", async |lab| {
             let leader = lab.peer(lab.leader().await).to_string();
             let answer =
                 Connection::open(Transport::PlainLoopback, &leader, &hello).await.ok()?.call(&ask, PATIENCE).await;
-            matches!(answer, Ok(Answer::Proposed(Outcome::Committed { .. }))).then_some(())
+            matches!(answer, Ok(RpcResponse::Proposed(Outcome::Committed { .. }))).then_some(())
         })
         .await;
     }

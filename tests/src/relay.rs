@@ -13,7 +13,7 @@ use std::time::Duration;
 use leaseward_raft::NodeId;
 use leaseward_raft::codec::{self, ENVELOPE_BYTES, Kind};
 use leaseward_raft::net::frame::{self, HELLO};
-use leaseward_raft::net::wire::{Answer, Ask, Hello, MachineView, Purpose};
+use leaseward_raft::net::wire::{Hello, MachineView, Purpose, RpcRequest, RpcResponse};
 use leaseward_state::MachineName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -372,8 +372,8 @@ impl Way<'_> {
     }
 
     fn is_renewed(&self, frame: &[u8]) -> bool {
-        let answer = codec::decode::<(u64, Answer)>("message", &frame[ENVELOPE_BYTES..]);
-        matches!(answer, Ok((_, Answer::Renewed(_))))
+        let answer = codec::decode::<(u64, RpcResponse)>("message", &frame[ENVELOPE_BYTES..]);
+        matches!(answer, Ok((_, RpcResponse::Renewed(_))))
     }
 
     fn kind(&self) -> Kind {
@@ -382,7 +382,9 @@ impl Way<'_> {
 
     /// Notes whose orders are asked for.
     fn question(&self, frame: &[u8]) -> Option<Vec<u8>> {
-        if let Ok((id, Ask::View { machine, .. })) = codec::decode::<(u64, Ask)>("message", &frame[ENVELOPE_BYTES..]) {
+        if let Ok((id, RpcRequest::View { machine, .. })) =
+            codec::decode::<(u64, RpcRequest)>("message", &frame[ENVELOPE_BYTES..])
+        {
             self.who_asked().insert(id, machine);
         }
         None
@@ -390,8 +392,8 @@ impl Way<'_> {
 
     /// Notes a machine's orders, or returns old ones in their place.
     fn answer(&self, frame: &[u8]) -> Option<Vec<u8>> {
-        let (id, answer) = codec::decode::<(u64, Answer)>("message", &frame[ENVELOPE_BYTES..]).ok()?;
-        let Answer::View(view) = answer else { return None };
+        let (id, answer) = codec::decode::<(u64, RpcResponse)>("message", &frame[ENVELOPE_BYTES..]).ok()?;
+        let RpcResponse::View(view) = answer else { return None };
         let machine = self.who_asked().remove(&id)?;
         let mut heard = self.shared.heard();
         let heard = heard.entry(machine).or_default();
@@ -403,7 +405,7 @@ impl Way<'_> {
         }
         let old = heard.views.get(heard.replayed % heard.views.len().max(1))?.clone();
         heard.replayed += 1;
-        Some(frame::bytes(self.kind(), &(id, Answer::View(Box::new(old)))).expect("it fitted before"))
+        Some(frame::bytes(self.kind(), &(id, RpcResponse::View(Box::new(old)))).expect("it fitted before"))
     }
 
     fn who_asked(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, MachineName>> {

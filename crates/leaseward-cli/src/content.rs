@@ -5,9 +5,9 @@ use std::sync::Arc;
 use axum::body::Bytes;
 use leaseward::{MachineName, QuorumContent, SetName};
 use leaseward_http::{Backup, Base, Content, ContentError, Ready};
-use leaseward_raft::Later;
+use leaseward_raft::BoxedFuture;
 use leaseward_state::config::Digest;
-use leaseward_sync::Spelled;
+use leaseward_sync::EncodedManifest;
 
 /// The content of a voter.
 pub(crate) struct FromVoter(pub(crate) QuorumContent);
@@ -33,19 +33,19 @@ fn begun(backup: leaseward::Result<leaseward::backup::Backup>) -> Result<Backup,
 }
 
 impl Content for FromVoter {
-    fn lacking(&self, digests: Vec<Digest>) -> Later<'_, Result<Vec<Digest>, ContentError>> {
+    fn lacking(&self, digests: Vec<Digest>) -> BoxedFuture<'_, Result<Vec<Digest>, ContentError>> {
         Box::pin(async move { Ok(self.0.lacking(&digests).await) })
     }
 
-    fn get(&self, digest: Digest) -> Later<'_, Result<Option<Vec<u8>>, ContentError>> {
+    fn get(&self, digest: Digest) -> BoxedFuture<'_, Result<Option<Vec<u8>>, ContentError>> {
         Box::pin(async move { found(self.0.get(digest).await) })
     }
 
-    fn manifest(&self, digest: Digest) -> Later<'_, Result<Option<Arc<Spelled>>, ContentError>> {
+    fn manifest(&self, digest: Digest) -> BoxedFuture<'_, Result<Option<Arc<EncodedManifest>>, ContentError>> {
         Box::pin(async move { found(self.0.manifest(digest).await) })
     }
 
-    fn keep(&self, frames: Vec<(Digest, Bytes)>) -> Later<'_, Result<(), ContentError>> {
+    fn keep(&self, frames: Vec<(Digest, Bytes)>) -> BoxedFuture<'_, Result<(), ContentError>> {
         Box::pin(async move { self.0.keep(frames).await.map_err(|error| failed(&error)) })
     }
 
@@ -53,23 +53,23 @@ impl Content for FromVoter {
         self.0.forward(digests);
     }
 
-    fn adopt(&self, set: SetName, machine: MachineName) -> Later<'_, Result<Digest, ContentError>> {
+    fn adopt(&self, set: SetName, machine: MachineName) -> BoxedFuture<'_, Result<Digest, ContentError>> {
         Box::pin(async move { self.0.adopt(&set, &machine).await.map_err(|error| failed(&error)) })
     }
 
-    fn may_keep(&self, set: SetName, keep: u32) -> Later<'_, Result<u64, ContentError>> {
+    fn may_keep(&self, set: SetName, keep: u32) -> BoxedFuture<'_, Result<u64, ContentError>> {
         Box::pin(async move { self.0.may_keep(&set, keep).await.map_err(|error| failed(&error)) })
     }
 
-    fn backup(&self) -> Later<'_, Result<Backup, ContentError>> {
+    fn backup(&self) -> BoxedFuture<'_, Result<Backup, ContentError>> {
         Box::pin(async move { begun(self.0.backup().await) })
     }
 
-    fn stale_backup(&self) -> Later<'_, Result<Backup, ContentError>> {
+    fn stale_backup(&self) -> BoxedFuture<'_, Result<Backup, ContentError>> {
         Box::pin(async move { begun(self.0.stale_backup().await) })
     }
 
-    fn ready(&self, base: Base, manifest: Digest) -> Later<'_, Result<Ready, ContentError>> {
+    fn ready(&self, base: Base, manifest: Digest) -> BoxedFuture<'_, Result<Ready, ContentError>> {
         Box::pin(async move {
             let base = match base {
                 Base::Whole => None,

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::{Standing, Start, Timing};
+use leaseward_raft::{Start, Timing, VotingEligibility};
 use serde::Deserialize;
 
 use crate::diagnostic::Diagnostic;
@@ -405,7 +405,7 @@ impl Settings {
             None => self.node.listen.to_string(),
         };
         if self.node.role == Role::Witness {
-            settings.standing = Standing::Witness;
+            settings.standing = VotingEligibility::Witness;
         }
         settings.timing = self.timing.profile.timing();
         settings.snapshot_after_bytes = self.storage.snapshot_after_bytes;

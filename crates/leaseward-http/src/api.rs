@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex};
 use axum::Router;
 use axum::body::Bytes;
 use leaseward_failover::foresee::foresee;
-use leaseward_raft::{Later, Replica};
+use leaseward_raft::{BoxedFuture, Replica};
 use leaseward_state::command::Condition;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::propose::Propose;
 use leaseward_state::record::Answer;
 use leaseward_state::{Command, MachineName, Refusal, Reply, Request, Revision, SessionId, SetName, State};
-use leaseward_sync::Spelled;
+use leaseward_sync::EncodedManifest;
 use tokio::sync::Semaphore;
 use tokio::time::{Duration, Instant};
 
@@ -34,25 +34,25 @@ pub trait Content: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`ContentError`] if the store cannot be queried.
-    fn lacking(&self, digests: Vec<Digest>) -> Later<'_, Result<Vec<Digest>, ContentError>>;
+    fn lacking(&self, digests: Vec<Digest>) -> BoxedFuture<'_, Result<Vec<Digest>, ContentError>>;
 
     /// Returns a blob's uncompressed, verified bytes from this node or a peer, or `None` if no node has it.
     ///
     /// # Errors
     /// [`ContentError`] if the blob may exist but cannot be read.
-    fn get(&self, digest: Digest) -> Later<'_, Result<Option<Vec<u8>>, ContentError>>;
+    fn get(&self, digest: Digest) -> BoxedFuture<'_, Result<Option<Vec<u8>>, ContentError>>;
 
     /// Returns a manifest from this node or a peer. Repeated calls must be cheap: an export makes one for each file.
     ///
     /// # Errors
     /// As [`Content::get`], and [`ContentError`] if the blob is not a manifest.
-    fn manifest(&self, digest: Digest) -> Later<'_, Result<Option<Arc<Spelled>>, ContentError>>;
+    fn manifest(&self, digest: Digest) -> BoxedFuture<'_, Result<Option<Arc<EncodedManifest>>, ContentError>>;
 
     /// Verifies blob frames and stores them on this node. They become durable with the version that references them.
     ///
     /// # Errors
     /// [`ContentError`]. Any subset of the blobs may have been stored.
-    fn keep(&self, frames: Vec<(Digest, Bytes)>) -> Later<'_, Result<(), ContentError>>;
+    fn keep(&self, frames: Vec<(Digest, Bytes)>) -> BoxedFuture<'_, Result<(), ContentError>>;
 
     /// Starts sending local blobs to the other voters, if any. Best effort: correctness does not depend on it.
     fn forward(&self, digests: &[Digest]);
@@ -61,26 +61,26 @@ pub trait Content: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`ContentError`]: LW0404, LW0101, LW0346, or the error that the machine reports.
-    fn adopt(&self, set: SetName, machine: MachineName) -> Later<'_, Result<Digest, ContentError>>;
+    fn adopt(&self, set: SetName, machine: MachineName) -> BoxedFuture<'_, Result<Digest, ContentError>>;
 
     /// Prepares a version for commit. The result holds only while `base` is the newest version.
     ///
     /// # Errors
     /// [`ContentError`] if content is missing on every node, or is not stored on a quorum of voters.
-    fn ready(&self, base: Base, manifest: Digest) -> Later<'_, Result<Ready, ContentError>>;
+    fn ready(&self, base: Base, manifest: Digest) -> BoxedFuture<'_, Result<Ready, ContentError>>;
 
     /// Ensures that a set's content stays available if only `keep` versions are retained. Returns the newest version's
     /// number, or 0 if there is none. The result holds only while that version is the newest.
     ///
     /// # Errors
     /// As [`Content::ready`].
-    fn may_keep(&self, set: SetName, keep: u32) -> Later<'_, Result<u64, ContentError>>;
+    fn may_keep(&self, set: SetName, keep: u32) -> BoxedFuture<'_, Result<u64, ContentError>>;
 
     /// Returns a backup of the current cluster state, generated as it is read.
     ///
     /// # Errors
     /// [`ContentError`] if there is no leader, or this node has no content store.
-    fn backup(&self) -> Later<'_, Result<Backup, ContentError>> {
+    fn backup(&self) -> BoxedFuture<'_, Result<Backup, ContentError>> {
         let why = "cannot create a backup: this node has no content store".to_owned();
         Box::pin(async move { Err(ContentError { code: "LW0107".to_owned(), why }) })
     }
@@ -89,7 +89,7 @@ pub trait Content: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`ContentError`] if this node cannot read its log.
-    fn stale_backup(&self) -> Later<'_, Result<Backup, ContentError>> {
+    fn stale_backup(&self) -> BoxedFuture<'_, Result<Backup, ContentError>> {
         self.backup()
     }
 }

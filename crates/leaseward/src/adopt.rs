@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_raft::Replica;
-use leaseward_raft::net::wire::{About, Told};
+use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::spec::{DriftRule, Layout};
 use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode, SyncState};
@@ -77,12 +77,17 @@ impl QuorumContent {
         let paths = newest.entries.iter().map(|entry| entry.path.clone());
         let only = (found.spec.layout == Layout::Files).then(|| paths.collect());
         let tell = async |about| match self.replica().told(machine.clone(), about).await {
-            Some(Told::Failed { code, why }) => Err(failed(&code, format!("{machine}: {why}"))),
+            Some(AgentQueryResult::Failed { code, why }) => Err(failed(&code, format!("{machine}: {why}"))),
             Some(told) => Ok(told),
             None => Err(unheard("timed out waiting for its agent")),
         };
-        let ask = About::Tree { set: set.clone(), ignore: found.spec.ignore.clone(), only, xattrs: found.spec.xattrs };
-        let Told::Tree(encoded) = tell(ask).await? else {
+        let ask = AgentQueryKind::Tree {
+            set: set.clone(),
+            ignore: found.spec.ignore.clone(),
+            only,
+            xattrs: found.spec.xattrs,
+        };
+        let AgentQueryResult::Tree(encoded) = tell(ask).await? else {
             return Err(missing(format!("config/{set} on {machine}")));
         };
         let bad = |error: leaseward_sync::Error| failed(error.code(), error.to_string());
@@ -90,7 +95,8 @@ impl QuorumContent {
         let mut lacking = self.lacking(&tree.chunk_names().into_iter().collect::<Vec<_>>()).await;
         while !lacking.is_empty() {
             let digests: Vec<Digest> = lacking.iter().take(PIECES_AT_ONCE).copied().collect();
-            let Told::Pieces(pieces) = tell(About::Pieces { set: set.clone(), digests }).await? else {
+            let AgentQueryResult::Pieces(pieces) = tell(AgentQueryKind::Pieces { set: set.clone(), digests }).await?
+            else {
                 return Err(unheard("its agent no longer has the files that it listed"));
             };
             let came: BTreeSet<Digest> = pieces.iter().map(|(digest, _)| *digest).collect();

@@ -14,7 +14,8 @@ use std::time::Duration;
 use leaseward_raft::net::connection::{CallError, Connection};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{
-    Answer, Ask, Hello, MachineView, NodeStatus, Outcome, PROTOCOL, Purpose, Question, Renewal, Renewed, Told,
+    AgentQuery, AgentQueryResult, Hello, MachineView, NodeStatus, Outcome, PROTOCOL, Purpose, Renewal, Renewed,
+    RpcRequest, RpcResponse,
 };
 use leaseward_raft::random;
 use leaseward_state::config::Digest;
@@ -187,12 +188,12 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`] if connecting or the call fails. After a failed call, the client switches to the next node.
-    pub async fn ask_once(&self, ask: &Ask, within: Duration) -> Result<Answer, CallError> {
+    pub async fn ask_once(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
         self.ask_in_turn(ask, within).await.map(|(answer, _)| answer)
     }
 
     /// As [`Client::ask_once`], and says whose turn it was.
-    async fn ask_in_turn(&self, ask: &Ask, within: Duration) -> Result<(Answer, usize), CallError> {
+    async fn ask_in_turn(&self, ask: &RpcRequest, within: Duration) -> Result<(RpcResponse, usize), CallError> {
         let connection = self.connection().await?;
         let turn = self.turn();
         let answer = connection.call(ask, within).await;
@@ -204,18 +205,22 @@ impl Client {
 
     /// As [`Client::ask_in_turn`], and a node that is silent costs about a second, however much patience there is for one that
     /// answers slowly. Not for questions that wait at a node. Cancel safe.
-    pub(crate) async fn ask_heard(&self, ask: &Ask, within: Duration) -> Result<(Answer, usize), CallError> {
+    pub(crate) async fn ask_heard(
+        &self,
+        ask: &RpcRequest,
+        within: Duration,
+    ) -> Result<(RpcResponse, usize), CallError> {
         self.ask_heard_while(ask, within, within, |_| true).await
     }
 
     /// As [`Client::ask_heard`], and only as long as `goes_on`, which is told `each` so often how many bytes came since.
     pub(crate) async fn ask_heard_while(
         &self,
-        ask: &Ask,
+        ask: &RpcRequest,
         within: Duration,
         each: Duration,
         mut goes_on: impl FnMut(u64) -> bool,
-    ) -> Result<(Answer, usize), CallError> {
+    ) -> Result<(RpcResponse, usize), CallError> {
         let connection = match timeout(ATTEMPT.min(within), self.connection()).await {
             Ok(connection) => connection?,
             Err(_) => return Err(CallError::Silent),
@@ -252,7 +257,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Unavailable`] or [`Error::Unknown`] on timeout; [`Error::Failed`] if a node rejects the request.
-    pub async fn ask(&self, ask: &Ask, within: Duration) -> Result<Answer> {
+    pub async fn ask(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse> {
         let deadline = Instant::now() + within;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -261,12 +266,12 @@ impl Client {
                 Err(_) => Err(CallError::Timeout),
             };
             let error = match answer {
-                Ok((Answer::Failed { code, why }, turn)) if is_of_one_node(&code) => {
+                Ok((RpcResponse::Failed { code, why }, turn)) if is_of_one_node(&code) => {
                     // This node may be cut off, or kept out; another one may not be.
                     self.rotate(turn).await;
                     no_use(code, why)
                 }
-                Ok((Answer::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
+                Ok((RpcResponse::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
                 Ok((answer, _)) => return Ok(answer),
                 Err(error @ CallError::Refused { .. }) => return Err(error.into()),
                 Err(error) => error.into(),
@@ -300,14 +305,14 @@ impl Client {
     pub async fn write_within(&self, command: Command, within: Duration) -> Result<Committed> {
         let key =
             RequestKey { client: self.shared.instance, sequence: self.shared.sequence.fetch_add(1, Ordering::Relaxed) };
-        let ask = Ask::Propose(Request { key: Some(key), named: false, command });
+        let ask = RpcRequest::Propose(Request { key: Some(key), named: false, command });
         let deadline = Instant::now() + within;
         let mut maybe_applied = false;
         let mut nothing_done = Error::Unavailable("no leader".into());
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.ask_heard(&ask, left).await {
-                Ok((Answer::Proposed(outcome), turn)) => match Outcome::into(outcome) {
+                Ok((RpcResponse::Proposed(outcome), turn)) => match Outcome::into(outcome) {
                     Ok(committed) => return refused_or(committed),
                     Err(NotCommitted::Unknown) => {
                         // This node cannot find out; another one may.
@@ -320,11 +325,11 @@ impl Client {
                     Err(error @ NotCommitted::Overloaded(_)) if !maybe_applied => return Err(error.into()),
                     Err(NotCommitted::Overloaded(_)) => {}
                 },
-                Ok((Answer::Failed { code, why }, turn)) if is_of_one_node(&code) => {
+                Ok((RpcResponse::Failed { code, why }, turn)) if is_of_one_node(&code) => {
                     self.rotate(turn).await;
                     nothing_done = no_use(code, why);
                 }
-                Ok((Answer::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
+                Ok((RpcResponse::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
                 Ok((other, _)) => return Err(strange(&other)),
                 Err(CallError::Refused { code, why }) => return Err(Error::Failed { code, why }),
                 Err(CallError::Broken(_) | CallError::Timeout | CallError::Silent) => maybe_applied = true,
@@ -342,8 +347,8 @@ impl Client {
     /// # Errors
     /// [`CallError`] if the connection fails, `within` elapses, or the node does not serve renewals.
     pub async fn renew(&self, renewals: Vec<Renewal>, within: Duration) -> Result<Option<Vec<Renewed>>, CallError> {
-        match self.ask_in_turn(&Ask::Renew(renewals), within).await? {
-            (Answer::Renewed(renewed), turn) => {
+        match self.ask_in_turn(&RpcRequest::Renew(renewals), within).await? {
+            (RpcResponse::Renewed(renewed), turn) => {
                 if renewed.is_none() {
                     self.rotate(turn).await;
                 }
@@ -363,10 +368,10 @@ impl Client {
     /// # Errors
     /// [`CallError`] if the node is unreachable or rejects the request.
     pub async fn view(&self, machine: &MachineName, known: Revision) -> Result<MachineView, CallError> {
-        let ask = Ask::View { machine: machine.clone(), known };
+        let ask = RpcRequest::View { machine: machine.clone(), known };
         match self.ask_in_turn(&ask, Duration::from_secs(12)).await? {
-            (Answer::View(view), _) => Ok(*view),
-            (Answer::Failed { code, why }, turn) => {
+            (RpcResponse::View(view), _) => Ok(*view),
+            (RpcResponse::Failed { code, why }, turn) => {
                 self.rotate(turn).await;
                 Err(CallError::Broken(format!("{code}: {why}")))
             }
@@ -379,9 +384,9 @@ impl Client {
     /// # Errors
     /// [`CallError`], also of a node of an earlier release.
     pub(crate) async fn is_drained(&self, machine: &MachineName, known: bool) -> Result<bool, CallError> {
-        let ask = Ask::Drained { machine: machine.clone(), known };
+        let ask = RpcRequest::Drained { machine: machine.clone(), known };
         match self.ask_in_turn(&ask, Duration::from_secs(12)).await? {
-            (Answer::Yes(drained), _) => Ok(drained),
+            (RpcResponse::Yes(drained), _) => Ok(drained),
             (other, turn) => {
                 self.rotate(turn).await;
                 Err(CallError::Broken(format!("unexpected response to a drain status request: {other:?}")))
@@ -397,9 +402,9 @@ impl Client {
         &self,
         machine: &MachineName,
         within: Duration,
-    ) -> Result<Option<Question>, CallError> {
-        match self.ask_in_turn(&Ask::Questions { machine: machine.clone() }, within).await? {
-            (Answer::Question(question), _) => Ok(question),
+    ) -> Result<Option<AgentQuery>, CallError> {
+        match self.ask_in_turn(&RpcRequest::Questions { machine: machine.clone() }, within).await? {
+            (RpcResponse::Question(question), _) => Ok(question),
             (other, turn) => {
                 self.rotate(turn).await;
                 Err(CallError::Broken(format!("unexpected response to a poll for agent queries: {other:?}")))
@@ -411,13 +416,13 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub(crate) async fn answered(&self, id: u128, told: Told) -> Result<(), CallError> {
-        self.ask_once(&Ask::Answered { id, told }, ATTEMPT).await.map(drop)
+    pub(crate) async fn answered(&self, id: u128, told: AgentQueryResult) -> Result<(), CallError> {
+        self.ask_once(&RpcRequest::Answered { id, told }, ATTEMPT).await.map(drop)
     }
 
     /// Returns whether the connected node answers within this. If not, the next question goes to another one.
     pub(crate) async fn is_heard(&self, within: Duration) -> bool {
-        self.ask_once(&Ask::Status, within).await.is_ok()
+        self.ask_once(&RpcRequest::Status, within).await.is_ok()
     }
 
     /// Returns the status of the connected node, or of the next one that responds.
@@ -425,8 +430,8 @@ impl Client {
     /// # Errors
     /// As [`Client::ask`], with a timeout of 3 s.
     pub async fn status(&self) -> Result<NodeStatus> {
-        match self.ask(&Ask::Status, ATTEMPT * 2).await? {
-            Answer::Status(status) => Ok(*status),
+        match self.ask(&RpcRequest::Status, ATTEMPT * 2).await? {
+            RpcResponse::Status(status) => Ok(*status),
             other => Err(strange(&other)),
         }
     }
@@ -438,8 +443,8 @@ impl Client {
     pub async fn blob(&self, digest: Digest) -> Result<Vec<u8>> {
         let mut last = Error::Failed { code: "LW0801".into(), why: format!("no node has blob {digest}") };
         for _ in 0..2 * self.addresses().len().max(1) {
-            match self.ask_heard(&Ask::GetBlob(digest), Duration::from_secs(10)).await {
-                Ok((Answer::Blob(Some(bytes)), _)) => return Ok(bytes),
+            match self.ask_heard(&RpcRequest::GetBlob(digest), Duration::from_secs(10)).await {
+                Ok((RpcResponse::Blob(Some(bytes)), _)) => return Ok(bytes),
                 Ok((_, turn)) => {
                     self.rotate(turn).await;
                 }
@@ -468,7 +473,7 @@ fn refused_or(committed: Committed) -> Result<Committed> {
     }
 }
 
-fn strange(answer: &Answer) -> Error {
+fn strange(answer: &RpcResponse) -> Error {
     Error::Failed { code: "LW0701".into(), why: format!("unexpected response: {answer:?}") }
 }
 
@@ -497,22 +502,25 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: Ask) -> Answer {
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
             if self.is_kept_out {
-                return Answer::Failed { code: "LW0603".into(), why: "its log ends too early".into() };
+                return RpcResponse::Failed { code: "LW0603".into(), why: "its log ends too early".into() };
             }
             match ask {
-                Ask::Renew(_) => Answer::Renewed(Some(Vec::new())),
-                Ask::Propose(request) => {
+                RpcRequest::Renew(_) => RpcResponse::Renewed(Some(Vec::new())),
+                RpcRequest::Propose(request) => {
                     let mut proposed = self.proposed.lock().expect("no panic");
                     let is_first = proposed.is_empty() || !matches!(request.command, Command::ReportServer { .. });
                     proposed.push(request.command);
                     if self.is_busy && is_first {
-                        return Answer::Proposed(Outcome::Overloaded("too many proposals wait".into()));
+                        return RpcResponse::Proposed(Outcome::Overloaded("too many proposals wait".into()));
                     }
-                    Answer::Proposed(Outcome::Committed { revision: Revision(1), reply: Reply::Session(SessionId(7)) })
+                    RpcResponse::Proposed(Outcome::Committed {
+                        revision: Revision(1),
+                        reply: Reply::Session(SessionId(7)),
+                    })
                 }
-                _ => Answer::Done,
+                _ => RpcResponse::Done,
             }
         }
 
@@ -580,8 +588,8 @@ mod tests {
         let lease = LeaseName::new("l").unwrap();
         let command = || Command::Revoke { lease: lease.clone(), token: None };
         client().write(command()).await.expect("the other one takes it");
-        let asked = client().ask(&Ask::ReadPoint, Duration::from_secs(5)).await;
-        assert_eq!(asked.expect("the other one answers"), Answer::Done);
+        let asked = client().ask(&RpcRequest::ReadPoint, Duration::from_secs(5)).await;
+        assert_eq!(asked.expect("the other one answers"), RpcResponse::Done);
         let renews = client();
         renews.renew(Vec::new(), Duration::from_secs(5)).await.expect_err("of the first one");
         assert_eq!(renews.renew(Vec::new(), Duration::from_secs(5)).await.expect("of the next one"), Some(Vec::new()));

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use leaseward_raft::clock::{Which, read};
+use leaseward_raft::clock::{ClockKind, read};
 use leaseward_raft::rules::{Rule, broken};
 
 /// A reading of the raw monotonic, boot and wall clocks.
@@ -23,7 +23,7 @@ impl Moment {
     /// Reads the three clocks. Takes about 100 ns.
     #[must_use]
     pub fn now() -> Self {
-        Self { raw: read(Which::Raw), boot: read(Which::Boot), wall: read(Which::Wall) }
+        Self { raw: read(ClockKind::Raw), boot: read(ClockKind::Boot), wall: read(ClockKind::Wall) }
     }
 
     /// Returns the longest time that any of the clocks measured from `self` to `later`. Saturates at zero.

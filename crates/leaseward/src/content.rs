@@ -24,14 +24,14 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use leaseward_raft::machine::Published;
-use leaseward_raft::net::wire::Answer;
-use leaseward_raft::{Blobs, Frames, Giver, Later, NodeId, Replica};
+use leaseward_raft::net::wire::RpcResponse;
+use leaseward_raft::{BlobSender, Blobs, BoxedFuture, Frames, NodeId, Replica};
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{SetName, State};
 use leaseward_sync::delta::Delta;
 use leaseward_sync::limits::{FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
-use leaseward_sync::{BlobStore, DigestSet, Spelled};
+use leaseward_sync::{BlobStore, DigestSet, EncodedManifest};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
@@ -65,7 +65,7 @@ pub(crate) struct LocalBlobs {
 }
 
 impl Blobs for LocalBlobs {
-    fn missing<'a>(&'a self, from: Option<Giver>, digests: &'a [Digest]) -> Later<'a, Vec<Digest>> {
+    fn missing<'a>(&'a self, from: Option<BlobSender>, digests: &'a [Digest]) -> BoxedFuture<'a, Vec<Digest>> {
         let (store, digests) = (Arc::clone(&self.store), digests.to_vec());
         // Before they are looked for: what is said to be here stays.
         self.promises.keep(&digests);
@@ -81,7 +81,7 @@ impl Blobs for LocalBlobs {
         })
     }
 
-    fn get(&self, digest: Digest) -> Later<'_, Option<Vec<u8>>> {
+    fn get(&self, digest: Digest) -> BoxedFuture<'_, Option<Vec<u8>>> {
         let store = Arc::clone(&self.store);
         Box::pin(async move {
             match spawn_blocking(move || store.get(digest)).await {
@@ -98,13 +98,13 @@ impl Blobs for LocalBlobs {
         })
     }
 
-    fn put(&self, blobs: Vec<(Digest, Vec<u8>)>) -> Later<'_, Result<(), (String, String)>> {
+    fn put(&self, blobs: Vec<(Digest, Vec<u8>)>) -> BoxedFuture<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
         self.promises.keep(blobs.iter().map(|(digest, _)| digest));
         Box::pin(async move { answered(spawn_blocking(move || store.put_many(&blobs)).await) })
     }
 
-    fn frames<'a>(&'a self, digests: &'a [Digest]) -> Later<'a, (Frames, Vec<Digest>)> {
+    fn frames<'a>(&'a self, digests: &'a [Digest]) -> BoxedFuture<'a, (Frames, Vec<Digest>)> {
         let (store, digests) = (Arc::clone(&self.store), digests.to_vec());
         Box::pin(async move {
             let all = digests.clone();
@@ -116,7 +116,7 @@ impl Blobs for LocalBlobs {
         })
     }
 
-    fn put_frames(&self, from: Option<Giver>, frames: Frames) -> Later<'_, Result<(), (String, String)>> {
+    fn put_frames(&self, from: Option<BlobSender>, frames: Frames) -> BoxedFuture<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
         self.promises.keep(frames.iter().map(|(digest, _)| digest));
         Box::pin(async move {
@@ -125,7 +125,7 @@ impl Blobs for LocalBlobs {
         })
     }
 
-    fn put_delta(&self, from: Option<Giver>, delta: SharedBytes) -> Later<'_, Result<(), (String, String)>> {
+    fn put_delta(&self, from: Option<BlobSender>, delta: SharedBytes) -> BoxedFuture<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
         Box::pin(async move {
             let _giving = self.arrivals.giving(from);
@@ -142,7 +142,7 @@ impl Blobs for LocalBlobs {
         })
     }
 
-    fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> Later<'a, Option<SharedBytes>> {
+    fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> BoxedFuture<'a, Option<SharedBytes>> {
         Box::pin(async move {
             let found = self.deltas.find(&self.store, self.published.clone(), set, base, next).await;
             if found.is_none() {
@@ -375,12 +375,16 @@ impl QuorumContent {
     ///
     /// # Errors
     /// As [`QuorumContent::get`], and [`Error::Failed`] if the blob is not a valid manifest.
-    pub async fn manifest(&self, digest: Digest) -> Result<Arc<Spelled>> {
+    pub async fn manifest(&self, digest: Digest) -> Result<Arc<EncodedManifest>> {
         self.manifest_beside(digest, None).await
     }
 
     /// As [`QuorumContent::manifest`], and quicker if most of it is as in `other`.
-    async fn manifest_beside(&self, digest: Digest, other: Option<&Arc<Spelled>>) -> Result<Arc<Spelled>> {
+    async fn manifest_beside(
+        &self,
+        digest: Digest,
+        other: Option<&Arc<EncodedManifest>>,
+    ) -> Result<Arc<EncodedManifest>> {
         match self.manifest_now(digest, other).await {
             Err(error) if error.code() == "LW0801" => {
                 self.made(&[digest]).await;
@@ -391,7 +395,7 @@ impl QuorumContent {
     }
 
     /// As [`QuorumContent::manifest_beside`], and waits for nothing to be made.
-    async fn manifest_now(&self, digest: Digest, other: Option<&Arc<Spelled>>) -> Result<Arc<Spelled>> {
+    async fn manifest_now(&self, digest: Digest, other: Option<&Arc<EncodedManifest>>) -> Result<Arc<EncodedManifest>> {
         if let Some(tree) = self.recent.get(digest) {
             return Ok(tree);
         }
@@ -465,7 +469,7 @@ impl QuorumContent {
                 if here.is_empty() {
                     break;
                 }
-                let Ok(Answer::Frames { frames, lacking }) = self.ask_for_frames(*id, &here).await else {
+                let Ok(RpcResponse::Frames { frames, lacking }) = self.ask_for_frames(*id, &here).await else {
                     break;
                 };
                 let wanted: BTreeSet<Digest> = here.iter().copied().collect();

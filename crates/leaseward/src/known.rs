@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use leaseward_raft::life::{Life, Meeting};
+use leaseward_raft::life::{ClusterId, ClusterRelation};
 use leaseward_raft::net::connection::CallError;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -69,10 +69,10 @@ impl ClusterPin {
     /// [`CallError::Broken`] if not: another address may lead to the right one.
     pub(crate) fn meet(&self, cluster: u128) -> Result<(), CallError> {
         let mut inner = self.lock();
-        let meeting = inner.cluster.map(|known| Life::of(known).meets(Life::of(cluster)));
+        let meeting = inner.cluster.map(|known| ClusterId::of(known).meets(ClusterId::of(cluster)));
         let why = match meeting {
-            Some(Meeting::Same) => return Ok(()),
-            None | Some(Meeting::Later) => {
+            Some(ClusterRelation::Same) => return Ok(()),
+            None | Some(ClusterRelation::Later) => {
                 if meeting.is_some() {
                     info!(
                         cluster = format!("{cluster:032x}"),
@@ -90,8 +90,8 @@ impl ClusterPin {
                 inner.told = None;
                 return Ok(());
             }
-            Some(Meeting::Earlier) => "the node belongs to a generation from before the cluster was restored",
-            Some(Meeting::Foreign) => "the node belongs to another cluster",
+            Some(ClusterRelation::Earlier) => "the node belongs to a generation from before the cluster was restored",
+            Some(ClusterRelation::Foreign) => "the node belongs to another cluster",
         };
         if inner.told.is_none_or(|told| told.elapsed() >= TOLD_EACH) {
             inner.told = Some(Instant::now());
@@ -131,10 +131,10 @@ mod tests {
     fn a_member_is_taken_over_once_and_remembers_it() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cluster");
-        let first = Life::first(0x77 << 64 | 3);
+        let first = ClusterId::first(0x77 << 64 | 3);
         let second = first.restored(Generation(1), 4);
         let twin = first.restored(Generation(1), 5);
-        let stranger = Life::first(0x78 << 64 | 3);
+        let stranger = ClusterId::first(0x78 << 64 | 3);
 
         let known = ClusterPin::default();
         known.remember_in(file.clone()).unwrap();

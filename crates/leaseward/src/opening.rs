@@ -49,7 +49,7 @@ mod tests {
 
     use leaseward_raft::net::listener::{self, Serve};
     use leaseward_raft::net::transport::Transport;
-    use leaseward_raft::net::wire::{Answer, Ask, Hello, Outcome, Welcome};
+    use leaseward_raft::net::wire::{Hello, Outcome, RpcRequest, RpcResponse, Welcome};
     use leaseward_state::machine::MachineProfile;
     use leaseward_state::session::Incarnation;
     use leaseward_state::{MachineName, Request, Revision};
@@ -72,17 +72,18 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: Ask) -> Answer {
-            let Ask::Propose(Request { command: Command::OpenMachine(open), .. }) = ask else {
-                return Answer::Failed { code: "LW0501".into(), why: "nobody leads any more".into() };
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
+            let RpcRequest::Propose(Request { command: Command::OpenMachine(open), .. }) = ask else {
+                return RpcResponse::Failed { code: "LW0501".into(), why: "nobody leads any more".into() };
             };
             let mut opened = self.opened.lock().unwrap();
             opened.push((open.incarnation, Moment::now()));
             match opened.len() {
-                1 => Answer::Failed { code: "LW0607".into(), why: "the answer is lost".into() },
-                _ => {
-                    Answer::Proposed(Outcome::Committed { revision: Revision(1), reply: Reply::Session(SessionId(7)) })
-                }
+                1 => RpcResponse::Failed { code: "LW0607".into(), why: "the answer is lost".into() },
+                _ => RpcResponse::Proposed(Outcome::Committed {
+                    revision: Revision(1),
+                    reply: Reply::Session(SessionId(7)),
+                }),
             }
         }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_raft::limits::{ASKED_ABOUT_WITHIN, PRINTED_BYTES_MAX};
-use leaseward_raft::net::wire::{About, Told};
+use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{MachineName, ServerName, SetName};
@@ -66,15 +66,15 @@ struct QueryHandler {
 }
 
 impl QueryHandler {
-    fn look(&mut self, about: About) -> Told {
+    fn look(&mut self, about: AgentQueryKind) -> AgentQueryResult {
         match about {
-            About::Printed { server, lines } => printed(&self.log_dir, &server, lines),
-            About::Tree { set, ignore, only, xattrs } => self.tree(set, &ignore, only.as_deref(), xattrs),
-            About::Pieces { set, digests } => self.pieces(&set, &digests),
+            AgentQueryKind::Printed { server, lines } => printed(&self.log_dir, &server, lines),
+            AgentQueryKind::Tree { set, ignore, only, xattrs } => self.tree(set, &ignore, only.as_deref(), xattrs),
+            AgentQueryKind::Pieces { set, digests } => self.pieces(&set, &digests),
         }
     }
 
-    fn tree(&mut self, set: SetName, ignore: &[String], only: Option<&[String]>, xattrs: bool) -> Told {
+    fn tree(&mut self, set: SetName, ignore: &[String], only: Option<&[String]>, xattrs: bool) -> AgentQueryResult {
         if let Some(note) = self.sets.note_of_secrets(&set) {
             let why = "are decrypted and would be readable on every voter: publish them from a directory";
             let note = note.display();
@@ -93,18 +93,18 @@ impl QueryHandler {
             Ok(scanned) => {
                 let text = scanned.spelled().text().to_vec();
                 self.scanned.insert(set, scanned);
-                Told::Tree(text.into())
+                AgentQueryResult::Tree(text.into())
             }
             Err(error) if !target.exists() => {
                 debug!(%set, %error, "the queried config set is not on this machine");
-                Told::NotHere
+                AgentQueryResult::NotHere
             }
             Err(error) => failed(error.code(), error.to_string()),
         }
     }
 
-    fn pieces(&self, set: &SetName, digests: &[Digest]) -> Told {
-        let Some(scanned) = self.scanned.get(set) else { return Told::NotHere };
+    fn pieces(&self, set: &SetName, digests: &[Digest]) -> AgentQueryResult {
+        let Some(scanned) = self.scanned.get(set) else { return AgentQueryResult::NotHere };
         let mut pieces: Vec<(Digest, SharedBytes)> = Vec::new();
         let mut room = FRAMES_BYTES_MAX;
         for digest in digests {
@@ -119,19 +119,19 @@ impl QueryHandler {
             room = room.saturating_sub(packed.len());
             pieces.push((*digest, packed.into()));
         }
-        Told::Pieces(pieces)
+        AgentQueryResult::Pieces(pieces)
     }
 }
 
-fn failed(code: &str, why: String) -> Told {
-    Told::Failed { code: code.to_owned(), why }
+fn failed(code: &str, why: String) -> AgentQueryResult {
+    AgentQueryResult::Failed { code: code.to_owned(), why }
 }
 
-fn printed(log_dir: &Path, server: &ServerName, lines: u32) -> Told {
+fn printed(log_dir: &Path, server: &ServerName, lines: u32) -> AgentQueryResult {
     let lines = usize::try_from(lines).unwrap_or(usize::MAX);
     match leaseward_node::logs(log_dir, server, lines) {
-        Ok(lines) => Told::Lines(tail(lines, PRINTED_BYTES_MAX)),
-        Err(leaseward_node::Error::NotHere { .. }) => Told::NotHere,
+        Ok(lines) => AgentQueryResult::Lines(tail(lines, PRINTED_BYTES_MAX)),
+        Err(leaseward_node::Error::NotHere { .. }) => AgentQueryResult::NotHere,
         Err(error) => failed(error.code(), error.to_string()),
     }
 }

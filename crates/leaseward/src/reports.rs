@@ -97,7 +97,7 @@ mod tests {
 
     use leaseward_raft::net::listener::{self, Serve};
     use leaseward_raft::net::transport::Transport;
-    use leaseward_raft::net::wire::{Answer, Ask, Hello, NodeStatus, Outcome, Welcome};
+    use leaseward_raft::net::wire::{Hello, NodeStatus, Outcome, RpcRequest, RpcResponse, Welcome};
     use leaseward_state::config::SyncState;
     use leaseward_state::config::spec::SetSpec;
     use leaseward_state::config::terms::Terms;
@@ -120,13 +120,16 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: Ask) -> Answer {
-            let Ask::Propose(request) = ask else {
-                return Answer::Status(Box::new(NodeStatus { feature_level: self.reads, ..NodeStatus::default() }));
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
+            let RpcRequest::Propose(request) = ask else {
+                return RpcResponse::Status(Box::new(NodeStatus {
+                    feature_level: self.reads,
+                    ..NodeStatus::default()
+                }));
             };
             let needs = request.command.feature_level();
             self.proposed.lock().unwrap().push(needs);
-            Answer::Proposed(match needs <= self.level {
+            RpcResponse::Proposed(match needs <= self.level {
                 true => Outcome::Committed { revision: Revision(1), reply: Reply::Done },
                 false => Outcome::Overloaded("LW0612: the cluster is below it".into()),
             })

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::is_here;
-use leaseward_raft::net::wire::{Answer, Ask};
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::SetName;
 use leaseward_state::config::Digest;
 use leaseward_sync::member::{Blob, FetchError, Fetching, FetchingDelta, FetchingMany, GivenBy, Source, Waiting};
@@ -63,7 +63,7 @@ struct Voter {
 impl Voter {
     /// Asks it. After `within` it is left, unless bytes come and none of those who would be asked `next` may be quicker. Whether it is silent
     /// or slow is remembered.
-    async fn ask(&self, ask: &Ask, within: Duration, next: &[Arc<Self>]) -> Result<Answer, CallError> {
+    async fn ask(&self, ask: &RpcRequest, within: Duration, next: &[Arc<Self>]) -> Result<RpcResponse, CallError> {
         // Twice, so that all who share a slow link are known for slow before the first is left.
         let (began, each, mut is_first) = (Instant::now(), within / 2, true);
         let goes_on = |bytes: u64| {
@@ -100,7 +100,7 @@ impl Voter {
             *look_at = Instant::now() + SILENT_LOOK_EACH;
             let voter = Arc::clone(self);
             tokio::spawn(async move {
-                match voter.ask(&Ask::Ping, ATTEMPT, &[]).await {
+                match voter.ask(&RpcRequest::Ping, ATTEMPT, &[]).await {
                     Ok(_) => info!(voter = voter.address, "voter is responding again"),
                     Err(error) => debug!(voter = voter.address, %error, "voter is still not responding"),
                 }
@@ -195,10 +195,10 @@ enum FetchOutcome {
     Wrong(&'static str),
 }
 
-fn wanted(digests: &[Digest], answer: Answer) -> FetchOutcome {
+fn wanted(digests: &[Digest], answer: RpcResponse) -> FetchOutcome {
     let wanted: BTreeSet<Digest> = digests.iter().copied().collect();
     match answer {
-        Answer::Frames { frames, lacking } => {
+        RpcResponse::Frames { frames, lacking } => {
             let given = frames.into_iter().filter(|(digest, _)| wanted.contains(digest));
             let given: Vec<_> = given.map(|(digest, frame)| (digest, Blob::Frame(frame))).collect();
             match given.is_empty() {
@@ -209,7 +209,7 @@ fn wanted(digests: &[Digest], answer: Answer) -> FetchOutcome {
                 true => FetchOutcome::Wrong("returned none of the requested blobs"),
             }
         }
-        Answer::Failed { code, why } => FetchOutcome::Lacks(format!("{code}: {why}")),
+        RpcResponse::Failed { code, why } => FetchOutcome::Lacks(format!("{code}: {why}")),
         _ => FetchOutcome::Wrong("unexpected response"),
     }
 }
@@ -229,7 +229,7 @@ impl Source for FromVoters {
     fn fetch_many<'a>(&'a self, digests: &'a [Digest], turn: usize) -> FetchingMany<'a> {
         Box::pin(async move {
             let (mut said, mut answers) = (BTreeMap::new(), 0);
-            let (voters, ask) = (self.voters(turn), Ask::GetFrames(digests.to_vec()));
+            let (voters, ask) = (self.voters(turn), RpcRequest::GetFrames(digests.to_vec()));
             for (at, voter) in voters.iter().enumerate() {
                 let why = match voter.ask(&ask, self.blobs_within, &voters[at + 1..]).await {
                     Ok(answer) => {
@@ -291,12 +291,12 @@ impl Source for FromVoters {
                 here.watch(vec![next], |_| ()).await;
             }
             let mut may_lag = base != leaseward_sync::empty_tree();
-            let (voters, ask) = (self.voters(0), Ask::Delta { set: set.clone(), base, next });
+            let (voters, ask) = (self.voters(0), RpcRequest::Delta { set: set.clone(), base, next });
             for (at, voter) in voters.iter().enumerate() {
                 match voter.ask(&ask, DELTA_WITHIN, &voters[at + 1..]).await {
                     // The voter here was away when this member was: it may lack the version, too.
-                    Ok(Answer::Delta(None)) if voter.is_here && may_lag => may_lag = false,
-                    Ok(Answer::Delta(delta)) => {
+                    Ok(RpcResponse::Delta(None)) if voter.is_here && may_lag => may_lag = false,
+                    Ok(RpcResponse::Delta(delta)) => {
                         return delta.map(|given| GivenBy { who: voter.address.clone(), given });
                     }
                     Ok(_) | Err(_) => {}
@@ -329,10 +329,10 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: Ask) -> Answer {
-            let Ask::GetFrames(digests) = ask else { return Answer::Done };
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
+            let RpcRequest::GetFrames(digests) = ask else { return RpcResponse::Done };
             let frames = digests.into_iter().map(|digest| (digest, vec![1].into())).collect();
-            Answer::Frames { frames, lacking: Vec::new() }
+            RpcResponse::Frames { frames, lacking: Vec::new() }
         }
 
         fn hears(&self, _: &Hello) -> bool {
@@ -367,7 +367,7 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 2, instance: 2 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: Ask) -> Answer {
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
             self.0.clone().wait_for(|speaks| *speaks).await.expect("the test lives");
             Arc::new(Rich).answer(Arc::new(hello()), ask).await
         }
@@ -430,10 +430,10 @@ mod tests {
             Rich.welcome(hello)
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: Ask) -> Answer {
-            let Ask::GetFrames(digests) = ask else { return Answer::Done };
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
+            let RpcRequest::GetFrames(digests) = ask else { return RpcResponse::Done };
             self.0.fetch_add(1, Ordering::Relaxed);
-            Answer::Frames { frames: vec![(digests[0], vec![1; LARGE_BYTES].into())], lacking: Vec::new() }
+            RpcResponse::Frames { frames: vec![(digests[0], vec![1; LARGE_BYTES].into())], lacking: Vec::new() }
         }
 
         fn hears(&self, _: &Hello) -> bool {
@@ -504,8 +504,8 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 3, instance: 3 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, _: Ask) -> Answer {
-            Answer::Frames { frames: vec![(Digest([8; 32]), vec![1].into())], lacking: Vec::new() }
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, _: RpcRequest) -> RpcResponse {
+            RpcResponse::Frames { frames: vec![(Digest([8; 32]), vec![1].into())], lacking: Vec::new() }
         }
 
         fn hears(&self, _: &Hello) -> bool {

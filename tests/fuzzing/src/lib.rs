@@ -13,13 +13,13 @@ use std::path::Path;
 use leaseward_http::model::{ServerFile, SetPolicy};
 use leaseward_raft::codec;
 use leaseward_raft::net::frame;
-use leaseward_raft::net::wire::{Answer, Ask, Hello, Purpose, Welcome};
+use leaseward_raft::net::wire::{Hello, Purpose, RpcRequest, RpcResponse, Welcome};
 use leaseward_raft::snapshot::Snapshots;
 use leaseward_raft::stored::Entry;
 use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_sync::patch::{Outline, Part};
-use leaseward_sync::{Spelled, delta, manifest};
+use leaseward_sync::{EncodedManifest, delta, manifest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -69,8 +69,8 @@ fn stable<T: Serialize + DeserializeOwned + PartialEq + Debug>(kind: &'static st
 }
 
 fn frames(bytes: &[u8]) -> bool {
-    let asked = stable::<(u64, Ask)>("message", bytes);
-    let answered = stable::<(u64, Answer)>("message", bytes);
+    let asked = stable::<(u64, RpcRequest)>("message", bytes);
+    let answered = stable::<(u64, RpcResponse)>("message", bytes);
     let greeted = stable::<Hello>("hello", bytes) | stable::<Welcome>("hello", bytes);
     // As it comes from a stream, envelope and all.
     let mut framed = false;
@@ -126,7 +126,7 @@ fn manifests(bytes: &[u8]) -> bool {
 fn deltas(bytes: &[u8]) -> bool {
     let Ok(delta) = delta::Delta::open(bytes) else { return false };
     let nothing = |_: Chunk| Err(leaseward_sync::Error::BadDelta { why: "nothing to build upon".to_owned() });
-    let Ok(made) = delta.decode(&Spelled::default(), &nothing, &mut |_| Ok(())) else { return false };
+    let Ok(made) = delta.decode(&EncodedManifest::default(), &nothing, &mut |_| Ok(())) else { return false };
     assert_eq!(leaseward_sync::digest_of(made.text()), delta.next(), "it makes what it says");
     true
 }
@@ -242,7 +242,7 @@ fn delta_seeds() -> Vec<Vec<u8>> {
     std::fs::write(dir.path().join("app.conf"), "user = \"pay\"\n").expect("written");
     std::fs::write(dir.path().join("zeroes"), [0; 3_000]).expect("written");
     let scanned = leaseward_sync::scan(dir.path()).expect("our own files");
-    let empty = Spelled::default();
+    let empty = EncodedManifest::default();
     let read = |chunk: Chunk| scanned.read(chunk.digest);
     let make = |form, next| delta::encode(form, &empty, next, &read, 1 << 20).expect("it can be read");
     let of = |form| [&empty, scanned.spelled()].map(|next| make(form, next).expect("it is small"));

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use leaseward::client::Client;
 use leaseward::clock::Moment;
-use leaseward::keeper::{Keeper, Standing};
+use leaseward::keeper::{Keeper, SessionStatus};
 use leaseward::{FencingToken, MachineName, ServerName, SetName};
-use leaseward_raft::clock::{Which, read};
+use leaseward_raft::clock::{ClockKind, read};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{MachineView, Renewal, Renewed};
 use leaseward_raft::random::between;
@@ -124,7 +124,7 @@ async fn pet_watchdog(host: Arc<Host>, judge: Judge, mutant: Option<Mutant>) {
     host.pet(WATCHDOG);
     loop {
         sleep(PET_EACH).await;
-        if mutant == Some(Mutant::Watchdog) || !judge.is_overdue(host.id(), read(Which::Boot)) {
+        if mutant == Some(Mutant::Watchdog) || !judge.is_overdue(host.id(), read(ClockKind::Boot)) {
             host.pet(WATCHDOG);
         }
     }
@@ -269,9 +269,9 @@ impl Agent {
     }
 
     /// Returns until when copies may execute, on the boot clock.
-    fn deadline(&self, standing: &Standing) -> Option<Duration> {
+    fn deadline(&self, standing: &SessionStatus) -> Option<Duration> {
         // Read first: whoever stands still between the two readings gets less, never more.
-        let now = read(Which::Boot);
+        let now = read(ClockKind::Boot);
         if self.habits.mutant == Some(Mutant::Sending) {
             return Some(now + self.habits.ttl);
         }
@@ -279,7 +279,7 @@ impl Agent {
         (!remaining.is_zero()).then_some(now + remaining)
     }
 
-    fn extend(&self, standing: &Standing) {
+    fn extend(&self, standing: &SessionStatus) {
         if let Some(deadline) = self.deadline(standing).filter(|_| standing.renewals > 0) {
             // Only what the session holds, whatever else is here.
             let all = self.habits.mutant == Some(Mutant::Held);
@@ -288,7 +288,7 @@ impl Agent {
         }
     }
 
-    async fn reconcile(&mut self, view: &MachineView, standing: &Standing, keeper: &Keeper) {
+    async fn reconcile(&mut self, view: &MachineView, standing: &SessionStatus, keeper: &Keeper) {
         if view.revision == Revision(0) {
             return;
         }
@@ -330,10 +330,10 @@ impl Agent {
     }
 
     /// Orders a start. The deadline is the one of the grant that allows it.
-    fn start(&mut self, server: &ServerName, token: FencingToken, standing: &Standing) {
+    fn start(&mut self, server: &ServerName, token: FencingToken, standing: &SessionStatus) {
         let deadline = match (self.deadline(standing), self.habits.mutant) {
             (Some(deadline), _) => deadline,
-            (None, Some(Mutant::Grant)) => read(Which::Boot) + self.habits.ttl,
+            (None, Some(Mutant::Grant)) => read(ClockKind::Boot) + self.habits.ttl,
             (None, _) => return,
         };
         self.starting.insert(server.clone(), token);
@@ -359,7 +359,7 @@ impl Agent {
             }
             return;
         }
-        if deadline <= read(Which::Boot) || self.running.contains_key(&server) {
+        if deadline <= read(ClockKind::Boot) || self.running.contains_key(&server) {
             return;
         }
         let armed_first = self.habits.mutant != Some(Mutant::Arm);
@@ -377,7 +377,7 @@ impl Agent {
         let number = self.judge.put_up(shim);
         self.running.insert(server.clone(), (number, token));
         sleep(between(Duration::ZERO, AROUND_MAX)).await;
-        if deadline <= read(Which::Boot) {
+        if deadline <= read(ClockKind::Boot) {
             // Its time is over before it began: what stands is taken down as after a death.
             return;
         }

@@ -1,7 +1,7 @@
 //! Faults as they come: drawn one after the other, each with its end.
 
 use leaseward::{MachineName, ServerName};
-use leaseward_raft::net::wire::{Ask, MemberChange};
+use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_state::Command;
 
 use crate::clocks::{At, MS, SECOND};
@@ -214,7 +214,7 @@ impl Chaos {
             }
             24 => {
                 note(&stage.judge, "leadership handed over");
-                stage.errand(Errand::Ask(Ask::Members(MemberChange::Transfer(None))));
+                stage.errand(Errand::Ask(RpcRequest::Members(MemberChange::Transfer(None))));
             }
             25 => self.members(stage),
             26 => {
@@ -328,7 +328,7 @@ impl Chaos {
         if let Some(node) = stage.replica(voter).map(|replica| replica.node()) {
             note(&stage.judge, "voters that vote no more");
             stage.world.say(&format!("n{voter} is to vote no more"));
-            stage.errand(Errand::Ask(Ask::Members(MemberChange::Demote(node))));
+            stage.errand(Errand::Ask(RpcRequest::Members(MemberChange::Demote(node))));
             self.end(stage, 1_000, 4_000, Undo::Promote(node));
         }
     }
@@ -393,7 +393,7 @@ impl Chaos {
                 Undo::Hold(id) => stage.world.machines[id].hold(false),
                 Undo::Sleep(id) => stage.world.machines[id].sleep(now, false),
                 Undo::Full(id) => stage.world.machines[id].host.disk().leave_room(None),
-                Undo::Promote(node) => stage.errand(Errand::Ask(Ask::Members(MemberChange::Promote(node)))),
+                Undo::Promote(node) => stage.errand(Errand::Ask(RpcRequest::Members(MemberChange::Promote(node)))),
             }
         }
     }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use leaseward::client::Client;
 use leaseward::clock::Moment;
-use leaseward::keeper::{Keeper, Standing};
+use leaseward::keeper::{Keeper, SessionStatus};
 use leaseward::{Cluster, Lease, LeaseName, SetName};
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::net::wire::{Answer, Ask};
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_raft::random::{Source, between};
 use leaseward_state::command::{Condition, PublishSet};
 use leaseward_state::config::Digest;
@@ -144,7 +144,12 @@ async fn hold(host: &Arc<Host>, habits: &Habits, judge: &Judge, client: &Client,
 
 /// Says when the cluster has ended a session of somebody who lives, and did not ask for it: a renewal may be told so before
 /// the one who gave the lease back is.
-async fn watch_session(host: Arc<Host>, judge: Judge, mut standing: watch::Receiver<Standing>, gives: Arc<AtomicBool>) {
+async fn watch_session(
+    host: Arc<Host>,
+    judge: Judge,
+    mut standing: watch::Receiver<SessionStatus>,
+    gives: Arc<AtomicBool>,
+) {
     if standing.wait_for(|standing| standing.over).await.is_ok() && !gives.load(Ordering::Relaxed) {
         judge.session_over(host.now(), host.name());
     }
@@ -170,8 +175,8 @@ async fn use_registers(host: Arc<Host>, habits: Habits, judge: Judge) {
         let set = &habits.registers[Source.next_u32() as usize % habits.registers.len()];
         let began = host.now();
         if chance(2) {
-            let asked = client.ask(&Ask::Set { set: set.clone(), known: None }, Duration::from_secs(3)).await;
-            if let Ok(Answer::Set(view)) = asked
+            let asked = client.ask(&RpcRequest::Set { set: set.clone(), known: None }, Duration::from_secs(3)).await;
+            if let Ok(RpcResponse::Set(view)) = asked
                 && let Some(version) = view.version
             {
                 known = version.number;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use leaseward_raft::clock::Which;
+use leaseward_raft::clock::ClockKind;
 
 /// True time since the world began, in nanoseconds.
 pub type At = u64;
@@ -71,12 +71,12 @@ impl Clocks {
 
     /// Reads one.
     #[must_use]
-    pub fn read(&self, which: Which, now: At) -> Duration {
+    pub fn read(&self, which: ClockKind, now: At) -> Duration {
         let line = match which {
-            Which::Raw => &self.raw,
-            Which::Monotonic => &self.monotonic,
-            Which::Boot => &self.boot,
-            Which::Wall => &self.wall,
+            ClockKind::Raw => &self.raw,
+            ClockKind::Monotonic => &self.monotonic,
+            ClockKind::Boot => &self.boot,
+            ClockKind::Wall => &self.wall,
         };
         let nanos = u128::try_from(line.at(now)).unwrap_or(0);
         Duration::new((nanos / 1_000_000_000) as u64, (nanos % 1_000_000_000) as u32)
@@ -118,7 +118,7 @@ mod tests {
     fn ten_seconds(change: impl FnOnce(&mut Clocks)) -> [u64; 4] {
         let mut clocks = Clocks::new(5 * SECOND);
         let read = |clocks: &Clocks, at| {
-            [Which::Raw, Which::Monotonic, Which::Boot, Which::Wall]
+            [ClockKind::Raw, ClockKind::Monotonic, ClockKind::Boot, ClockKind::Wall]
                 .map(|which| clocks.read(which, at).as_millis() as u64)
         };
         let before = read(&clocks, SECOND);

@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use leaseward::SetName;
-use leaseward_raft::Later;
-use leaseward_raft::clock::Which;
+use leaseward_raft::BoxedFuture;
+use leaseward_raft::clock::ClockKind;
 use leaseward_raft::disk::Disk;
 use leaseward_raft::net::transport::Duplex;
 use leaseward_raft::simulation::{self, Accept, SimDisk};
@@ -229,7 +229,7 @@ impl Host {
 
     /// Reads a clock at a true instant.
     #[must_use]
-    pub fn clock_at(&self, which: Which, at: At) -> Duration {
+    pub fn clock_at(&self, which: ClockKind, at: At) -> Duration {
         self.lock().clocks.read(which, at)
     }
 
@@ -320,11 +320,11 @@ impl Host {
 }
 
 impl simulation::Host for Host {
-    fn clock(&self, which: Which) -> Duration {
+    fn clock(&self, which: ClockKind) -> Duration {
         self.clock_at(which, self.now())
     }
 
-    fn connect(&self, address: &str) -> Later<'static, io::Result<Box<dyn Duplex>>> {
+    fn connect(&self, address: &str) -> BoxedFuture<'static, io::Result<Box<dyn Duplex>>> {
         let me = self.me.upgrade().expect("the world keeps its hosts");
         let stream = net::connect(&me, address);
         Box::pin(async move { stream.await.map(|stream| Box::new(stream) as Box<dyn Duplex>) })
@@ -339,7 +339,7 @@ impl simulation::Host for Host {
         Arc::new(self.disk())
     }
 
-    fn log_written(&self) -> Later<'static, ()> {
+    fn log_written(&self) -> BoxedFuture<'static, ()> {
         let me = self.me.upgrade().expect("the world keeps its hosts");
         Box::pin(async move {
             let takes = me.lock().writes_take;
@@ -427,7 +427,7 @@ impl Machine {
         self.host.trace.line(now, &format!("{} starts", self.host.name));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let runtime = runtime.expect("a runtime without drivers can be made");
-        self.local_ms = self.host.clock_at(Which::Monotonic, now).as_millis() as u64;
+        self.local_ms = self.host.clock_at(ClockKind::Monotonic, now).as_millis() as u64;
         self.jump = false;
         let _here = simulation::enter(Arc::clone(&self.host) as Arc<dyn simulation::Host>);
         runtime.spawn((self.program)(Arc::clone(&self.host)));
@@ -504,8 +504,8 @@ impl Machine {
         }
         let Some(runtime) = &self.runtime else { return };
         self.steps += 1;
-        let at_from = self.host.clock_at(Which::Monotonic, from).as_millis() as u64;
-        let at_to = self.host.clock_at(Which::Monotonic, to).as_millis() as u64;
+        let at_from = self.host.clock_at(ClockKind::Monotonic, from).as_millis() as u64;
+        let at_to = self.host.clock_at(ClockKind::Monotonic, to).as_millis() as u64;
         let late = if std::mem::take(&mut self.jump) { at_from.saturating_sub(self.local_ms) } else { 0 };
         let forward = at_to.saturating_sub(self.local_ms + late);
         let host = &self.host;

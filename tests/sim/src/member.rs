@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use leaseward::SetName;
 use leaseward_raft::random::between;
-use leaseward_sync::decision::{Noted, Tree, decide};
+use leaseward_sync::decision::{RecordedState, Tree, decide};
 use rand::Rng;
 use rand::rngs::SmallRng;
 use tokio::sync::watch;
@@ -55,7 +55,7 @@ pub struct Disk {
     /// The names after each change since they were synced last.
     since: Vec<Names>,
     /// The state file. It is written in one piece: of a torn write nothing counts.
-    noted: Noted,
+    noted: RecordedState,
     /// The newest version that was said to be live.
     said: u64,
 }
@@ -185,7 +185,7 @@ impl Member {
         }
         self.step(set, Disk::remove_next).await;
         let (live, previous) = (verdict.live, verdict.previous);
-        self.step(set, |disk| disk.noted = Noted { staged: false, live, previous, next: None }).await;
+        self.step(set, |disk| disk.noted = RecordedState { staged: false, live, previous, next: None }).await;
         let version = live.map_or(0, |tree| tree.version);
         self.says(set, version);
         version
@@ -221,7 +221,7 @@ impl Member {
         }
         // Both are synced together: the disk may have either first.
         let next = Some(Tree { version, root });
-        self.step(set, |disk| disk.noted = Noted { staged: true, next, ..before }).await;
+        self.step(set, |disk| disk.noted = RecordedState { staged: true, next, ..before }).await;
         if self.mutant != Some(Mutant::Tree) {
             self.step(set, |disk| disk.trees.entry(root).or_default().durable = true).await;
         }
@@ -232,6 +232,6 @@ impl Member {
         self.step(set, Disk::sync_names).await;
         self.says(set, version);
         let (live, previous) = (next, before.live);
-        self.step(set, |disk| disk.noted = Noted { staged: false, live, previous, next: None }).await;
+        self.step(set, |disk| disk.noted = RecordedState { staged: false, live, previous, next: None }).await;
     }
 }

@@ -7,7 +7,7 @@ mod voters;
 
 use std::time::Duration;
 
-use leaseward_raft::net::wire::{Ask, MemberChange};
+use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_state::apply::feature::FEATURE_LEVEL;
 
 use crate::chaos::Chaos;
@@ -107,7 +107,7 @@ fn upgrade(stage: &mut Stage) {
             stage.end_faults();
             stage.until("somebody leads", 20 * SECOND, |stage| stage.leader().is_some());
         }
-        stage.errand(Errand::Ask(Ask::Members(MemberChange::FinishUpgrade)));
+        stage.errand(Errand::Ask(RpcRequest::Members(MemberChange::FinishUpgrade)));
         if all_there {
             stage.run_for(2 * SECOND);
         }
@@ -119,7 +119,7 @@ fn upgrade(stage: &mut Stage) {
     stage.end_faults();
     let finished = |stage: &mut Stage| {
         if stage.world.now.is_multiple_of(SECOND) {
-            stage.errand(Errand::Ask(Ask::Members(MemberChange::FinishUpgrade)));
+            stage.errand(Errand::Ask(RpcRequest::Members(MemberChange::FinishUpgrade)));
         }
         stage.feature_level() == Some(FEATURE_LEVEL)
     };

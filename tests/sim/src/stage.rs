@@ -13,7 +13,7 @@ use leaseward::{LeaseName, MachineName, ServerName, SetName};
 use leaseward_raft::Replica;
 use leaseward_raft::disk::Disk;
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::net::wire::{Answer, Ask, Outcome};
+use leaseward_raft::net::wire::{Outcome, RpcRequest, RpcResponse};
 use leaseward_raft::simulation::SimDisk;
 use leaseward_raft::store::MemoryStore;
 use leaseward_state::Command;
@@ -71,7 +71,7 @@ pub enum Errand {
     /// A command.
     Write(Command),
     /// Anything else.
-    Ask(Ask),
+    RpcRequest(RpcRequest),
     /// A command, asked of one voter, once. What it answers is counted.
     WriteAt(usize, Command),
     /// Ask this voter what a set is now.
@@ -122,8 +122,8 @@ fn operator(voters: Vec<String>, errands: Arc<Mutex<VecDeque<Errand>>>, judge: J
 async fn write_at(voter: usize, command: Command, judge: Judge) {
     let client = Client::new(vec![address(voter).to_string()], Transport::PlainAnywhere);
     // The first attempt gets a quarter of it: longer than a voter takes for any answer.
-    let answer = client.ask(&Ask::Propose(command.into()), Duration::from_secs(32)).await;
-    if let Ok(Answer::Proposed(outcome)) = answer {
+    let answer = client.ask(&RpcRequest::Propose(command.into()), Duration::from_secs(32)).await;
+    if let Ok(RpcResponse::Proposed(outcome)) = answer {
         judge.count("answers of one voter");
         if matches!(outcome, Outcome::Committed { .. }) {
             judge.count("writes through one voter");
@@ -135,7 +135,7 @@ async fn write_at(voter: usize, command: Command, judge: Judge) {
 async fn read_at(voter: usize, judge: Judge) {
     let client = Client::new(vec![address(voter).to_string()], Transport::PlainAnywhere);
     let set = SetName::new("of-nobody").expect("a name");
-    if client.ask_once(&Ask::Set { set, known: None }, Duration::from_secs(32)).await.is_ok() {
+    if client.ask_once(&RpcRequest::Set { set, known: None }, Duration::from_secs(32)).await.is_ok() {
         judge.count("answers to who reads through one voter");
     }
 }

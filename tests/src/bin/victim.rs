@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use leaseward_raft::clock::{Which, read};
+use leaseward_raft::clock::{ClockKind, read};
 use leaseward_tests::stamps::{boot_ns, machine_number};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -28,7 +28,8 @@ fn main() -> ExitCode {
         ["absent", path] => ExitCode::from(u8::from(Path::new(path).exists())),
         ["exit", code] => ExitCode::from(code.parse::<u8>().expect("a code")),
         ["clocks"] => {
-            let clocks = [Which::Wall, Which::Boot, Which::Monotonic, Which::Raw].map(|which| read(which).as_nanos());
+            let clocks = [ClockKind::Wall, ClockKind::Boot, ClockKind::Monotonic, ClockKind::Raw]
+                .map(|which| read(which).as_nanos());
             println!("{}", clocks.map(|clock| clock.to_string()).join(" "));
             ExitCode::SUCCESS
         }

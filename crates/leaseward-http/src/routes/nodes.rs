@@ -7,8 +7,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use leaseward_raft::clock::wall_millis;
 use leaseward_raft::net::connection::CallError;
-use leaseward_raft::net::wire::{Answer, Ask, MemberChange, Purpose};
-use leaseward_raft::{NodeId, Standing};
+use leaseward_raft::net::wire::{MemberChange, Purpose, RpcRequest, RpcResponse};
+use leaseward_raft::{NodeId, VotingEligibility};
 use leaseward_state::apply::feature::NODES_SAY_FULL;
 use leaseward_state::{Revision, State as ClusterState};
 use tokio::task::JoinSet;
@@ -60,14 +60,14 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
         let replica = api.replica.clone();
         asked.spawn(async move {
             let begun = Instant::now();
-            let answer = replica.ask(id, Purpose::Control, &Ask::Status, STATUS_WITHIN).await;
+            let answer = replica.ask(id, Purpose::Control, &RpcRequest::Status, STATUS_WITHIN).await;
             match answer {
-                Ok(Answer::Status(status)) => {
+                Ok(RpcResponse::Status(status)) => {
                     let took = begun.elapsed();
                     let is_full = status.feature_level >= NODES_SAY_FULL
                         && matches!(
-                            replica.ask(id, Purpose::Control, &Ask::Full, STATUS_WITHIN).await,
-                            Ok(Answer::Yes(true))
+                            replica.ask(id, Purpose::Control, &RpcRequest::Full, STATUS_WITHIN).await,
+                            Ok(RpcResponse::Yes(true))
                         );
                     (id, Ok((*status, took, is_full)))
                 }
@@ -101,7 +101,7 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
                 id: *id,
                 name: info.name.clone(),
                 role: role(own.leader, &own.membership.voters, *id, info.standing),
-                witness: info.standing == Standing::Witness,
+                witness: info.standing == VotingEligibility::Witness,
                 up: status.is_some_and(|status| status.quarantined.is_none()),
                 lag: leader.zip(status).map(|(last, status)| last.saturating_sub(status.last_index)),
                 applied: status.map(|status| status.applied_index),
@@ -125,14 +125,14 @@ fn is_late(state: &ClusterState, complete: Revision, now: u64) -> bool {
     newer.map(|version| now.saturating_sub(version.at.0)).any(|age| age > CONTENT_LATE_AFTER.as_millis() as u64)
 }
 
-fn role(leader: Option<NodeId>, voters: &[BTreeSet<NodeId>], id: NodeId, standing: Standing) -> NodeRole {
+fn role(leader: Option<NodeId>, voters: &[BTreeSet<NodeId>], id: NodeId, standing: VotingEligibility) -> NodeRole {
     // While voters change, a quorum of the old ones and one of the new ones must agree: it is the loss of a node in one of
     // them that may be one too many, so none is counted on that is not in both.
     let votes = !voters.is_empty() && voters.iter().all(|voters| voters.contains(&id));
     match (leader == Some(id), votes, standing) {
         (true, ..) => NodeRole::Leader,
         (_, true, _) => NodeRole::Voter,
-        (.., Standing::Learner) => NodeRole::Learner,
+        (.., VotingEligibility::Learner) => NodeRole::Learner,
         _ => NodeRole::Standby,
     }
 }
@@ -210,9 +210,9 @@ async fn finish_upgrade(
 /// Membership is not part of the state, so neither a fence nor a version can guard it.
 async fn change(api: &Api, write: &Write, change: MemberChange) -> Result<StatusCode, Fault> {
     write.without_condition()?;
-    match api.replica.ask_self(Ask::Members(change)).await {
-        Answer::Done => Ok(StatusCode::NO_CONTENT),
-        Answer::Failed { code, why } => Err(problem::with_code(&code, why).into()),
+    match api.replica.ask_self(RpcRequest::Members(change)).await {
+        RpcResponse::Done => Ok(StatusCode::NO_CONTENT),
+        RpcResponse::Failed { code, why } => Err(problem::with_code(&code, why).into()),
         other => {
             Err(problem::with_code("LW0607", format!("unexpected response to the membership change: {other:?}")).into())
         }
@@ -232,7 +232,7 @@ mod tests {
     fn who_votes_with_the_old_voters_or_the_new_ones_only_is_not_counted_on() {
         let role = |voters: &[&[NodeId]], id| {
             let voters: Vec<_> = voters.iter().map(|voters| voters.iter().copied().collect()).collect();
-            role(Some(1), &voters, id, Standing::Voter)
+            role(Some(1), &voters, id, VotingEligibility::Voter)
         };
         // The first node alone is to become one of three: until it is, nothing is decided without it.
         assert_eq!(role(&[&[1], &[1, 4, 6]], 1), NodeRole::Leader);

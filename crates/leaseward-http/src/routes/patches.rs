@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use leaseward_state::config::Digest;
 use leaseward_sync::delta::only_in;
 use leaseward_sync::patch::{self, Outline, Part};
-use leaseward_sync::{Spelled, digest_of, frame};
+use leaseward_sync::{EncodedManifest, digest_of, frame};
 use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
 use utoipa::IntoParams;
@@ -54,8 +54,8 @@ async fn parts(State(api): State<Api>, Params(asked): Params<Manifests>, write: 
     let turn = PatchPermit::wait(&api).await;
     let (old, new) = (blob(&api, base).await?, blob(&api, next).await?);
     let read = move || {
-        let base = Spelled::read_named(old, base, None)?;
-        Ok((Spelled::read_named(new, next, Some(&base))?, base))
+        let base = EncodedManifest::read_named(old, base, None)?;
+        Ok((EncodedManifest::read_named(new, next, Some(&base))?, base))
     };
     let ((next, base), turn) = turn.work(read).await?;
     // What the base names the cluster has, though this node may be behind.

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use leaseward_raft::limits::PRINTED_WITHIN;
-use leaseward_raft::net::wire::{About, Told};
+use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
 use leaseward_state::{MachineName, ServerName};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -63,15 +63,17 @@ async fn printed(
         return Err(unheard("its agent is not connected".into()).into());
     }
     let lines = which.lines.unwrap_or(LINES_USUAL);
-    match api.replica.told(machine.clone(), About::Printed { server: server.clone(), lines }).await {
-        Some(Told::Lines(lines)) => {
+    match api.replica.told(machine.clone(), AgentQueryKind::Printed { server: server.clone(), lines }).await {
+        Some(AgentQueryResult::Lines(lines)) => {
             let output = ServerOutput { server: server.to_string(), machine: machine.to_string(), lines };
             Ok(At(state.revision(), Json(output)))
         }
-        Some(Told::NotHere | Told::Tree(_) | Told::Pieces(_)) => {
+        Some(AgentQueryResult::NotHere | AgentQueryResult::Tree(_) | AgentQueryResult::Pieces(_)) => {
             Err(problem::of(Code::NotFound, format!("{server} has no logs on {machine}")).into())
         }
-        Some(Told::Failed { code, why }) => Err(problem::with_code(&code, format!("{machine}: {why}")).into()),
+        Some(AgentQueryResult::Failed { code, why }) => {
+            Err(problem::with_code(&code, format!("{machine}: {why}")).into())
+        }
         None => Err(unheard(format!("timed out after {} s waiting for its agent", PRINTED_WITHIN.as_secs())).into()),
     }
 }

@@ -15,7 +15,7 @@ use axum::response::Response;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::{Digest, ManifestNode, Version};
 use leaseward_state::{Command, Reply, Revision, SetName, State as ClusterState};
-use leaseward_sync::Spelled;
+use leaseward_sync::EncodedManifest;
 use leaseward_sync::publication::{check_encrypted, not_encrypted};
 use leaseward_sync::secret::is_sealed;
 use utoipa_axum::router::OpenApiRouter;
@@ -267,7 +267,7 @@ pub(crate) fn plain(state: &ClusterState, set: &SetName, path: &str) -> Fault {
 }
 
 /// Returns a manifest.
-pub(crate) async fn manifest(api: &Api, digest: Digest) -> Result<Arc<Spelled>, Fault> {
+pub(crate) async fn manifest(api: &Api, digest: Digest) -> Result<Arc<EncodedManifest>, Fault> {
     let found = api.content.manifest(digest).await.map_err(content)?;
     found.ok_or_else(|| problem::of(Code::BlobMissing, format!("manifest {digest} is missing")).into())
 }

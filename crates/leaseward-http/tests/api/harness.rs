@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use leaseward_http::{Api, Base, Content, ContentError, Ready};
-use leaseward_raft::{Later, Replica, Settings, Start, Timing};
+use leaseward_raft::{BoxedFuture, Replica, Settings, Start, Timing};
 use leaseward_state::command::OpenMachine;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Digest, Manifest};
@@ -52,7 +52,7 @@ fn failed(code: &str, why: String) -> ContentError {
 }
 
 impl Content for Memory {
-    fn adopt(&self, set: SetName, machine: MachineName) -> Later<'_, Result<Digest, ContentError>> {
+    fn adopt(&self, set: SetName, machine: MachineName) -> BoxedFuture<'_, Result<Digest, ContentError>> {
         // No machine of these tests has a disk: whatever was published stands there.
         let known = self.blobs.lock().unwrap();
         let found = known.iter().find(|(_, bytes)| leaseward_sync::manifest::decode(bytes).is_ok());
@@ -64,32 +64,35 @@ impl Content for Memory {
         self.forwarded.lock().unwrap().extend(digests);
     }
 
-    fn may_keep(&self, _: SetName, keep: u32) -> Later<'_, Result<u64, ContentError>> {
+    fn may_keep(&self, _: SetName, keep: u32) -> BoxedFuture<'_, Result<u64, ContentError>> {
         self.keeps.lock().unwrap().push(keep);
         let mut newest = self.newest.lock().unwrap();
         let said = if newest.len() > 1 { newest.remove(0) } else { newest.first().copied().unwrap_or_default() };
         Box::pin(async move { Ok(said) })
     }
 
-    fn lacking(&self, digests: Vec<Digest>) -> Later<'_, Result<Vec<Digest>, ContentError>> {
+    fn lacking(&self, digests: Vec<Digest>) -> BoxedFuture<'_, Result<Vec<Digest>, ContentError>> {
         let known = self.blobs.lock().unwrap();
         let missing = digests.into_iter().filter(|digest| !known.contains_key(digest)).collect();
         Box::pin(async move { Ok(missing) })
     }
 
-    fn get(&self, digest: Digest) -> Later<'_, Result<Option<Vec<u8>>, ContentError>> {
+    fn get(&self, digest: Digest) -> BoxedFuture<'_, Result<Option<Vec<u8>>, ContentError>> {
         let found = self.blobs.lock().unwrap().get(&digest).cloned();
         Box::pin(async move { Ok(found) })
     }
 
-    fn manifest(&self, digest: Digest) -> Later<'_, Result<Option<Arc<leaseward_sync::Spelled>>, ContentError>> {
+    fn manifest(
+        &self,
+        digest: Digest,
+    ) -> BoxedFuture<'_, Result<Option<Arc<leaseward_sync::EncodedManifest>>, ContentError>> {
         Box::pin(async move {
-            let read = self.get(digest).await?.map(|text| leaseward_sync::Spelled::read(text).map(Arc::new));
+            let read = self.get(digest).await?.map(|text| leaseward_sync::EncodedManifest::read(text).map(Arc::new));
             read.transpose().map_err(|error| failed(error.code(), error.to_string()))
         })
     }
 
-    fn keep(&self, frames: Vec<(Digest, Bytes)>) -> Later<'_, Result<(), ContentError>> {
+    fn keep(&self, frames: Vec<(Digest, Bytes)>) -> BoxedFuture<'_, Result<(), ContentError>> {
         Box::pin(async move {
             for (digest, frame) in frames {
                 let plain = leaseward_sync::frame::unpack(digest, &frame, Path::new("given frame"))
@@ -100,7 +103,7 @@ impl Content for Memory {
         })
     }
 
-    fn ready(&self, base: Base, manifest: Digest) -> Later<'_, Result<Ready, ContentError>> {
+    fn ready(&self, base: Base, manifest: Digest) -> BoxedFuture<'_, Result<Ready, ContentError>> {
         self.readied.fetch_add(1, Ordering::Relaxed);
         let late = self.late.lock().unwrap().take();
         self.blobs.lock().unwrap().extend(late.map(|bytes| (leaseward_sync::digest_of(&bytes), bytes)));

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::Path;
 
-use leaseward_raft::life::Life;
+use leaseward_raft::life::ClusterId;
 use leaseward_state::config::Digest;
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::{SetName, State};
@@ -128,7 +128,7 @@ fn whole_state(records: Vec<(RecordKey, Record)>, head: &Head) -> Result<State, 
     let state = State::restore(records).map_err(|error| BackupError::NotWhole(error.to_string()))?;
     let says = (head.revision, head.generation, head.feature_level);
     if (state.revision(), state.generation(), state.feature_level()) != says
-        || Life::of(head.cluster).generation() != head.generation
+        || ClusterId::of(head.cluster).generation() != head.generation
     {
         return Err(BackupError::NotWhole("the header and the records contradict each other".into()));
     }

@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use leaseward_raft::life::Life;
+use leaseward_raft::life::ClusterId;
 use leaseward_state::Generation;
 
 /// The marks of one cluster, in all its lives, in the directory of one backup.
@@ -22,7 +22,7 @@ pub(super) struct Marks {
 
 impl Marks {
     /// Returns those beside a backup of this life; beside what it leads to, if it is a link.
-    pub(super) fn beside(backup: &Path, life: Life) -> Self {
+    pub(super) fn beside(backup: &Path, life: ClusterId) -> Self {
         let backup = backup.canonicalize().unwrap_or_else(|_| backup.to_owned());
         Self { dir: backup.with_file_name(""), stem: format!("leaseward-{:016x}.restored-", life.lineage()) }
     }

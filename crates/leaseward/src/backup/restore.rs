@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_raft::clock::wall_millis;
-use leaseward_raft::life::Life;
+use leaseward_raft::life::ClusterId;
 use leaseward_raft::{StartError, random, restore as raft};
 use leaseward_state::apply::feature::FEATURE_LEVEL;
 use leaseward_state::machine::Machine;
@@ -74,7 +74,8 @@ pub async fn restore(
     };
     let Unpacked { contents, state, generation, marks } = spawn(reading).await?;
     let anew = next_life(&state, generation)?;
-    let (life, revision) = (Life::of(contents.head.cluster).restored(generation, random::unique()), anew.revision());
+    let (life, revision) =
+        (ClusterId::of(contents.head.cluster).restored(generation, random::unique()), anew.revision());
     sleep_until(began + copies_end_within(&state).max(at_least)).await;
     let mark = spawn(move || {
         // Backups are often kept where nobody may write, and that is no reason to leave a cluster down.
@@ -139,7 +140,7 @@ fn unpack(file: &Path, dir: &Path, generation: Option<Generation>) -> Result<Unp
             format!("it needs feature level {}; this release supports {FEATURE_LEVEL}", contents.head.feature_level);
         return Err(BackupError::Newer(why));
     }
-    let marks = Marks::beside(file, Life::of(contents.head.cluster));
+    let marks = Marks::beside(file, ClusterId::of(contents.head.cluster));
     let generation = next_generation(state.generation(), &marks, generation)?;
     next_life(&state, generation)?;
     drop(state);

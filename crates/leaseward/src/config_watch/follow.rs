@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_raft::net::connection::CallError;
-use leaseward_raft::net::wire::{Answer, Ask, SetView};
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse, SetView};
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
 use leaseward_state::{Revision, SetName};
 use leaseward_sync::limits::{BLOB_BYTES_MAX, CORRUPT_TRIES, FRAMES_ASKED_MAX};
@@ -76,9 +76,9 @@ impl FileFollower {
     /// # Errors
     /// [`Error`], if nobody can say it.
     pub(crate) async fn now(&self) -> Result<SetView> {
-        let ask = Ask::Set { set: self.set.clone(), known: None };
+        let ask = RpcRequest::Set { set: self.set.clone(), known: None };
         match self.client.ask(&ask, WRITE_WITHIN).await? {
-            Answer::Set(view) => Ok(view),
+            RpcResponse::Set(view) => Ok(view),
             other => Err(Error::Failed { code: "LW0701".into(), why: format!("unexpected response: {other:?}") }),
         }
     }
@@ -88,7 +88,7 @@ impl FileFollower {
     /// # Errors
     /// [`Error::Failed`] if the cluster refuses to speak with this program.
     pub(crate) async fn news(&self) -> Result<SetView> {
-        let ask = Ask::Set { set: self.set.clone(), known: Some(self.known) };
+        let ask = RpcRequest::Set { set: self.set.clone(), known: Some(self.known) };
         let mut pause = CONFIG_RETRY.0;
         loop {
             let turn = self.client.turn();
@@ -97,7 +97,7 @@ impl FileFollower {
                 () = self.moved_on(turn) => continue,
             };
             match answer {
-                Ok(Answer::Set(view)) => {
+                Ok(RpcResponse::Set(view)) => {
                     // A voter that is behind must not take us back; a set that is gone has no revision.
                     if is_news(view.revision, self.known, self.newest) {
                         return Ok(view);

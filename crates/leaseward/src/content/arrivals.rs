@@ -15,8 +15,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use leaseward_raft::machine::Published;
-use leaseward_raft::net::BytesHeard;
-use leaseward_raft::{Giver, NodeId};
+use leaseward_raft::net::BytesReceived;
+use leaseward_raft::{BlobSender, NodeId};
 use leaseward_state::SetName;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
@@ -56,7 +56,7 @@ pub(super) type Claim = Arc<DigestSet>;
 /// The blobs that another voter is pushing because this one reported them missing.
 struct IncomingPush {
     digests: DigestSet,
-    heard: BytesHeard,
+    heard: BytesReceived,
     /// Its questions that wait for this voter.
     at_work: usize,
     /// When it was last known to be at it, and how many bytes were heard by then.
@@ -152,8 +152,8 @@ impl Arrivals {
     }
 
     /// Notes that somebody waits for this voter.
-    pub(super) fn giving(&self, from: Option<Giver>) -> PushGuard<'_> {
-        let node = from.map(|Giver { node, heard }| {
+    pub(super) fn giving(&self, from: Option<BlobSender>) -> PushGuard<'_> {
+        let node = from.map(|BlobSender { node, heard }| {
             let stirred = (Instant::now(), heard.bytes());
             let first = IncomingPush { digests: DigestSet::default(), heard, at_work: 0, stirred };
             self.coming().given.entry(node).or_insert(first).at_work += 1;
@@ -266,7 +266,7 @@ mod tests {
     }
 
     fn giving(arrivals: &Arrivals, node: NodeId) -> PushGuard<'_> {
-        arrivals.giving(Some(Giver { node, heard: BytesHeard::default() }))
+        arrivals.giving(Some(BlobSender { node, heard: BytesReceived::default() }))
     }
 
     /// Returns after how many whole seconds it ended.

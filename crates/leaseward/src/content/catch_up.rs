@@ -11,7 +11,7 @@ use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use leaseward_raft::machine::Published;
-use leaseward_raft::net::wire::{Answer, Ask, Purpose};
+use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::{Blobs as _, NodeId};
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Digest, Version};
@@ -199,9 +199,9 @@ impl QuorumContent {
         if self.lacking(&[next]).await.is_empty() {
             return;
         }
-        let ask = Ask::Delta { set: set.clone(), base, next };
+        let ask = RpcRequest::Delta { set: set.clone(), base, next };
         while let Some(&id) = givers.last() {
-            let Ok(Answer::Delta(given)) = self.replica.ask(id, Purpose::Bulk, &ask, DELTA_WITHIN).await else {
+            let Ok(RpcResponse::Delta(given)) = self.replica.ask(id, Purpose::Bulk, &ask, DELTA_WITHIN).await else {
                 givers.pop();
                 continue;
             };

@@ -4,7 +4,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 
-use leaseward_raft::{Blobs, Frames, Giver, Later, Replica, Settings, Start, Timing};
+use leaseward_raft::{BlobSender, Blobs, BoxedFuture, Frames, Replica, Settings, Start, Timing};
 use leaseward_state::Command;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::delta::SharedBytes;
@@ -201,33 +201,33 @@ async fn a_backup_has_the_files_of_a_version_whose_manifest_is_a_file_of_another
 struct Liar(Vec<Digest>);
 
 impl Blobs for Liar {
-    fn missing<'a>(&'a self, _: Option<Giver>, digests: &'a [Digest]) -> Later<'a, Vec<Digest>> {
+    fn missing<'a>(&'a self, _: Option<BlobSender>, digests: &'a [Digest]) -> BoxedFuture<'a, Vec<Digest>> {
         Box::pin(async { digests.iter().copied().filter(|digest| !self.0.contains(digest)).collect() })
     }
 
-    fn get(&self, _: Digest) -> Later<'_, Option<Vec<u8>>> {
+    fn get(&self, _: Digest) -> BoxedFuture<'_, Option<Vec<u8>>> {
         Box::pin(async { None })
     }
 
-    fn put(&self, _: Vec<(Digest, Vec<u8>)>) -> Later<'_, Result<(), (String, String)>> {
+    fn put(&self, _: Vec<(Digest, Vec<u8>)>) -> BoxedFuture<'_, Result<(), (String, String)>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn frames<'a>(&'a self, _: &'a [Digest]) -> Later<'a, (Frames, Vec<Digest>)> {
+    fn frames<'a>(&'a self, _: &'a [Digest]) -> BoxedFuture<'a, (Frames, Vec<Digest>)> {
         let plain = b"nobody asked for it";
         let frame = leaseward_sync::frame::pack(plain).expect("it is short");
         Box::pin(async { (vec![(leaseward_sync::digest_of(plain), frame.into())], Vec::new()) })
     }
 
-    fn put_frames(&self, _: Option<Giver>, _: Frames) -> Later<'_, Result<(), (String, String)>> {
+    fn put_frames(&self, _: Option<BlobSender>, _: Frames) -> BoxedFuture<'_, Result<(), (String, String)>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn put_delta(&self, _: Option<Giver>, _: SharedBytes) -> Later<'_, Result<(), (String, String)>> {
+    fn put_delta(&self, _: Option<BlobSender>, _: SharedBytes) -> BoxedFuture<'_, Result<(), (String, String)>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn delta<'a>(&'a self, _: &'a SetName, _: Digest, _: Digest) -> Later<'a, Option<SharedBytes>> {
+    fn delta<'a>(&'a self, _: &'a SetName, _: Digest, _: Digest) -> BoxedFuture<'a, Option<SharedBytes>> {
         Box::pin(async { None })
     }
 }

@@ -12,7 +12,7 @@ use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{SetName, State};
 use leaseward_sync::delta::{self, Delta, Form};
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
-use leaseward_sync::{BlobStore, Spelled};
+use leaseward_sync::{BlobStore, EncodedManifest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -105,7 +105,7 @@ pub(crate) fn committed(state: &State, set: &SetName, base: Digest, next: Digest
 }
 
 fn make(store: &BlobStore, form: Form, base: Digest, next: Digest) -> leaseward_sync::Result<Option<Vec<u8>>> {
-    let base = Spelled::read_named(store.get(base)?, base, None)?;
-    let next = Spelled::read_named(store.get(next)?, next, Some(&base))?;
+    let base = EncodedManifest::read_named(store.get(base)?, base, None)?;
+    let next = EncodedManifest::read_named(store.get(next)?, next, Some(&base))?;
     delta::encode(form, &base, &next, &|chunk| store.get(chunk.digest), DELTA_SENT_BYTES_MAX)
 }

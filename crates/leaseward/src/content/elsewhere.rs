@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use leaseward_raft::Frames;
-use leaseward_raft::net::wire::Answer;
+use leaseward_raft::net::wire::RpcResponse;
 use leaseward_state::config::{Digest, Manifest};
 use leaseward_sync::limits::FRAMES_ASKED_MAX;
 use leaseward_sync::{DigestSet, frame, manifest};
@@ -22,7 +22,7 @@ impl QuorumContent {
         let Some(first) = digests.first() else { return Ok(Frames::new()) };
         let asked = &digests[..digests.len().min(FRAMES_ASKED_MAX)];
         for id in self.others().into_iter().chain(self.others_who_do_not_vote()) {
-            let Ok(Answer::Frames { mut frames, .. }) = self.ask_for_frames(id, asked).await else {
+            let Ok(RpcResponse::Frames { mut frames, .. }) = self.ask_for_frames(id, asked).await else {
                 continue;
             };
             let mut left: DigestSet = asked.iter().copied().collect();

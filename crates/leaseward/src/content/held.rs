@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use leaseward_raft::NodeId;
 use leaseward_raft::confirm::is_quorum;
-use leaseward_raft::net::wire::{Answer, Ask, Purpose};
+use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::stored::Membership;
 use leaseward_state::config::{Digest, Version};
 use leaseward_state::{Revision, SetName};
@@ -99,7 +99,7 @@ impl QuorumContent {
         let mut asking = JoinSet::new();
         for id in self.others() {
             let replica = self.replica.clone();
-            asking.spawn(async move { (id, replica.ask(id, Purpose::Bulk, &Ask::Status, ATTEMPT).await) });
+            asking.spawn(async move { (id, replica.ask(id, Purpose::Bulk, &RpcRequest::Status, ATTEMPT).await) });
         }
         loop {
             let held = held_by_quorum(&own.membership, &said);
@@ -109,7 +109,7 @@ impl QuorumContent {
             }
             match asking.join_next().await {
                 None => return false,
-                Some(Ok((id, Ok(Answer::Status(status))))) => drop(said.insert(id, status.content_complete)),
+                Some(Ok((id, Ok(RpcResponse::Status(status))))) => drop(said.insert(id, status.content_complete)),
                 Some(_) => {}
             }
         }

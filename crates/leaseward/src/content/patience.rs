@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use leaseward_raft::net::connection::CallError;
-use leaseward_raft::net::wire::{Answer, Ask, Purpose};
+use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::{Frames, NodeId};
 use leaseward_state::config::Digest;
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
@@ -22,12 +22,15 @@ pub(super) struct FetchTimeout(AtomicU32);
 
 impl FetchTimeout {
     /// Returns what `ask` is answered; it is told how long to wait.
-    async fn with<F: Future<Output = Result<Answer, CallError>>>(&self, ask: impl FnOnce(Duration) -> F) -> F::Output {
+    async fn with<F: Future<Output = Result<RpcResponse, CallError>>>(
+        &self,
+        ask: impl FnOnce(Duration) -> F,
+    ) -> F::Output {
         let (began, times) = (Instant::now(), 2u32.saturating_pow(self.0.load(Ordering::Relaxed)));
         let answer = ask(PEER_WITHIN.saturating_mul(times).min(FLOWING_WITHIN)).await;
         match &answer {
             Err(CallError::Timeout) => drop(self.0.fetch_add(1, Ordering::Relaxed)),
-            Ok(Answer::Frames { frames, .. }) if is_large(frames) && began.elapsed() < PEER_WITHIN / 4 => {
+            Ok(RpcResponse::Frames { frames, .. }) if is_large(frames) && began.elapsed() < PEER_WITHIN / 4 => {
                 self.0.store(0, Ordering::Relaxed);
             }
             _ => {}
@@ -42,8 +45,8 @@ fn is_large(frames: &Frames) -> bool {
 
 impl QuorumContent {
     /// Asks another node for blobs in their stored form.
-    pub(super) async fn ask_for_frames(&self, id: NodeId, digests: &[Digest]) -> Result<Answer, CallError> {
-        let ask = Ask::GetFrames(digests.to_vec());
+    pub(super) async fn ask_for_frames(&self, id: NodeId, digests: &[Digest]) -> Result<RpcResponse, CallError> {
+        let ask = RpcRequest::GetFrames(digests.to_vec());
         self.patience.with(|within| self.replica.ask(id, Purpose::Bulk, &ask, within)).await
     }
 }
@@ -58,7 +61,8 @@ mod tests {
     async fn a_slow_link_is_waited_for_ever_longer_until_it_is_quick_again() {
         let patience = FetchTimeout::default();
         let comes = async |takes, bytes| {
-            let answer = Answer::Frames { frames: vec![(Digest([0; 32]), vec![0; bytes].into())], lacking: Vec::new() };
+            let answer =
+                RpcResponse::Frames { frames: vec![(Digest([0; 32]), vec![0; bytes].into())], lacking: Vec::new() };
             let ask = async |within| timeout(within, sleep(takes)).await.map(|()| answer).or(Err(CallError::Timeout));
             patience.with(ask).await.is_ok()
         };

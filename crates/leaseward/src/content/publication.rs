@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use leaseward_raft::{Later, PublishCheck};
+use leaseward_raft::{BoxedFuture, PublishCheck};
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::InlineDelta;
@@ -47,7 +47,7 @@ impl Prepared {
 }
 
 impl PublishCheck for QuorumContent {
-    fn check<'a>(&'a self, publish: &'a mut PublishSet) -> Later<'a, Result<(), (String, String)>> {
+    fn check<'a>(&'a self, publish: &'a mut PublishSet) -> BoxedFuture<'a, Result<(), (String, String)>> {
         Box::pin(async move {
             self.validate(publish).await.map_err(|error| match error {
                 Error::Failed { code, why } => (code, why),

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use leaseward_raft::NodeId;
 use leaseward_raft::confirm::is_quorum;
-use leaseward_raft::net::wire::{Answer, Ask, Purpose};
+use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::limits::DELTA_BYTES_MAX;
@@ -144,7 +144,7 @@ impl QuorumContent {
     pub(crate) async fn quorum_lacks(&self, digest: Digest) -> bool {
         let mut lacking = BTreeSet::from([self.replica.node()]);
         for id in self.others() {
-            if matches!(self.ask_for_frames(id, &[digest]).await, Ok(Answer::Frames { frames, .. }) if frames.is_empty())
+            if matches!(self.ask_for_frames(id, &[digest]).await, Ok(RpcResponse::Frames { frames, .. }) if frames.is_empty())
             {
                 lacking.insert(id);
             }
@@ -173,8 +173,8 @@ impl QuorumContent {
         if let Some(change) = change.filter(|change| change.pays(&missing))
             && self.missing_at(id, &[change.base]).await?.is_empty()
         {
-            match self.replica.ask(id, Purpose::Bulk, &Ask::PutDelta(change.delta.clone()), PEER_WITHIN).await? {
-                Answer::Done => missing = self.missing_at(id, &missing).await?,
+            match self.replica.ask(id, Purpose::Bulk, &RpcRequest::PutDelta(change.delta.clone()), PEER_WITHIN).await? {
+                RpcResponse::Done => missing = self.missing_at(id, &missing).await?,
                 other => debug!(node = id, error = %refused(other), "voter failed to apply a delta; sending blobs"),
             }
         }
@@ -210,8 +210,8 @@ impl QuorumContent {
             bytes += frames.iter().map(|(_, frame)| frame.as_slice().len()).sum::<usize>();
             let replica = self.replica.clone();
             sending.spawn(async move {
-                match replica.ask(id, Purpose::Bulk, &Ask::PutFrames(frames), PEER_WITHIN).await? {
-                    Answer::Done => Ok(()),
+                match replica.ask(id, Purpose::Bulk, &RpcRequest::PutFrames(frames), PEER_WITHIN).await? {
+                    RpcResponse::Done => Ok(()),
                     other => Err(refused(other)),
                 }
             });
@@ -230,8 +230,8 @@ impl QuorumContent {
     pub(super) async fn missing_at(&self, id: NodeId, digests: &[Digest]) -> Result<Vec<Digest>> {
         let mut missing = Vec::new();
         for some in digests.chunks(FRAMES_ASKED_MAX) {
-            match self.replica.ask(id, Purpose::Bulk, &Ask::MissingBlobs(some.to_vec()), PEER_WITHIN).await? {
-                Answer::Missing(mut more) => missing.append(&mut more),
+            match self.replica.ask(id, Purpose::Bulk, &RpcRequest::MissingBlobs(some.to_vec()), PEER_WITHIN).await? {
+                RpcResponse::Missing(mut more) => missing.append(&mut more),
                 other => return Err(refused(other)),
             }
         }
@@ -247,9 +247,9 @@ fn joined(done: Option<Result<Result<()>, tokio::task::JoinError>>) -> Result<()
     }
 }
 
-fn refused(answer: Answer) -> Error {
+fn refused(answer: RpcResponse) -> Error {
     match answer {
-        Answer::Failed { code, why } => Error::Failed { code, why },
+        RpcResponse::Failed { code, why } => Error::Failed { code, why },
         other => Error::Failed { code: "LW0701".into(), why: format!("unexpected response: {other:?}") },
     }
 }

@@ -14,7 +14,7 @@ use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::limits::DELTA_BYTES_MAX;
 use leaseward_sync::delta::Form;
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
-use leaseward_sync::{BlobStore, DigestSet, Spelled, delta};
+use leaseward_sync::{BlobStore, DigestSet, EncodedManifest, delta};
 use tokio::task::spawn_blocking;
 use tracing::{debug, warn};
 
@@ -95,12 +95,12 @@ impl QuorumContent {
     }
 
     /// Refuses a manifest that says something wrong of its blobs, once they are here.
-    async fn fits(&self, next: Arc<Spelled>, old: Option<Arc<Spelled>>) -> Result<()> {
+    async fn fits(&self, next: Arc<EncodedManifest>, old: Option<Arc<EncodedManifest>>) -> Result<()> {
         self.with(move |store| store.check_manifest(&next, &old.unwrap_or_default())).await
     }
 
     /// Returns the delta of a version, if it fits its entry or is worth being sent beside it.
-    async fn change(&self, base: Option<(u64, Digest)>, next: &Arc<Spelled>) -> Result<Option<Change>> {
+    async fn change(&self, base: Option<(u64, Digest)>, next: &Arc<EncodedManifest>) -> Result<Option<Change>> {
         let (number, old) = match base {
             None => (0, Arc::default()),
             // Whatever is wrong with the old version here, the new one can go without it.
@@ -154,7 +154,7 @@ impl QuorumContent {
 }
 
 /// Returns whether so much of what is `fresh` stands at new paths that an entry is unlikely to hold it: a text shrinks to a third.
-fn is_much_new(old: &Spelled, next: &Spelled, fresh: &[Chunk]) -> bool {
+fn is_much_new(old: &EncodedManifest, next: &EncodedManifest, fresh: &[Chunk]) -> bool {
     let much = 4 * DELTA_BYTES_MAX as u64;
     if delta::plain_bytes(fresh) <= much {
         return false;
@@ -169,9 +169,9 @@ fn is_much_new(old: &Spelled, next: &Spelled, fresh: &[Chunk]) -> bool {
 pub(crate) fn make(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_sync::Result<usize> {
     let delta = delta::Delta::open(bytes)?;
     let base = if delta.base() == leaseward_sync::empty_tree() {
-        Spelled::default()
+        EncodedManifest::default()
     } else {
-        Spelled::read_named(store.get(delta.base())?, delta.base(), None)?
+        EncodedManifest::read_named(store.get(delta.base())?, delta.base(), None)?
     };
     if delta.next() != next {
         return Err(leaseward_sync::Error::BadDelta { why: "the delta is for another version".to_owned() });

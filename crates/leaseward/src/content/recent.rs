@@ -7,21 +7,21 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use leaseward_state::config::Digest;
-use leaseward_sync::Spelled;
+use leaseward_sync::EncodedManifest;
 
 use crate::limits::{RECENT_ENTRIES_MAX, RECENT_KEPT};
 
 #[derive(Default)]
 pub(super) struct ManifestCache {
     /// The one that was used last stands first.
-    kept: Mutex<VecDeque<Arc<Spelled>>>,
+    kept: Mutex<VecDeque<Arc<EncodedManifest>>>,
     /// Held by whoever takes one apart: many ask for the same one at once.
     reading: Mutex<()>,
 }
 
 impl ManifestCache {
     /// Returns a manifest, if it is kept. Waits for nobody who reads one.
-    pub(super) fn get(&self, name: Digest) -> Option<Arc<Spelled>> {
+    pub(super) fn get(&self, name: Digest) -> Option<Arc<EncodedManifest>> {
         let mut kept = self.kept();
         let at = kept.iter().position(|tree| tree.name() == name)?;
         let tree = kept.remove(at)?;
@@ -29,18 +29,18 @@ impl ManifestCache {
         Some(tree)
     }
 
-    /// As [`Spelled::read_named`], and keeps it. Blocks.
+    /// As [`EncodedManifest::read_named`], and keeps it. Blocks.
     pub(super) fn read(
         &self,
         text: Vec<u8>,
         name: Digest,
-        other: Option<&Spelled>,
-    ) -> leaseward_sync::Result<Arc<Spelled>> {
+        other: Option<&EncodedManifest>,
+    ) -> leaseward_sync::Result<Arc<EncodedManifest>> {
         let _alone = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(tree) = self.get(name) {
             return Ok(tree);
         }
-        let tree = Arc::new(Spelled::read_named(text, name, other)?);
+        let tree = Arc::new(EncodedManifest::read_named(text, name, other)?);
         let (mut kept, mut gone) = (self.kept(), Vec::new());
         kept.push_front(Arc::clone(&tree));
         while kept.len() > RECENT_KEPT
@@ -53,7 +53,7 @@ impl ManifestCache {
         Ok(tree)
     }
 
-    fn kept(&self) -> MutexGuard<'_, VecDeque<Arc<Spelled>>> {
+    fn kept(&self) -> MutexGuard<'_, VecDeque<Arc<EncodedManifest>>> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -67,7 +67,7 @@ mod tests {
     /// Has a manifest of so many paths read, and returns its name.
     fn read(recent: &ManifestCache, paths: usize) -> Digest {
         let entry = |i| ManifestEntry { path: format!("{i:06}"), node: ManifestNode::Directory { mode: 0o755 } };
-        let tree = Spelled::new(Manifest { entries: (0..paths).map(entry).collect(), xattrs: None });
+        let tree = EncodedManifest::new(Manifest { entries: (0..paths).map(entry).collect(), xattrs: None });
         recent.read(tree.text().to_vec(), tree.name(), None).unwrap().name()
     }
 

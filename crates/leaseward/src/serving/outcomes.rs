@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use leaseward_node::limits::TRY_LATER_PAUSE;
-use leaseward_node::{Happened, HookOutcome, NodeEvent};
+use leaseward_node::{HookOutcome, NodeEvent, NodeEventKind};
 use leaseward_state::command::ServerReport;
 use leaseward_state::order::Action;
 use leaseward_state::server::ServerStatus;
@@ -146,52 +146,52 @@ impl Serving<'_> {
         let ours = here.ending.contains(&(server.clone(), token));
         let is_end = matches!(
             what,
-            Happened::Exited { restarts_in: None, .. }
-                | Happened::NeverBegan { .. }
-                | Happened::GaveUp { .. }
-                | Happened::DeadlinePassed { .. }
+            NodeEventKind::Exited { restarts_in: None, .. }
+                | NodeEventKind::NeverBegan { .. }
+                | NodeEventKind::GaveUp { .. }
+                | NodeEventKind::DeadlinePassed { .. }
         );
         if is_end && !ours && !super::retire_if_over(self.supervisor, &server, token).await {
             debug!(%server, %token, attempt, "ignoring the exit of an earlier run; a new run has started");
             return;
         }
         let report = match what {
-            Happened::Started { pid } => {
+            NodeEventKind::Started { pid } => {
                 ServerReport::Status { status: ServerStatus::Starting { pid }, restarts: attempt }
             }
-            Happened::Ready { pid } => {
+            NodeEventKind::Ready { pid } => {
                 info!(%server, %token, pid, "server is running");
                 ServerReport::Status { status: ServerStatus::Running { pid }, restarts: attempt }
             }
-            Happened::Unhealthy { why } => {
+            NodeEventKind::Unhealthy { why } => {
                 let pid = 0;
                 ServerReport::Status { status: ServerStatus::Unhealthy { pid, why }, restarts: attempt }
             }
-            Happened::Exited { exit, restarts_in: Some(wait), .. } => {
+            NodeEventKind::Exited { exit, restarts_in: Some(wait), .. } => {
                 warn!(%server, %token, %exit, ?wait, "server exited; restarting in place");
                 ServerReport::Crashed { restarts: attempt + 1, why: exit.to_string() }
             }
             _ if is_end && ours => return,
-            Happened::Exited { exit, certificate, restarts_in: None } => {
+            NodeEventKind::Exited { exit, certificate, restarts_in: None } => {
                 here.running.remove(&server);
                 ServerReport::Dead { certificate, failure: Some(exit.to_string()) }
             }
-            Happened::NeverBegan { certificate } => {
+            NodeEventKind::NeverBegan { certificate } => {
                 info!(%server, %token, "the previous agent exited while starting the server");
                 here.running.remove(&server);
                 ServerReport::Dead { certificate, failure: None }
             }
-            Happened::GaveUp { why, certificate } => {
+            NodeEventKind::GaveUp { why, certificate } => {
                 warn!(%server, %token, why, "giving up on running the server on this machine");
                 here.running.remove(&server);
                 ServerReport::Dead { certificate, failure: Some(why) }
             }
-            Happened::DeadlinePassed { certificate } => {
+            NodeEventKind::DeadlinePassed { certificate } => {
                 warn!(%server, %token, "server was killed at its deadline");
                 here.running.remove(&server);
                 ServerReport::Dead { certificate, failure: None }
             }
-            Happened::Stuck { step, why } => {
+            NodeEventKind::Stuck { step, why } => {
                 warn!(%server, %token, step = step.name(), why, "server is dead, but releasing its resources failed");
                 let status = ServerStatus::Stuck { step: step.name().to_owned(), why };
                 ServerReport::Status { status, restarts: attempt }

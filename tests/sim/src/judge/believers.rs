@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leaseward::keeper::Standing;
+use leaseward::keeper::SessionStatus;
 use leaseward::{FencingToken, Lease, LeaseName, SetName};
 use leaseward_raft::simulation;
 use leaseward_state::State;
@@ -22,7 +22,7 @@ pub struct Hold {
     /// The lease.
     pub lease: Arc<Lease>,
     /// Its session, if the program renews that itself after the lease was lost.
-    pub resumed: Option<watch::Receiver<Standing>>,
+    pub resumed: Option<watch::Receiver<SessionStatus>>,
 }
 
 /// An effect on its way to what a lease guards.
@@ -55,7 +55,7 @@ impl Judge {
     }
 
     /// Learns that a program renews the session of a lost lease, and trusts the responses.
-    pub fn resumed(&self, number: u64, standing: watch::Receiver<Standing>) {
+    pub fn resumed(&self, number: u64, standing: watch::Receiver<SessionStatus>) {
         if let Some(hold) = self.lock().holds.get_mut(&number) {
             hold.resumed = Some(standing);
         }
@@ -97,7 +97,7 @@ impl Judge {
         for (_, hold) in holds {
             let believes = {
                 let _there = simulation::enter(Arc::clone(&hold.host) as Arc<dyn simulation::Host>);
-                let is_confirmed = |now: &Standing| {
+                let is_confirmed = |now: &SessionStatus| {
                     !now.remaining().is_zero() && now.held.get(hold.lease.name()) == Some(&hold.lease.token())
                 };
                 hold.lease.check().is_ok()

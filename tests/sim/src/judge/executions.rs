@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward::{FencingToken, ServerName};
-use leaseward_raft::clock::Which;
+use leaseward_raft::clock::ClockKind;
 
 use super::Judge;
 use crate::clocks::At;
@@ -58,7 +58,7 @@ impl Shim {
 
     fn is_in_time(&self, now: At) -> bool {
         // From the boot on, in both.
-        let counted = if self.broken == Some(Mutant::Timer) { Which::Monotonic } else { Which::Boot };
+        let counted = if self.broken == Some(Mutant::Timer) { ClockKind::Monotonic } else { ClockKind::Boot };
         let now = self.host.clock_at(counted, now);
         self.deadline.is_none_or(|deadline| now < deadline + self.late)
     }

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use leaseward_raft::Later;
+use leaseward_raft::BoxedFuture;
 use leaseward_raft::net::transport::Duplex;
 use leaseward_raft::simulation::Accept;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -149,7 +149,7 @@ pub fn listen(host: &Arc<Host>) -> io::Result<Listener> {
 }
 
 impl Accept for Listener {
-    fn accept(&mut self) -> Later<'_, io::Result<(Box<dyn Duplex>, SocketAddr)>> {
+    fn accept(&mut self) -> BoxedFuture<'_, io::Result<(Box<dyn Duplex>, SocketAddr)>> {
         Box::pin(poll_fn(|context| {
             let mut net = self.host.net().lock();
             let Some(backlog) = net.nodes[self.host.id()].listening.as_mut() else { return Poll::Pending };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leaseward_raft::net::wire::{Ask, MemberChange};
+use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_raft::rules::Rule;
 use leaseward_state::Command;
 
@@ -271,7 +271,7 @@ fn deposed(stage: &mut Stage) {
 
 pub(super) fn lead(stage: &mut Stage, id: usize) {
     let Some(node) = stage.replica(id).map(|replica| replica.node()) else { return };
-    stage.errand(Errand::Ask(Ask::Members(MemberChange::Transfer(Some(node)))));
+    stage.errand(Errand::Ask(RpcRequest::Members(MemberChange::Transfer(Some(node)))));
     stage.happens(5 * SECOND, |stage| stage.leader() == Some(id));
 }
 

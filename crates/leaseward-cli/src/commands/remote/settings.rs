@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leaseward::MachineName;
 use leaseward::remote::control::ControlConfig;
-use leaseward::remote::near::Carried;
+use leaseward::remote::near::SshTunnel;
 use leaseward::remote::ssh::Ssh;
 use serde::Deserialize;
 
@@ -88,7 +88,7 @@ fn poll() -> DurationSetting {
 #[derive(Debug, Clone)]
 pub(super) enum ManagedMachine {
     /// With our program on it.
-    Carried(Carried),
+    SshTunnel(SshTunnel),
     /// With a control script.
     Control(Box<ControlConfig>),
 }
@@ -159,7 +159,7 @@ impl RemoteSettings {
             let mut ssh = Ssh::new(remote.destination.clone());
             ssh.options.clone_from(&remote.options);
             machines.push(match &remote.control {
-                None => ManagedMachine::Carried(Carried { machine, ssh, command: remote.command.clone() }),
+                None => ManagedMachine::Carried(SshTunnel { machine, ssh, command: remote.command.clone() }),
                 Some(control) => ManagedMachine::Control(Box::new(ControlConfig {
                     data: self.data.join(machine.as_str()),
                     machine,
