@@ -19,7 +19,7 @@ use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse, VersionOrder};
 use leaseward_raft::random;
 use leaseward_state::command::OpenMachine;
-use leaseward_state::config::terms::Terms;
+use leaseward_state::config::render_inputs::Terms;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::session::Incarnation;

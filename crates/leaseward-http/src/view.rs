@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration as Span;
 
 use leaseward_state::config::program::ProgramSync;
+use leaseward_state::config::render_inputs::Stale;
 use leaseward_state::config::rollout::{Pin, Rollout};
-use leaseward_state::config::terms::Stale;
 use leaseward_state::config::{DriftedPath, SetStep, SyncState, Version};
 use leaseward_state::lease::{Lease, LeaseState};
 use leaseward_state::machine::Machine;

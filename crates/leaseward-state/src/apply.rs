@@ -3,15 +3,15 @@
 //! Invariant: a command either takes full effect, or is refused and changes nothing.
 
 mod access;
-mod anew;
 mod config;
+mod failover_target;
 pub mod feature;
-mod heir;
 mod lease;
 mod lost_content;
 mod machine;
 mod policy;
 mod program;
+mod restore;
 mod rollout;
 mod server;
 mod session;

@@ -9,9 +9,9 @@
 
 pub mod delta;
 pub mod program;
+pub mod render_inputs;
 pub mod rollout;
 pub mod spec;
-pub mod terms;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -516,3 +516,7 @@ mod tests {
         }
     }
 }
+
+// Released paths of modules that live elsewhere.
+#[doc(hidden)]
+pub use render_inputs as terms;

@@ -99,8 +99,8 @@ mod tests {
     use leaseward_raft::net::transport::Transport;
     use leaseward_raft::net::wire::{Hello, NodeStatus, Outcome, RpcRequest, RpcResponse, Welcome};
     use leaseward_state::config::SyncState;
+    use leaseward_state::config::render_inputs::Terms;
     use leaseward_state::config::spec::SetSpec;
-    use leaseward_state::config::terms::Terms;
     use leaseward_state::{MachineName, Reply, Revision, SetName};
     use tokio::net::TcpListener;
     use tokio::time::timeout;

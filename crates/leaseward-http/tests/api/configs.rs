@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_state::command::Command;
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
-use leaseward_state::config::terms::Terms;
+use leaseward_state::config::render_inputs::Terms;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode, SyncState};
 use leaseward_state::propose::Propose;
 use leaseward_state::{MachineName, Reply, SetName};

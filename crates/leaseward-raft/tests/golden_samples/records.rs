@@ -1,6 +1,6 @@
 //! Samples of state records, their keys, and events.
 
-use leaseward_state::config::terms::SaidUnder;
+use leaseward_state::config::render_inputs::SaidUnder;
 use leaseward_state::state::ForgottenSet;
 
 use super::*;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::config::program::{ProgramReport, ProgramSync, RejectedVersion};
+use leaseward_state::config::render_inputs::Terms;
 use leaseward_state::config::rollout::{Pin, RolloutStep};
 use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
-use leaseward_state::config::terms::Terms;
 use leaseward_state::event::RolloutChange;
 
 use leaseward_state::{Revision, UnixMillis};

@@ -6,7 +6,7 @@ use super::Outcome;
 use super::feature::{NEW_SETS_GO_ON, NUMBERS_OUTLIVE_SETS, REMOVALS_ARE_HEARD};
 use super::machine::not_found as no_machine;
 use crate::command::{PublishSet, Reply};
-use crate::config::terms::{RenderInputs, ReportContext};
+use crate::config::render_inputs::{SaidUnder, Terms};
 use crate::config::{MemberSync, SyncState, Version};
 use crate::event::Event;
 use crate::limits::{

@@ -1,11 +1,11 @@
 //! Defines, starts, stops, assigns and moves servers, and records fencing proofs.
 
 mod reports;
-mod sane;
+mod validate;
 
 use std::sync::Arc;
 
-use self::sane::{check_spec, check_version};
+use self::validate::{check_spec, check_version};
 use super::Outcome;
 use super::feature::{PROVEN_DEAD_MOVES, STARTED_AFRESH};
 use super::machine::not_found as no_machine;

@@ -29,8 +29,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use leaseward_state::config::delta::SharedBytes;
+use leaseward_state::config::render_inputs::Terms;
 use leaseward_state::config::spec::SetSpec;
-use leaseward_state::config::terms::Terms;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
 use tokio::sync::{mpsc, oneshot, watch};

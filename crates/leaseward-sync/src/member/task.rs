@@ -21,8 +21,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use leaseward_state::config::render_inputs::Terms;
 use leaseward_state::config::spec::{DrainRule, SetHook, SetSpec};
-use leaseward_state::config::terms::Terms;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
 use tokio::sync::{mpsc, watch};

@@ -116,8 +116,8 @@ impl Sets {
 #[cfg(test)]
 mod tests {
     use leaseward_raft::net::wire::{SetOrder, VersionOrder};
+    use leaseward_state::config::render_inputs::Terms;
     use leaseward_state::config::spec::SetSpec;
-    use leaseward_state::config::terms::Terms;
     use leaseward_state::config::{Digest, DriftedPath};
     use leaseward_state::order::Action;
     use tokio::time::advance;
