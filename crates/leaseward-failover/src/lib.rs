@@ -7,10 +7,16 @@
 //! Invariant: `leaseward-state` applies a planned command only if its preconditions still hold. So a deposed
 //! leader's plan is harmless, and the placement rules may change between releases.
 
-pub mod foresee;
 pub mod limits;
 pub mod manager;
 pub mod master;
 pub mod placement;
 pub mod plan;
-pub mod sane;
+pub mod predict;
+pub mod validate;
+
+// Released paths of modules that live elsewhere.
+#[doc(hidden)]
+pub use predict as foresee;
+#[doc(hidden)]
+pub use validate as sane;

@@ -4,7 +4,7 @@
 //! since its machine's session ended. The leader measures that period on its own clock, from when it observed the
 //! end, and a new leader starts over. Policy limits can only lengthen the wait.
 
-mod care;
+mod relocate;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -46,7 +46,7 @@ impl LeaderObservations {
         for (key, now) in expired {
             self.expired.entry(key).or_insert(now);
         }
-        care::look(self, state, now);
+        relocate::look(self, state, now);
     }
 }
 
@@ -79,8 +79,8 @@ impl Plan {
 pub fn plan(state: &State, observed: &LeaderObservations, now: Duration, term: Term) -> Plan {
     let mut plan = Plan::default();
     let mut load = Load::at(state, observed.wall);
-    care::ends(state, observed, &mut plan, term);
-    care::quarantine(state, observed, &mut plan, term);
+    relocate::ends(state, observed, &mut plan, term);
+    relocate::quarantine(state, observed, &mut plan, term);
     let brake = brake(state, observed, now);
     let mut servers: Vec<_> = state.servers().collect();
     // Higher priority first, then names, so that every member plans alike.
@@ -105,7 +105,7 @@ pub fn plan(state: &State, observed: &LeaderObservations, now: Duration, term: T
                 }
             },
             Placement::Assigned(assignment) => {
-                care::of_assigned(state, observed, &mut load, &mut plan, name, server, assignment, now, term);
+                relocate::of_assigned(state, observed, &mut load, &mut plan, name, server, assignment, now, term);
                 continue;
             }
             Placement::Failed { .. } => continue,

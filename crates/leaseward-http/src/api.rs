@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use axum::Router;
 use axum::body::Bytes;
-use leaseward_failover::foresee::foresee;
+use leaseward_failover::predict::foresee;
 use leaseward_raft::{BoxedFuture, Replica};
 use leaseward_state::command::Condition;
 use leaseward_state::config::Digest;

@@ -1,6 +1,6 @@
 //! Renders the planner's predictions for dry runs and what-if queries.
 
-use leaseward_failover::foresee::Foreseen;
+use leaseward_failover::predict::Foreseen;
 use leaseward_state::State;
 
 use crate::model::{Duration, Predicted, Prediction};

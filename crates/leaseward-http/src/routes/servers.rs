@@ -5,7 +5,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_failover::placement::{Load, Unfit, candidates, choose};
-use leaseward_failover::sane::{Misfit, misfit};
+use leaseward_failover::validate::{Misfit, misfit};
 use leaseward_state::command::Condition;
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{Server as StoredServer, ServerSpec, Wanted};

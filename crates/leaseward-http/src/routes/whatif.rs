@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
-use leaseward_failover::foresee::foresee_deaths;
+use leaseward_failover::predict::foresee_deaths;
 use leaseward_state::MachineName;
 use serde::Deserialize;
 use utoipa::IntoParams;
