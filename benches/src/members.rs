@@ -17,7 +17,7 @@ use leaseward::clock::Moment;
 use leaseward::keeper::Keeper;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse, VersionOrder};
-use leaseward_raft::random;
+use leaseward_raft::runtime::random;
 use leaseward_state::command::OpenMachine;
 use leaseward_state::config::render_inputs::Terms;
 use leaseward_state::config::{Digest, SyncState};

@@ -31,7 +31,7 @@ impl Lab {
     pub async fn commit_unvalidated(&self, command: leaseward_state::Command) {
         let hello =
             Hello { protocol: PROTOCOL, cluster: None, node: Some(999), instance: 1, purpose: Purpose::Control };
-        let key = RequestKey { client: leaseward_raft::random::unique(), sequence: 1 };
+        let key = RequestKey { client: leaseward_raft::runtime::random::unique(), sequence: 1 };
         let ask = RpcRequest::Propose(Request { key: Some(key), named: false, command });
         self.until_some("the leader commits it", async |lab| {
             let leader = lab.peer(lab.leader().await).to_string();

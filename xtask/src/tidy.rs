@@ -9,7 +9,7 @@ const LINES_MAX: usize = 650;
 
 /// Words that name a library, the folder in which they may stand, and the file in which they may.
 const PLACES: &[(&str, &str)] = &[
-    ("sled", "crates/leaseward-raft/src/sled_store.rs"),
+    ("sled", "crates/leaseward-raft/src/storage/sled_store.rs"),
     ("bincode", "crates/leaseward-raft/src/codec.rs"),
     ("openraft", "crates/leaseward-raft/"),
 ];
@@ -149,11 +149,14 @@ mod tests {
         assert_eq!(count("crates/x/src/a.rs", "fn f() {}\n"), 1, "no opening");
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}{}", "\n".repeat(LINES_MAX))), 1, "too long");
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}use sled::Db;\n")), 1, "sled elsewhere");
-        assert_eq!(count("crates/leaseward-raft/src/sled_store.rs", &format!("{good}use sled::Db;\n")), 0);
+        assert_eq!(count("crates/leaseward-raft/src/storage/sled_store.rs", &format!("{good}use sled::Db;\n")), 0);
         assert_eq!(count("crates/leaseward/src/a.rs", &format!("{good}use openraft::Raft;\n")), 1);
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}    let x = bincode::serialize(&y);\n")), 1);
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}// as bincode::serialize does\n")), 0, "a comment may");
-        assert_eq!(count("crates/x/src/a.rs", &format!("{good}use leaseward_raft::sled_store::SledStore;\n")), 0);
+        assert_eq!(
+            count("crates/x/src/a.rs", &format!("{good}use leaseward_raft::storage::sled_store::SledStore;\n")),
+            0
+        );
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}use sled as s;\n")), 1);
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}#[ignore]\n")), 1);
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}#[ignore = \"slow\"]\n")), 1);

@@ -31,7 +31,7 @@ pub(crate) struct Key(String);
 impl Key {
     /// Returns the key of a change that nobody asked for yet.
     pub(crate) fn new() -> Self {
-        Self(format!("{:032x}", leaseward_raft::random::unique()))
+        Self(format!("{:032x}", leaseward_raft::runtime::random::unique()))
     }
 }
 

@@ -9,7 +9,7 @@ use crate::duration;
 /// # Errors
 /// A sentence that says what is expected.
 pub(crate) fn parse(text: &str) -> Result<Time, String> {
-    before(leaseward_raft::clock::wall_millis(), text.trim())
+    before(leaseward_raft::runtime::clock::wall_millis(), text.trim())
 }
 
 fn before(now_ms: u64, text: &str) -> Result<Time, String> {

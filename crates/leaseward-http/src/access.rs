@@ -85,7 +85,7 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
         }
         return while_allowed(&api, None, next.run(request).await);
     }
-    let now = UnixMillis(leaseward_raft::clock::wall_millis());
+    let now = UnixMillis(leaseward_raft::runtime::clock::wall_millis());
     match bearer(&state, request.headers(), now).and_then(|caller| caller.may(&need).map(|()| caller)) {
         Ok(caller) => {
             request.extensions_mut().insert(caller.clone());
@@ -134,7 +134,7 @@ fn while_allowed(api: &Api, caller: Option<Caller>, response: Response) -> Respo
         let over = async {
             match caller.as_ref().and_then(|caller| caller.token.until) {
                 Some(UnixMillis(until)) => {
-                    let left = until.saturating_sub(leaseward_raft::clock::wall_millis());
+                    let left = until.saturating_sub(leaseward_raft::runtime::clock::wall_millis());
                     tokio::time::sleep(Duration::from_millis(left)).await;
                 }
                 None => std::future::pending().await,

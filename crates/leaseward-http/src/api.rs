@@ -169,7 +169,7 @@ impl Api {
     /// Returns the API of a replica with this content store.
     #[must_use]
     pub fn new(replica: Replica, content: Arc<dyn Content>) -> Self {
-        let started = leaseward_raft::clock::wall_millis();
+        let started = leaseward_raft::runtime::clock::wall_millis();
         let name = replica.status().name;
         let shared = Shared {
             name,
@@ -302,7 +302,7 @@ impl Api {
 
     /// Returns what the leader's timers say; empty elsewhere.
     pub(crate) fn remaining(&self) -> BTreeMap<SessionId, Duration> {
-        self.replica.sessions().map(leaseward_raft::sessions::Sessions::remaining).unwrap_or_default()
+        self.replica.sessions().map(leaseward_raft::consensus::sessions::Sessions::remaining).unwrap_or_default()
     }
 
     /// Returns the state with what was committed at this revision, to say what became of it.

@@ -492,7 +492,7 @@ pub(crate) fn member_by_numbers(
                 what: what.to_owned(),
                 command: command.clone(),
                 since: model::Time::from_unix_millis(since),
-                lasting: Duration::from_millis(leaseward_raft::clock::wall_millis().saturating_sub(since)),
+                lasting: Duration::from_millis(leaseward_raft::runtime::clock::wall_millis().saturating_sub(since)),
                 timeout: Duration::from_millis(*timeout_ms),
             });
             phase

@@ -9,62 +9,23 @@
 //!
 //! Only this crate uses openraft, sled and bincode. It neither runs servers nor manages config files on members.
 
-mod admission;
-mod autopilot;
-mod background;
-mod blobs;
-pub mod clock;
-mod cluster_time;
 pub mod codec;
-pub mod confirm;
-mod digest;
-pub mod disk;
-mod divergence;
-pub mod election;
-pub mod forward;
-mod freshness;
-mod housekeeping;
-pub mod identity;
-mod join;
-pub mod last_word;
-pub mod life;
+pub mod consensus;
 pub mod limits;
-mod local_users;
-pub mod log_store;
-pub mod machine;
-mod members;
 pub mod net;
-mod network;
-mod open;
-mod outgoing;
-pub mod proposer;
-mod questions;
-pub mod random;
-pub mod recall;
-mod reign;
-mod removal;
 pub mod replica;
-pub mod restore;
 pub mod rules;
-mod serve;
-pub mod sessions;
+pub mod runtime;
 pub mod settings;
-#[cfg(feature = "simulation")]
-pub mod simulation;
-pub mod sled_store;
-pub mod snapshot;
-pub mod store;
+pub mod storage;
 pub mod stored;
-pub mod survivor;
 pub mod types;
-mod upgrade;
-pub mod wal;
 
-pub use blobs::{BlobSender, Blobs, BoxedFuture, Frames, PublishCheck};
-pub use forward::Internal;
-pub use machine::Published;
+pub use consensus::state_machine::Published;
+pub use replica::blobs::{BlobSender, Blobs, BoxedFuture, Frames, PublishCheck};
+pub use replica::forward::Internal;
+pub use replica::rpc::machine_view;
 pub use replica::{Replica, Start, StartError};
-pub use serve::machine_view;
 pub use settings::{Settings, Timing};
 pub use types::{NodeId, NodeInfo, VotingEligibility};
 
@@ -74,3 +35,48 @@ pub use self::{BlobSender as Giver, BoxedFuture as Later, VotingEligibility as S
 /// Log targets under which openraft reports every failed attempt to reach a peer, dozens of times a second. Fatal
 /// errors of the core are logged under other targets.
 pub const REPETITIONS: [&str; 2] = ["openraft::replication", "openraft::engine::handler::replication_handler"];
+
+// Released paths of modules that live elsewhere.
+#[doc(hidden)]
+pub use consensus::confirm;
+#[doc(hidden)]
+pub use consensus::election;
+#[doc(hidden)]
+pub use consensus::leader_contact as last_word;
+#[doc(hidden)]
+pub use consensus::log_store;
+#[doc(hidden)]
+pub use consensus::peer_acks as recall;
+#[doc(hidden)]
+pub use consensus::proposer;
+#[doc(hidden)]
+pub use consensus::sessions;
+#[doc(hidden)]
+pub use consensus::state_machine as machine;
+#[doc(hidden)]
+pub use replica::forward;
+#[doc(hidden)]
+pub use replica::restore;
+#[doc(hidden)]
+pub use replica::survivor;
+#[doc(hidden)]
+pub use runtime::clock;
+#[doc(hidden)]
+pub use runtime::disk;
+#[doc(hidden)]
+pub use runtime::random;
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub use runtime::simulation;
+#[doc(hidden)]
+pub use storage::cluster_id as life;
+#[doc(hidden)]
+pub use storage::identity;
+#[doc(hidden)]
+pub use storage::sled_store;
+#[doc(hidden)]
+pub use storage::snapshot;
+#[doc(hidden)]
+pub use storage::store;
+#[doc(hidden)]
+pub use storage::wal;

@@ -10,17 +10,17 @@
 
 pub mod connection;
 pub mod frame;
-mod heard;
 mod inbox;
 pub mod links;
 pub mod listener;
 pub mod origin;
 mod outbox;
+mod progress;
 pub mod slots;
 pub mod transport;
 pub mod wire;
 
-pub use heard::BytesReceived;
+pub use progress::BytesReceived;
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 

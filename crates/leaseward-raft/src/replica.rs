@@ -4,6 +4,17 @@
 //! - The consensus core starts only after the peers have confirmed that the data directory was not rolled back.
 //! - A failure of the core is fatal to the node, because the core's metrics would keep reporting it as healthy.
 
+pub(crate) mod agent_queries;
+pub(crate) mod blobs;
+pub(crate) mod divergence;
+pub mod forward;
+pub(crate) mod housekeeping;
+mod membership;
+pub(crate) mod open;
+pub mod restore;
+pub(crate) mod rpc;
+pub mod survivor;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,44 +30,43 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::autopilot;
-use crate::background;
-use crate::blobs::{Blobs, PublishCheck};
-use crate::clock::{GrantClock, KernelClock};
-use crate::cluster_time::ClusterTime;
-use crate::confirm::{Confirmer, Rounds};
-use crate::digest::DigestHistory;
-use crate::divergence::{self, Divergence};
-use crate::election::{self, Elections, LeaderContact};
-use crate::freshness::Freshness;
-use crate::housekeeping;
-use crate::identity::{DataDir, Identity, IdentityError};
-use crate::join;
-use crate::last_word::{Ballots, LastLeaderAck};
-use crate::life::ClusterId;
+use crate::consensus::cluster_time::ClusterTime;
+use crate::consensus::confirm::{Confirmer, Rounds};
+use crate::consensus::election::{self, Elections, LeaderContact};
+use crate::consensus::freshness::Freshness;
+use crate::consensus::leader_contact::{Ballots, LastLeaderAck};
+use crate::consensus::leader_ready;
+use crate::consensus::log_store::LogStore;
+use crate::consensus::network::{CoreMetrics, Network};
+use crate::consensus::outgoing_snapshots::Outgoing;
+use crate::consensus::peer_acks::PeerTracker;
+use crate::consensus::proposer::Batcher;
+use crate::consensus::sessions::Sessions;
+use crate::consensus::state_digest::DigestHistory;
+use crate::consensus::state_machine::Published;
 use crate::limits::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, DISK_WAIT_MIN, FRAME_BYTES_MAX};
-use crate::log_store::LogStore;
-use crate::machine::Published;
 use crate::net::BytesReceived;
 use crate::net::connection::CallError;
 use crate::net::links::Links;
 use crate::net::listener;
 use crate::net::wire::{Hello, NodeStatus, PROTOCOL, Purpose, RpcRequest, RpcResponse};
-use crate::network::{CoreMetrics, Network};
-use crate::open::{self, Opened};
-use crate::outgoing::Outgoing;
-use crate::proposer::Batcher;
-use crate::questions::AgentQueries;
-use crate::random;
-use crate::recall::PeerTracker;
-use crate::reign;
-use crate::removal;
-use crate::serve::Server;
-use crate::sessions::Sessions;
+use crate::replica::agent_queries::AgentQueries;
+use crate::replica::blobs::{Blobs, PublishCheck};
+use crate::replica::divergence::Divergence;
+use crate::replica::membership::autopilot;
+use crate::replica::membership::join;
+use crate::replica::membership::removal;
+use crate::replica::open::Opened;
+use crate::replica::rpc::Server;
+use crate::runtime::background;
+use crate::runtime::clock::{GrantClock, KernelClock};
+use crate::runtime::random;
 use crate::settings::Settings;
-use crate::snapshot::Snapshots;
+use crate::storage::cluster_id::ClusterId;
+use crate::storage::identity::{DataDir, Identity, IdentityError};
+use crate::storage::snapshot::Snapshots;
+use crate::storage::wal::WalError;
 use crate::types::{NodeId, NodeInfo, Raft};
-use crate::wal::WalError;
 
 /// How a data directory without an identity gets one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -554,7 +564,7 @@ impl Shared {
         if bootstrap {
             self.spawn(Self::begins(Arc::downgrade(&self), reign.clone()));
         }
-        self.spawn(reign::follow(raft.clone(), reign_sender));
+        self.spawn(leader_ready::follow(raft.clone(), reign_sender));
         self.spawn_until_halted(elections.clone().run());
         self.spawn_until_halted(autopilot::run(Arc::downgrade(&self)));
         self.spawn_until_halted(removal::run(Arc::downgrade(&self)));

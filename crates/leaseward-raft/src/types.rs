@@ -10,7 +10,7 @@ use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::VOTE_WITHIN;
-use crate::snapshot::SnapshotFile;
+use crate::storage::snapshot::SnapshotFile;
 
 #[doc(hidden)]
 pub use self::{BatchReplies as Answers, VotingEligibility as Standing};
@@ -100,7 +100,7 @@ impl AsyncRuntime for Runtime {
     type Instant = <Tokio as AsyncRuntime>::Instant;
     type TimeoutError = <Tokio as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <Tokio as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = crate::random::Source;
+    type ThreadLocalRng = crate::runtime::random::Source;
     type OneshotSender<T: OptionalSend> = <Tokio as AsyncRuntime>::OneshotSender<T>;
     type OneshotReceiver<T: OptionalSend> = <Tokio as AsyncRuntime>::OneshotReceiver<T>;
     type OneshotReceiverError = <Tokio as AsyncRuntime>::OneshotReceiverError;
@@ -134,7 +134,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        crate::random::Source
+        crate::runtime::random::Source
     }
 
     fn oneshot<T: OptionalSend>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {

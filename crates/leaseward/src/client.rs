@@ -17,7 +17,7 @@ use leaseward_raft::net::wire::{
     AgentQuery, AgentQueryResult, Hello, MachineView, NodeStatus, Outcome, PROTOCOL, Purpose, Renewal, Renewed,
     RpcRequest, RpcResponse,
 };
-use leaseward_raft::random;
+use leaseward_raft::runtime::random;
 use leaseward_state::config::Digest;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::{Command, MachineName, Reply, Request, RequestKey, Revision};

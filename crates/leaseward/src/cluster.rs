@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::random;
+use leaseward_raft::runtime::random;
 use leaseward_raft::{Settings, Start};
 use leaseward_state::command::Acquire;
 use leaseward_state::{Command, FencingToken, LeaseName, Reply, SessionId};

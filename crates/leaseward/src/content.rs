@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use leaseward_raft::machine::Published;
+use leaseward_raft::consensus::state_machine::Published;
 use leaseward_raft::net::wire::RpcResponse;
 use leaseward_raft::{BlobSender, Blobs, BoxedFuture, Frames, NodeId, Replica};
 use leaseward_state::config::Digest;

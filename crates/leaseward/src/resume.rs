@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use leaseward_raft::random;
+use leaseward_raft::runtime::random;
 use leaseward_state::SessionId;
 use leaseward_state::session::Incarnation;
 use serde::{Deserialize, Serialize};

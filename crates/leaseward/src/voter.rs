@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{self, ReignClock};
-use leaseward_raft::clock::{GrantClock, KernelClock, Reading};
+use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_raft::{Replica, Settings, Start};
 use leaseward_state::order::Order;
 use leaseward_state::server::{Placement, ServerStatus};
@@ -120,7 +120,7 @@ impl ReignClock for MasterClock {
     }
 
     fn wall(&self) -> UnixMillis {
-        UnixMillis(leaseward_raft::clock::wall_millis())
+        UnixMillis(leaseward_raft::runtime::clock::wall_millis())
     }
 }
 

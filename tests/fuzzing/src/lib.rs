@@ -14,7 +14,7 @@ use leaseward_http::model::{ServerFile, SetPolicy};
 use leaseward_raft::codec;
 use leaseward_raft::net::frame;
 use leaseward_raft::net::wire::{Hello, Purpose, RpcRequest, RpcResponse, Welcome};
-use leaseward_raft::snapshot::Snapshots;
+use leaseward_raft::storage::snapshot::Snapshots;
 use leaseward_raft::stored::Entry;
 use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_state::record::{Record, RecordKey};

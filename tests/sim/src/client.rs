@@ -10,7 +10,7 @@ use leaseward::keeper::{Keeper, SessionStatus};
 use leaseward::{Cluster, Lease, LeaseName, SetName};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
-use leaseward_raft::random::{Source, between};
+use leaseward_raft::runtime::random::{Source, between};
 use leaseward_state::command::{Condition, PublishSet};
 use leaseward_state::config::Digest;
 use leaseward_state::{Command, Reply};

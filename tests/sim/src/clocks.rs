@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use leaseward_raft::clock::ClockKind;
+use leaseward_raft::runtime::clock::ClockKind;
 
 /// True time since the world began, in nanoseconds.
 pub type At = u64;

@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use leaseward::SetName;
 use leaseward_raft::BoxedFuture;
-use leaseward_raft::clock::ClockKind;
-use leaseward_raft::disk::Disk;
 use leaseward_raft::net::transport::Duplex;
-use leaseward_raft::simulation::{self, Accept, SimDisk};
-use leaseward_raft::store::{MemoryStore, StateStore};
+use leaseward_raft::runtime::clock::ClockKind;
+use leaseward_raft::runtime::disk::Disk;
+use leaseward_raft::runtime::simulation::{self, Accept, SimDisk};
+use leaseward_raft::storage::store::{MemoryStore, StateStore};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::runtime::Runtime;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward::SetName;
-use leaseward_raft::random::between;
+use leaseward_raft::runtime::random::between;
 use leaseward_sync::decision::{RecordedState, Tree, decide};
 use rand::Rng;
 use rand::rngs::SmallRng;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{self, ReignClock};
-use leaseward_raft::clock::{GrantClock, KernelClock, Reading};
 use leaseward_raft::net::transport::Transport;
+use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_raft::{Replica, Settings, Start, Timing};
 use leaseward_state::apply::feature::FEATURE_LEVEL;
 use leaseward_state::order::Order;
@@ -103,7 +103,7 @@ impl ReignClock for MasterClock {
     }
 
     fn wall(&self) -> UnixMillis {
-        UnixMillis(leaseward_raft::clock::wall_millis())
+        UnixMillis(leaseward_raft::runtime::clock::wall_millis())
     }
 }
 

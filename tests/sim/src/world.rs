@@ -43,7 +43,7 @@ impl World {
     /// whole process.
     #[must_use]
     pub fn new(seed: u64, names: &[String], data: &Path) -> Self {
-        leaseward_raft::random::seed(seed);
+        leaseward_raft::runtime::random::seed(seed);
         let mut random = SmallRng::seed_from_u64(seed);
         let trace = Trace::default();
         let addresses: Vec<_> = (0..names.len()).map(address).collect();

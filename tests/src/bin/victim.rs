@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use leaseward_raft::clock::{ClockKind, read};
+use leaseward_raft::runtime::clock::{ClockKind, read};
 use leaseward_tests::stamps::{boot_ns, machine_number};
 use tokio::signal::unix::{SignalKind, signal};
 

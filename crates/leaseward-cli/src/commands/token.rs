@@ -70,7 +70,8 @@ async fn create(
     to: Option<&Path>,
 ) -> Result<(), Diagnostic> {
     let named = TokenName::new(name).map_err(|bad| Diagnostic::new("LW0101", bad.to_string()))?;
-    let secret = format!("{:032x}{:032x}", leaseward_raft::random::unique(), leaseward_raft::random::unique());
+    let secret =
+        format!("{:032x}{:032x}", leaseward_raft::runtime::random::unique(), leaseward_raft::runtime::random::unique());
     let token = spell(&named, &secret);
     let failed = |path: &Path, error: std::io::Error| {
         Diagnostic::new("LW0100", format!("cannot write {}: {error}", path.display()))

@@ -120,7 +120,7 @@ async fn metrics(State(api): State<Api>, Params(NoParams {}): Params<NoParams>) 
     page.counter("leaseward_storage_log_syncs_total", "Number of log syncs to disk", status.log_syncs);
     let waited = api.replica.log_sync_time().as_secs_f64();
     page.counter("leaseward_storage_log_sync_seconds_total", "Total time spent syncing the log", waited);
-    let wall = leaseward_raft::clock::wall_millis() / 1_000;
+    let wall = leaseward_raft::runtime::clock::wall_millis() / 1_000;
     page.gauge("leaseward_wall_clock_seconds", "Wall clock of this node, as Unix time", [("", wall)]);
     of_state(&mut page, &api.here());
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];

@@ -122,6 +122,6 @@ async fn maintain(api: &Api, write: &Write, maintenance: Option<Pause>) -> Resul
 /// Returns the moment after so long, by this node's wall clock; by the state's, which never goes back, if a leader's was ahead: the end is
 /// compared with that.
 pub(crate) fn from_now(api: &Api) -> impl Fn(Duration) -> UnixMillis {
-    let now = leaseward_raft::clock::wall_millis().max(api.here().now().0);
+    let now = leaseward_raft::runtime::clock::wall_millis().max(api.here().now().0);
     move |lasting| UnixMillis(now.saturating_add(lasting.millis()))
 }

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use leaseward_raft::clock::wall_millis;
+use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::access::{AccessToken, Role};
 use leaseward_state::{Command, TokenName, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;
@@ -27,7 +27,7 @@ fn shown(name: &TokenName, token: &AccessToken) -> Token {
         name: name.to_string(),
         roles: token.roles.iter().map(ToString::to_string).collect(),
         until: token.until.map(Into::into),
-        over: token.is_over(UnixMillis(leaseward_raft::clock::wall_millis())),
+        over: token.is_over(UnixMillis(leaseward_raft::runtime::clock::wall_millis())),
         by: token.by.clone(),
         made: token.made.into(),
     }

@@ -15,8 +15,8 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::limits::{HELLO_TIMEOUT, SPEAK_EACH};
 use crate::net::frame::{self, FrameError};
-use crate::net::heard::{BytesReceived, CountingReader};
 use crate::net::outbox::{Outbox, outbox};
+use crate::net::progress::{BytesReceived, CountingReader};
 use crate::net::transport::Transport;
 use crate::net::wire::{Hello, RpcRequest, RpcResponse, Welcome};
 use crate::types::NodeId;

@@ -11,10 +11,10 @@ use tracing::{debug, warn};
 
 use crate::limits::{CLIENTS_MAX, CONNECTIONS_MAX, CONTENT_ANSWERS_MAX, HELLO_TIMEOUT, REQUESTS_PER_CONNECTION_MAX};
 use crate::net::frame::{self, FrameError};
-use crate::net::heard::{BytesReceived, CountingReader};
 use crate::net::inbox::{ClientBudget, Inbox};
 use crate::net::origin::Origin;
 use crate::net::outbox::outbox;
+use crate::net::progress::{BytesReceived, CountingReader};
 use crate::net::slots::{Slot, Slots};
 use crate::net::transport::{Duplex, Listener};
 use crate::net::wire::{Hello, RpcRequest, RpcResponse, Welcome};

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::limits::{CONNECT_TIMEOUT, KEEPALIVE_EACH, KEEPALIVE_LOOKS, UNACKNOWLEDGED_MAX};
 use crate::net::origin::Origin;
 #[cfg(feature = "simulation")]
-use crate::simulation;
+use crate::runtime::simulation;
 
 /// A stream in both directions.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}

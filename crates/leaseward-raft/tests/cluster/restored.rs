@@ -1,7 +1,8 @@
 //! Tests a cluster that is restored from the state of another.
 
-use leaseward_raft::life::{ClusterId, ClusterRelation};
-use leaseward_raft::{Replica, restore};
+use leaseward_raft::Replica;
+use leaseward_raft::replica::restore;
+use leaseward_raft::storage::cluster_id::{ClusterId, ClusterRelation};
 use leaseward_state::propose::Propose;
 use leaseward_state::{Generation, LeaseName, UnixMillis};
 use tokio::time::timeout;

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use leaseward_raft::codec;
-use leaseward_raft::disk::Disk;
+use leaseward_raft::runtime::disk::Disk;
+use leaseward_raft::storage::wal::{Record, RecordKind, Recovered, Wal, WalIdentity};
 use leaseward_raft::stored::{Entry, LogPosition, Membership, Payload, Vote};
-use leaseward_raft::wal::{Record, RecordKind, Recovered, Wal, WalIdentity};
 use leaseward_state::{ClusterMillis, Command, Request, SessionId, UnixMillis};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use leaseward_raft::simulation::SimDisk;
+use leaseward_raft::runtime::simulation::SimDisk;
 
 const SEGMENT: u64 = 4096;
 pub(crate) const WHOSE: WalIdentity = WalIdentity { cluster: 7, node: 3 };

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use leaseward_raft::codec;
-use leaseward_raft::disk::Disk;
+use leaseward_raft::runtime::disk::Disk;
+use leaseward_raft::storage::wal::{Record, RecordKind, Wal, WalError, WalIdentity};
 use leaseward_raft::stored::{Entry, LogPosition, Payload, Vote};
-use leaseward_raft::wal::{Record, RecordKind, Wal, WalError, WalIdentity};
 
 use crate::crash::WHOSE;
-use leaseward_raft::simulation::SimDisk;
+use leaseward_raft::runtime::simulation::SimDisk;
 
 const SEGMENT: u64 = 1024;
 const FIRST: &str = "wal-00000000000000000001.log";

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use leaseward_raft::identity::DataDir;
+use leaseward_raft::storage::identity::DataDir;
 use leaseward_raft::{Replica, Settings, Start};
 
 /// A node alone leads long before.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use leaseward_raft::snapshot::{SnapshotError, Snapshots};
-use leaseward_raft::store::AppliedTo;
+use leaseward_raft::storage::snapshot::{SnapshotError, Snapshots};
+use leaseward_raft::storage::store::AppliedTo;
 use leaseward_raft::stored::LogPosition;
 use leaseward_state::lease::{Lease, LeaseState, Waiter};
 use leaseward_state::limits::{META_BYTES_MAX, WAITERS_MAX};

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use leaseward_raft::limits::STORE_BATCH_RECORDS;
-use leaseward_raft::sled_store::SledStore;
-use leaseward_raft::store::{AppliedTo, Change, MemoryStore, StateStore};
+use leaseward_raft::storage::sled_store::SledStore;
+use leaseward_raft::storage::store::{AppliedTo, Change, MemoryStore, StateStore};
 use leaseward_raft::stored::LogPosition;
 use leaseward_state::lease::{Lease, LeaseState, Waiter};
 use leaseward_state::record::{Answer, Record, RecordKey};

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use leaseward_raft::NodeId;
-use leaseward_raft::disk::{Disk, RealDisk};
-use leaseward_raft::log_store::LogStore;
-use leaseward_raft::machine::StateMachine;
-use leaseward_raft::sled_store::SledStore;
-use leaseward_raft::snapshot::Snapshots;
-use leaseward_raft::store::{AppliedTo, MemoryStore, StateStore};
+use leaseward_raft::consensus::log_store::LogStore;
+use leaseward_raft::consensus::state_machine::StateMachine;
+use leaseward_raft::runtime::disk::{Disk, RealDisk};
+use leaseward_raft::storage::sled_store::SledStore;
+use leaseward_raft::storage::snapshot::Snapshots;
+use leaseward_raft::storage::store::{AppliedTo, MemoryStore, StateStore};
+use leaseward_raft::storage::wal::{Wal, WalIdentity, Writer};
 use leaseward_raft::types::TypeConfig;
-use leaseward_raft::wal::{Wal, WalIdentity, Writer};
 use leaseward_state::{Generation, State};
 use openraft::StorageError;
 use openraft::testing::{StoreBuilder, Suite};

@@ -7,16 +7,16 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use leaseward_raft::codec;
-use leaseward_raft::disk::Disk;
-use leaseward_raft::log_store::LogStore;
+use leaseward_raft::consensus::log_store::LogStore;
+use leaseward_raft::runtime::disk::Disk;
+use leaseward_raft::storage::wal::{EntryLocation, Record, RecordKind, Recovered, Wal, Writer};
 use leaseward_raft::stored::{Entry, LogPosition, Payload, Vote};
 use leaseward_raft::types::TypeConfig;
-use leaseward_raft::wal::{EntryLocation, Record, RecordKind, Recovered, Wal, Writer};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::{CommittedLeaderId, LogId, RaftLogReader};
 
 use crate::crash::WHOSE;
-use leaseward_raft::simulation::SimDisk;
+use leaseward_raft::runtime::simulation::SimDisk;
 
 const SEGMENT: u64 = 4096;
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::Path;
 
-use leaseward_raft::life::ClusterId;
+use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_state::config::Digest;
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::{SetName, State};

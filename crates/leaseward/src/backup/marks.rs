@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use leaseward_raft::life::ClusterId;
+use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_state::Generation;
 
 /// The marks of one cluster, in all its lives, in the directory of one backup.

@@ -9,8 +9,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_raft::restore::claimable;
-use leaseward_raft::survivor::Survivor;
+use leaseward_raft::replica::restore::claimable;
+use leaseward_raft::replica::survivor::Survivor;
 use leaseward_state::config::{Digest, Version};
 use leaseward_state::{Generation, SetName, UnixMillis};
 use leaseward_sync::BlobStore;

@@ -11,9 +11,11 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_raft::clock::wall_millis;
-use leaseward_raft::life::ClusterId;
-use leaseward_raft::{StartError, random, restore as raft};
+use leaseward_raft::StartError;
+use leaseward_raft::replica::restore as raft;
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_raft::runtime::random;
+use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_state::apply::feature::FEATURE_LEVEL;
 use leaseward_state::machine::Machine;
 use leaseward_state::server::{FenceEarned, Placement, Server};

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::Path;
 
-use leaseward_raft::clock::wall_millis;
+use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::config::{Digest, Version};
 use leaseward_state::{State, UnixMillis};
 use leaseward_sync::{DigestSet, frame, manifest};

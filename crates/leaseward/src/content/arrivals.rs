@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use leaseward_raft::machine::Published;
+use leaseward_raft::consensus::state_machine::Published;
 use leaseward_raft::net::BytesReceived;
 use leaseward_raft::{BlobSender, NodeId};
 use leaseward_state::SetName;

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use leaseward_raft::machine::Published;
+use leaseward_raft::consensus::state_machine::Published;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::{Blobs as _, NodeId};
 use leaseward_state::config::delta::InlineDelta;

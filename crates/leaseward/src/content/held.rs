@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use leaseward_raft::NodeId;
-use leaseward_raft::confirm::is_quorum;
+use leaseward_raft::consensus::confirm::is_quorum;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::stored::Membership;
 use leaseward_state::config::{Digest, Version};

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use leaseward_raft::NodeId;
-use leaseward_raft::confirm::is_quorum;
+use leaseward_raft::consensus::confirm::is_quorum;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::{Chunk, Digest};

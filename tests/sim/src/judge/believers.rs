@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use leaseward::keeper::SessionStatus;
 use leaseward::{FencingToken, Lease, LeaseName, SetName};
-use leaseward_raft::simulation;
+use leaseward_raft::runtime::simulation;
 use leaseward_state::State;
 use leaseward_state::config::Digest;
 use tokio::sync::watch;

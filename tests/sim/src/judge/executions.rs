@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward::{FencingToken, ServerName};
-use leaseward_raft::clock::ClockKind;
+use leaseward_raft::runtime::clock::ClockKind;
 
 use super::Judge;
 use crate::clocks::At;

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 
 use leaseward_raft::BoxedFuture;
 use leaseward_raft::net::transport::Duplex;
-use leaseward_raft::simulation::Accept;
+use leaseward_raft::runtime::simulation::Accept;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{Backlog, End, Event, Opening, Pair};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use leaseward_raft::simulation::Accept;
+use leaseward_raft::runtime::simulation::Accept;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{connect, listen};

@@ -1,6 +1,6 @@
 //! Scenarios in which a replica could come to differ from the others without notice.
 
-use leaseward_raft::store::StateStore;
+use leaseward_raft::storage::store::StateStore;
 use leaseward_state::Command;
 use leaseward_state::record::Record;
 

@@ -36,7 +36,7 @@ pub(super) async fn tell(cluster: &mut DevCluster, began: Instant) -> Result<(),
 
     show!("\nThe demo now kills {home}. Watch the server come back:");
     let before = revision(&api).await?;
-    let killed_at = leaseward_raft::clock::wall_millis();
+    let killed_at = leaseward_raft::runtime::clock::wall_millis();
     let killed = Instant::now();
     cluster.kill_machine(&home)?;
     say(Duration::ZERO, &home, "agent and server `hello` stopped (SIGKILL)");

@@ -1,0 +1,16 @@
+//! Raft itself: the openraft adapters, elections, leadership confirmation, proposals and session deadlines.
+
+pub(crate) mod cluster_time;
+pub mod confirm;
+pub mod election;
+pub(crate) mod freshness;
+pub mod leader_contact;
+pub(crate) mod leader_ready;
+pub mod log_store;
+pub(crate) mod network;
+pub(crate) mod outgoing_snapshots;
+pub mod peer_acks;
+pub mod proposer;
+pub mod sessions;
+pub(crate) mod state_digest;
+pub mod state_machine;

@@ -1,0 +1,582 @@
+//! openraft's network layer on the peer connections.
+//!
+//! Invariants:
+//! - A slow append is sent once, and retries wait for it. openraft resends after one heartbeat interval, so a
+//!   follower that is far behind or on a slow link would otherwise never progress.
+//! - A new leader probes a follower's log without entries. openraft searches with a thousand entries at a time,
+//!   which on a slow link would cost the leadership.
+//! - A node receives the entry that removes its vote only once that entry is committed.
+
+use std::fs::File;
+use std::future::Future;
+use std::os::unix::fs::FileExt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use leaseward_state::Term;
+use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::{OptionalSend, RaftMetrics, Snapshot};
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinHandle};
+use tokio::time::{Instant, sleep};
+
+use crate::consensus::leader_contact::Ballots;
+use crate::consensus::log_store::Promise;
+use crate::consensus::outgoing_snapshots::Outgoing;
+use crate::limits::{APPENDED_WITHIN, SNAPSHOT_PIECE_BYTES, VOTE_WITHIN};
+use crate::net::connection::CallError;
+use crate::net::links::Links;
+use crate::net::wire::{Appended, Purpose, RpcRequest, RpcResponse};
+use crate::rules::{Rule, broken};
+use crate::stored::{Entry, LogPosition, Payload, StoredMembership, Vote};
+use crate::types::{NodeId, NodeInfo, TypeConfig};
+
+/// An answer is a new one for so many heartbeats.
+const HEARTBEATS_FRESH: u32 = 5;
+
+/// So often within a heartbeat it is looked whether an entry that is held back may be sent.
+const HELD_BACK_TRIES: u32 = 8;
+
+/// What the core says of itself, once there is one: it is made after its network.
+pub(crate) type CoreMetrics = Arc<OnceLock<watch::Receiver<RaftMetrics<NodeId, NodeInfo>>>>;
+
+/// Makes connections for openraft.
+#[derive(Clone)]
+pub(crate) struct Network {
+    pub(crate) links: Links,
+    pub(crate) ballots: Ballots,
+    pub(crate) outgoing: Outgoing,
+    pub(crate) promise: Promise,
+    pub(crate) metrics: CoreMetrics,
+}
+
+/// openraft's way to one node.
+pub(crate) struct Peer {
+    links: Links,
+    ballots: Ballots,
+    outgoing: Outgoing,
+    promise: Promise,
+    metrics: CoreMetrics,
+    node: NodeId,
+    address: String,
+    /// The append that has no answer yet.
+    underway: Option<InFlightAppend>,
+    /// Up to where it is known to have what this leader has.
+    agreed: Option<(Vote, LogPosition)>,
+}
+
+/// What came of an append, with the last entry that it is about, and when.
+type Outcome = (Result<(RpcResponse, Option<LogPosition>), CallError>, Instant);
+
+/// An append that continues after openraft has stopped waiting for it.
+struct InFlightAppend {
+    vote: Vote,
+    previous: Option<LogPosition>,
+    last: Option<LogPosition>,
+    asked: JoinHandle<Outcome>,
+    answer: Option<Outcome>,
+}
+
+impl InFlightAppend {
+    /// Returns whether what it brings is the beginning of what is asked for now.
+    fn begins(&self, vote: Vote, previous: Option<LogPosition>, last: Option<LogPosition>) -> bool {
+        (self.vote, self.previous) == (vote, previous) && self.last <= last
+    }
+
+    /// Waits for the answer, and keeps it: whoever waits may give up at any time.
+    async fn answered(&mut self) -> &Outcome {
+        if self.answer.is_none() {
+            let answer = (&mut self.asked).await;
+            let broken = |error: JoinError| (Err(CallError::Broken(error.to_string())), Instant::now());
+            self.answer = Some(answer.unwrap_or_else(broken));
+        }
+        self.answer.get_or_insert_with(|| (Err(CallError::Timeout), Instant::now()))
+    }
+}
+
+impl Drop for InFlightAppend {
+    fn drop(&mut self) {
+        self.asked.abort();
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = Peer;
+
+    async fn new_client(&mut self, target: NodeId, node: &NodeInfo) -> Peer {
+        let Self { links, ballots, outgoing, promise, metrics } = self.clone();
+        let address = node.peer_address.clone();
+        Peer { links, ballots, outgoing, promise, metrics, node: target, address, underway: None, agreed: None }
+    }
+}
+
+impl Peer {
+    async fn call(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
+        self.links.call(self.node, &self.address, Purpose::Control, ask, within).await
+    }
+
+    /// Sends entries, or waits on for those that are on their way. Returns the answer, and the last entry that it is about.
+    async fn append(
+        &mut self,
+        vote: Vote,
+        previous: Option<LogPosition>,
+        entries: Vec<Entry>,
+        committed: Option<LogPosition>,
+        within: Duration,
+    ) -> Result<(RpcResponse, Option<LogPosition>), CallError> {
+        let last = entries.last().map(|entry| entry.position);
+        let (links, node, address) = (self.links.clone(), self.node, self.address.clone());
+        let is_known = self.underway.as_ref().is_some_and(|underway| underway.begins(vote, previous, last));
+        if is_known {
+            // Meanwhile it must hear that somebody leads.
+            let beat = RpcRequest::Append { vote, previous: None, entries: Vec::new(), committed: None };
+            tokio::spawn(async move { links.call(node, &address, Purpose::Control, &beat, within).await.ok() });
+        } else {
+            let is_search = previous.is_some() && self.agreed != previous.map(|previous| (vote, previous));
+            let way = FollowerRoute { links, node, address, patience: within.max(APPENDED_WITHIN) };
+            let asked = tokio::spawn(async move {
+                let found = if is_search { way.search(vote, previous, &entries).await } else { Ok(None) };
+                let answer = match found {
+                    Ok(None) => {
+                        let sent = way.call(&RpcRequest::Append { vote, previous, entries, committed }).await;
+                        sent.map(|answer| (answer, last))
+                    }
+                    Ok(Some(found)) => Ok(found),
+                    Err(error) => Err(error),
+                };
+                (answer, Instant::now())
+            });
+            self.underway = Some(InFlightAppend { vote, previous, last, asked, answer: None });
+        }
+        let Some(underway) = self.underway.as_mut() else { return Err(CallError::Timeout) };
+        let vote = underway.vote;
+        if let (Ok((RpcResponse::Appended(Appended::Success), last)), at) = underway.answered().await
+            && at.elapsed() > within * HEARTBEATS_FRESH
+        {
+            let last = *last;
+            // Whoever hears an old answer takes it for a new one: so it is asked whether it still follows. Not each time: from far away
+            // that would take as long again as openraft waits.
+            let ask = RpcRequest::Append { vote, previous: last, entries: Vec::new(), committed };
+            (self.underway, self.agreed) = (None, None);
+            let answer = self.call(&ask, within).await?;
+            return match answer {
+                RpcResponse::Appended(Appended::Success) => {
+                    self.has(vote, last);
+                    Ok((answer, last))
+                }
+                RpcResponse::Appended(Appended::HigherVote(_)) => Ok((answer, last)),
+                other => Err(CallError::Broken(format!(
+                    "unexpected response from a follower that had acknowledged the entries: {other:?}"
+                ))),
+            };
+        }
+        let answer = self.underway.take().and_then(|mut underway| underway.answer.take());
+        let answer = answer.map_or(Err(CallError::Timeout), |(answer, _)| answer);
+        if let Ok((RpcResponse::Appended(Appended::Success), last)) = &answer {
+            self.has(vote, *last);
+        }
+        answer
+    }
+
+    /// Returns whether an entry would take the node's vote before that is committed. With it the node would neither campaign nor vote for
+    /// a shorter log, and if the leader died then, those without the entry could elect nobody. Its commit does not need the node, unless it
+    /// is an earlier leader's and a later one has given the vote back.
+    fn comes_too_early(&self, entry: &Entry, vote: Vote, committed: Option<LogPosition>) -> bool {
+        let (Payload::Membership(members), at) = (&entry.payload, entry.position) else { return false };
+        let takes_its_vote = !members.voters.iter().any(|voters| voters.contains(&self.node));
+        // The core may not have said yet what it wrote just now.
+        let is_own = (at.term, at.node) == (vote.term, vote.node);
+        let votes_now = || {
+            let votes = |said: &watch::Receiver<RaftMetrics<_, _>>| {
+                said.borrow().membership_config.voter_ids().any(|id| id == self.node)
+            };
+            self.metrics.get().is_some_and(votes)
+        };
+        takes_its_vote && Some(at) > committed && (is_own || !votes_now()) && !broken(Rule::HeldBack)
+    }
+
+    fn has(&mut self, vote: Vote, last: Option<LogPosition>) {
+        self.agreed = last.map(|last| (vote, last));
+        self.outgoing.follows(self.node);
+    }
+}
+
+/// The route to a follower, for an append that runs in the background.
+struct FollowerRoute {
+    links: Links,
+    node: NodeId,
+    address: String,
+    patience: Duration,
+}
+
+impl FollowerRoute {
+    async fn call(&self, ask: &RpcRequest) -> Result<RpcResponse, CallError> {
+        self.links.call(self.node, &self.address, Purpose::Control, ask, self.patience).await
+    }
+
+    /// Asks whether these entries are there already, or would not fit. Returns the answer to them, if they need not be sent.
+    async fn search(
+        &self,
+        vote: Vote,
+        previous: Option<LogPosition>,
+        entries: &[Entry],
+    ) -> Result<Option<(RpcResponse, Option<LogPosition>)>, CallError> {
+        let [.., nearly_last, _] = entries else { return Ok(None) };
+        for at in [Some(nearly_last.position), previous] {
+            let answer =
+                self.call(&RpcRequest::Append { vote, previous: at, entries: Vec::new(), committed: None }).await?;
+            match answer {
+                RpcResponse::Appended(Appended::Success) if at == previous => {}
+                RpcResponse::Appended(Appended::Conflict) if at != previous => {}
+                answer => return Ok(Some((answer, at))),
+            }
+        }
+        Ok(None)
+    }
+}
+
+type Rpc<E> = RPCError<NodeId, NodeInfo, RaftError<NodeId, E>>;
+
+/// Unreachable makes openraft wait before it tries again; anything else makes it try at once.
+fn unreachable<E: std::error::Error>(error: &(impl std::error::Error + 'static)) -> Rpc<E> {
+    RPCError::Unreachable(Unreachable::new(error))
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("unexpected response: {0}")]
+struct UnexpectedResponse(String);
+
+impl RaftNetwork<TypeConfig> for Peer {
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<NodeId>, Rpc<openraft::error::Infallible>> {
+        let (vote, previous) = (request.vote.into(), request.prev_log_id.map(Into::into));
+        // openraft lets a deposed leader's replication run on for a while, over a log that follows another leader by now: what it
+        // has read may not go on from `previous`. The newer vote was promised before the log changed.
+        if !self.promise.allows(&vote) {
+            return Err(unreachable(&CallError::Broken("this node is no longer the leader".to_owned())));
+        }
+        let mut entries: Vec<Entry> = request.entries.iter().map(Into::into).collect();
+        let committed = request.leader_commit.map(Into::into);
+        let wanted = entries.last().map(|entry| entry.position);
+        if let Some(held_back) = entries.iter().position(|entry| self.comes_too_early(entry, vote, committed)) {
+            entries.truncate(held_back);
+            if entries.is_empty() {
+                // openraft asks again at once.
+                sleep(option.hard_ttl() / HELD_BACK_TRIES).await;
+            }
+        }
+        let (answer, last) = if entries.is_empty() {
+            let ask = RpcRequest::Append { vote, previous, entries, committed };
+            (self.call(&ask, option.hard_ttl()).await.map_err(|error| unreachable(&error))?, previous)
+        } else {
+            let appended = self.append(vote, previous, entries, committed, option.hard_ttl()).await;
+            appended.map_err(|error| unreachable(&error))?
+        };
+        match answer {
+            RpcResponse::Appended(Appended::Success) if last < wanted => {
+                Ok(AppendEntriesResponse::PartialSuccess(last.map(Into::into)))
+            }
+            RpcResponse::Appended(Appended::Success) => Ok(AppendEntriesResponse::Success),
+            RpcResponse::Appended(Appended::Partial(at)) => {
+                Ok(AppendEntriesResponse::PartialSuccess(at.map(Into::into)))
+            }
+            RpcResponse::Appended(Appended::Conflict) => Ok(AppendEntriesResponse::Conflict),
+            RpcResponse::Appended(Appended::HigherVote(vote)) => Ok(AppendEntriesResponse::HigherVote(vote.into())),
+            other => Err(unreachable(&UnexpectedResponse(format!("{other:?}")))),
+        }
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<NodeId>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<NodeId>, Rpc<openraft::error::Infallible>> {
+        let ask = RpcRequest::Vote { vote: request.vote.into(), last: request.last_log_id.map(Into::into) };
+        let within = option.hard_ttl().max(VOTE_WITHIN);
+        match self.call(&ask, within).await.map_err(|error| unreachable(&error))? {
+            RpcResponse::Voted { vote, last, granted, heard_ago } => {
+                if granted {
+                    // Before the core counts the vote, and after it has promised our own.
+                    let term = Term(request.vote.leader_id().term);
+                    self.ballots.count(term, &heard_ago);
+                }
+                Ok(VoteResponse::new(openraft::Vote::from(vote), last.map(Into::into), granted))
+            }
+            other => Err(unreachable(&UnexpectedResponse(format!("{other:?}")))),
+        }
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: openraft::Vote<NodeId>,
+        snapshot: Snapshot<TypeConfig>,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
+        tokio::select! {
+            closed = cancel => Err(StreamingError::Closed(closed)),
+            sent = self.send_snapshot(vote.into(), &snapshot, option.hard_ttl()) => sent,
+        }
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(std::iter::repeat(Duration::from_millis(50)))
+    }
+}
+
+impl Peer {
+    /// Sends a snapshot piece by piece, from where the other side has it.
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+        snapshot: &Snapshot<TypeConfig>,
+        within: Duration,
+    ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
+        // Whoever cannot be reached now cannot be reached at once again: anything else has openraft ask without a pause.
+        let later = |error: &(dyn std::error::Error + 'static)| {
+            StreamingError::Unreachable(Unreachable::from(openraft::AnyError::error(error.to_string())))
+        };
+        let piece_within = within.max(Duration::from_secs(5));
+        let call = async |ask: &RpcRequest| {
+            self.links.call(self.node, &self.address, Purpose::Bulk, ask, piece_within).await.map_err(|e| later(&e))
+        };
+        let file = File::open(&snapshot.snapshot.path).map_err(|e| later(&e))?;
+        let size = file.metadata().map_err(|e| later(&e))?.len();
+        let transfer = format!("{}-{size}", snapshot.meta.snapshot_id);
+        let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
+        self.outgoing.goes_on(self.node, last_index);
+        let RpcResponse::SnapshotAt(mut at) =
+            call(&RpcRequest::SnapshotBegin { vote, transfer: transfer.clone(), size }).await?
+        else {
+            return Err(later(&UnexpectedResponse("SnapshotBegin".into())));
+        };
+        while at < size {
+            let mut bytes = vec![0; SNAPSHOT_PIECE_BYTES.min((size - at) as usize)];
+            file.read_exact_at(&mut bytes, at).map_err(|e| later(&e))?;
+            let length = bytes.len() as u64;
+            match call(&RpcRequest::SnapshotPiece { transfer: transfer.clone(), offset: at, bytes }).await? {
+                RpcResponse::Done => {
+                    at += length;
+                    self.outgoing.goes_on(self.node, last_index);
+                }
+                other => return Err(later(&UnexpectedResponse(format!("{other:?}")))),
+            }
+        }
+        let last = snapshot.meta.last_log_id.map(Into::into);
+        let membership = StoredMembership::from(&snapshot.meta.last_membership);
+        match call(&RpcRequest::SnapshotEnd { vote, transfer, last, membership }).await? {
+            RpcResponse::SnapshotInstalled { vote } => Ok(SnapshotResponse::new(vote.into())),
+            other => Err(later(&UnexpectedResponse(format!("{other:?}")))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::net::TcpListener;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::consensus::leader_contact::LastLeaderAck;
+    use crate::net::listener::{self, Serve};
+    use crate::net::transport::Transport;
+    use crate::net::wire::{Hello, Welcome};
+    use crate::stored::Membership;
+
+    /// A follower that needs longer for entries than a heartbeat lasts.
+    #[derive(Default)]
+    struct Busy {
+        appends: AtomicUsize,
+        beats: AtomicUsize,
+    }
+
+    impl Serve for Busy {
+        fn welcome(&self, _: &Hello) -> Welcome {
+            Welcome::Welcome { cluster: 1, node: 2, instance: 1 }
+        }
+
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
+            let RpcRequest::Append { entries, .. } = ask else { return RpcResponse::Done };
+            if entries.is_empty() {
+                self.beats.fetch_add(1, Ordering::Relaxed);
+            } else {
+                self.appends.fetch_add(1, Ordering::Relaxed);
+                sleep(Duration::from_millis(300)).await;
+            }
+            RpcResponse::Appended(Appended::Success)
+        }
+
+        fn hears(&self, _: &Hello) -> bool {
+            true
+        }
+
+        fn gone(&self, _: &Hello) {}
+    }
+
+    async fn peer(links: Links, address: String) -> Peer {
+        let ballots = Ballots::of(LastLeaderAck::default());
+        let node = NodeInfo { peer_address: address, ..NodeInfo::default() };
+        Network {
+            links,
+            ballots,
+            outgoing: Outgoing::default(),
+            promise: Promise::default(),
+            metrics: CoreMetrics::default(),
+        }
+        .new_client(2, &node)
+        .await
+    }
+
+    #[tokio::test]
+    async fn entries_that_take_longer_than_a_heartbeat_are_sent_once_and_the_follower_hears_its_leader_meanwhile() {
+        for pause in [0, 200, 400] {
+            sent_once(Duration::from_millis(pause)).await;
+        }
+    }
+
+    async fn sent_once(pause: Duration) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound").to_string();
+        let busy = Arc::new(Busy::default());
+        tokio::spawn(listener::run(listener, Arc::clone(&busy)));
+        let links = Links::new(Transport::PlainLoopback, 1, 1, 9);
+        let mut peer = peer(links, address).await;
+        let vote = Vote::from(openraft::Vote::new_committed(3, 1));
+        let at = |index| LogPosition { term: 3, node: 1, index };
+        let heartbeat = Duration::from_millis(50);
+        let (mut tries, mut last) = (0, 7);
+        let (answer, upto) = loop {
+            tries += 1;
+            // As openraft does. More may be written meanwhile.
+            let entries = (7..=last).map(|index| Entry { position: at(index), payload: Payload::Blank }).collect();
+            let asked = timeout(heartbeat, peer.append(vote, Some(at(6)), entries, None, heartbeat)).await;
+            match asked {
+                Ok(answered) => break answered.expect("it answers"),
+                Err(_) => last += 1,
+            }
+            // It does other things in between, and most answers come then. Some are old by then.
+            sleep(pause).await;
+            assert!(tries < 100, "it never gets on");
+        };
+        assert_eq!((answer, upto), (RpcResponse::Appended(Appended::Success), Some(at(7))));
+        assert!(tries > 1, "it was not slow");
+        assert_eq!(busy.appends.load(Ordering::Relaxed), 1);
+        assert!(!pause.is_zero() || busy.beats.load(Ordering::Relaxed) > 0);
+        // What is another leader's is sent.
+        let entries = vec![Entry { position: at(8), payload: Payload::Blank }];
+        let newer = Vote::from(openraft::Vote::new_committed(4, 1));
+        peer.append(newer, Some(at(7)), entries, None, heartbeat).await.expect("it answers");
+        assert_eq!(busy.appends.load(Ordering::Relaxed), 2);
+    }
+
+    #[tokio::test]
+    async fn who_has_promised_a_newer_vote_sends_nothing_under_the_old_one() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound").to_string();
+        tokio::spawn(listener::run(listener, Arc::new(Busy::default())));
+        let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
+        for (promised, is_sent) in [((3, 1), true), ((4, 2), false)] {
+            peer.promise.raise(openraft::Vote::new(promised.0, promised.1).into());
+            let vote = openraft::Vote::new_committed(3, 1);
+            let request = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+            let answer = peer.append_entries(request, RPCOption::new(Duration::from_secs(20))).await;
+            assert_eq!(answer.is_ok(), is_sent, "{answer:?}");
+        }
+    }
+
+    /// A follower that has the log up to an entry.
+    struct Has {
+        upto: u64,
+        entries: AtomicUsize,
+    }
+
+    impl Serve for Has {
+        fn welcome(&self, _: &Hello) -> Welcome {
+            Welcome::Welcome { cluster: 1, node: 2, instance: 1 }
+        }
+
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
+            let RpcRequest::Append { previous, entries, .. } = ask else { return RpcResponse::Done };
+            self.entries.fetch_add(entries.len(), Ordering::Relaxed);
+            let fits = previous.is_none_or(|previous| previous.index <= self.upto);
+            RpcResponse::Appended(if fits { Appended::Success } else { Appended::Conflict })
+        }
+
+        fn hears(&self, _: &Hello) -> bool {
+            true
+        }
+
+        fn gone(&self, _: &Hello) {}
+    }
+
+    #[tokio::test]
+    async fn a_new_leader_sends_no_entries_to_find_out_what_a_follower_has() {
+        let at = |index| LogPosition { term: 3, node: 1, index };
+        for (upto, answer, about, sent) in [
+            (2_000, Appended::Success, 999, 0),
+            (100, Appended::Conflict, 500, 0),
+            (700, Appended::Success, 1_000, 500),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+            let address = listener.local_addr().expect("bound").to_string();
+            let has = Arc::new(Has { upto, entries: AtomicUsize::default() });
+            tokio::spawn(listener::run(listener, Arc::clone(&has)));
+            let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
+            let vote = Vote::from(openraft::Vote::new_committed(3, 1));
+            let within = Duration::from_secs(10);
+            let entries = |indices: std::ops::RangeInclusive<u64>| {
+                indices.map(|index| Entry { position: at(index), payload: Payload::Blank }).collect()
+            };
+            let said = peer.append(vote, Some(at(500)), entries(501..=1_000), None, within).await.expect("it answers");
+            assert_eq!(said, (RpcResponse::Appended(answer), Some(at(about))), "up to {upto}");
+            assert_eq!(has.entries.load(Ordering::Relaxed), sent, "up to {upto}");
+            // What follows on what is known to be there is sent at once.
+            if about > 500 {
+                peer.append(vote, Some(at(about)), entries(about + 1..=1_100), None, within).await.expect("it answers");
+                assert_eq!(has.entries.load(Ordering::Relaxed) as u64, sent as u64 + 1_100 - about);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_node_hears_that_it_has_no_vote_only_once_that_is_committed() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound").to_string();
+        tokio::spawn(listener::run(listener, Arc::new(Has { upto: 9, entries: AtomicUsize::default() })));
+        let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
+        let at = |index| LogPosition { term: 3, node: 1, index };
+        let upto = |index| AppendEntriesResponse::PartialSuccess(Some(at(index).into()));
+        let (core, said) = watch::channel(RaftMetrics::new_initial(1));
+        peer.metrics.get_or_init(|| said);
+        // The node is 2, and entry 8 names the voters; the leader's core says who they are now.
+        for (voters, now, term, first, committed, answer) in [
+            ([1, 3, 4], 2, 3, 7, 7, upto(7)),
+            ([1, 3, 4], 2, 3, 8, 7, upto(7)),
+            ([1, 3, 4], 3, 3, 8, 8, AppendEntriesResponse::Success),
+            ([1, 2, 4], 2, 3, 8, 7, AppendEntriesResponse::Success),
+            ([1, 3, 4], 3, 4, 8, 7, upto(7)),
+            ([1, 3, 4], 2, 4, 8, 7, AppendEntriesResponse::Success),
+        ] {
+            let now = openraft::Membership::new(vec![[1, now, 4].into()], ());
+            core.send_modify(|said| said.membership_config = Arc::new(openraft::StoredMembership::new(None, now)));
+            let nodes = (1..=4).map(|id| (id, NodeInfo::default())).collect();
+            let members = Payload::Membership(Membership { voters: vec![voters.into()], nodes });
+            let entries = [(7, Payload::Blank), (8, members)].into_iter().filter(|(index, _)| *index >= first);
+            let request = AppendEntriesRequest {
+                vote: openraft::Vote::new_committed(term, 1),
+                prev_log_id: Some(at(first - 1).into()),
+                entries: entries.map(|(index, payload)| Entry { position: at(index), payload }.into()).collect(),
+                leader_commit: Some(at(committed).into()),
+            };
+            let said = peer.append_entries(request, RPCOption::new(Duration::from_secs(8))).await;
+            assert_eq!(said.expect("it answers"), answer, "{voters:?} {term} {first} {committed}");
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Detects that this replica differs from the others, and takes it out of service.
+//!
+//! Invariants: a node that a quorum contradicts stops for good. It neither votes nor serves, also after a restart. When
+//! voters differ and no quorum says which is right, they refuse clients but keep replicating, until a quorum agrees.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Weak;
+
+use futures_util::future::join_all;
+use leaseward_state::apply::feature::STATE_DIGESTS;
+use tokio::time::sleep;
+use tracing::{error, info};
+
+use crate::consensus::confirm::is_quorum;
+use crate::limits::{COMPARE_DIGESTS_EACH, DISPUTES_MAX};
+use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
+use crate::replica::membership::autopilot::SAY_WITHIN;
+use crate::replica::{Core, Replica, Shared};
+use crate::rules::{Rule, broken};
+use crate::runtime::background;
+use crate::storage::identity::write_durably;
+use crate::stored::{LogPosition, Membership, Vote};
+use crate::types::NodeId;
+
+/// The file in the data directory that says why the node stopped.
+const MARKER: &str = "diverged";
+
+/// Why the state of this node must not be served.
+#[derive(Debug, Clone)]
+pub(crate) struct Divergence {
+    pub(crate) why: String,
+    /// Whether the node has stopped for good.
+    is_final: bool,
+}
+
+impl Divergence {
+    /// Returns what an earlier run recorded in this data directory.
+    pub(crate) fn recorded(data: &Path) -> Option<Self> {
+        let why = match std::fs::read_to_string(data.join(MARKER)) {
+            Ok(why) => why,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
+            Err(error) => format!("cannot read the file `{MARKER}`: {error} (LW0617)"),
+        };
+        Some(Self { why, is_final: true })
+    }
+}
+
+fn is_final(divergence: &Option<Divergence>) -> bool {
+    divergence.as_ref().is_some_and(|divergence| divergence.is_final)
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    /// A quorum has our digest.
+    Confirmed,
+    /// A quorum has another digest.
+    Outvoted,
+    /// This voter has another digest, and no digest has a quorum.
+    Disputed(NodeId),
+    Unknown,
+}
+
+fn judge(membership: &Membership, own: u64, digests: &BTreeMap<NodeId, u64>) -> Verdict {
+    let holders = |digest: u64| digests.iter().filter(|(_, has)| **has == digest).map(|(id, _)| *id).collect();
+    match digests.values().find(|digest| is_quorum(membership, &holders(**digest))) {
+        Some(agreed) if *agreed == own => Verdict::Confirmed,
+        Some(_) => Verdict::Outvoted,
+        None => digests.iter().find(|(_, has)| **has != own).map_or(Verdict::Unknown, |(id, _)| Verdict::Disputed(*id)),
+    }
+}
+
+/// Compares digests until the node is gone or has stopped.
+pub(crate) async fn run(weak: Weak<Shared>) {
+    let mut disputes = 0;
+    while let Some(index) = weak.upgrade().filter(|shared| !shared.is_halted()).map(|shared| shared.applied()) {
+        // Meanwhile the others apply that entry too.
+        sleep(COMPARE_DIGESTS_EACH).await;
+        let Some(shared) = weak.upgrade() else { return };
+        match shared.compare_digests(index).await {
+            Verdict::Confirmed => {
+                disputes = 0;
+                if shared.divergence.send_if_modified(|now| now.take_if(|now| !now.is_final).is_some()) {
+                    info!("a quorum of voters confirms the state of this node; serving again");
+                }
+            }
+            Verdict::Outvoted => {
+                shared
+                    .halt(&format!("this node's state differs from that of a quorum of voters at log index {index}"))
+                    .await;
+            }
+            Verdict::Disputed(other) => {
+                disputes += 1;
+                if disputes == DISPUTES_MAX {
+                    let why = format!(
+                        "this node's state differs from that of node {other}, and no quorum confirms either \
+                             (LW0617)"
+                    );
+                    error!(why, "this node refuses clients; start the missing voters");
+                    shared.divergence.send_modify(|now| _ = now.get_or_insert(Divergence { why, is_final: false }));
+                }
+            }
+            Verdict::Unknown => {}
+        }
+    }
+}
+
+impl Replica {
+    /// Returns why the state of this node must not be served, not even as a stale read.
+    #[must_use]
+    pub fn divergence(&self) -> Option<String> {
+        self.shared.divergence()
+    }
+}
+
+impl Shared {
+    pub(crate) fn divergence(&self) -> Option<String> {
+        self.divergence.borrow().as_ref().map(|divergence| divergence.why.clone())
+    }
+
+    pub(crate) fn is_halted(&self) -> bool {
+        is_final(&self.divergence.borrow())
+    }
+
+    /// Spawns a task that needs the consensus core, and ends with it when the node halts.
+    pub(crate) fn spawn_until_halted(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut divergence = self.divergence.subscribe();
+        self.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = divergence.wait_for(is_final) => {}
+                () = task => {}
+            }
+        });
+    }
+
+    async fn compare_digests(&self, index: u64) -> Verdict {
+        let is_supported = self.published().borrow().state.feature_level() >= STATE_DIGESTS && !broken(Rule::Digest);
+        let Some(own) = self.digests.at(index).filter(|_| is_supported) else { return Verdict::Unknown };
+        let (membership, me, ask) = (self.status().membership, self.identity.node, &RpcRequest::Digest(index));
+        let voters: BTreeSet<_> = membership.voters.iter().flatten().collect();
+        let others = membership.nodes.iter().filter(|(id, _)| **id != me && voters.contains(id));
+        let calls = others.map(|(id, node)| async move {
+            match self.links.call(*id, &node.peer_address, Purpose::Control, ask, SAY_WITHIN).await {
+                Ok(RpcResponse::Digest(Some(digest))) => Some((*id, digest)),
+                _ => None,
+            }
+        });
+        let digests = join_all(calls).await.into_iter().flatten().chain([(me, own)]).collect();
+        judge(&membership, own, &digests)
+    }
+
+    /// Halts the node if the current leader's log, of which these are ascending positions, lacks a committed entry.
+    pub(crate) async fn check_leaders_log(
+        &self,
+        core: &Core,
+        vote: &Vote,
+        positions: impl Iterator<Item = LogPosition>,
+    ) -> Result<(), RpcResponse> {
+        let applied = self.published().borrow().applied.position;
+        // A deposed leader may name entries of its successor, or entries that were never committed.
+        let positions = positions.filter(|at| (at.term, at.node) <= (vote.term, vote.node));
+        let found = core.log.contradiction(applied, positions);
+        let Some(at) = found.filter(|_| core.log.promise().allows(vote) && !broken(Rule::Committed)) else {
+            return Ok(());
+        };
+        let why = format!(
+            "node {} leads with a log that lacks committed entry {}: a voter lost acknowledged writes",
+            vote.node, at.index
+        );
+        self.halt(&why).await;
+        Err(RpcResponse::Failed { code: "LW0617".into(), why })
+    }
+
+    async fn halt(&self, why: &str) {
+        let why = format!("{why} (LW0617)");
+        if is_final(&self.divergence.send_replace(Some(Divergence { why: why.clone(), is_final: true }))) {
+            return;
+        }
+        error!(why, "this node has stopped serving; see `leaseward explain LW0617`");
+        if let Some(raft) = self.core.get().map(|core| core.raft.clone()) {
+            // In a task of its own, because the caller ends with its connection.
+            self.spawn(async move { drop(raft.shutdown().await) });
+        }
+        let data = self.settings.data.clone();
+        if let Ok(Err(error)) = background::blocking(move || write_durably(&data, MARKER, why.as_bytes())).await {
+            error!(%error, "cannot record the divergence; do not restart this node with its data directory");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_quorum_decides_which_digest_is_right() {
+        let membership = Membership { voters: vec![BTreeSet::from([1, 2, 3])], ..Membership::default() };
+        let verdict = |digests: &[u64]| judge(&membership, digests[0], &(1..).zip(digests.iter().copied()).collect());
+        assert_eq!(verdict(&[7]), Verdict::Unknown);
+        assert_eq!(verdict(&[7, 8, 7]), Verdict::Confirmed);
+        assert_eq!(verdict(&[7, 8, 8]), Verdict::Outvoted);
+        assert_eq!(verdict(&[7, 8]), Verdict::Disputed(2));
+        assert_eq!(verdict(&[7, 8, 9]), Verdict::Disputed(2));
+    }
+}

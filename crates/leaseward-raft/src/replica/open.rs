@@ -1,0 +1,193 @@
+//! Opens a node's log, state store and snapshots.
+//!
+//! Invariants:
+//! - The stored state is used only if the log continues from it and no readable snapshot is newer. Otherwise the
+//!   newest snapshot is used. If the log continues from neither, the node does not start.
+//! - An interrupted snapshot installation is completed here, so the core sees a consistent snapshot, state and log.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use leaseward_state::{Generation, State};
+use tokio::sync::watch;
+use tracing::warn;
+
+use crate::consensus::leader_contact::LastLeaderAck;
+use crate::consensus::log_store::LogStore;
+use crate::consensus::state_machine::{Published, StateMachine};
+use crate::replica::StartError;
+use crate::rules::{Rule, broken};
+use crate::runtime::background;
+use crate::runtime::disk::{Disk, RealDisk};
+use crate::settings::Settings;
+use crate::storage::identity::{DataDir, Identity};
+use crate::storage::sled_store::SledStore;
+use crate::storage::snapshot::{SnapshotError, SnapshotFile, Snapshots};
+use crate::storage::store::{AppliedTo, StateStore};
+use crate::storage::wal::{Wal, WalError, WalIdentity, Writer};
+use crate::stored::Membership;
+use crate::types::{NodeId, NodeInfo};
+
+/// What a node has on its disk.
+pub(crate) struct Opened {
+    pub(crate) log: LogStore,
+    pub(crate) machine: StateMachine,
+    /// The newest members that are known, committed or not.
+    pub(crate) membership: Membership,
+    /// The index of an entry after which these were the members.
+    pub(crate) membership_as_of: u64,
+}
+
+/// Opens everything. Returns what the state publishes, and the thread that keeps it on disk, too.
+pub(crate) async fn stores(
+    settings: &Settings,
+    data: &DataDir,
+    identity: &Identity,
+    snapshots: &Snapshots,
+    word: LastLeaderAck,
+) -> Result<(Opened, watch::Receiver<Published>, Option<JoinHandle<()>>), StartError> {
+    let (wal_dir, state_dir) = (data.join("wal"), data.join("state"));
+    let (identity, snapshots) = (identity.clone(), snapshots.clone());
+    let (segment_bytes, feature_level, fatal) =
+        (settings.segment_bytes, settings.feature_level, settings.fatal.clone());
+    let own = NodeInfo {
+        name: settings.name.clone(),
+        peer_address: settings.advertise.clone(),
+        api_address: settings.api_address.clone(),
+        standing: settings.standing,
+        replaces: None,
+    };
+    let open = move || {
+        let io = |what: &str| {
+            let what = what.to_owned();
+            move |error| StartError::Io { what, error }
+        };
+        let disk = log_disk(&wal_dir).map_err(io("cannot open the log"))?;
+        let whose = WalIdentity { cluster: identity.cluster, node: identity.node };
+        let (wal, recovered) = Wal::open(Arc::clone(&disk), whose, segment_bytes)?;
+        let purged = recovered.purged.map_or(0, |purged| purged.index);
+        let in_log = recovered.memberships.last_key_value().map(|(index, membership)| (*index, membership.clone()));
+        let writer = Writer::start(wal, disk, segment_bytes, fatal).map_err(io("cannot start the log writer"))?;
+        let log = LogStore::new(writer, recovered).with_word(word);
+
+        let mut store = state_store(&state_dir).map_err(io("cannot open the state store"))?;
+        let newest = snapshots.newest().map_err(io("cannot read the snapshots"))?;
+        let newest = newest.filter(|(_, head, _)| head.applied.position.map_or(0, |at| at.index) >= purged);
+        let stored = load_store(store.as_mut(), purged);
+        let current = newest.as_ref().map(|(file, head, _)| (head.applied.clone(), file.clone()));
+        let newest =
+            newest.filter(|(_, head, _)| stored.as_ref().is_none_or(|(applied, _)| is_newer(&head.applied, applied)));
+        let installed = newest.as_ref().and_then(|(_, head, _)| head.applied.position);
+        // What it holds then is older, of nobody, or half readable: nothing may be written beside it.
+        let is_kept = stored.is_some() && newest.is_none();
+        let (applied, state) = match (stored, newest) {
+            (_, Some((_, head, state))) => (head.applied, state),
+            (Some(stored), None) => stored,
+            (None, None) if purged > 0 => {
+                return Err(StartError::Log(WalError::Hole(format!(
+                    "entries up to {purged} were purged, and no snapshot that covers them is readable"
+                ))));
+            }
+            (None, None) => (AppliedTo::default(), State::new(Generation(identity.generation))),
+        };
+        let (applied, current) = introduce(identity.node, &own, applied, &state, current, &snapshots)
+            .map_err(|error| StartError::Core(error.to_string()))?;
+        if state.feature_level() > feature_level {
+            return Err(StartError::Refused {
+                code: "LW0601".into(),
+                why: format!(
+                    "the data directory is at feature level {}, but this node supports only level {feature_level}",
+                    state.feature_level()
+                ),
+            });
+        }
+        // The stored state may lag behind the log, and the log behind a snapshot.
+        let in_log = in_log.filter(|(index, _)| applied.position.is_none_or(|at| at.index < *index));
+        let (membership, membership_as_of) =
+            (applied.membership.membership.clone(), applied.position.map_or(0, |at| at.index));
+        let (machine, published, keeper) = StateMachine::new(state, applied, snapshots, current, store);
+        if !is_kept {
+            machine.keep_whole();
+        }
+        Ok((Opened { log, machine, membership, membership_as_of }, in_log, installed, published, keeper))
+    };
+    let opened = background::blocking(open).await.map_err(|error| StartError::Core(error.to_string()))?;
+    let (mut opened, in_log, installed, published, keeper) = opened?;
+    if let Some(position) = installed {
+        opened.log.begin_after(position).await.map_err(|error| StartError::Core(error.to_string()))?;
+    }
+    // Unless it went with the entries that a snapshot showed to be wrong.
+    if let Some((index, newer)) = in_log.filter(|(index, _)| opened.log.last().is_some_and(|last| *index <= last.index))
+    {
+        (opened.membership, opened.membership_as_of) = (newer, index);
+    }
+    Ok((opened, published, keeper))
+}
+
+fn log_disk(dir: &Path) -> io::Result<Arc<dyn Disk>> {
+    #[cfg(feature = "simulation")]
+    if let Some(host) = crate::runtime::simulation::host() {
+        return Ok(host.log_disk(dir));
+    }
+    Ok(Arc::new(RealDisk::open(dir)?))
+}
+
+fn state_store(dir: &Path) -> io::Result<Box<dyn StateStore>> {
+    #[cfg(feature = "simulation")]
+    if let Some(host) = crate::runtime::simulation::host() {
+        return Ok(host.state_store(dir));
+    }
+    Ok(Box::new(SledStore::open(dir)?))
+}
+
+/// Where its snapshot is, and how far the log is applied in it.
+type Current = Option<(AppliedTo, SnapshotFile)>;
+
+/// A restored cluster begins without its only node's name and addresses: nobody knew them. Nobody else knows the cluster
+/// either until it says them, so they are what its settings say.
+fn introduce(
+    node: NodeId,
+    own: &NodeInfo,
+    mut applied: AppliedTo,
+    state: &State,
+    current: Current,
+    snapshots: &Snapshots,
+) -> Result<(AppliedTo, Current), SnapshotError> {
+    match applied.membership.membership.nodes.get_mut(&node) {
+        Some(info) if info.peer_address.is_empty() => *info = own.clone(),
+        _ => return Ok((applied, current)),
+    }
+    // Those that join get this one.
+    let file = snapshots.write(state, &applied)?;
+    Ok((applied.clone(), Some((applied, file))))
+}
+
+/// Returns whether a snapshot is newer than the stored state.
+fn is_newer(snapshot: &AppliedTo, stored: &AppliedTo) -> bool {
+    snapshot.position > stored.position && !broken(Rule::Stored)
+}
+
+/// Returns the stored state if the log can take it on from there.
+fn load_store(store: &mut dyn StateStore, purged: u64) -> Option<(AppliedTo, State)> {
+    let (applied, records) = match store.load() {
+        Ok(found) => found?,
+        Err(error) => {
+            warn!(%error, "rebuilding the state");
+            return None;
+        }
+    };
+    let index = applied.position.map_or(0, |position| position.index);
+    if index < purged && !broken(Rule::Stored) {
+        warn!(index, purged, "the stored state is older than the log; rebuilding it");
+        return None;
+    }
+    match State::restore(records) {
+        Ok(state) => Some((applied, state)),
+        Err(error) => {
+            warn!(%error, "rebuilding the state");
+            None
+        }
+    }
+}

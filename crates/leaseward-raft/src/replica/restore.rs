@@ -1,0 +1,77 @@
+//! Creates the data directory of a restored cluster's first voter: an identity and a snapshot, without a log.
+//!
+//! The voter's name and addresses are not known here. It fills them in at its first start.
+//!
+//! Invariants:
+//! - The result is an ordinary data directory, which needs no special startup.
+//! - A directory that is not empty is never written to.
+//! - The identity is written last, so an interrupted restore cannot be started.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+use leaseward_state::State;
+
+use crate::replica::StartError;
+use crate::storage::cluster_id::ClusterId;
+use crate::storage::identity::DataDir;
+use crate::storage::snapshot::{SnapshotError, Snapshots};
+use crate::storage::store::AppliedTo;
+use crate::stored::{LogPosition, Membership, StoredMembership};
+use crate::types::{NodeId, NodeInfo, VotingEligibility};
+
+/// The node that begins a cluster.
+const FIRST: NodeId = 1;
+
+/// Checks that a restore may write into `dir`, and makes it if it is not there.
+///
+/// # Errors
+/// [`StartError`] with `LW0616` if anything but `lost+found` is in it.
+pub fn claimable(dir: &Path) -> Result<(), StartError> {
+    let io = |error| StartError::Io { what: format!("cannot use {}", dir.display()), error };
+    fs::create_dir_all(dir).map_err(io)?;
+    // That one is on every new file system.
+    match fs::read_dir(dir)
+        .map_err(io)?
+        .find(|entry| !entry.as_ref().is_ok_and(|entry| entry.file_name() == "lost+found"))
+    {
+        None => Ok(()),
+        Some(_) => Err(occupied(dir)),
+    }
+}
+
+fn occupied(dir: &Path) -> StartError {
+    StartError::Refused { code: "LW0616".into(), why: format!("{} is not empty", dir.display()) }
+}
+
+/// Makes `dir` the data directory of the first voter of this life, with this state. Durable when it returns.
+///
+/// # Errors
+/// [`StartError`]; then the directory must be emptied before it is tried again.
+pub fn lay_down(dir: &Path, life: ClusterId, state: &State) -> Result<(), StartError> {
+    let mut data = DataDir::open(dir)?;
+    if data.identity().is_some() {
+        return Err(occupied(dir));
+    }
+    let io = |error| StartError::Io { what: "cannot write the snapshot".into(), error };
+    let snapshots = Snapshots::open(&data.join("snapshots"), life.id()).map_err(io)?;
+    // Of no term: whoever is elected first leads in a later one, and counts from there.
+    let position = LogPosition { term: 0, node: FIRST, index: 1 };
+    let nobody = NodeInfo {
+        name: String::new(),
+        peer_address: String::new(),
+        api_address: String::new(),
+        standing: VotingEligibility::Voter,
+        replaces: None,
+    };
+    let membership = Membership { voters: vec![BTreeSet::from([FIRST])], nodes: BTreeMap::from([(FIRST, nobody)]) };
+    let applied =
+        AppliedTo { position: Some(position), membership: StoredMembership { at: Some(position), membership } };
+    snapshots.write(state, &applied).map_err(|error| match error {
+        SnapshotError::Io(error) => io(error),
+        other => StartError::Core(other.to_string()),
+    })?;
+    data.claim(life.id(), FIRST, life.generation().0)?;
+    Ok(())
+}

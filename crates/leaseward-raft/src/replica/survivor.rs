@@ -1,0 +1,110 @@
+//! Everything that one node knows, for recovery after the loss of a majority.
+//!
+//! Invariant: the result includes the whole log. Entries that this node does not know to be committed may have been
+//! acknowledged by the leader, and the stored state may lag behind the log.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+
+use leaseward_state::{State, Term};
+use openraft::EntryPayload;
+
+use crate::consensus::leader_contact::LastLeaderAck;
+use crate::consensus::log_store::LogStore;
+use crate::consensus::state_machine::{Published, apply_batch};
+use crate::replica::divergence::Divergence;
+use crate::replica::open;
+use crate::replica::{Replica, StartError};
+use crate::runtime::background;
+use crate::settings::Settings;
+use crate::storage::identity::DataDir;
+use crate::storage::snapshot::Snapshots;
+
+/// The data directory of a stopped node. The node cannot start until this is dropped.
+#[derive(Debug)]
+pub struct Survivor {
+    /// The ID of its cluster.
+    pub cluster: u128,
+    /// The state after the last entry of its log.
+    pub state: State,
+    /// The names of the other nodes.
+    pub others: Vec<String>,
+    /// Why the node had stopped serving, if its state differed from the others'.
+    pub divergence: Option<String>,
+    _lock: DataDir,
+}
+
+impl Survivor {
+    /// Opens a data directory as the node would, without contacting any peer.
+    ///
+    /// # Errors
+    /// [`StartError`]: `LW0606` if the node runs, `LW0404` if the directory is not a node's.
+    pub async fn open(dir: &Path) -> Result<Self, StartError> {
+        let io = |error| StartError::Io { what: format!("cannot read {}", dir.display()), error };
+        let not_a_node = || StartError::Refused {
+            code: "LW0404".into(),
+            why: format!("{} holds no Raft log: name the `node.data` of a voter, standby or witness", dir.display()),
+        };
+        if !dir.join("identity").try_exists().map_err(io)? {
+            return Err(not_a_node());
+        }
+        let data = DataDir::open(dir)?;
+        let identity = data.identity().ok_or_else(not_a_node)?;
+        let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster).map_err(io)?;
+        let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+        let settings =
+            Settings { advertise: String::new(), fatal: Arc::new(|_| ()), ..Settings::new("", dir, nowhere) };
+        let (opened, published, keeper) =
+            open::stores(&settings, &data, identity, &snapshots, LastLeaderAck::default()).await?;
+        let others = opened.membership.nodes.iter().filter(|(id, _)| **id != identity.node);
+        let others = others.map(|(_, node)| node.name.clone()).collect();
+        let applied = published.borrow().clone();
+        let state = replay(applied, opened.log.clone()).await;
+        let close = move || {
+            opened.log.writer().close();
+            drop(opened);
+            drop(keeper.map(std::thread::JoinHandle::join));
+        };
+        background::blocking(close).await.ok();
+        let divergence = Divergence::recorded(dir).map(|found| found.why);
+        Ok(Self { cluster: identity.cluster, state: state?, others, divergence, _lock: data })
+    }
+}
+
+impl Replica {
+    /// Returns the state after the last entry of this node's log, committed or not. Needs no leader.
+    ///
+    /// # Errors
+    /// [`StartError`] if the log cannot be read, or holds nothing yet.
+    pub async fn state_at_end_of_log(&self) -> Result<State, StartError> {
+        let applied = self.published().borrow().clone();
+        replay(applied, self.shared.log.clone()).await
+    }
+}
+
+async fn replay(from: Published, log: LogStore) -> Result<State, StartError> {
+    let unreadable = |why: String| StartError::Refused { code: "LW0604".into(), why };
+    let work = move || {
+        let mut state = Arc::unwrap_or_clone(from.state);
+        let first = from.applied.position.map_or(0, |at| at.index + 1);
+        let entries = log.entries_from(first).map_err(|error| unreadable(error.to_string()))?;
+        if first == 0 && entries.is_empty() {
+            return Err(StartError::Refused {
+                code: "LW0404".into(),
+                why: "this node has not received any state: use another one".into(),
+            });
+        }
+        for (index, entry) in (first..).zip(entries) {
+            if entry.log_id.index != index {
+                return Err(unreadable(format!("the log lacks entry {index}")));
+            }
+            if let EntryPayload::Normal(batch) = entry.payload {
+                apply_batch(&mut state, Term(entry.log_id.leader_id.term), batch);
+                state.take_touched();
+            }
+        }
+        Ok(state)
+    };
+    background::blocking(work).await.map_err(|error| unreadable(error.to_string()))?
+}

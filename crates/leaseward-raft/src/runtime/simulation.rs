@@ -1,0 +1,87 @@
+//! A simulated host for a node: clocks, network, disk and threads. Built only with the `simulation` feature.
+//!
+//! Invariants:
+//! - While a host is entered, the node uses it instead of the kernel.
+//! - All work of a host runs on one thread, so one seed determines the run.
+//!
+//! Snapshots, the identity and the peers' acknowledged indexes remain real files. The host is notified when their
+//! directories are synced.
+
+mod disk;
+
+use std::cell::RefCell;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use disk::SimDisk;
+
+use crate::net::transport::Duplex;
+use crate::replica::blobs::BoxedFuture;
+use crate::runtime::clock::ClockKind;
+use crate::runtime::disk::Disk;
+use crate::storage::store::StateStore;
+
+/// A machine that a node runs on.
+pub trait Host: Send + Sync {
+    /// Reads one of its clocks.
+    fn clock(&self, which: ClockKind) -> Duration;
+
+    /// Opens a stream to `address` (`host:port`).
+    fn connect(&self, address: &str) -> BoxedFuture<'static, io::Result<Box<dyn Duplex>>>;
+
+    /// Returns a listener on `address`.
+    ///
+    /// # Errors
+    /// What a kernel would say.
+    fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Accept>>;
+
+    /// Returns the disk of the log in this directory.
+    fn log_disk(&self, dir: &Path) -> Arc<dyn Disk>;
+
+    /// Waits for as long as a write to the log takes now.
+    fn log_written(&self) -> BoxedFuture<'static, ()>;
+
+    /// Returns the store of the state in this directory.
+    fn state_store(&self, dir: &Path) -> Box<dyn StateStore>;
+
+    /// Makes the names in a directory of real files durable.
+    ///
+    /// # Errors
+    /// The power is gone.
+    fn sync_names(&self, dir: &Path) -> io::Result<()>;
+}
+
+/// Takes connections.
+pub trait Accept: Send {
+    /// Returns the next one. Cancel safe.
+    fn accept(&mut self) -> BoxedFuture<'_, io::Result<(Box<dyn Duplex>, SocketAddr)>>;
+}
+
+thread_local! {
+    static HOST: RefCell<Option<Arc<dyn Host>>> = const { RefCell::new(None) };
+}
+
+/// Everything that runs on this thread runs on `host` until the guard is dropped.
+#[must_use]
+pub fn enter(host: Arc<dyn Host>) -> Entered {
+    Entered { before: HOST.with(|current| current.borrow_mut().replace(host)) }
+}
+
+/// Leaves the host when it is dropped.
+pub struct Entered {
+    before: Option<Arc<dyn Host>>,
+}
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        HOST.with(|current| *current.borrow_mut() = self.before.take());
+    }
+}
+
+/// Returns the host that this thread has entered.
+pub(crate) fn host() -> Option<Arc<dyn Host>> {
+    HOST.with(|current| current.borrow().clone())
+}

@@ -1,0 +1,457 @@
+//! The state store on sled. Only this module uses sled.
+//!
+//! Invariants:
+//! - There is one tree. A key is a kind byte followed by big-endian parts, so disk order equals memory order.
+//! - Values are at most [`SLED_VALUE_BYTES_MAX`], because sled leaks space with larger ones.
+//! - sled's flush is not an fsync on Linux, so the durability barrier is `flush` followed by `fdatasync`.
+//! - Batches are small, because sled retains every replaced page until a batch ends. A larger change is written
+//!   while the store is marked as empty.
+//! - A store that cannot be opened is moved aside and rebuilt, unless the cause is a full disk.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread::sleep;
+use std::time::Duration;
+
+use leaseward_state::record::{Record, RecordKey};
+use tracing::warn;
+
+use crate::codec::{self, Kind};
+use crate::limits::{SLED_CACHE_BYTES, SLED_LOCK_RETRY, SLED_LOCK_WITHIN, SLED_VALUE_BYTES_MAX, STORE_BATCH_RECORDS};
+use crate::runtime::background;
+use crate::storage::store::{AppliedTo, Change, StateStore, Unusable};
+
+const STORED: Kind = Kind { name: "state record", code: 0x20, version: 1, max: STORED_BYTES_MAX };
+const APPLIED: Kind = Kind { name: "applied marker", code: 0x21, version: 2, max: STORED_BYTES_MAX };
+
+/// The key of the applied marker: before every record. It holds the sum over them, too: beside it, one of both might be older. Releases
+/// without a sum had another key, so their store counts as empty here, and ours there.
+const APPLIED_KEY: &[u8] = &[0, 1];
+
+/// What a record's values hold together.
+type Stored = (RecordKey, Record);
+
+/// The store.
+pub struct SledStore {
+    dir: PathBuf,
+    /// Taken only when the store is dropped.
+    db: Option<sled::Db>,
+    file: Option<FileId>,
+    /// How many values a record spans, where it is more than one: a lease with thousands of waiters.
+    long: BTreeMap<Vec<u8>, u8>,
+    /// The sum over all pairs; `None`: what the marker says.
+    sum: Option<Sum>,
+}
+
+/// A sum over pairs, in any order. sled checks each page, and takes an older one where the newest is damaged: each pair is right
+/// then, and together they are a state that never was.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Sum(u128);
+
+impl Sum {
+    fn of(key: &[u8], value: &[u8]) -> Self {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&(key.len() as u64).to_le_bytes()).update(key).update(value);
+        let mut part = [0; size_of::<u128>()];
+        part.copy_from_slice(&hasher.finalize().as_bytes()[..size_of::<u128>()]);
+        Self(u128::from_le_bytes(part))
+    }
+
+    fn put(&mut self, old: Self, new: Self) {
+        self.0 = self.0.wrapping_sub(old.0).wrapping_add(new.0);
+    }
+}
+
+/// Some changes that are made together, and the sum after them.
+#[derive(Default)]
+struct Changes {
+    batch: sled::Batch,
+    sum: Sum,
+    /// What this batch has already put under a key.
+    fresh: HashMap<Vec<u8>, Sum>,
+}
+
+impl Changes {
+    fn set(&mut self, db: &sled::Db, key: Vec<u8>, value: Option<&[u8]>) -> Result<(), Unusable> {
+        let new = value.map_or_else(Sum::default, |value| Sum::of(&key, value));
+        let old = match self.fresh.get(&key) {
+            Some(old) => *old,
+            None => {
+                let old = db.get(&key).map_err(|error| Unusable(error.to_string()))?;
+                old.map_or_else(Sum::default, |old| Sum::of(&key, &old))
+            }
+        };
+        self.sum.put(old, new);
+        match value {
+            Some(value) => self.batch.insert(key.clone(), value),
+            None => self.batch.remove(key.clone()),
+        }
+        self.fresh.insert(key, new);
+        Ok(())
+    }
+
+    /// Says up to where everything is here now.
+    fn mark(&mut self, applied: &AppliedTo) {
+        self.batch.insert(APPLIED_KEY, codec::seal(APPLIED, &codec::encode(&(applied, self.sum.0))));
+    }
+}
+
+impl SledStore {
+    /// Opens the store in `dir`. What cannot be opened is moved aside, and the store is empty.
+    ///
+    /// # Errors
+    /// What the operating system says if even an empty store cannot be made, or if the disk is full: that is no
+    /// damage, and what is moved aside at every start would only fill it further.
+    pub fn open(dir: &Path) -> io::Result<Self> {
+        fs::create_dir_all(dir)?;
+        remove_half_snapshots(dir)?;
+        if let Some(db) = file_id(dir).and_then(|file| parked().remove(&file)) {
+            return Ok(Self::with(dir, db));
+        }
+        match open_patiently(dir) {
+            Ok(db) => Ok(Self::with(dir, db)),
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(error),
+            Err(why) => {
+                warn!(%why, "cannot open the state store; rebuilding it");
+                set_aside(dir)?;
+                let db = open_guarded(dir)?;
+                Ok(Self::with(dir, db))
+            }
+        }
+    }
+
+    fn with(dir: &Path, db: sled::Db) -> Self {
+        Self { dir: dir.to_owned(), db: Some(db), file: file_id(dir), long: BTreeMap::new(), sum: None }
+    }
+
+    fn db(&self) -> &sled::Db {
+        self.db.as_ref().expect("the database is present until the store is dropped")
+    }
+
+    /// Returns up to where everything is here, and the sum over it.
+    fn marker(&self) -> Result<Option<(AppliedTo, Sum)>, Unusable> {
+        let Some(marker) = self.db().get(APPLIED_KEY).map_err(|error| Unusable(error.to_string()))? else {
+            return Ok(None);
+        };
+        let opened = codec::open(APPLIED, &marker).and_then(|bytes| codec::decode(APPLIED.name, bytes));
+        let (applied, sum) = opened.map_err(|error| Unusable(error.to_string()))?;
+        Ok(Some((applied, Sum(sum))))
+    }
+
+    fn alone<T>(&self, change: impl FnOnce(&sled::Db) -> sled::Result<T>) -> Result<T, Unusable> {
+        let _alone = alone();
+        change(self.db()).map_err(|error| Unusable(error.to_string()))
+    }
+
+    fn put(&mut self, changes: &mut Changes, key: &RecordKey, record: Option<&Record>) -> Result<(), Unusable> {
+        let name = key_bytes(key);
+        let value = record.map(|record| codec::seal(STORED, &codec::encode(&(key, record))));
+        let pieces: Vec<&[u8]> = value.iter().flat_map(|value| value.chunks(SLED_VALUE_BYTES_MAX)).collect();
+        if pieces.len() > usize::from(PARTS_MAX) {
+            return Err(Unusable(format!("{key:?} is too large")));
+        }
+        for (part, piece) in (0..).zip(&pieces) {
+            changes.set(self.db(), part_key(&name, part), Some(piece))?;
+        }
+        let before = self.long.remove(&name).unwrap_or(1);
+        for part in pieces.len() as u8..before {
+            changes.set(self.db(), part_key(&name, part), None)?;
+        }
+        if pieces.len() > 1 {
+            self.long.insert(name, pieces.len() as u8);
+        }
+        Ok(())
+    }
+}
+
+impl Drop for SledStore {
+    fn drop(&mut self) {
+        if let (Some(db), Some(file)) = (self.db.take(), self.file) {
+            parked().insert(file, db);
+        }
+    }
+}
+
+/// The device and inode of a database's file: its name may be given to another one.
+type FileId = (u64, u64);
+
+fn file_id(dir: &Path) -> Option<FileId> {
+    let found = fs::metadata(dir.join("db")).ok()?;
+    Some((found.dev(), found.ino()))
+}
+
+/// Databases that nobody uses any more. They are never closed: closing flushes, and sled's flush may wait forever
+/// for a part of its buffer that nobody writes out (seen where several nodes of one process stop and start under
+/// load). Whoever opens the same file again in this process goes on with the same database.
+fn parked() -> MutexGuard<'static, BTreeMap<FileId, sled::Db>> {
+    static PARKED: Mutex<BTreeMap<FileId, sled::Db>> = Mutex::new(BTreeMap::new());
+    PARKED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// One store of this process at a time changes or flushes: all databases of a process share one lock inside sled,
+/// which a batch takes for writing and a flush for reading, and a flush needs sled's own thread, which reads too.
+fn alone() -> MutexGuard<'static, ()> {
+    static ALONE: Mutex<()> = Mutex::new(());
+    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Parts of one record. With a larger one the store is of no use, and the state is made from a snapshot and the log.
+const PARTS_MAX: u8 = 128;
+
+/// What they hold together.
+const STORED_BYTES_MAX: usize = PARTS_MAX as usize * SLED_VALUE_BYTES_MAX;
+
+fn part_key(name: &[u8], part: u8) -> Vec<u8> {
+    let mut key = name.to_vec();
+    key.push(part);
+    key
+}
+
+fn key_bytes(key: &RecordKey) -> Vec<u8> {
+    let mut out = Vec::new();
+    let mut text = |kind: u8, parts: &[&str]| {
+        out.push(kind);
+        for part in parts {
+            out.extend_from_slice(part.as_bytes());
+            out.push(0);
+        }
+    };
+    match key {
+        RecordKey::Meta => text(1, &[]),
+        RecordKey::Machine(name) => text(2, &[name.as_str()]),
+        RecordKey::Session(id) => {
+            text(3, &[]);
+            out.extend_from_slice(&id.0.to_be_bytes());
+        }
+        RecordKey::Lease(name) => text(4, &[name.as_str()]),
+        RecordKey::Server(name) => text(5, &[name.as_str()]),
+        RecordKey::Set(name) => text(6, &[name.as_str()]),
+        RecordKey::Version(name, number) => {
+            text(7, &[name.as_str()]);
+            out.extend_from_slice(&number.to_be_bytes());
+        }
+        RecordKey::Sync(set, machine) => text(8, &[set.as_str(), machine.as_str()]),
+        RecordKey::Answer(key) => {
+            text(9, &[]);
+            out.extend_from_slice(&key.client.to_be_bytes());
+            out.extend_from_slice(&key.sequence.to_be_bytes());
+        }
+        RecordKey::Policy => text(11, &[]),
+        RecordKey::Program(session) => {
+            text(12, &[]);
+            out.extend_from_slice(&session.0.to_be_bytes());
+        }
+        RecordKey::Access => text(13, &[]),
+        RecordKey::InitialLevel => text(15, &[]),
+        RecordKey::Forgotten(name) => text(14, &[name.as_str()]),
+        RecordKey::Ledger(revision, part) => {
+            text(10, &[]);
+            out.extend_from_slice(&revision.0.to_be_bytes());
+            out.extend_from_slice(&part.to_be_bytes());
+        }
+    }
+    out
+}
+
+/// Everything that a store holds, as of an entry.
+type Loaded = Option<(AppliedTo, Vec<(RecordKey, Record)>)>;
+
+impl SledStore {
+    /// Begins with an empty database, and keeps the damaged one for a look.
+    fn begin_anew(&mut self) -> io::Result<()> {
+        set_aside(&self.dir)?;
+        let anew = Self::with(&self.dir, open_guarded(&self.dir)?);
+        // The old one is parked: its threads go on, in files that have another name now.
+        drop(std::mem::replace(self, anew));
+        Ok(())
+    }
+
+    fn read(&mut self) -> Result<Loaded, Unusable> {
+        let unusable = |what: &dyn std::fmt::Display| Unusable(what.to_string());
+        let Some((applied, noted)) = self.marker()? else {
+            // What a large change or a replacement left behind when it was cut short must not be mixed with what comes.
+            if !self.db().is_empty() {
+                // Whoever finds it empty replaces it. A full disk is no damage.
+                if let Err(error) = self.alone(|db| db.clear()) {
+                    warn!(%error, "cannot clear an incomplete write from the state store until it is rebuilt");
+                }
+                self.long.clear();
+            }
+            return Ok(None);
+        };
+        let mut records = Vec::new();
+        let mut whole: Vec<u8> = Vec::new();
+        let mut name: Vec<u8> = Vec::new();
+        let mut sum = Sum::default();
+        self.long.clear();
+        let finish = |whole: &mut Vec<u8>, records: &mut Vec<_>| -> Result<(), Unusable> {
+            if !whole.is_empty() {
+                let stored: Stored = codec::open(STORED, whole)
+                    .and_then(|bytes| codec::decode(STORED.name, bytes))
+                    .map_err(|error| unusable(&error))?;
+                records.push(stored);
+                whole.clear();
+            }
+            Ok(())
+        };
+        for pair in self.db().range::<&[u8], _>(&[1_u8][..]..) {
+            let (key, value) = pair.map_err(|error| unusable(&error))?;
+            let (_, this) = key.split_last().ok_or_else(|| unusable(&"an empty key"))?;
+            if this != name {
+                finish(&mut whole, &mut records)?;
+                name = this.to_vec();
+            }
+            let part = key[key.len() - 1];
+            if part > 0 {
+                self.long.insert(this.to_vec(), part + 1);
+            }
+            whole.extend_from_slice(&value);
+            sum.put(Sum::default(), Sum::of(&key, &value));
+        }
+        finish(&mut whole, &mut records)?;
+        if noted != sum {
+            return Err(unusable(&"the records do not match the store's checksum"));
+        }
+        self.sum = Some(sum);
+        Ok(Some((applied, records)))
+    }
+}
+
+impl StateStore for SledStore {
+    fn load(&mut self) -> Result<Loaded, Unusable> {
+        // A panic is one of sled's ways to say that a page is damaged, also long after opening.
+        let read = catch_unwind(AssertUnwindSafe(|| self.read()));
+        let why = match read.unwrap_or_else(|_| Err(Unusable("sled panicked while reading".into()))) {
+            Err(why) => why,
+            found => return found,
+        };
+        // Whoever writes to it again would meet the damage again.
+        self.begin_anew().map_err(|error| Unusable(format!("{why}; cannot create a new store: {error}")))?;
+        Err(why)
+    }
+
+    fn write(&mut self, changes: &[Change], applied: &AppliedTo) -> Result<(), Unusable> {
+        let mut sum = match self.sum.take() {
+            Some(sum) => sum,
+            None => self.marker()?.map_or_else(Sum::default, |(_, sum)| sum),
+        };
+        let is_large = changes.len() > STORE_BATCH_RECORDS;
+        if is_large {
+            // Without the marker the store counts as empty, so a crash in between costs a snapshot's reading.
+            self.alone(|db| db.remove(APPLIED_KEY))?;
+        }
+        let mut pieces = changes.chunks(STORE_BATCH_RECORDS).peekable();
+        let mut is_first = true;
+        while is_first || pieces.peek().is_some() {
+            is_first = false;
+            let mut some = Changes { sum, ..Changes::default() };
+            for (key, record) in pieces.next().into_iter().flatten() {
+                self.put(&mut some, key, record.as_ref())?;
+            }
+            if pieces.peek().is_none() {
+                some.mark(applied);
+            }
+            sum = some.sum;
+            self.alone(|db| db.apply_batch(some.batch))?;
+        }
+        self.sum = Some(sum);
+        Ok(())
+    }
+
+    fn replace(&mut self, records: &[(RecordKey, Record)], applied: &AppliedTo) -> Result<(), Unusable> {
+        // Without the marker the store counts as empty, so a crash in between leaves nothing half.
+        self.alone(|db| db.remove(APPLIED_KEY))?;
+        self.make_durable()?;
+        self.alone(|db| db.clear())?;
+        self.long.clear();
+        self.sum = None;
+        let mut sum = Sum::default();
+        for piece in records.chunks(STORE_BATCH_RECORDS) {
+            let mut some = Changes { sum, ..Changes::default() };
+            for (key, record) in piece {
+                self.put(&mut some, key, Some(record))?;
+            }
+            sum = some.sum;
+            self.alone(|db| db.apply_batch(some.batch))?;
+        }
+        self.make_durable()?;
+        let mut last = Changes { sum, ..Changes::default() };
+        last.mark(applied);
+        self.alone(|db| db.apply_batch(last.batch))?;
+        self.sum = Some(sum);
+        self.make_durable()
+    }
+
+    fn make_durable(&mut self) -> Result<(), Unusable> {
+        self.alone(|db| db.flush())?;
+        // sled's flush is no fsync on Linux; this one is.
+        File::open(self.dir.join("db")).and_then(|file| file.sync_data()).map_err(|error| Unusable(error.to_string()))
+    }
+}
+
+/// A crash inside sled's own recovery leaves a file that its next recovery trusts and fails on.
+fn remove_half_snapshots(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        if name.starts_with("snap.") && name.ends_with(".generating") {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits for a former handle of this process to let go: sled's own threads end a little after it is dropped. Nobody
+/// else can hold its lock, because the whole data directory is locked.
+fn open_patiently(dir: &Path) -> io::Result<sled::Db> {
+    let mut waited = Duration::ZERO;
+    loop {
+        match open_guarded(dir) {
+            Err(error) if error.to_string().contains("could not acquire lock") && waited < SLED_LOCK_WITHIN => {
+                sleep(SLED_LOCK_RETRY);
+                waited += SLED_LOCK_RETRY;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+fn open_guarded(dir: &Path) -> io::Result<sled::Db> {
+    let config = sled::Config::new()
+        .path(dir)
+        .cache_capacity(SLED_CACHE_BYTES)
+        .flush_every_ms(Some(500))
+        .mode(sled::Mode::LowSpace);
+    // On a thread of its own, because sled's own threads inherit its priority. A panic at opening is one of its ways
+    // to say that it cannot.
+    let open = move || {
+        background::yield_to_commits();
+        let _alone = alone();
+        config.open()
+    };
+    match std::thread::Builder::new().name("state-open".into()).spawn(open)?.join() {
+        Ok(Ok(db)) => Ok(db),
+        // As the operating system said it, with its kind.
+        Ok(Err(sled::Error::Io(error))) => Err(error),
+        Ok(Err(error)) => Err(io::Error::other(error)),
+        Err(_) => Err(io::Error::other("sled panicked while opening the store")),
+    }
+}
+
+fn set_aside(dir: &Path) -> io::Result<()> {
+    let mut number = 0;
+    loop {
+        let aside = dir.with_extension(format!("bad-{number}"));
+        if !aside.exists() {
+            fs::rename(dir, aside)?;
+            return fs::create_dir_all(dir);
+        }
+        number += 1;
+    }
+}
