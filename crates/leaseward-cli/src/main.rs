@@ -46,7 +46,9 @@ fn main() -> ExitCode {
     let mut raw = std::env::args_os().skip(1);
     match raw.next() {
         Some(first) if first == "shim" => return leaseward_node::shim::main(raw.collect::<Vec<OsString>>()),
-        Some(first) if first == leaseward_node::attack::WORD => return leaseward_node::attack::main(raw.collect()),
+        Some(first) if first == leaseward_node::doctor::attack::WORD => {
+            return leaseward_node::doctor::attack::main(raw.collect());
+        }
         Some(first) if first == leaseward_sync::template::WORD => return leaseward_sync::template::main(),
         Some(first) if first == "demo-server" => return demo_server::main(raw.collect()),
         _ => {}

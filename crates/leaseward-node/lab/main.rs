@@ -15,8 +15,8 @@ fn main() -> ExitCode {
     if mode == "shim" {
         return leaseward_node::shim::main(rest);
     }
-    if mode == leaseward_node::attack::WORD {
-        return leaseward_node::attack::main(rest);
+    if mode == leaseward_node::doctor::attack::WORD {
+        return leaseward_node::doctor::attack::main(rest);
     }
     let rest: Vec<String> = rest.into_iter().map(|a| a.into_string().expect("test arguments are UTF-8")).collect();
     let rest: Vec<&str> = rest.iter().map(String::as_str).collect();

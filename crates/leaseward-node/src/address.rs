@@ -14,11 +14,11 @@
 //! Out of scope: clouds that ignore announcements (use a hook); link carrier loss, which makes a probe find no holder;
 //! and two machines probing at once, which the lease rules out.
 
+mod announcer;
 mod claim;
 mod connections;
 mod error;
 mod frame;
-mod herald;
 mod link;
 mod netlink;
 mod nft;
@@ -36,18 +36,18 @@ use leaseward_state::name::ServerName;
 use leaseward_state::server::FloatingAddress;
 use tokio::task::{AbortHandle, spawn_blocking};
 
+use announcer::AnnounceGate;
 pub use connections::{Connection, connections};
 pub use error::AddressError;
 use error::failed;
 pub use frame::Mac;
-use herald::AnnounceGate;
 use link::{Link, Links, Subnet};
 use record::{Record, Records};
 
 use tokio::time::sleep;
 
-use crate::clock::BootInstant;
 use crate::limits::{ADDRESS_CONFLICT_PAUSE, ADDRESS_FREE_FOR, TICKLES_MAX};
+use crate::os::clock::BootInstant;
 
 /// The floating addresses of this machine. Cheap to clone; clones share everything.
 #[derive(Debug, Clone)]
@@ -261,7 +261,7 @@ impl Addresses {
     fn announce_one(&self, ip: IpAddr) {
         let mut state = self.state();
         if let Some(holding) = state.holdings.get_mut(&ip) {
-            let herald = herald::start(&self.inner, ip, Arc::clone(&holding.gate));
+            let herald = announcer::start(&self.inner, ip, Arc::clone(&holding.gate));
             if let Some(former) = holding.herald.replace(herald) {
                 former.abort();
             }

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use leaseward_state::server::HookStep;
 use leaseward_state::token::FencingToken;
 
-use crate::clock::BootInstant;
 use crate::hook::HookOutcome;
+use crate::os::clock::BootInstant;
 
 /// Why an operation on this machine failed.
 #[derive(Debug, thiserror::Error)]

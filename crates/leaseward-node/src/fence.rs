@@ -1,14 +1,14 @@
 //! Detects the fence level that this process's privileges allow.
 //!
 //! Invariant: a level is reported only if its mechanism has just worked. Levels above F2 need configuration and are not
-//! detected here; [`crate::attack`] measures the grace period.
+//! detected here; [`crate::doctor::attack`] measures the grace period.
 
 use leaseward_state::server::FenceLevel;
 use nix::errno::Errno;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
 
-use crate::kernel;
+use crate::os::kernel;
 use crate::shim::isolate::{self, Isolation, Maps};
 
 /// `CAP_IPC_LOCK`'s place in a capability set.

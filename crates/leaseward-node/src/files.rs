@@ -21,10 +21,10 @@ use leaseward_state::token::FencingToken;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::clock::BootInstant;
 use crate::limits::SOCKET_PATH_BYTES_MAX;
-use crate::process::ProcessId;
-use crate::protocol::Order;
+use crate::os::clock::BootInstant;
+use crate::os::process::ProcessId;
+use crate::shim::protocol::Order;
 
 /// What the files are called after the dot that speak of servers and their addresses.
 pub(crate) const RECORDS: [&str; 7] = ["live", "exit", "around", "hook", "prepare", "token", "address"];

@@ -20,12 +20,12 @@ use leaseward_state::token::FencingToken;
 use tokio::sync::watch;
 
 use crate::Result;
-use crate::clock::{BootInstant, boot_id};
 use crate::error::{Error, io_error};
-use crate::launch::{self, CommandInputs, Program, Running};
-use crate::link::Link;
-use crate::process::Pidfd;
-use crate::protocol::{Order, Request, Status, Work};
+use crate::os::clock::{BootInstant, boot_id};
+use crate::os::process::Pidfd;
+use crate::shim::launch::{self, CommandInputs, Program, Running};
+use crate::shim::link::Link;
+use crate::shim::protocol::{Order, Request, Status, Work};
 
 /// What to run, and until when at most.
 #[derive(Debug, Clone)]

@@ -24,44 +24,39 @@
 //!   shim's socket. Run untrusted servers as a separate user.
 
 pub mod address;
-pub mod attack;
-mod cgroup;
-pub mod checkup;
-pub mod clock;
+pub mod doctor;
 pub mod error;
 pub mod fence;
-pub mod file_limit;
 mod files;
 pub mod guarded;
-mod health;
 pub mod hook;
-mod kernel;
-mod launch;
 pub mod limits;
-mod link;
-mod log_room;
-mod mount;
-mod probe;
-mod process;
-mod protocol;
-mod restart;
+pub mod os;
+mod resources;
 pub mod shim;
-mod spares;
-mod spawn;
-mod state_file;
 pub mod supervisor;
-mod surroundings;
-pub mod watchdog;
 
-pub use clock::{BootInstant, boot_id};
 pub use error::Error;
 pub use files::live_shims;
 pub use guarded::{GuardOrder, Guarded};
 pub use hook::HookOutcome;
+pub use os::clock::{BootInstant, boot_id};
+pub use os::watchdog::Watchdog;
 #[doc(hidden)]
 pub use supervisor::NodeEventKind as Happened;
 pub use supervisor::{Adopted, NodeConfig, NodeEvent, NodeEventKind, StartOrder, StopMode, Supervisor, logs};
-pub use watchdog::Watchdog;
 
 /// The result of this crate's operations.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+// Released paths of modules that live elsewhere.
+#[doc(hidden)]
+pub use doctor::attack;
+#[doc(hidden)]
+pub use doctor::checkup;
+#[doc(hidden)]
+pub use os::clock;
+#[doc(hidden)]
+pub use os::file_limit;
+#[doc(hidden)]
+pub use os::watchdog;

@@ -12,7 +12,11 @@ mod exec;
 mod init;
 pub(crate) mod isolate;
 mod label;
+pub(crate) mod launch;
+pub(crate) mod link;
+pub(crate) mod protocol;
 mod serve;
+pub(crate) mod spares;
 mod start;
 mod timer;
 
@@ -31,9 +35,9 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 pub(crate) use exec::{DEFAULT_PATH, marks};
 
 use crate::hook;
-use crate::kernel;
 use crate::limits::ORDER_BYTES_MAX;
-use crate::protocol::{Order, Reply, Work};
+use crate::os::kernel;
+use crate::shim::protocol::{Order, Reply, Work};
 
 /// The handshake byte, which identifies the descriptor passed with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

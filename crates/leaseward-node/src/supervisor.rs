@@ -12,9 +12,14 @@
 mod adopt;
 mod around;
 mod entry;
-mod life;
+pub(crate) mod health;
+mod lifecycle;
+pub(crate) mod log_rotation;
 mod owner;
 mod prepare;
+pub(crate) mod probe;
+pub(crate) mod restart;
+pub(crate) mod state_file;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -33,13 +38,12 @@ use tokio::time::timeout;
 
 use crate::Result;
 use crate::address::Addresses;
-use crate::clock::BootInstant;
 use crate::error::{Error, io_error};
 use crate::files;
 use crate::hook::HookOutcome;
 use crate::limits::{COMMANDS_WAITING_MAX, EVENTS_WAITING_MAX, LOG_TAIL_BYTES_MAX, STUCK_LOOK, STUCK_PATIENCE};
-use crate::log_room;
-use crate::watchdog::Watchdog;
+use crate::os::clock::BootInstant;
+use crate::os::watchdog::Watchdog;
 use owner::{Command, ExtendTarget, Owner};
 
 /// Where and how this machine runs servers.
@@ -267,7 +271,7 @@ impl Supervisor {
         let kept = Arc::new(config.clone());
         let (owner, adopted) = Owner::open(config, events).await?;
         let addresses = owner.addresses.clone();
-        let room = tokio::spawn(log_room::keep(kept.log_dir.clone()));
+        let room = tokio::spawn(log_rotation::keep(kept.log_dir.clone()));
         tokio::spawn(async move {
             owner.run(ordered).await;
             room.abort();

@@ -11,7 +11,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use leaseward_node::BootInstant;
-use leaseward_node::attack::{Arena, Cell, Fault, MATRIX, PACKETS, PACKETS_UNFENCED, verdict};
+use leaseward_node::doctor::attack::{Arena, Cell, Fault, MATRIX, PACKETS, PACKETS_UNFENCED, verdict};
 use leaseward_state::server::FenceLevel;
 use rustix::process::Signal;
 use support::{NOBODY, PATIENCE, Stage, alone, is_root, open, signal, wait_for_end};

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use leaseward_node::limits::LOG_BYTES_MAX;
 use leaseward_node::limits::SPARE_SHIMS;
+use leaseward_node::os::file_limit;
 use leaseward_node::supervisor::Started;
-use leaseward_node::{BootInstant, Error, NodeEventKind, StartOrder, StopMode, Supervisor, boot_id, file_limit};
+use leaseward_node::{BootInstant, Error, NodeEventKind, StartOrder, StopMode, Supervisor, boot_id};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Exit, HealthCheck, HookStep, Probe, ServerSpec};
 use leaseward_state::token::FencingToken;

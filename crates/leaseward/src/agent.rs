@@ -153,7 +153,7 @@ fn failed(code: &str, why: String) -> Error {
 async fn guard(supervisor: &Supervisor, path: &Path, timeout: Duration) -> Result<Option<u64>> {
     let closed = |error: leaseward_node::Error| failed(error.code(), error.to_string());
     let mut said = false;
-    let counts = || leaseward_node::watchdog::may_be_counting(path);
+    let counts = || leaseward_node::os::watchdog::may_be_counting(path);
     while let Some(server) = supervisor.overdue().await.map_err(closed)?
         && counts()
     {

@@ -34,7 +34,7 @@ const AGENT_STOPS_WITHIN: Duration = Duration::from_secs(5);
 /// Runs until SIGTERM or SIGINT. Servers go on then; their shims end them when their lease runs out. SIGHUP has `file` read again.
 pub(crate) async fn run(settings: Settings, file: &Path) -> Result<(), Diagnostic> {
     telemetry::init(&settings.log);
-    leaseward_node::file_limit::raise();
+    leaseward_node::os::file_limit::raise();
     let stop = CancellationToken::new();
     let mut tasks = JoinSet::new();
     let mut machine = None;

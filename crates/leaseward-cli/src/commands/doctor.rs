@@ -10,7 +10,7 @@ mod progress;
 
 use std::path::PathBuf;
 
-use leaseward_node::checkup::{self, Finding, State};
+use leaseward_node::doctor::checkup::{self, Finding, State};
 use serde::Serialize;
 
 pub(crate) use self::fence::hangup_is_ignored;

@@ -17,8 +17,8 @@ use super::error::failed;
 use super::link::Link;
 use super::record::Record;
 use super::{AddressError, Addresses, HeldAddress, blocking, netlink, nft, parse, read_links, remove_and_prove};
-use crate::clock::BootInstant;
 use crate::limits::{ADDRESS_CONFLICT_PAUSE, ADDRESS_HANDOVER_MAX};
+use crate::os::clock::BootInstant;
 
 impl Addresses {
     /// Claims an address for a server until `until`: probes, records, sets the network fence if asked, adds, and

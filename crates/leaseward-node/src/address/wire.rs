@@ -16,8 +16,8 @@ use super::Connection;
 use super::frame::{self, Mac};
 use super::link::Link;
 use super::segment;
-use crate::kernel;
 use crate::limits::{ADDRESS_PROBE_WAIT, ADDRESS_PROBES, PROBE_FRAME_BYTES_MAX};
+use crate::os::kernel;
 
 /// Returns who answers for `ip` on this link, after the first answer or after 90 ms of silence. Nobody does where
 /// there are no neighbours.

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
 
 use super::Tree;
-use crate::clock::BootInstant;
-use crate::launch::Program;
 use crate::limits::LINE_BYTES_MAX;
+use crate::os::clock::BootInstant;
+use crate::shim::launch::Program;
 
 /// What the shim's program is told to be one of these.
 pub(crate) const GUARDS_A_HOOK: &str = "--hook";

@@ -8,8 +8,8 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::guard::Guard;
-use crate::clock::BootInstant;
 use crate::limits::GUARDS_MAX;
+use crate::os::clock::BootInstant;
 
 /// A hook's deadline, and the guard that enforces it.
 pub(super) struct HookDeadline {

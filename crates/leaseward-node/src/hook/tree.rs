@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cgroup;
-use crate::clock::BootInstant;
 use crate::files;
 use crate::limits::TREE_KILL_WAIT;
-use crate::process::{self, ProcessId, is_gone, is_hidden, processes};
+use crate::os::cgroup;
+use crate::os::clock::BootInstant;
+use crate::os::process::{self, ProcessId, is_gone, is_hidden, processes};
 
 /// What is known of a program and all that it started.
 #[derive(Debug, Clone, Serialize, Deserialize)]

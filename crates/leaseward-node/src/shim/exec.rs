@@ -16,9 +16,9 @@ use nix::sys::signal::{SigSet, SigmaskHow};
 use nix::unistd::{Gid, Uid, User};
 use rustix::fs::{Mode, OFlags};
 
-use crate::file_limit;
-use crate::kernel;
-use crate::protocol::{Order, Work};
+use crate::os::file_limit;
+use crate::os::kernel;
+use crate::shim::protocol::{Order, Work};
 
 /// Where programs are looked for when the specification does not say.
 pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -21,12 +21,12 @@ use nix::unistd::Pid;
 use super::Channel;
 use super::init::{Report, STOP};
 use super::timer::KillTimer;
-use crate::clock::BootInstant;
 use crate::files::{self, ExitRecord, Files};
-use crate::kernel;
 use crate::limits::{CLIENTS_MAX, DEADLINE_AHEAD_MAX, LINE_BYTES_MAX};
-use crate::process::Pidfd;
-use crate::protocol::{Order, Reply, Request, Status};
+use crate::os::clock::BootInstant;
+use crate::os::kernel;
+use crate::os::process::Pidfd;
+use crate::shim::protocol::{Order, Reply, Request, Status};
 
 /// One connection; the first one is the starter's.
 struct Client {

@@ -24,12 +24,12 @@ use super::init::{self, GO};
 use super::isolate::{self, Isolation, Maps};
 use super::serve::Shim;
 use super::timer::KillTimer;
-use crate::clock::{BootInstant, boot_id};
 use crate::files::{self, Files, LiveRecord};
-use crate::kernel;
 use crate::limits::DEADLINE_AHEAD_MAX;
-use crate::process::ProcessId;
-use crate::protocol::{Order, Status, Work};
+use crate::os::clock::{BootInstant, boot_id};
+use crate::os::kernel;
+use crate::os::process::ProcessId;
+use crate::shim::protocol::{Order, Status, Work};
 
 impl Shim {
     /// Arms the timer, then makes the namespace and its init, then lets init go.

@@ -9,7 +9,7 @@ use nix::sys::time::{TimeSpec, TimeValLike};
 use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
 use nix::time::ClockId;
 
-use crate::clock::BootInstant;
+use crate::os::clock::BootInstant;
 
 /// Kills this process at the deadline.
 pub(super) struct KillTimer {

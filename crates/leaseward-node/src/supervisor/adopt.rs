@@ -23,15 +23,15 @@ use tracing::{error, info, warn};
 use super::owner::{ADDRESSES, Owner};
 use super::{Adopted, NodeConfig, NodeEvent, NodeEventKind};
 use crate::Result;
-use crate::cgroup;
-use crate::clock::{BootInstant, boot_id};
 use crate::error::{Error, io_error};
 use crate::files::{self, ExitRecord, Files, LiveRecord};
-use crate::launch;
 use crate::limits::{ADOPT_WAIT, DYING_AGENT_WAIT};
-use crate::process::Pidfd;
-use crate::protocol::{Order, Work};
-use crate::surroundings;
+use crate::os::cgroup;
+use crate::os::clock::{BootInstant, boot_id};
+use crate::os::process::Pidfd;
+use crate::resources;
+use crate::shim::launch;
+use crate::shim::protocol::{Order, Work};
 
 impl Owner {
     /// Takes over the run directory.
@@ -97,7 +97,7 @@ impl Owner {
             if !self.ended_in_time(&both).await? {
                 let (token, attempt) = (running.status.token, running.status.attempt);
                 // What surrounds it is on record apart; of the rest nothing is known.
-                let spec = match surroundings::record(files).ok().flatten().map(|record| record.order.work) {
+                let spec = match resources::record(files).ok().flatten().map(|record| record.order.work) {
                     Some(Work::Server { spec, .. }) => *spec,
                     _ => ServerSpec::new([""]),
                 };
@@ -148,7 +148,7 @@ impl Owner {
             }
             Err(why) => info!(%server, why, "shim unreachable; killing any remaining server processes"),
         }
-        let open = |process: crate::process::ProcessId| process.open().map_err(io_error("open", "/proc"));
+        let open = |process: crate::os::process::ProcessId| process.open().map_err(io_error("open", "/proc"));
         let both = [open(live.init)?.map(Arc::new), open(live.shim)?.map(Arc::new)];
         both.iter().rev().flatten().for_each(|process| process.kill());
         if !self.ended_in_time(&both).await? {
@@ -183,7 +183,7 @@ impl Owner {
         files.forget_live();
         let ended = files::read::<ExitRecord>(&files.exit()).ok();
         // Without the record, this agent would report the server as gone while its disk may still be mounted.
-        let stands = surroundings::record(files).map_err(|why| {
+        let stands = resources::record(files).map_err(|why| {
             unknown(files.around(), &format!("{why}; release the server's mounts and addresses, then delete the file"))
         })?;
         if let Some(stands) = stands {

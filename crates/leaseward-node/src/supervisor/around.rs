@@ -16,16 +16,16 @@ use tracing::{info, warn};
 use super::entry::{Conclusion, Entry, Notice, State, order};
 use super::owner::Owner;
 use super::{NodeEventKind, StopMode};
-use crate::clock::BootInstant;
 use crate::error::Error;
 use crate::files::{self, Files};
 use crate::hook::HookOutcome;
-use crate::launch::{self, Running};
 use crate::limits::{SHIM_LOG_BYTES_MAX, STUCK_PAUSE, STUCK_PAUSE_MAX};
-use crate::protocol::{Order, Work};
-use crate::spares::Spares;
-use crate::state_file::StateFile;
-use crate::surroundings::{self, DeadlineWatch, Failure, ServerResources};
+use crate::os::clock::BootInstant;
+use crate::resources::{self, DeadlineWatch, Failure, ServerResources};
+use crate::shim::launch::{self, Running};
+use crate::shim::protocol::{Order, Work};
+use crate::shim::spares::Spares;
+use crate::supervisor::state_file::StateFile;
 
 impl Owner {
     /// Returns what is to stand around a server's present run.
@@ -42,7 +42,7 @@ impl Owner {
         };
         let files = Files::of(&self.config.run_dir, server.as_str());
         // One that cannot be read says that something may stand.
-        if matches!(surroundings::record(&files), Ok(None)) {
+        if matches!(resources::record(&files), Ok(None)) {
             self.conclude(server, conclusion);
             return;
         }

@@ -11,20 +11,20 @@ use tokio::task::AbortHandle;
 
 use super::{NodeConfig, NodeEventKind, Phase, ServerReport, Started, StopMode};
 use crate::Result;
-use crate::clock::BootInstant;
 use crate::error::Error;
-use crate::file_limit;
 use crate::files;
-use crate::health::Verdict;
 use crate::hook::HookOutcome;
-use crate::launch::Running;
 use crate::limits::WATCHDOG_PATIENCE;
-use crate::link::Link;
-use crate::probe;
-use crate::process::Pidfd;
-use crate::protocol::{Order, Work};
-use crate::state_file::{Line, NodeManagerState};
-use crate::surroundings::{self, Failure};
+use crate::os::clock::BootInstant;
+use crate::os::file_limit;
+use crate::os::process::Pidfd;
+use crate::resources::{self, Failure};
+use crate::shim::launch::Running;
+use crate::shim::link::Link;
+use crate::shim::protocol::{Order, Work};
+use crate::supervisor::health::Verdict;
+use crate::supervisor::probe;
+use crate::supervisor::state_file::{Line, NodeManagerState};
 
 /// What a task of ours says about one run.
 pub(super) enum Notice {
@@ -143,7 +143,7 @@ impl Entry {
         let gone = match &self.state {
             State::Over(_) => true,
             // Between two runs nothing executes; what surrounds it may stand.
-            State::Waiting => !surroundings::is_surrounded(&self.spec),
+            State::Waiting => !resources::is_surrounded(&self.spec),
             State::Launching | State::Running { .. } | State::Dying | State::Ending { .. } => false,
         };
         !gone && now.saturating_since(self.deadline) > WATCHDOG_PATIENCE
@@ -203,7 +203,7 @@ impl Entry {
         // While anything around it may stand its end is not complete, and nobody may act on it.
         let complete = match &self.state {
             State::Over(_) => true,
-            State::Waiting => !surroundings::is_surrounded(&self.spec),
+            State::Waiting => !resources::is_surrounded(&self.spec),
             _ => false,
         };
         ServerReport {
@@ -252,6 +252,6 @@ pub(super) fn check(spec: &ServerSpec) -> Result<(), String> {
     if spec.environment.keys().any(|key| key.is_empty() || key.contains('=')) {
         return Err("an environment variable name is empty or contains `=`".to_owned());
     }
-    surroundings::check(spec)?;
+    resources::check(spec)?;
     spec.check.as_ref().map_or(Ok(()), |check| probe::check(&check.probe))
 }

@@ -21,16 +21,16 @@ use super::entry::{Conclusion, Entry, Notice, State, check, order};
 use super::{NodeConfig, NodeEvent, NodeEventKind, ServerReport, StartOrder, Started, StopMode};
 use crate::Result;
 use crate::address::Addresses;
-use crate::clock::BootInstant;
 use crate::error::{Error, io_error};
 use crate::files::{self, Files, TokenRecord};
-use crate::launch::Program;
 use crate::limits::{NOTICES_WAITING_MAX, STOP_MARGIN, WATCHDOG_NONE, WATCHDOG_PETS};
-use crate::protocol::Request;
-use crate::spares::Spares;
-use crate::state_file::{NodeManagerState, StateFile};
-use crate::surroundings::ServerResources;
-use crate::watchdog::Watchdog;
+use crate::os::clock::BootInstant;
+use crate::os::watchdog::Watchdog;
+use crate::resources::ServerResources;
+use crate::shim::launch::Program;
+use crate::shim::protocol::Request;
+use crate::shim::spares::Spares;
+use crate::supervisor::state_file::{NodeManagerState, StateFile};
 
 /// Where records of addresses are, under the run directory.
 pub(super) const ADDRESSES: &str = "addresses";

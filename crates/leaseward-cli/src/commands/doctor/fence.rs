@@ -9,9 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use leaseward_node::attack::{self, Arena, Attack, Cell, Fault, MATRIX, PACKETS, SUSPENDED, Trial, Verdict, suspend};
+use leaseward_node::doctor::attack::{
+    self, Arena, Attack, Cell, Fault, MATRIX, PACKETS, SUSPENDED, Trial, Verdict, suspend,
+};
+use leaseward_node::doctor::checkup;
 use leaseward_node::limits::ATTACK_SERVERS_MAX;
-use leaseward_node::{checkup, watchdog};
+use leaseward_node::os::watchdog;
 use leaseward_state::server::FenceLevel;
 use serde::Serialize;
 use serde_json::json;

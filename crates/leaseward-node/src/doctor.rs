@@ -1,0 +1,4 @@
+//! The checks behind `leaseward doctor`: what this machine supports, and whether its fence holds under attack.
+
+pub mod attack;
+pub mod checkup;

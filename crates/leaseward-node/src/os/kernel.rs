@@ -1,0 +1,191 @@
+//! System calls that have no safe wrapper. This is the only module that may use `unsafe`.
+//!
+//! Invariants:
+//! - [`fork`] is called only in a single-threaded process, or when the child only makes system calls on data prepared
+//!   beforehand.
+//! - A child never returns into its parent's code.
+#![expect(unsafe_code, reason = "fork, signal dispositions and scheduling have no safe wrapper")]
+
+use std::ffi::CString;
+use std::io;
+use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use nix::unistd::ForkResult;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use crate::limits::REAL_TIME_PRIORITY;
+use crate::os::clock::BootInstant;
+
+/// The exit code of a child whose code panicked.
+const PANICKED: i32 = 125;
+
+/// Forks; the child runs `child` and ends with its code. Returns the child's process id.
+pub(crate) fn fork(child: impl FnOnce() -> i32) -> io::Result<i32> {
+    // SAFETY: see the module's promise: one thread, or system calls only.
+    match unsafe { nix::unistd::fork() }? {
+        ForkResult::Parent { child } => Ok(child.as_raw()),
+        ForkResult::Child => {
+            let code = catch_unwind(AssertUnwindSafe(child)).unwrap_or(PANICKED);
+            // SAFETY: ends this process without running its parent's destructors.
+            unsafe { libc::_exit(code) }
+        }
+    }
+}
+
+/// Gives every signal its default meaning: ignored ones are inherited across exec, also those the runtime ignores.
+pub(crate) fn default_signals() {
+    // The kernel's `sigaction`, all zero: default, no flags, no mask. Not by way of the C library, which keeps two
+    // signals to itself and would leave them as an ancestor left them.
+    const SIGNALS: i32 = 64;
+    let default = [0_u64; 4];
+    for signal in 1..=SIGNALS {
+        // SAFETY: installs no handler; reads `default` only. SIGKILL and SIGSTOP are refused, which is right.
+        unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, default.as_ptr(), 0, SIGNALS / 8) };
+    }
+}
+
+/// Closes every descriptor above standard error, whoever left it open.
+pub(crate) fn close_inherited() {
+    // SAFETY: called first thing in a process that has opened nothing of its own yet.
+    unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, 0) };
+}
+
+/// Sets where programs are looked for. Call it where the process has one thread.
+pub(crate) fn set_search_path(path: &str) {
+    // SAFETY: nobody else reads the environment meanwhile: there is no other thread.
+    unsafe { std::env::set_var("PATH", path) }
+}
+
+/// Puts the calling thread under SCHED_FIFO. Children inherit it, until [`schedule_ordinary`].
+pub(crate) fn schedule_real_time() -> io::Result<()> {
+    schedule(libc::SCHED_FIFO, REAL_TIME_PRIORITY)
+}
+
+/// Puts the calling thread back under the ordinary scheduler.
+pub(crate) fn schedule_ordinary() -> io::Result<()> {
+    schedule(libc::SCHED_OTHER, 0)
+}
+
+fn schedule(policy: i32, priority: i32) -> io::Result<()> {
+    let parameters = libc::sched_param { sched_priority: priority };
+    // SAFETY: reads `parameters` only.
+    match unsafe { libc::sched_setscheduler(0, policy, &raw const parameters) } {
+        -1 => Err(io::Error::last_os_error()),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the owner of a descriptor that was just received over a socket.
+pub(crate) fn own(received: RawFd) -> OwnedFd {
+    // SAFETY: the kernel made it for us in `recvmsg`; nobody else knows its number.
+    unsafe { OwnedFd::from_raw_fd(received) }
+}
+
+/// Lets the runtime watch a descriptor for being readable.
+pub(crate) fn watch(owned: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+    // SAFETY: the descriptor is owned by what is returned, which never replaces or closes it.
+    Ok(unsafe { AsyncFd::register_with_interest(owned, Interest::READABLE) }?)
+}
+
+/// Has a command start as the leader of a session of its own, inside a cgroup if `procs` opens one, and in `directory`. That
+/// comes last: while a directory does not answer, its cgroup can be killed, and the next agent finds its sockets and locks free.
+pub(crate) fn lead_a_session(
+    command: &mut tokio::process::Command,
+    procs: Option<OwnedFd>,
+    directory: &str,
+) -> io::Result<()> {
+    let directory = CString::new(directory)?;
+    let ours = last_descriptor()?;
+    let before_exec = move || {
+        rustix::process::setsid()?;
+        if let Some(procs) = &procs {
+            // `0` is whoever writes it. Without a cgroup it is found in other ways.
+            let _ = rustix::io::write(procs, b"0");
+        }
+        for descriptor in 3..=ours {
+            leave(descriptor);
+        }
+        rustix::process::chdir(directory.as_c_str())?;
+        Ok(())
+    };
+    // SAFETY: system calls only, on what was prepared before.
+    unsafe { command.pre_exec(before_exec) };
+    Ok(())
+}
+
+/// Has a command fail instead of starting later than `until`.
+pub(crate) fn begin_before(command: &mut tokio::process::Command, until: BootInstant) {
+    let is_time = move || match BootInstant::now() < until {
+        true => Ok(()),
+        false => Err(io::Error::from_raw_os_error(libc::ETIME)),
+    };
+    // SAFETY: reads a clock.
+    unsafe { command.pre_exec(is_time) };
+}
+
+/// Holds a command up after all that [`lead_a_session`] does, until there is something to read, for twenty seconds at most: as a directory
+/// that does not answer.
+#[cfg(test)]
+pub(crate) fn hold_up(command: &mut tokio::process::Command, until: std::io::PipeReader) {
+    let wait = move || {
+        let mut about = libc::pollfd { fd: std::os::fd::AsRawFd::as_raw_fd(&until), events: libc::POLLIN, revents: 0 };
+        // SAFETY: one system call, on what is ours.
+        let _ = unsafe { libc::poll(&raw mut about, 1, 20_000) };
+        Ok(())
+    };
+    // SAFETY: as above.
+    unsafe { command.pre_exec(wait) };
+}
+
+fn last_descriptor() -> io::Result<RawFd> {
+    let open = std::fs::read_dir("/proc/self/fd")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    Ok(open.max().unwrap_or(2))
+}
+
+/// Closes a file, a device or a socket that listens, if a child inherited one: it would keep it from others until it executes, and a
+/// watchdog from being stopped. By another socket its parent hears whether it could.
+fn leave(descriptor: RawFd) {
+    // SAFETY: system calls that write to what is ours. A child has no use for the descriptor, and nothing of it runs its destructor.
+    unsafe {
+        let mut about = std::mem::zeroed::<libc::stat>();
+        let is_known = libc::fstat(descriptor, &raw mut about) == 0;
+        let is_file = is_known && matches!(about.st_mode & libc::S_IFMT, libc::S_IFREG | libc::S_IFCHR);
+        let (mut listens, mut length) = (0_i32, size_of::<i32>() as libc::socklen_t);
+        let place = (&raw mut listens).cast();
+        libc::getsockopt(descriptor, libc::SOL_SOCKET, libc::SO_ACCEPTCONN, place, &raw mut length);
+        if is_file || listens != 0 {
+            libc::close(descriptor);
+        }
+    }
+}
+
+mod watchdog_call {
+    nix::ioctl_readwrite!(set_timeout, b'W', 6, nix::libc::c_int);
+    nix::ioctl_read!(get_timeout, b'W', 7, nix::libc::c_int);
+    // `struct watchdog_info`: the options, the firmware version, and a name of 32 bytes.
+    nix::ioctl_read!(get_support, b'W', 0, [u32; 10]);
+}
+
+/// Sets the time-out of a watchdog device, in seconds, and returns in the same place what it took.
+pub(crate) fn set_watchdog_timeout(device: &std::fs::File, seconds: &mut nix::libc::c_int) -> nix::Result<()> {
+    // SAFETY: the descriptor is open, and the kernel writes one integer to the place that it is given.
+    unsafe { watchdog_call::set_timeout(std::os::fd::AsRawFd::as_raw_fd(device), seconds) }.map(drop)
+}
+
+/// Returns the timeout of a watchdog device, in seconds.
+pub(crate) fn watchdog_timeout(device: &std::fs::File) -> nix::Result<nix::libc::c_int> {
+    let mut seconds = 0;
+    // SAFETY: the descriptor is open, and the kernel writes one integer.
+    unsafe { watchdog_call::get_timeout(std::os::fd::AsRawFd::as_raw_fd(device), &raw mut seconds) }?;
+    Ok(seconds)
+}
+
+/// Returns the `WDIOF_*` options of a watchdog device.
+pub(crate) fn watchdog_options(device: &std::fs::File) -> nix::Result<u32> {
+    let mut info = [0; 10];
+    // SAFETY: the descriptor is open, and `info` has the size and alignment of what the kernel writes.
+    unsafe { watchdog_call::get_support(std::os::fd::AsRawFd::as_raw_fd(device), &raw mut info) }?;
+    Ok(info[0])
+}

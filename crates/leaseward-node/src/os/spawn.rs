@@ -1,0 +1,108 @@
+//! Spawns programs without blocking the async runtime.
+//!
+//! Spawning waits for `chdir` and `exec`, which can block forever on hung storage.
+//!
+//! Invariants:
+//! - A dedicated thread waits, never a runtime thread.
+//! - A process that starts after the caller has cancelled is killed at once.
+
+use std::io;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::process::{Child, Command};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+/// A child that the caller has not received yet. Dropping this kills its process group.
+struct UnclaimedChild(Option<Child>);
+
+impl Drop for UnclaimedChild {
+    fn drop(&mut self) {
+        if let Some(leader) = self.0.as_ref().and_then(group) {
+            let _ = kill_process_group(leader, Signal::KILL);
+        }
+    }
+}
+
+/// Returns the process group that a child leads.
+pub(crate) fn group(child: &Child) -> Option<Pid> {
+    child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?))
+}
+
+/// Starts the command that `make` returns, which must lead a process group. `make` may wait for the system, too. `held` is kept
+/// until it executes, or cannot. Dropped half way, nothing of it runs.
+pub(crate) async fn spawn(
+    held: impl Send + 'static,
+    make: impl FnOnce() -> io::Result<Command> + Send + 'static,
+) -> io::Result<Child> {
+    let (tell, told) = oneshot::channel();
+    let runtime = Handle::current();
+    std::thread::Builder::new().name("start".to_owned()).spawn(move || {
+        let _entered = runtime.enter();
+        let begun = make().and_then(|mut command| command.spawn()).map(|child| UnclaimedChild(Some(child)));
+        drop(held);
+        let _ = tell.send(begun);
+    })?;
+    let mut newborn = told.await.map_err(io::Error::other)??;
+    newborn.0.take().ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::io::{Read, Write};
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::BootInstant;
+    use crate::os::kernel;
+
+    #[tokio::test]
+    async fn a_program_that_cannot_begin_holds_up_nobody_and_is_ended_when_it_can() {
+        let dir = tempfile::tempdir().unwrap();
+        let gate = dir.path().join("gate");
+        rustix::fs::mknodat(rustix::fs::CWD, &gate, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
+        let (mut lives, held) = std::io::pipe().unwrap();
+        // Answers once somebody else opens it; on dead storage nobody does.
+        let path = gate.clone();
+        let starting = spawn((), move || {
+            let _open = File::open(&path)?;
+            let mut command = Command::new("sleep");
+            command.arg("60").process_group(0).stdout(held);
+            Ok(command)
+        });
+        let began = BootInstant::now();
+        assert!(timeout(Duration::from_millis(50), starting).await.is_err());
+        drop(File::options().write(true).open(&gate).unwrap());
+        // Until nobody has the other end any more.
+        lives.read_to_end(&mut Vec::new()).unwrap();
+        assert!(BootInstant::now().saturating_since(began) < Duration::from_secs(30), "it lived on");
+    }
+
+    #[tokio::test]
+    async fn one_that_cannot_begin_keeps_no_socket_from_the_next_agent() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let (held_up, mut goes_on) = std::io::pipe().unwrap();
+        let starting = spawn((), move || {
+            let mut command = Command::new("sleep");
+            command.arg("0");
+            kernel::lead_a_session(&mut command, None, "/")?;
+            kernel::hold_up(&mut command, held_up);
+            Ok(command)
+        });
+        tokio::pin!(starting);
+        assert!(timeout(Duration::from_millis(300), &mut starting).await.is_err(), "it is not held up");
+        drop(listener);
+        // Children of other tests have it until they execute.
+        let until = BootInstant::now() + Duration::from_secs(10);
+        while std::net::TcpListener::bind(address).is_err() {
+            assert!(BootInstant::now() < until, "it is taken");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        goes_on.write_all(b"!").unwrap();
+        assert!(starting.await.unwrap().wait().await.unwrap().success());
+    }
+}

@@ -1,0 +1,190 @@
+//! The watchdog device, which resets the machine unless it receives keepalives (fence level F4).
+//!
+//! Invariants:
+//! - Keepalives are sent only while every server past its deadline is dead and its resources are released. If the
+//!   kernel cannot finish that (uninterruptible sleep, a busy mount), the machine is reset.
+//! - The watchdog is disarmed only when no server remains on this machine.
+//! - The watchdog qualifies for F4 only if it stays armed when the agent is killed ([`Watchdog::weakness`]).
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::libc::c_int;
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+
+use crate::os::kernel;
+
+/// Written before the device is closed, it says that nobody will pet it any more, and need not.
+const SLEEP: &[u8] = b"V";
+
+/// Anything else pets it.
+const PET: &[u8] = b"\0";
+
+/// `WDIOF_MAGICCLOSE`: the driver keeps counting after a close without [`SLEEP`].
+const MAGIC_CLOSE: u32 = 0x100;
+
+/// An open watchdog.
+#[derive(Debug)]
+pub struct Watchdog {
+    device: File,
+    path: PathBuf,
+    timeout: Duration,
+    weakness: Option<&'static str>,
+}
+
+/// Properties of a watchdog that can be read without opening the device.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WatchdogInfo {
+    /// Whether it is a device; otherwise a file that stands in for one.
+    pub is_device: bool,
+    /// Its time-out as it is set now, where the kernel tells.
+    pub timeout: Option<Duration>,
+    /// What the driver calls it; empty where the kernel does not tell.
+    pub identity: String,
+    /// Whether somebody has it open now: then an agent cannot have it.
+    pub is_taken: bool,
+}
+
+#[doc(hidden)]
+pub use WatchdogInfo as Seen;
+
+/// Looks at a watchdog, and leaves it asleep. A device is not opened: from that moment on it counts, and many can never
+/// be put to sleep again. So this reads who may open it, and what the kernel tells of it in `sysfs`.
+///
+/// # Errors
+/// Why an agent run by this user could not use it; [`io::ErrorKind::InvalidInput`] if it is no watchdog.
+pub fn look(path: &Path) -> io::Result<WatchdogInfo> {
+    let found = std::fs::metadata(path)?;
+    if !found.file_type().is_char_device() {
+        OpenOptions::new().append(true).open(path)?;
+        return Ok(WatchdogInfo { is_device: false, timeout: None, identity: String::new(), is_taken: false });
+    }
+    accessat(CWD, path, Access::WRITE_OK, AtFlags::EACCESS)?;
+    let (major, minor) = (nix::sys::stat::major(found.rdev()), nix::sys::stat::minor(found.rdev()));
+    let about = match (major, minor) {
+        // The old name of the first one.
+        (10, 130) => PathBuf::from("/sys/class/watchdog/watchdog0"),
+        _ => PathBuf::from(format!("/sys/dev/char/{major}:{minor}")),
+    };
+    let tells = |what: &str| std::fs::read_to_string(about.join(what)).map(|text| text.trim().to_owned());
+    let is_watchdog = (major, minor) == (10, 130) || tells("identity").is_ok() || tells("timeout").is_ok();
+    if !is_watchdog {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the device is not a watchdog"));
+    }
+    let timeout = tells("timeout").ok().and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
+    let is_taken = tells("state").is_ok_and(|state| state == "active");
+    Ok(WatchdogInfo { is_device: true, timeout, identity: tells("identity").unwrap_or_default(), is_taken })
+}
+
+/// Returns whether a watchdog may be counting, so that opening it would delay a reset. An unknown state counts.
+#[must_use]
+pub fn may_be_counting(path: &Path) -> bool {
+    !path.is_file() && attribute(path, "state").as_deref() != Some("inactive")
+}
+
+/// Reads a sysfs attribute of exactly this device. `/dev/watchdog` has none: it may be IPMI's, which is not `watchdog0`.
+fn attribute(device: &Path, name: &str) -> Option<String> {
+    let number = std::fs::metadata(device).ok()?.rdev();
+    let (major, minor) = (nix::sys::stat::major(number), nix::sys::stat::minor(number));
+    Some(std::fs::read_to_string(format!("/sys/dev/char/{major}:{minor}/{name}")).ok()?.trim().to_owned())
+}
+
+fn driver_weakness(options: u32, nowayout: Option<&str>) -> Option<&'static str> {
+    (options & MAGIC_CLOSE == 0 && nowayout != Some("1"))
+        .then_some("the driver disarms when the agent is killed: load it with nowayout=1, and use /dev/watchdogN")
+}
+
+/// Returns the timeout in force: the one that was set, or else the driver's own.
+fn effective_timeout(device: &mut File, mut seconds: c_int, was_counting: bool) -> io::Result<c_int> {
+    let set = kernel::set_watchdog_timeout(device, &mut seconds).map(|()| seconds);
+    if let Ok(seconds @ 1..) = set.or_else(|_| kernel::watchdog_timeout(device)) {
+        return Ok(seconds);
+    }
+    // Opening it armed it, and no agent is going to pet it.
+    if !was_counting {
+        device.write_all(SLEEP)?;
+    }
+    Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot set or read the watchdog timeout"))
+}
+
+impl Watchdog {
+    /// Opens a watchdog and sets its time-out, in whole seconds, at least one. From here on it counts. A driver that
+    /// refuses the timeout keeps its own.
+    ///
+    /// # Errors
+    /// Those of the device; [`io::ErrorKind::InvalidInput`] if it is no watchdog, or its timeout is unknown.
+    pub fn open(path: &Path, timeout: Duration) -> io::Result<Self> {
+        let was_counting = may_be_counting(path);
+        let mut device = OpenOptions::new().append(true).open(path)?;
+        let mut seconds = c_int::try_from(timeout.as_secs().max(1)).unwrap_or(c_int::MAX);
+        let mut weakness = Some("the path is not a device, so it cannot reset the machine");
+        let kind = device.metadata()?.file_type();
+        if kind.is_char_device() || kind.is_block_device() {
+            let options = kernel::watchdog_options(&device).map_err(|errno| {
+                io::Error::new(io::ErrorKind::InvalidInput, format!("the device is not a watchdog: {errno}"))
+            })?;
+            weakness = driver_weakness(options, attribute(path, "nowayout").as_deref());
+            seconds = effective_timeout(&mut device, seconds, was_counting)?;
+        }
+        device.write_all(PET)?;
+        let timeout = Duration::from_secs(u64::try_from(seconds).unwrap_or(1));
+        Ok(Self { device, path: path.to_owned(), timeout, weakness })
+    }
+
+    /// Returns why it may fail to reset the machine, if so. It does not earn fence level F4 then.
+    #[must_use]
+    pub fn weakness(&self) -> Option<&'static str> {
+        self.weakness
+    }
+
+    /// Returns after how long without being petted it resets the machine, as the device said.
+    #[must_use]
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Returns the device.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Tells it that all is well.
+    pub(crate) fn pet(&mut self) -> io::Result<()> {
+        self.device.write_all(PET)
+    }
+
+    /// Puts it to sleep: the machine is not reset when nobody pets it any more.
+    pub(crate) fn sleep(mut self) -> io::Result<()> {
+        self.device.write_all(SLEEP)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn driver_must_keep_counting_after_a_close() {
+        assert!(driver_weakness(0x8080, Some("0")).is_some() && driver_weakness(0x8080, None).is_some());
+        assert_eq!((driver_weakness(0x8180, None), driver_weakness(0x8080, Some("1"))), (None, None));
+    }
+
+    #[test]
+    fn device_of_unknown_state_may_be_counting() {
+        assert!(may_be_counting(Path::new("/dev/null")));
+    }
+
+    #[test]
+    fn refused_timeout_disarms_only_a_watchdog_that_we_armed() {
+        for (was_counting, written) in [(false, SLEEP), (true, b"")] {
+            // A file refuses both requests.
+            let mut file = tempfile::NamedTempFile::new().unwrap();
+            effective_timeout(file.as_file_mut(), 5, was_counting).unwrap_err();
+            assert_eq!(std::fs::read(file.path()).unwrap(), written);
+        }
+    }
+}

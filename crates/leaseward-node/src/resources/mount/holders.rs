@@ -1,0 +1,44 @@
+//! Finds the processes that keep a mount busy. The result is used only in messages, never for decisions.
+
+use std::fs;
+use std::path::Path;
+
+use super::table;
+use crate::limits::HOLDERS_NAMED_MAX;
+use crate::os::process::processes;
+
+/// Returns who holds the mount at `point` busy, in words; empty if nobody was seen. Blocks for a look at every
+/// process.
+pub(crate) fn holders(point: &Path) -> String {
+    let inside = |path: &Path| path.starts_with(point);
+    let mut found = Vec::new();
+    for pid in processes().unwrap_or_default() {
+        let dir = Path::new("/proc").join(pid.to_string());
+        let link = |name: &str| fs::read_link(dir.join(name)).is_ok_and(|target| inside(&target));
+        let files = || {
+            let mut open = fs::read_dir(dir.join("fd")).into_iter().flatten().flatten();
+            open.any(|fd| fs::read_link(fd.path()).is_ok_and(|target| inside(&target)))
+        };
+        let mapped = || {
+            let maps = fs::read_to_string(dir.join("maps")).unwrap_or_default();
+            maps.lines().any(|line| line.find('/').is_some_and(|at| inside(Path::new(&line[at..]))))
+        };
+        if link("cwd") || link("root") || link("exe") || files() || mapped() {
+            found.push(format!("{pid} ({})", name(pid)));
+        }
+    }
+    let more = found.len().saturating_sub(HOLDERS_NAMED_MAX);
+    found.truncate(HOLDERS_NAMED_MAX);
+    let mut said = if found.is_empty() { String::new() } else { format!("held by process {}", found.join(", ")) };
+    if more > 0 {
+        said.push_str(&format!(" and {more} more"));
+    }
+    for below in table().unwrap_or_default().iter().filter(|other| inside(&other.point) && other.point != point) {
+        said.push_str(&format!("; {} is mounted below it", below.point.display()));
+    }
+    said.trim_start_matches("; ").to_owned()
+}
+
+pub(super) fn name(pid: u32) -> String {
+    fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim().to_owned()
+}

@@ -1,0 +1,213 @@
+//! Mounts a server's file systems in order and unmounts them in reverse, with the system's `mount` and `umount`.
+//!
+//! Invariants:
+//! - An existing mount of the right device counts as done. Any other mount at the mount point fails the step and is
+//!   left alone.
+//! - The mount table, not an exit code, decides whether an unmount is complete.
+//! - Unmounting goes by the mount's recorded identity, so it works after the device is renamed or the mount is moved.
+//! - Without a recorded identity, any mount at the mount point that could be the server's blocks the teardown.
+
+use std::path::{Path, PathBuf};
+
+use leaseward_state::server::{HookStep, Mount};
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use super::{DeadlineWatch, Failure, Record, ServerResources, transient};
+use crate::hook::HookOutcome;
+use crate::limits::MOUNTS_STACKED_MAX;
+use crate::resources::mount::{
+    Identity, Mounted, Progress, holders, is_from, let_unmounts_spread, place, prove_released, table,
+};
+
+/// A mount that may exist. Its identity is unknown while the mount command runs, or if the agent died meanwhile.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct MountRecord {
+    /// As the server's specification has it.
+    at: String,
+    /// Where the mount table had it, and as what. Both outlive the names that led there.
+    seen: Option<(PathBuf, Identity)>,
+    /// The mount command succeeded, but the mount was not found at its path.
+    #[serde(default)]
+    misplaced: bool,
+}
+
+/// A mount to remove, and how to distinguish it from unrelated mounts at the same path.
+struct UnmountTarget<'a> {
+    mount: &'a Mount,
+    point: PathBuf,
+    progress: Progress,
+    /// Whatever stands there is ours.
+    any: bool,
+}
+
+impl<'a> UnmountTarget<'a> {
+    /// `record` is what was noted of the server's mounts.
+    fn of(mount: &'a Mount, record: &'a Record, any: bool) -> Self {
+        let begun = record.mounts.as_ref().map(|all| all.iter().rfind(|begun| begun.at == mount.at));
+        let (point, progress) = match begun {
+            Some(Some(MountRecord { seen: Some((point, seen)), .. })) => (point.clone(), Progress::Seen(seen.clone())),
+            Some(Some(MountRecord { misplaced: true, .. })) => (place(&mount.at), Progress::Misplaced),
+            Some(Some(_)) | None => (place(&mount.at), Progress::Started),
+            Some(None) => (place(&mount.at), Progress::NotStarted),
+        };
+        Self { mount, point, progress, any }
+    }
+
+    /// Returns whether an unknown file system at its path may be ours.
+    fn is_unsure(&self) -> bool {
+        matches!(self.progress, Progress::Started | Progress::Misplaced)
+    }
+
+    fn is_ours(&self, found: &Mounted) -> bool {
+        let seen = if let Progress::Seen(seen) = &self.progress { Some(seen) } else { None };
+        let is_here = || {
+            found.point == self.point
+                && (self.any || seen.is_some_and(|seen| found.may_be(seen)) || is_from(found, self.mount))
+        };
+        seen.is_some_and(|seen| found.is_still(seen)) || is_here()
+    }
+}
+
+impl ServerResources {
+    /// Mounts everything: the hook `mount`, or ours. Each is noted in `record` before it begins and when it stands.
+    pub(super) async fn mount_all(&self, record: &mut Record, until: &DeadlineWatch) -> Result<(), Failure> {
+        if self.hook(HookStep::Mount).is_some() {
+            for mount in &self.spec.mounts {
+                self.note_mount(record, mount, None)?;
+            }
+            self.hook_if_any(HookStep::Mount, Some(until)).await?;
+            let table = table().map_err(|e| transient(HookStep::Mount, format!("read the mount table: {e}")))?;
+            for mount in &self.spec.mounts {
+                let at = place(&mount.at);
+                if let Some(found) = table.iter().rfind(|found| found.point == at) {
+                    self.note_mount(record, mount, Some(found))?;
+                }
+            }
+            return Ok(());
+        }
+        for mount in &self.spec.mounts {
+            self.mount(record, mount, until).await?;
+        }
+        Ok(())
+    }
+
+    async fn mount(&self, record: &mut Record, mount: &Mount, until: &DeadlineWatch) -> Result<(), Failure> {
+        let failed = |outcome, why: String| Failure::of(HookStep::Mount, outcome, format!("{}: {why}", mount.at));
+        let transient = |why: String| failed(HookOutcome::Transient, why);
+        let read = || table().map_err(|e| transient(format!("read the mount table: {e}")));
+        let at = place(&mount.at);
+        if !read()?.iter().any(|found| found.point == at) {
+            tokio::fs::create_dir_all(&at).await.map_err(|e| transient(format!("create the mount point: {e}")))?;
+        }
+        // Its parents may have been made just now, and be links no more.
+        let at = place(&mount.at);
+        let before = read()?;
+        if let Some(found) = before.iter().rfind(|found| found.point == at) {
+            if is_from(found, mount) {
+                return self.note_mount(record, mount, Some(found));
+            }
+            return Err(failed(HookOutcome::WrongHere, format!("{} is mounted there", found.source)));
+        }
+        let_unmounts_spread(&before, &at);
+        self.note_mount(record, mount, None)?;
+        self.run_builtin(HookStep::Mount, mount_command(mount), Some(until)).await?;
+        if let Some(found) = read()?.iter().rfind(|found| found.point == at) {
+            return self.note_mount(record, mount, Some(found));
+        }
+        if let Some(begun) = record.mounts.as_mut().and_then(|all| all.last_mut()) {
+            begun.misplaced = true;
+        }
+        self.write(record).map_err(transient)?;
+        Err(failed(HookOutcome::Unknown, format!("mounted, but {} is not in the mount table", at.display())))
+    }
+
+    fn note_mount(&self, record: &mut Record, mount: &Mount, found: Option<&Mounted>) -> Result<(), Failure> {
+        if let Some(mounts) = &mut record.mounts {
+            mounts.retain(|begun| begun.at != mount.at);
+            let seen = found.map(|found| (found.point.clone(), found.identity()));
+            mounts.push(MountRecord { at: mount.at.clone(), seen, misplaced: false });
+        }
+        self.write(record).map_err(|why| transient(HookStep::Mount, format!("{}: {why}", mount.at)))
+    }
+
+    /// Unmounts everything, in reverse order: the hook `unmount`, or ours. Waits until the mount table proves it.
+    pub(super) async fn unmount_all(&self, record: &Record) -> Result<(), Failure> {
+        let by_hook = self.hook_if_any(HookStep::Unmount, None).await?;
+        // A hook that mounts may do so from any device.
+        let any = by_hook || self.hook(HookStep::Mount).is_some();
+        let mut unmounted = Vec::new();
+        for mount in self.spec.mounts.iter().rev() {
+            let leaving = UnmountTarget::of(mount, record, any);
+            unmounted.push((self.unmount(&leaving, by_hook).await?, leaving));
+        }
+        // Only now, because several of the mounts may be of one disk.
+        for (points, UnmountTarget { mount, point, progress, .. }) in unmounted {
+            let mount = mount.clone();
+            let proof = tokio::task::spawn_blocking(move || prove_released(&mount, &progress, &points)).await;
+            proof.unwrap_or_else(|error| Err(error.to_string())).map_err(|why| stuck_at(&point, why))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the paths at which it was mounted.
+    async fn unmount(&self, leaving: &UnmountTarget<'_>, by_hook: bool) -> Result<Vec<PathBuf>, Failure> {
+        let stuck = |why: String| stuck_at(&leaving.point, why);
+        let mut points = vec![leaving.point.clone()];
+        let mut left = MOUNTS_STACKED_MAX;
+        loop {
+            let found = table().map_err(|e| stuck(format!("read the mount table: {e}")))?;
+            let top_at = |at: &Path| found.iter().rfind(|found| found.point == at);
+            let Some(mounted) = found.iter().rfind(|found| leaving.is_ours(found)) else {
+                let Some(top) = top_at(&leaving.point).filter(|_| leaving.is_unsure()) else { break };
+                let why =
+                    format!("{} is mounted there and may be {}; unmount it manually", top.source, leaving.mount.device);
+                return Err(stuck(why));
+            };
+            let at = &mounted.point;
+            let stuck = |why: String| stuck_at(at, why);
+            if !points.contains(at) {
+                warn!(
+                    server = %self.order.server, at = %at.display(), was = %leaving.point.display(),
+                    "the server's mount was moved"
+                );
+                points.push(at.clone());
+            }
+            let top = top_at(at).unwrap_or(mounted);
+            if top != mounted {
+                return Err(stuck(format!("{} is mounted over the server's file system", top.source)));
+            }
+            if by_hook || left == 0 {
+                return Err(stuck(format!("{} is still mounted; {}", mounted.source, holders_of(at).await)));
+            }
+            left -= 1;
+            let command = vec!["umount".to_owned(), at.to_string_lossy().into_owned()];
+            if let Err(failure) = self.run_builtin(HookStep::Unmount, command, None).await {
+                return Err(stuck(format!("{}; {}", failure.why, holders_of(at).await)));
+            }
+        }
+        Ok(points)
+    }
+}
+
+fn stuck_at(at: &Path, why: String) -> Failure {
+    Failure::of(HookStep::Unmount, HookOutcome::NeedsFence, format!("{}: {why}", at.display()))
+}
+
+async fn holders_of(point: &Path) -> String {
+    let point = point.to_owned();
+    let said = tokio::task::spawn_blocking(move || holders(&point)).await.unwrap_or_default();
+    if said.is_empty() { "found no process using the mount".to_owned() } else { said }
+}
+
+fn mount_command(mount: &Mount) -> Vec<String> {
+    let mut argv = vec!["mount".to_owned()];
+    if !mount.fs_type.is_empty() {
+        argv.extend(["-t".to_owned(), mount.fs_type.clone()]);
+    }
+    if !mount.options.is_empty() {
+        argv.extend(["-o".to_owned(), mount.options.join(",")]);
+    }
+    argv.extend([mount.device.clone(), mount.at.clone()]);
+    argv
+}

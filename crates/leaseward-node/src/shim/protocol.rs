@@ -1,0 +1,110 @@
+//! The protocol between agent and shim: one JSON value per line.
+//!
+//! The first line on a shim's standard input is its [`Order`]. After that, the connection behaves like any other.
+//!
+//! Invariants:
+//! - The requests of one connection are answered in order. [`Reply::Over`] is unsolicited and may arrive at any time.
+//! - The encoding stays compatible, because an upgraded agent adopts shims of the previous release.
+
+use std::path::PathBuf;
+
+use leaseward_state::server::{Exit, ServerSpec};
+use leaseward_state::token::FencingToken;
+use serde::{Deserialize, Serialize};
+
+use crate::os::clock::BootInstant;
+use crate::os::process::ProcessId;
+
+/// The start request, sent to a shim once.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Order {
+    pub(crate) server: String,
+    pub(crate) machine: String,
+    pub(crate) lease: String,
+    pub(crate) token: FencingToken,
+    /// The boot in which the deadline means something.
+    pub(crate) boot_id: String,
+    pub(crate) deadline: BootInstant,
+    /// Which start under this token, from 0.
+    pub(crate) attempt: u32,
+    /// Whether to ask for real-time scheduling and locked memory.
+    pub(crate) real_time: bool,
+    pub(crate) work: Work,
+}
+
+impl Order {
+    /// Returns whether both are for the same start under the same token.
+    pub(crate) fn is_same_run(&self, other: &Self) -> bool {
+        (&self.server, self.token, self.attempt) == (&other.server, other.token, other.attempt)
+    }
+}
+
+/// What runs under a shim.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Work {
+    /// A server, which outlives the agent.
+    Server {
+        run_dir: PathBuf,
+        log: PathBuf,
+        spec: Box<ServerSpec>,
+        /// The cgroup that its limits are in force in.
+        #[serde(default)]
+        cgroup: Option<PathBuf>,
+        /// How many files it may have open, if that is not what the shim may.
+        #[serde(default)]
+        files_open: Option<u64>,
+    },
+    /// The command on the shim's own command line, with the caller's terminal and environment. It is stopped when
+    /// the caller goes.
+    Command,
+}
+
+/// A request to a shim.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Request {
+    /// Move the deadline forward.
+    Extend { token: FencingToken, deadline: BootInstant, boot_id: String },
+    /// Ask the server to stop; kill it after the grace.
+    Stop { token: FencingToken, grace_ms: u64 },
+    /// Kill it now.
+    Kill { token: FencingToken },
+    /// Report the current [`Status`].
+    Status,
+}
+
+/// A message from a shim.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Reply {
+    /// Response to the [`Order`]: the server is running.
+    Started(Status),
+    /// Response to the [`Order`]: the server did not start and never will.
+    Failed { why: String },
+    /// The deadline that is armed now: at least the one asked for.
+    Extended { deadline: BootInstant },
+    /// The request is being carried out.
+    Done,
+    /// The current status.
+    Status(Status),
+    /// The request is not for this shim.
+    Refused { why: String },
+    /// Unsolicited: every process of the server has exited.
+    Over { exit: Exit },
+}
+
+/// The state of a shim and its server.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Status {
+    pub(crate) server: String,
+    pub(crate) token: FencingToken,
+    pub(crate) boot_id: String,
+    pub(crate) attempt: u32,
+    pub(crate) deadline: BootInstant,
+    pub(crate) shim: ProcessId,
+    pub(crate) init: ProcessId,
+    /// The server's main process, in the shim's PID namespace; 0 before it executes.
+    pub(crate) server_pid: u32,
+    /// Whether the kernel granted the real-time class.
+    pub(crate) real_time: bool,
+}

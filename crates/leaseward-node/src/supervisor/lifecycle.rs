@@ -1,0 +1,353 @@
+//! Server lifecycle transitions: launch, health check results, exit and restart.
+//!
+//! Invariants:
+//! - An entry leaves `Running` only with the kernel's proof of exit.
+//! - A caller that waits for an exit receives the certificate of that same exit.
+//! - A stop takes precedence over a restart.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward_state::name::ServerName;
+use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec};
+use leaseward_state::token::FencingToken;
+use tracing::{info, warn};
+
+use super::around::{is_hopeless_here, refusal};
+use super::entry::{Conclusion, Entry, Notice, State, check, order};
+use super::owner::Owner;
+use super::{NodeEventKind, Started, StopMode};
+use crate::error::Error;
+use crate::files::Files;
+use crate::hook::HookOutcome;
+use crate::limits::TRY_LATER_PAUSE;
+use crate::os::clock::BootInstant;
+use crate::os::process::{Pidfd, ProcessId};
+use crate::resources::{self, Failure};
+use crate::shim::launch::{self, Running};
+use crate::shim::marks;
+use crate::shim::protocol::{Order, Request};
+use crate::supervisor::health::{self, Verdict};
+use crate::supervisor::probe::ProbeContext;
+use crate::supervisor::restart::{self, Next};
+use crate::supervisor::state_file::NodeManagerState;
+
+impl Owner {
+    /// Takes in what a task says, unless it speaks of an older run.
+    pub(super) fn take_in(&mut self, server: &ServerName, run: u64, notice: Notice) {
+        if self.entries.get(server).is_none_or(|entry| entry.run != run) {
+            return;
+        }
+        match notice {
+            Notice::Launched(Ok(running)) => self.launched(server, running),
+            Notice::Launched(Err(failure)) => self.not_launched(server, failure),
+            Notice::Greeted(outcome) => self.greeted(server, outcome),
+            Notice::LeftRudely(failure) => self.emit_stuck(server, failure),
+            Notice::Down(outcome) => self.taken_down(server, outcome),
+            Notice::DownDue => self.take_down(server),
+            Notice::Looked(look, verdict) => self.looked(server, look, verdict),
+            Notice::Ended { at, exit } => self.ended(server, at, exit),
+            Notice::RestartDue => self.restart(server),
+        }
+    }
+
+    /// Takes over a server that executes: one just launched, or one adopted.
+    fn launched(&mut self, server: &ServerName, running: Running) {
+        let Some(entry) = self.entries.get_mut(server) else {
+            return;
+        };
+        let Running { status, link, over, init, shim } = running;
+        let pid = status.server_pid;
+        let started = Started { pid, attempt: entry.attempt, already: false };
+        for starter in entry.starters.drain(..) {
+            let _ = starter.send(Ok(started));
+        }
+        entry.state = State::Running { pid, ready: false, link: link.clone(), init: init.clone(), checks: None };
+        info!(%server, token = %entry.token, pid, attempt = entry.attempt, "server started");
+        if entry.deadline > status.deadline {
+            let (token, deadline, boot_id) = (entry.token, entry.deadline, self.boot_id.clone());
+            let name = server.clone();
+            self.tasks.spawn(async move {
+                if let Err(error) = link.ask(Request::Extend { token, deadline, boot_id }).await {
+                    warn!(server = %name, %error, "failed to extend the deadline of a newly started server");
+                }
+            });
+        }
+        let (run, stop) = (entry.run, entry.stop);
+        self.emit(server, NodeEventKind::Started { pid });
+        let files = Files::of(&self.config.run_dir, server.as_str());
+        self.send_later(server, run, async move {
+            let (at, exit) = launch::see_off(Some(&files), &status, init.as_deref(), shim.as_deref(), over).await;
+            Notice::Ended { at, exit }
+        });
+        self.look_after(server);
+        if let Some(mode) = stop {
+            self.end(server, mode);
+        }
+    }
+
+    /// Has a server that executes looked at as its specification says, and in no other way any more.
+    fn look_after(&mut self, server: &ServerName) {
+        let Some(entry) = self.entries.get_mut(server) else { return };
+        let order = order(&self.config, &self.boot_id, server, entry);
+        let State::Running { pid, checks, ready, .. } = &mut entry.state else { return };
+        if let Some(before) = checks.take() {
+            before.abort();
+        }
+        let Some(check) = entry.spec.check.clone() else {
+            let (pid, is_ready) = (*pid, *ready);
+            entry.last_check = None;
+            match is_ready {
+                // Whatever a check said that is none any more.
+                true => self.emit(server, NodeEventKind::Ready { pid }),
+                false => self.greet(server),
+            }
+            return;
+        };
+        let scene = ProbeContext::of(&entry.spec, marks(&order), *pid);
+        let (notices, name, run) = (self.notices.clone(), server.clone(), entry.run);
+        let start_timeout = Duration::from_millis(entry.spec.start_timeout_ms);
+        let watch = health::watch(check, start_timeout, scene, async move |look, verdict| {
+            let notice = Notice::Looked(look, verdict);
+            notices.send((name.clone(), run, notice)).await.is_ok()
+        });
+        *checks = Some(self.tasks.spawn(watch));
+    }
+
+    /// Keeps a server by another specification, unless it would have to be started again for that.
+    pub(super) fn revise(&mut self, server: &ServerName, token: FencingToken, spec: ServerSpec) {
+        let Some(entry) = self.entries.get_mut(server).filter(|entry| entry.token == token) else { return };
+        if matches!(entry.state, State::Over(_)) || !entry.spec.runs_alike(&spec) || check(&spec).is_err() {
+            return;
+        }
+        info!(%server, %token, "server spec updated without a restart");
+        let mut spec = spec;
+        for (begins, ends) in [(HookStep::Mount, HookStep::Unmount), (HookStep::AddressAdd, HookStep::AddressDel)] {
+            if entry.spec.hooks.get(&begins) != spec.hooks.get(&begins) {
+                // What stands was brought up by the old ones, and only they can take it down.
+                for step in [begins, ends] {
+                    match entry.spec.hooks.get(&step) {
+                        Some(hook) => drop(spec.hooks.insert(step, hook.clone())),
+                        None => drop(spec.hooks.remove(&step)),
+                    }
+                }
+            }
+        }
+        let before = std::mem::replace(&mut entry.spec, spec);
+        if before.check != entry.spec.check {
+            self.look_after(server);
+        }
+    }
+
+    fn not_launched(&mut self, server: &ServerName, failure: Failure) {
+        let certificate = self.certificate(server, BootInstant::now(), Exit::Code(127));
+        let Some(entry) = self.entries.get_mut(server) else {
+            return;
+        };
+        warn!(%server, token = %entry.token, why = failure.why, "server could not be started");
+        entry.certificate = Some(certificate.clone());
+        if entry.starters.is_empty() {
+            self.blame(server, failure);
+            self.after_end(server, certificate);
+            return;
+        }
+        // Whoever ordered it hears it first-hand and decides.
+        let refuse = refusal(server, entry, failure);
+        self.settle(
+            server,
+            Conclusion { tell: Vec::new(), refuse, word: Some(NodeManagerState::FailedNotRestartable) },
+        );
+    }
+
+    fn looked(&mut self, server: &ServerName, look: Result<(), String>, verdict: Verdict) {
+        let Some(entry) = self.entries.get_mut(server) else {
+            return;
+        };
+        entry.last_check = Some(look);
+        let State::Running { pid, ready, .. } = entry.state else {
+            return;
+        };
+        if verdict == Verdict::Good {
+            entry.spared = false;
+        }
+        match verdict {
+            Verdict::Same => {}
+            Verdict::Good if ready => {
+                info!(%server, token = %entry.token, pid, "server healthy again");
+                self.emit(server, NodeEventKind::Ready { pid });
+            }
+            Verdict::Good => self.greet(server),
+            Verdict::Ailing(why) => {
+                warn!(%server, token = %entry.token, why, "server unhealthy");
+                self.emit(server, NodeEventKind::Unhealthy { why });
+            }
+            // It was asked to end, or is being killed: it need not answer any more, and has its time.
+            Verdict::Hung(_) if entry.stop.is_some() || entry.hung.is_some() => {}
+            Verdict::Hung(why) if self.held.contains(server) => {
+                if !std::mem::replace(&mut entry.spared, true) {
+                    self.emit(server, NodeEventKind::Unhealthy { why });
+                }
+            }
+            Verdict::Hung(why) => {
+                warn!(%server, token = %entry.token, why, "server hung; killing it");
+                entry.hung = Some(why.clone());
+                self.emit(server, NodeEventKind::Unhealthy { why });
+                self.end(server, StopMode::Force);
+            }
+        }
+    }
+
+    fn ended(&mut self, server: &ServerName, at: BootInstant, exit: Exit) {
+        let certificate = self.certificate(server, at, exit);
+        let Some(entry) = self.entries.get_mut(server) else {
+            return;
+        };
+        if let State::Running { checks: Some(checks), .. } = &entry.state {
+            checks.abort();
+        }
+        info!(%server, token = %entry.token, %exit, "server exited");
+        entry.call_off();
+        entry.certificate = Some(certificate.clone());
+        self.after_end(server, certificate);
+    }
+
+    /// Decides what follows an end that is proven.
+    fn after_end(&mut self, server: &ServerName, certificate: Certificate) {
+        let Some(entry) = self.entries.get_mut(server) else {
+            return;
+        };
+        let now = BootInstant::now();
+        let exit = certificate.exit;
+        let exited = |restarts_in| NodeEventKind::Exited { exit, certificate: certificate.clone(), restarts_in };
+        let name = server.to_string();
+        let refuse = Box::new(move || Error::Stopping { server: name.clone() });
+        let conclude = |tell, word| Conclusion { tell, refuse, word: Some(word) };
+        if entry.stop.is_some() {
+            self.settle(server, conclude(vec![exited(None)], NodeManagerState::Shutdown));
+            return;
+        }
+        if entry.deadline <= now {
+            warn!(%server, token = %entry.token, "server stopped: its lease deadline passed");
+            let tell = vec![exited(None), NodeEventKind::DeadlinePassed { certificate }];
+            self.settle(server, conclude(tell, NodeManagerState::FailedMigratable));
+            return;
+        }
+        let next = match entry.outcome {
+            _ if self.held.contains(server) => Next::GiveUp,
+            Some(HookOutcome::TryLater) => Next::Restart(TRY_LATER_PAUSE),
+            Some(outcome) if is_hopeless_here(outcome) => Next::GiveUp,
+            _ => restart::next(&entry.spec.restart, &mut entry.restarts, now),
+        };
+        match next {
+            Next::Restart(wait) => {
+                entry.state = State::Waiting;
+                let run = entry.run;
+                self.emit(server, exited(Some(wait)));
+                self.send_later(server, run, async move {
+                    // A timer takes a millisecond, however short it is.
+                    if !wait.is_zero() {
+                        tokio::time::sleep(wait).await;
+                    }
+                    Notice::RestartDue
+                });
+            }
+            Next::GiveUp => {
+                let last = entry.hung.clone().unwrap_or_else(|| exit.to_string());
+                let why = format!("{last}, after {} restarts in place", entry.restarts.len());
+                warn!(%server, token = %entry.token, why, "server failed; not restarting in place");
+                let tell = vec![exited(None), NodeEventKind::GaveUp { why, certificate }];
+                self.settle(server, conclude(tell, NodeManagerState::FailedNotRestartable));
+            }
+        }
+    }
+
+    fn restart(&mut self, server: &ServerName) {
+        let Some(entry) = self.entries.get_mut(server) else {
+            return;
+        };
+        if !matches!(entry.state, State::Waiting) {
+            return;
+        }
+        if entry.deadline <= BootInstant::now() {
+            let (deadline, name) = (entry.deadline, server.to_string());
+            let refuse = Box::new(move || Error::DeadlinePassed { server: name.clone(), deadline });
+            let certificate = entry.certificate.clone();
+            let tell =
+                certificate.map(|certificate| NodeEventKind::DeadlinePassed { certificate }).into_iter().collect();
+            self.settle(server, Conclusion { tell, refuse, word: Some(NodeManagerState::FailedMigratable) });
+            return;
+        }
+        entry.attempt += 1;
+        self.launch(server);
+    }
+
+    /// Takes in a server that was found alive or dying.
+    pub(super) fn adopt(&mut self, server: &ServerName, entry_of: &Order, spec: ServerSpec, running: Running) {
+        self.runs += 1;
+        let deadline = running.status.deadline;
+        let mut entry = Entry::new(entry_of.token, spec, deadline, entry_of.attempt);
+        entry.run = self.runs;
+        self.entries.insert(server.clone(), entry);
+        self.launched(server, running);
+    }
+
+    /// Takes in a server that was killed and whose `init` or shim has not ended yet. Nobody can speak with it any more.
+    pub(super) fn adopt_dying(
+        &mut self,
+        server: &ServerName,
+        (token, attempt): (FencingToken, u32),
+        spec: &ServerSpec,
+        init: ProcessId,
+        dying: &[Option<Arc<Pidfd>>; 2],
+    ) {
+        warn!(%server, %token, "server has not exited after SIGKILL");
+        self.runs += 1;
+        // Nobody knows how far its time was extended: the watchdog counts from now, and from the next renewal.
+        let mut entry = Entry::new(token, spec.clone(), BootInstant::now(), attempt);
+        (entry.run, entry.state, entry.stop) = (self.runs, State::Dying, Some(StopMode::Force));
+        let run = entry.run;
+        self.entries.insert(server.clone(), entry);
+        let why = "the server's processes have not exited after SIGKILL; check for hung storage".to_owned();
+        self.emit(server, NodeEventKind::Stuck { step: HookStep::PostStop, why });
+        let files = Files::of(&self.config.run_dir, server.as_str());
+        let (dying, boot_id) = (dying.clone(), self.boot_id.clone());
+        self.send_later(server, run, async move {
+            for process in dying.iter().flatten() {
+                launch::proven_end(process).await;
+            }
+            let exit = files.exit_of(init, &boot_id).map_or(Exit::Unseen, |record| record.exit);
+            files.forget_live();
+            Notice::Ended { at: BootInstant::now(), exit }
+        });
+    }
+
+    /// Takes in the end of a server that no agent may have reported.
+    pub(super) fn adopt_end(&mut self, server: &ServerName, spec: ServerSpec, attempt: u32, certificate: Certificate) {
+        let exited =
+            NodeEventKind::Exited { exit: certificate.exit, certificate: certificate.clone(), restarts_in: None };
+        self.adopt_as(server, spec, attempt, certificate, exited);
+    }
+
+    /// Takes in an end that is told as `what`, once nothing stands around the server any more.
+    pub(super) fn adopt_as(
+        &mut self,
+        server: &ServerName,
+        spec: ServerSpec,
+        attempt: u32,
+        certificate: Certificate,
+        what: NodeEventKind,
+    ) {
+        self.runs += 1;
+        let mut entry = Entry::new(certificate.token, spec, BootInstant(0), attempt);
+        entry.run = self.runs;
+        entry.state = State::Over(None);
+        entry.certificate = Some(certificate);
+        self.entries.insert(server.clone(), entry);
+        // What still stands says that its end was never told.
+        let files = Files::of(&self.config.run_dir, server.as_str());
+        let word = (!matches!(resources::record(&files), Ok(None))).then_some(NodeManagerState::FailedMigratable);
+        let name = server.to_string();
+        let refuse = Box::new(move || Error::Stopping { server: name.clone() });
+        self.settle(server, Conclusion { tell: vec![what], refuse, word });
+    }
+}
