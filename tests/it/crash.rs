@@ -333,7 +333,7 @@ async fn no_acknowledged_write_is_lost() {
     let mut lab = Lab::start(Plan { log: "warn", ..Plan::default() }).await;
     let empty = RpcRequest::PutBlobs(vec![(
         leaseward_sync::empty_tree(),
-        leaseward_sync::manifest::encode(&Manifest::default()),
+        leaseward_sync::format::manifest::encode(&Manifest::default()),
     )]);
     for voter in 0..3 {
         lab.client_of(voter).ask(&empty, leaseward_tests::PATIENCE).await.expect("it is stored");

@@ -8,7 +8,8 @@ use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
 use leaseward_state::{Command, SetName};
-use leaseward_sync::{digest_of, manifest};
+use leaseward_sync::digest_of;
+use leaseward_sync::format::manifest;
 use leaseward_tests::{Lab, PATIENCE, Plan};
 use serde_json::{Value, json};
 

@@ -296,7 +296,7 @@ impl Blocked {
 /// Returns the name of a tree's manifest, and its bytes.
 fn manifest_of(source: &Path) -> (String, Vec<u8>) {
     let scanned = leaseward_sync::scan(source).expect("a legal tree");
-    let encoded = leaseward_sync::manifest::encode(scanned.manifest());
+    let encoded = leaseward_sync::format::manifest::encode(scanned.manifest());
     (leaseward_sync::digest_of(&encoded).to_string(), encoded)
 }
 
@@ -409,7 +409,7 @@ fn hostile(path: &str, node: ManifestNode, directory: Option<&str>) -> Vec<u8> {
     let mut entries: Vec<_> = directory.into_iter().chain([(path, node)]).collect();
     entries.sort_by_key(|(path, _)| *path);
     let entries = entries.into_iter().map(|(path, node)| ManifestEntry { path: path.to_owned(), node }).collect();
-    leaseward_sync::manifest::encode(&Manifest { entries, ..Manifest::default() })
+    leaseward_sync::format::manifest::encode(&Manifest { entries, ..Manifest::default() })
 }
 
 #[tokio::test]
@@ -449,7 +449,10 @@ async fn hostile_names_are_refused_and_nothing_is_written_outside() {
         ManifestEntry { path: "d".into(), node: link(text(lab.dir())) },
         ManifestEntry { path: "d/escaped".into(), node: file() },
     ];
-    trees.push(("through a link", leaseward_sync::manifest::encode(&Manifest { entries, ..Manifest::default() })));
+    trees.push((
+        "through a link",
+        leaseward_sync::format::manifest::encode(&Manifest { entries, ..Manifest::default() }),
+    ));
 
     let client = lab.client();
     for (i, (what, encoded)) in trees.into_iter().enumerate() {

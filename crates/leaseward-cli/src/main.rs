@@ -49,7 +49,9 @@ fn main() -> ExitCode {
         Some(first) if first == leaseward_node::doctor::attack::WORD => {
             return leaseward_node::doctor::attack::main(raw.collect());
         }
-        Some(first) if first == leaseward_sync::template::WORD => return leaseward_sync::template::main(),
+        Some(first) if first == leaseward_sync::member::template::WORD => {
+            return leaseward_sync::member::template::main();
+        }
         Some(first) if first == "demo-server" => return demo_server::main(raw.collect()),
         _ => {}
     }

@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use leaseward_http::model::{ConfigSet, ConfigVersion, MissingBlobs, Publish, PublishSize};
 use leaseward_state::config::{Chunk, Digest, Manifest};
+use leaseward_sync::format::frame;
+use leaseward_sync::format::patch::Part;
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
-use leaseward_sync::patch::Part;
-use leaseward_sync::{DigestSet, Scanned, digest_of, frame, scan_again, scan_some};
+use leaseward_sync::{DigestSet, Scanned, digest_of, scan_again, scan_some};
 use reqwest::Method;
 use tokio::task::JoinSet;
 

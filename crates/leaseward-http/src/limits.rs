@@ -12,7 +12,7 @@ pub const NAMES_BYTES_MAX: usize = 4 << 20;
 pub const BLOB_BYTES_MAX: usize = leaseward_sync::limits::BLOB_BYTES_MAX;
 
 /// Maximum size of a batch of blob frames, in bytes: one of the largest, or many small ones.
-pub const FRAMES_BYTES_MAX: usize = leaseward_sync::frame::FRAME_BYTES_MAX + (1 << 20);
+pub const FRAMES_BYTES_MAX: usize = leaseward_sync::format::frame::FRAME_BYTES_MAX + (1 << 20);
 
 /// Maximum concurrent signature and patch requests. Each uses a few megabytes, or the memory of two parsed manifests.
 pub const PATCHES_AT_ONCE: usize = 2;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use leaseward_state::config::{BadPath, Digest};
 
-use crate::space::Space;
+use crate::fs::space::Space;
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

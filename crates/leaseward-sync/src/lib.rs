@@ -14,60 +14,40 @@
 //!
 //! Other crates decide which version is wanted and carry bytes between machines.
 
-mod apply;
-pub mod delta;
-mod dir;
 mod error;
 #[cfg(test)]
 mod few_files;
-pub mod frame;
-mod inplace;
-mod kernel;
+pub mod format;
+mod fs;
+mod install;
 pub mod limits;
-mod listing;
-pub mod manifest;
 pub mod member;
-mod mounts;
-mod owner;
-pub mod pace;
 mod parallel;
-pub mod patch;
 pub mod patterns;
-mod place;
-mod program;
 mod progress;
 pub mod publication;
-mod render;
 pub mod rollout;
-pub mod secret;
-mod seen;
+mod scan;
 #[cfg(test)]
 mod small_disk;
-mod space;
-mod spelled;
 mod store;
-mod tables;
-pub mod template;
-mod tree;
-mod writeback;
-mod xattr;
 
-#[cfg(feature = "simulation")]
-pub use apply::decision;
-pub use apply::{Applied, Applier, Drift, DriftKind, Live, Needs, SetDirs};
 pub use error::{Error, Result};
-pub use inplace::InPlace;
-pub use owner::{Owner, Owners};
-pub use render::secrets_fit;
-pub use space::Space;
-pub use spelled::EncodedManifest;
+pub use format::encoded_manifest::EncodedManifest;
 #[doc(hidden)]
-pub use spelled::EncodedManifest as Spelled;
+pub use format::encoded_manifest::EncodedManifest as Spelled;
+pub use format::tables::{DigestMap, DigestSet};
+pub use fs::owner::{Owner, Owners};
+pub use fs::space::Space;
+pub use fs::xattr::{copy_xattrs, write_xattrs};
+pub use install::files::InPlace;
+#[cfg(feature = "simulation")]
+pub use install::tree::decision;
+pub use install::tree::{Applied, Applier, Drift, DriftKind, Live, Needs, SetDirs};
+pub use member::render::secrets_fit;
+pub use member::template::Facts;
+pub use scan::{Scanned, pieces, scan, scan_again, scan_some};
 pub use store::{BlobStore, stored};
-pub use tables::{DigestMap, DigestSet};
-pub use template::Facts;
-pub use tree::{Scanned, pieces, scan, scan_again, scan_some};
-pub use xattr::{copy_xattrs, write_xattrs};
 
 use leaseward_state::config::Digest;
 
@@ -82,3 +62,19 @@ pub fn empty_tree() -> Digest {
 pub fn digest_of(bytes: &[u8]) -> Digest {
     Digest(*blake3::hash(bytes).as_bytes())
 }
+
+// Released paths of modules that live elsewhere.
+#[doc(hidden)]
+pub use format::delta;
+#[doc(hidden)]
+pub use format::frame;
+#[doc(hidden)]
+pub use format::manifest;
+#[doc(hidden)]
+pub use format::patch;
+#[doc(hidden)]
+pub use format::secret;
+#[doc(hidden)]
+pub use member::backoff as pace;
+#[doc(hidden)]
+pub use member::template;

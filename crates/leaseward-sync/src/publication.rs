@@ -4,7 +4,7 @@ use leaseward_state::SetName;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, ManifestNode};
 
-use crate::secret::is_sealed;
+use crate::format::secret::is_sealed;
 use crate::{EncodedManifest, secrets_fit};
 
 /// Checks a version of a set that has a key. `blob` returns `None` for a blob that is missing. Its file passes, so the

@@ -18,9 +18,11 @@ use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode, Syn
 use leaseward_state::propose::Propose;
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{Command, MachineName, Revision, SetName, State, Term};
-use leaseward_sync::pace::Pace;
+use leaseward_sync::digest_of;
+use leaseward_sync::format::frame;
+use leaseward_sync::format::manifest;
+use leaseward_sync::member::backoff::Pace;
 use leaseward_sync::patterns::Patterns;
-use leaseward_sync::{digest_of, frame, manifest};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};

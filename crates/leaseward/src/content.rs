@@ -29,7 +29,7 @@ use leaseward_raft::{BlobSender, Blobs, BoxedFuture, Frames, NodeId, Replica};
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{SetName, State};
-use leaseward_sync::delta::Delta;
+use leaseward_sync::format::delta::Delta;
 use leaseward_sync::limits::{FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
 use leaseward_sync::{BlobStore, DigestSet, EncodedManifest};
 use tokio::sync::{Notify, watch};

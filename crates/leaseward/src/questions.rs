@@ -14,10 +14,11 @@ use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{MachineName, ServerName, SetName};
+use leaseward_sync::format::frame;
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use leaseward_sync::member::MemberConfig;
 use leaseward_sync::patterns::Patterns;
-use leaseward_sync::{Scanned, frame, scan_some};
+use leaseward_sync::{Scanned, scan_some};
 use tokio::time::sleep;
 use tracing::debug;
 

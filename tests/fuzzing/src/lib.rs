@@ -18,8 +18,10 @@ use leaseward_raft::storage::snapshot::Snapshots;
 use leaseward_raft::stored::Entry;
 use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_state::record::{Record, RecordKey};
-use leaseward_sync::patch::{Outline, Part};
-use leaseward_sync::{EncodedManifest, delta, manifest};
+use leaseward_sync::EncodedManifest;
+use leaseward_sync::format::delta;
+use leaseward_sync::format::manifest;
+use leaseward_sync::format::patch::{Outline, Part};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -151,12 +153,12 @@ fn blobs(bytes: &[u8]) -> bool {
     let origin = Path::new("fuzzed");
     // One by itself, behind its name.
     let mut found = bytes.split_first_chunk().is_some_and(|(name, frame)| {
-        let is_checked = leaseward_sync::frame::check(Digest(*name), frame, origin).is_ok();
-        is_checked && leaseward_sync::frame::unpack(Digest(*name), frame, origin).is_ok()
+        let is_checked = leaseward_sync::format::frame::check(Digest(*name), frame, origin).is_ok();
+        is_checked && leaseward_sync::format::frame::unpack(Digest(*name), frame, origin).is_ok()
     });
     // Several, as they are sent.
-    for (digest, frame) in leaseward_sync::frame::split(bytes).into_iter().flatten() {
-        if let Ok(plain) = leaseward_sync::frame::unpack(digest, frame, origin) {
+    for (digest, frame) in leaseward_sync::format::frame::split(bytes).into_iter().flatten() {
+        if let Ok(plain) = leaseward_sync::format::frame::unpack(digest, frame, origin) {
             assert_eq!(leaseward_sync::digest_of(&plain), digest, "it bears its name");
             found = true;
         }
@@ -259,11 +261,11 @@ fn patch_seeds() -> Vec<Vec<u8>> {
 
 fn blob_seeds() -> Vec<Vec<u8>> {
     let plain = [&b"a"[..], &[7; 3_000], b"user = \"pay\"\n"];
-    let packed = plain.map(|bytes| (leaseward_sync::digest_of(bytes), leaseward_sync::frame::pack(bytes)));
+    let packed = plain.map(|bytes| (leaseward_sync::digest_of(bytes), leaseward_sync::format::frame::pack(bytes)));
     let frames: Vec<_> = packed.into_iter().map(|(digest, frame)| (digest, frame.expect("packed"))).collect();
     vec![
-        leaseward_sync::frame::join(&frames),
-        leaseward_sync::frame::join(&frames[..1]),
+        leaseward_sync::format::frame::join(&frames),
+        leaseward_sync::format::frame::join(&frames[..1]),
         [&frames[0].0.0[..], &frames[0].1].concat(),
     ]
 }

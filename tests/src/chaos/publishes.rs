@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leaseward_sync::manifest::encode;
+use leaseward_sync::format::manifest::encode;
 use leaseward_sync::{digest_of, scan};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};

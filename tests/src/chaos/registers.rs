@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use leaseward_state::config::Manifest;
 use leaseward_sync::digest_of;
-use leaseward_sync::manifest::encode;
+use leaseward_sync::format::manifest::encode;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use reqwest::Method;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::body::Bytes;
 use futures_util::{StreamExt as _, stream};
-use leaseward_sync::patch::{Outline, Part};
+use leaseward_sync::format::patch::{Outline, Part};
 use leaseward_sync::{DigestSet, Scanned};
 
 use super::{BATCHES_AT_ONCE, blob, blocking, failed, newest, size};

@@ -8,7 +8,8 @@ use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use leaseward_state::SetName;
-use leaseward_sync::{digest_of, frame};
+use leaseward_sync::digest_of;
+use leaseward_sync::format::frame;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 

@@ -1,16 +1,17 @@
 //! Uploads blobs as deltas against existing blobs, for remote publishers that lack the previous version.
 //!
 //! Invariants: only blobs, each stored under its own digest, persist between requests. The number of requests that hold
-//! blobs in memory is bounded. `leaseward_sync::patch` defines the formats.
+//! blobs in memory is bounded. `leaseward_sync::format::patch` defines the formats.
 
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::StatusCode;
 use leaseward_state::config::Digest;
-use leaseward_sync::delta::only_in;
-use leaseward_sync::patch::{self, Outline, Part};
-use leaseward_sync::{EncodedManifest, digest_of, frame};
+use leaseward_sync::format::delta::only_in;
+use leaseward_sync::format::frame;
+use leaseward_sync::format::patch::{self, Outline, Part};
+use leaseward_sync::{EncodedManifest, digest_of};
 use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
 use utoipa::IntoParams;

@@ -16,8 +16,8 @@ use leaseward_state::command::PublishSet;
 use leaseward_state::config::{Digest, ManifestNode, Version};
 use leaseward_state::{Command, Reply, Revision, SetName, State as ClusterState};
 use leaseward_sync::EncodedManifest;
+use leaseward_sync::format::secret::is_sealed;
 use leaseward_sync::publication::{check_encrypted, not_encrypted};
-use leaseward_sync::secret::is_sealed;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 

@@ -10,9 +10,10 @@ use leaseward_state::config::render_inputs::Terms;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode, SyncState};
 use leaseward_state::propose::Propose;
 use leaseward_state::{MachineName, Reply, SetName};
-use leaseward_sync::patch::Outline;
-use leaseward_sync::secret::Key;
-use leaseward_sync::{digest_of, manifest};
+use leaseward_sync::digest_of;
+use leaseward_sync::format::manifest;
+use leaseward_sync::format::patch::Outline;
+use leaseward_sync::format::secret::Key;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
@@ -65,13 +66,15 @@ async fn a_version_is_committed_only_when_all_of_it_is_durable() {
     let wrong = cluster.request("PUT", &format!("/v1/blobs/{}", names[0])).body("something else");
     ask(wrong).await.problem(422, "LW0802");
     ask(cluster.request("PUT", "/v1/blobs/abc").body("x")).await.problem(422, "LW0101");
-    let cut = leaseward_sync::frame::join(&[(digest_of(b"x"), leaseward_sync::frame::pack(b"x").unwrap())]);
+    let cut =
+        leaseward_sync::format::frame::join(&[(digest_of(b"x"), leaseward_sync::format::frame::pack(b"x").unwrap())]);
     ask(cluster.request("POST", "/v1/blobs").body(cut[..9].to_vec())).await.problem(400, "LW0104");
-    let lie = leaseward_sync::frame::join(&[(digest_of(b"y"), leaseward_sync::frame::pack(b"x").unwrap())]);
+    let lie =
+        leaseward_sync::format::frame::join(&[(digest_of(b"y"), leaseward_sync::format::frame::pack(b"x").unwrap())]);
     ask(cluster.request("POST", "/v1/blobs").body(lie)).await.problem(422, "LW0802");
     let frames: Vec<_> =
-        pieces.iter().map(|piece| (digest_of(piece), leaseward_sync::frame::pack(piece).unwrap())).collect();
-    ask(cluster.request("POST", "/v1/blobs").body(leaseward_sync::frame::join(&frames))).await.ok(204);
+        pieces.iter().map(|piece| (digest_of(piece), leaseward_sync::format::frame::pack(piece).unwrap())).collect();
+    ask(cluster.request("POST", "/v1/blobs").body(leaseward_sync::format::frame::join(&frames))).await.ok(204);
     assert_eq!(cluster.get(&format!("/v1/blobs/{}", names[0])).await.text, "sess");
     cluster.get(&format!("/v1/blobs/{}", digest_of(b"nobody has it"))).await.problem(404, "LW0404");
     let published = cluster.post("/v1/configs/app/publish", body).await;
@@ -139,7 +142,8 @@ async fn nothing_plain_is_committed_in_a_set_whose_files_are_encrypted() {
 async fn blobs_are_forwarded_on_request_and_never_for_a_set_with_a_key() {
     let cluster = Cluster::of(1).await;
     ask(cluster.request("PUT", "/v1/configs/secret/policy").json(&json!({ "key": "0123456789abcdef" }))).await.ok(200);
-    let body = leaseward_sync::frame::join(&[(digest_of(b"x"), leaseward_sync::frame::pack(b"x").unwrap())]);
+    let body =
+        leaseward_sync::format::frame::join(&[(digest_of(b"x"), leaseward_sync::format::frame::pack(b"x").unwrap())]);
     for (wish, blobs) in [("wait=1", 0), ("forward", 0), ("forward=secret", 0), ("wait=1, forward=app", 1)] {
         ask(cluster.request("POST", "/v1/blobs").header("Prefer", wish).body(body.clone())).await.ok(204);
         assert_eq!(cluster.content.forwarded.lock().unwrap().len(), blobs, "{wish}");

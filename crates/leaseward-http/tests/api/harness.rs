@@ -55,7 +55,7 @@ impl Content for Memory {
     fn adopt(&self, set: SetName, machine: MachineName) -> BoxedFuture<'_, Result<Digest, ContentError>> {
         // No machine of these tests has a disk: whatever was published stands there.
         let known = self.blobs.lock().unwrap();
-        let found = known.iter().find(|(_, bytes)| leaseward_sync::manifest::decode(bytes).is_ok());
+        let found = known.iter().find(|(_, bytes)| leaseward_sync::format::manifest::decode(bytes).is_ok());
         let found = found.map(|(digest, _)| *digest).ok_or_else(|| failed("LW0404", format!("{set} on {machine}")));
         Box::pin(async move { found })
     }
@@ -95,7 +95,7 @@ impl Content for Memory {
     fn keep(&self, frames: Vec<(Digest, Bytes)>) -> BoxedFuture<'_, Result<(), ContentError>> {
         Box::pin(async move {
             for (digest, frame) in frames {
-                let plain = leaseward_sync::frame::unpack(digest, &frame, Path::new("given frame"))
+                let plain = leaseward_sync::format::frame::unpack(digest, &frame, Path::new("given frame"))
                     .map_err(|error| failed(error.code(), error.to_string()))?;
                 self.blobs.lock().unwrap().insert(digest, plain);
             }
@@ -110,8 +110,8 @@ impl Content for Memory {
         Box::pin(async move {
             let known = self.blobs.lock().unwrap();
             let bytes = known.get(&manifest).ok_or_else(|| failed("LW0801", format!("{manifest} is not here")))?;
-            let tree = leaseward_sync::manifest::decode(bytes).map_err(|e| failed(e.code(), e.to_string()))?;
-            let fresh = leaseward_sync::delta::only_in(&tree, &Manifest::default());
+            let tree = leaseward_sync::format::manifest::decode(bytes).map_err(|e| failed(e.code(), e.to_string()))?;
+            let fresh = leaseward_sync::format::delta::only_in(&tree, &Manifest::default());
             let missing = fresh.iter().filter(|chunk| !known.contains_key(&chunk.digest)).count();
             if missing > 0 {
                 return Err(failed("LW0801", format!("{missing} of {} blobs are nowhere", fresh.len())));

@@ -19,9 +19,12 @@ use leaseward_state::config::Digest;
 
 use super::Blob;
 use crate::error::{Error, Result};
+use crate::format::frame;
+use crate::format::manifest;
+use crate::format::tables::DigestMap;
+use crate::fs::kernel;
 use crate::limits::{HELD_BYTES_MAX, RELEASED_BYTES_MIN};
-use crate::tables::DigestMap;
-use crate::{BlobStore, digest_of, frame, kernel, manifest};
+use crate::{BlobStore, digest_of};
 
 /// The memory budget shared by the caches of all sets.
 #[derive(Debug, Default)]
@@ -55,7 +58,7 @@ impl Cache {
     /// Opens the cache with its files at `dir`; writing them leaves so many bytes free on the file system, or as few as trees do on a
     /// small one.
     pub(crate) fn open(dir: &Path, floor: u64, room: Arc<MemoryBudget>) -> Result<Self> {
-        let files = BlobStore::open_cache(dir)?.with_floor(crate::space::reserve_at(dir, floor)?);
+        let files = BlobStore::open_cache(dir)?.with_floor(crate::fs::space::reserve_at(dir, floor)?);
         Ok(Self { files, held: Mutex::default(), room })
     }
 

@@ -7,13 +7,13 @@ use leaseward_state::config::spec::Layout;
 use leaseward_state::config::{Digest, Manifest};
 
 use super::cache::Cache;
-use super::hear::{WatchFilter, WatchScope};
-use crate::apply::{Applied, Applier, Drift, Live, Needs, SetDirs, Source};
+use super::inotify::{WatchFilter, WatchScope};
 use crate::error::{Error, Result};
-use crate::inplace::whole;
-use crate::owner::Owners;
+use crate::fs::owner::Owners;
+use crate::fs::place::TargetLocation;
+use crate::install::files::whole;
+use crate::install::tree::{Applied, Applier, Drift, Live, Needs, SetDirs, Source};
 use crate::patterns::Patterns;
-use crate::place::TargetLocation;
 use crate::progress::Progress;
 use crate::{EncodedManifest, InPlace, Scanned};
 

@@ -23,12 +23,13 @@ use tokio::time::{Instant, sleep};
 use super::cache::Cache;
 use super::disk::Disk;
 use super::{Blob, FetchError, GivenBy, Source, WantedVersion};
-use crate::apply::ChunkBytes;
-use crate::delta::{Delta, bad};
 use crate::error::Error;
+use crate::format::delta::{Delta, bad};
+use crate::format::frame;
+use crate::install::tree::ChunkBytes;
 use crate::limits::{CORRUPT_TRIES, DELTA_SENT_BYTES_MAX, FRAMES_ASKED_MAX, FRAMES_BYTES_MAX, WAITS_LOOKED_AT_EACH};
 use crate::progress::Progress;
-use crate::{EncodedManifest, Space, empty_tree, frame};
+use crate::{EncodedManifest, Space, empty_tree};
 
 /// Why an attempt failed.
 #[derive(Debug)]

@@ -9,15 +9,19 @@
 //!
 //! The caller supplies the wanted state, the content ([`Source`]) and load balancer control ([`Gate`]).
 
+mod attribution;
+pub mod backoff;
 mod cache;
 mod disk;
 mod fetch;
-mod hear;
+pub(crate) mod hooks;
+mod inotify;
 mod prepare;
+pub(crate) mod render;
 mod running;
 mod secrets;
 mod task;
-mod witness;
+pub mod template;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,12 +43,12 @@ use tokio::time::timeout;
 
 use self::cache::MemoryBudget;
 use self::task::{ReloadMarker, SetTask, TaskState};
-use crate::apply::{SetDirs, is_record};
-use crate::inplace::LIVE;
+use crate::format::secret::Keys;
+use crate::fs::place::resolved;
+use crate::install::files::LIVE;
+use crate::install::tree::{SetDirs, is_record};
 use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES, RESOLVED_WITHIN};
-use crate::place::resolved;
-use crate::secret::Keys;
-use crate::template::{Facts, Filler};
+use crate::member::template::{Facts, Filler};
 
 /// Below the state's directory: what is known of each set.
 const SETS: &str = "sets";

@@ -18,15 +18,15 @@ use super::fetch::{Failure, Fetch, blocking, fetch_now};
 use super::running::Running;
 use super::{Blob, Source, WantedVersion, task::OpenSet};
 use crate::EncodedManifest;
-use crate::apply::{ChunkBytes, Live};
 use crate::error::{Error, Result};
-use crate::frame;
+use crate::format::frame;
+use crate::format::secret::Keys;
+use crate::format::tables::DigestMap;
+use crate::install::tree::{ChunkBytes, Live};
 use crate::limits::FETCHED_LATE_WITHIN;
-use crate::program::Run;
-use crate::render;
-use crate::secret::Keys;
-use crate::tables::DigestMap;
-use crate::template::{Facts, Filler, Filling};
+use crate::member::hooks::Run;
+use crate::member::render;
+use crate::member::template::{Facts, Filler, Filling};
 
 /// A version that has been fetched and rendered for this member.
 #[derive(Debug, Clone)]
@@ -114,7 +114,7 @@ impl Member {
         let (disk, tree, held) = (Arc::clone(&fetch.disk), rendered.manifest, Arc::clone(&made));
         let cache = Arc::clone(&fetch.cache);
         let (manifest, needs) = blocking(move || {
-            crate::manifest::check(&tree)?;
+            crate::format::manifest::check(&tree)?;
             let tree = Arc::new(EncodedManifest::new(tree));
             let is_held = |digest: Digest| held.contains_key(&digest);
             let mut disk = disk.lock().unwrap_or_else(PoisonError::into_inner);

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use leaseward_state::config::spec::{Layout, SetSpec};
 
 use super::inside;
-use crate::apply::SetDirs;
-use crate::dir::Dir;
 use crate::error::Result;
+use crate::fs::dir::Dir;
+use crate::install::tree::SetDirs;
 
 /// A file in the set's state, with each directory that the set had meanwhile and a zero byte after it.
 const NAME: &str = "had-secrets";

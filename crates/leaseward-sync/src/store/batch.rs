@@ -14,8 +14,8 @@ use super::index::{PackState, Place};
 use super::pack::{Table, Writer};
 use super::{BlobStore, name_of};
 use crate::error::{Error, Result};
+use crate::fs::space;
 use crate::limits::{FLOOR_LOOK_EACH, PACK_BYTES_MAX};
-use crate::space;
 
 /// A pack that is completely written but not yet synced.
 pub(super) struct WrittenPack {

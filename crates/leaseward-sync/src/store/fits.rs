@@ -13,8 +13,9 @@ use std::os::unix::fs::FileExt as _;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
 
 use super::BlobStore;
+use crate::DigestMap;
 use crate::error::{Error, Result};
-use crate::{DigestMap, frame};
+use crate::format::frame;
 
 impl BlobStore {
     /// Compares what `next` says otherwise than `old` with the blobs that are whole here.

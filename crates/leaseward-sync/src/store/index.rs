@@ -11,8 +11,8 @@ use std::sync::Arc;
 use leaseward_state::config::Digest;
 
 use super::pack::Table;
+use crate::format::tables::{DigestMap, DigestSet};
 use crate::limits::PACKS_OPEN_MAX;
-use crate::tables::{DigestMap, DigestSet};
 
 /// Where a frame is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -35,10 +35,11 @@ use tracing::{info, warn};
 
 use self::batch::{Batch, WrittenPack};
 use self::index::{Index, PackState, Place};
-use crate::dir::Dir;
 use crate::error::{Error, Result, at};
+use crate::format::frame;
+use crate::fs::dir::Dir;
 use crate::limits::{BLOB_BYTES_MAX, PACK_BYTES_MAX, STORE_FLOOR_BYTES};
-use crate::{digest_of, frame, parallel};
+use crate::{digest_of, parallel};
 
 const PACK: &str = "pack";
 const LOOSE: &str = "loose";
@@ -146,7 +147,7 @@ impl BlobStore {
     /// # Errors
     /// [`Error::Io`].
     pub fn spare(&self) -> Result<u64> {
-        Ok(crate::space::free(&self.root, self.root.path(), 0)?.bytes.saturating_sub(self.floor))
+        Ok(crate::fs::space::free(&self.root, self.root.path(), 0)?.bytes.saturating_sub(self.floor))
     }
 
     pub(crate) fn root(&self) -> &Dir {

@@ -8,8 +8,8 @@ use leaseward_state::config::Digest;
 use tracing::warn;
 
 use super::{BlobStore, is_damage};
-use crate::dir::{Dir, Kind, kind};
 use crate::error::{Error, Result, at};
+use crate::fs::dir::{Dir, Kind, kind};
 use crate::limits::FRAMES_BYTES_MAX;
 
 /// Takes over what stands there in the old form, if anything does.
@@ -39,7 +39,7 @@ fn take_shard(store: &BlobStore, shard: &Dir, name: &str) -> Result<()> {
         let Some(digest) = file.to_str().and_then(|rest| Digest::parse(&format!("{name}{rest}"))) else { continue };
         let path = shard.path().join(&file);
         let frame = std::fs::read(&path).map_err(at("read", &path));
-        let frame = match frame.and_then(|frame| crate::frame::unpack(digest, &frame, &path).map(|_| frame)) {
+        let frame = match frame.and_then(|frame| crate::format::frame::unpack(digest, &frame, &path).map(|_| frame)) {
             Ok(frame) => frame,
             Err(error) if is_damage(&error) => {
                 warn!(%error, "skipping a corrupt blob during migration");

@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use leaseward_state::config::Digest;
 
-use crate::dir::{Dir, begin_to_sync};
 use crate::error::{Result, at};
-use crate::frame;
+use crate::format::frame;
+use crate::fs::dir::{Dir, begin_to_sync};
 use crate::limits::{PACK_BUFFER_BYTES, PACK_SMALL_BYTES};
 
 const MAGIC: [u8; 4] = *b"LWP1";

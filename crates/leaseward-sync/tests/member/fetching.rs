@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use leaseward_state::config::spec::Layout;
 use leaseward_state::config::{Digest, SyncState};
+use leaseward_sync::format::delta;
+use leaseward_sync::format::frame;
 use leaseward_sync::limits::GIVEN_WITHIN;
 use leaseward_sync::member::{Blob, Report, WantedVersion};
-use leaseward_sync::{EncodedManifest, delta, digest_of, frame};
+use leaseward_sync::{EncodedManifest, digest_of};
 
 use crate::small_disk::SmallDisk;
 use crate::world::*;

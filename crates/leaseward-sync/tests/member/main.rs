@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use leaseward_state::config::SyncState;
 use leaseward_state::config::spec::{DriftRule, Layout, SetHook};
+use leaseward_sync::format::secret::{Key, Keys};
 use leaseward_sync::member::{MemberConfig, Report, WantedVersion};
-use leaseward_sync::secret::{Key, Keys};
 use leaseward_sync::{Facts, digest_of};
 
 use self::world::*;

@@ -10,11 +10,13 @@ use std::time::Duration;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
+use leaseward_sync::format::frame;
+use leaseward_sync::format::manifest;
 use leaseward_sync::member::{
     Blob, FetchError, Fetching, FetchingDelta, FetchingMany, Gate, GivenBy, Leaving, Member, MemberConfig, Report,
     Source, Wanted, WantedSet, WantedVersion,
 };
-use leaseward_sync::{digest_of, frame, manifest, scan};
+use leaseward_sync::{digest_of, scan};
 use tempfile::TempDir;
 use tokio::sync::{Notify, mpsc, watch};
 

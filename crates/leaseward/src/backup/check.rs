@@ -13,7 +13,8 @@ use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_state::config::Digest;
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::{SetName, State};
-use leaseward_sync::{frame, manifest};
+use leaseward_sync::format::frame;
+use leaseward_sync::format::manifest;
 
 use super::format::{BackupError, Head, Part, Reader};
 

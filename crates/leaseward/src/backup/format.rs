@@ -15,7 +15,7 @@ use leaseward_raft::limits::STATE_RECORD_BYTES_MAX;
 use leaseward_state::config::Digest;
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::{Generation, Revision, UnixMillis};
-use leaseward_sync::frame::FRAME_BYTES_MAX;
+use leaseward_sync::format::frame::FRAME_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
 const HEAD: Kind = Kind { name: "backup head", code: 0x50, version: 1, max: 64 << 10 };

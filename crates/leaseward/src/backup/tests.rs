@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
 use leaseward_state::{ClusterMillis, Command, Entry, Generation, Revision, SetName, State, Term, UnixMillis};
-use leaseward_sync::{digest_of, frame, manifest};
+use leaseward_sync::digest_of;
+use leaseward_sync::format::frame;
+use leaseward_sync::format::manifest;
 use tempfile::TempDir;
 
 use super::format::{Head, Writer};

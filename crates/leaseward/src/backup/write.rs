@@ -10,7 +10,9 @@ use std::path::Path;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::config::{Digest, Version};
 use leaseward_state::{State, UnixMillis};
-use leaseward_sync::{DigestSet, frame, manifest};
+use leaseward_sync::DigestSet;
+use leaseward_sync::format::frame;
+use leaseward_sync::format::manifest;
 use tracing::warn;
 
 use super::format::{Head, Writer};

@@ -15,9 +15,11 @@ use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse, SetView};
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
 use leaseward_state::{Revision, SetName};
+use leaseward_sync::digest_of;
+use leaseward_sync::format::frame;
+use leaseward_sync::format::manifest;
 use leaseward_sync::limits::{BLOB_BYTES_MAX, CORRUPT_TRIES, FRAMES_ASKED_MAX};
 use leaseward_sync::member::{Blob, GivenBy, Source};
-use leaseward_sync::{digest_of, frame, manifest};
 use tokio::time::{interval, sleep};
 use tracing::debug;
 

@@ -215,7 +215,7 @@ impl Blobs for Liar {
 
     fn frames<'a>(&'a self, _: &'a [Digest]) -> BoxedFuture<'a, (Frames, Vec<Digest>)> {
         let plain = b"nobody asked for it";
-        let frame = leaseward_sync::frame::pack(plain).expect("it is short");
+        let frame = leaseward_sync::format::frame::pack(plain).expect("it is short");
         Box::pin(async { (vec![(leaseward_sync::digest_of(plain), frame.into())], Vec::new()) })
     }
 

@@ -10,7 +10,7 @@ use leaseward_raft::consensus::state_machine::Published;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{SetName, State};
-use leaseward_sync::delta::{self, Delta, Form};
+use leaseward_sync::format::delta::{self, Delta, Form};
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
 use leaseward_sync::{BlobStore, EncodedManifest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};

@@ -7,8 +7,10 @@ use std::path::Path;
 use leaseward_raft::Frames;
 use leaseward_raft::net::wire::RpcResponse;
 use leaseward_state::config::{Digest, Manifest};
+use leaseward_sync::DigestSet;
+use leaseward_sync::format::frame;
+use leaseward_sync::format::manifest;
 use leaseward_sync::limits::FRAMES_ASKED_MAX;
-use leaseward_sync::{DigestSet, frame, manifest};
 
 use super::{QuorumContent, failed, nobody_has};
 use crate::error::Result;

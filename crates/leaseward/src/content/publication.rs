@@ -11,7 +11,7 @@ use leaseward_state::command::PublishSet;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::state::ConfigSet;
-use leaseward_sync::delta::Delta;
+use leaseward_sync::format::delta::Delta;
 use leaseward_sync::publication::check_encrypted;
 use tokio::time::Instant;
 

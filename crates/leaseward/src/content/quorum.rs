@@ -17,7 +17,7 @@ use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::limits::DELTA_BYTES_MAX;
-use leaseward_sync::delta::Delta;
+use leaseward_sync::format::delta::Delta;
 use leaseward_sync::limits::FRAMES_ASKED_MAX;
 use leaseward_sync::{BlobStore, DigestSet};
 use tokio::sync::watch;

@@ -12,9 +12,10 @@ use leaseward_state::apply::feature::DELTAS_BETWEEN_VOTERS;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::limits::DELTA_BYTES_MAX;
-use leaseward_sync::delta::Form;
+use leaseward_sync::format::delta;
+use leaseward_sync::format::delta::Form;
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
-use leaseward_sync::{BlobStore, DigestSet, EncodedManifest, delta};
+use leaseward_sync::{BlobStore, DigestSet, EncodedManifest};
 use tokio::task::spawn_blocking;
 use tracing::{debug, warn};
 
@@ -62,7 +63,7 @@ impl QuorumContent {
             _ => None,
         };
         let next = self.manifest_beside(manifest, beside.as_ref()).await?;
-        leaseward_sync::manifest::check_links(&next).map_err(super::failed)?;
+        leaseward_sync::format::manifest::check_links(&next).map_err(super::failed)?;
         let (files, bytes) = next.totals();
         let change = match base {
             Some(base) if self.can_be_built_upon(base).await => self.change(base, &next).await?,

@@ -13,7 +13,7 @@ use futures_util::stream::{self, LocalBoxStream, StreamExt};
 use leaseward_http::model::{FileEntry, FileKind, ManifestListing};
 use leaseward_state::config::Digest;
 use leaseward_sync::digest_of;
-use leaseward_sync::secret::{self, Key, is_sealed};
+use leaseward_sync::format::secret::{self, Key, is_sealed};
 
 use super::files::failed;
 use crate::diagnostic::Diagnostic;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_http::model::{ChangeFiles, ConfigSet, ConfigVersion, FileKind};
-use leaseward_sync::secret::{Key, is_sealed};
+use leaseward_sync::format::secret::{Key, is_sealed};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::signal::ctrl_c;

@@ -11,8 +11,8 @@ use leaseward_http::model::{
     ManifestListing, RolloutView, SetPolicy,
 };
 use leaseward_state::config::{Manifest, ManifestNode};
+use leaseward_sync::format::secret::{Key, is_sealed};
 use leaseward_sync::patterns::Patterns;
-use leaseward_sync::secret::{Key, is_sealed};
 use reqwest::Method;
 use serde_json::json;
 use similar::TextDiff;

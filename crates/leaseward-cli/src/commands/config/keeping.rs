@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, stdin};
 use std::path::{Path, PathBuf};
 
 use leaseward_http::model::{ConfigSet, PinView, Problem, Resync, SetPolicy, SteerRollout, SteerWord, Unpin};
-use leaseward_sync::secret::Key;
+use leaseward_sync::format::secret::Key;
 use reqwest::Method;
 use toml::Value;
 

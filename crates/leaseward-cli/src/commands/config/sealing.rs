@@ -1,4 +1,4 @@
-//! Encrypts files on the publisher's machine, using `leaseward_sync::secret`.
+//! Encrypts files on the publisher's machine, using `leaseward_sync::format::secret`.
 //!
 //! Invariants:
 //! - No plaintext of an encrypted set leaves this machine, and neither does anything that members could not decrypt.
@@ -12,8 +12,8 @@ use std::path::Path;
 
 use leaseward_http::model::{ConfigSet, FileChange, FileEntry, FileKind, SetPolicy};
 use leaseward_state::config::{Manifest, ManifestNode};
+use leaseward_sync::format::secret::{Key, MORE_BYTES, is_sealed};
 use leaseward_sync::limits::RENDERED_BYTES_MAX;
-use leaseward_sync::secret::{Key, MORE_BYTES, is_sealed};
 
 use super::contents::file;
 use super::copies::{refused, write_new};

@@ -12,9 +12,9 @@ use std::path::PathBuf;
 
 use leaseward_state::config::Digest;
 
-use crate::apply::{Live, SetDirs};
-use crate::dir::Dir;
 use crate::error::{Result, at};
+use crate::fs::dir::Dir;
+use crate::install::tree::{Live, SetDirs};
 
 const NAME: &str = "reload-due";
 

@@ -11,14 +11,14 @@ use leaseward_state::config::Digest;
 
 use super::{OpenSet, ReloadMarker, SetTask, TaskState};
 use crate::error::{Error, Result};
+use crate::fs::owner::Owners;
+use crate::fs::place::{TargetLocation, resolved};
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
 use crate::member::fetch::{Failure, blocking};
+use crate::member::hooks::end_left;
 use crate::member::{WantedSet, secrets};
-use crate::owner::Owners;
 use crate::patterns::Patterns;
-use crate::place::{TargetLocation, resolved};
-use crate::program::end_left;
 
 impl SetTask {
     /// Takes the set's directory from other sets. Who has it open has done so.

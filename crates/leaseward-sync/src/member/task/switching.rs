@@ -15,17 +15,17 @@ use tokio::time::Instant;
 use super::due::ReloadMarker;
 use super::{FailedReload, OpenSet, Outcome, SetTask};
 use crate::EncodedManifest;
-use crate::apply::{ChunkBytes, Live};
 use crate::error::{Error, Result};
+use crate::install::tree::{ChunkBytes, Live};
 use crate::limits::FETCHED_FOR_WAY_BACK_WITHIN;
+use crate::member::backoff::Pace;
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
 use crate::member::fetch::{Failure, blocking, fetch_now};
+use crate::member::hooks::Run;
 use crate::member::prepare::PreparedVersion;
 use crate::member::prepare::{Member, environment};
 use crate::member::{WantedSet, WantedVersion};
-use crate::pace::Pace;
-use crate::program::Run;
 
 impl SetTask {
     /// As [`Self::switch`]. If somebody changed the live tree meanwhile, the version is made once more, from files that are

@@ -6,7 +6,7 @@ use leaseward_state::config::spec::Layout;
 use tempfile::TempDir;
 
 use super::*;
-use crate::dir::failing;
+use crate::fs::dir::failing;
 use crate::patterns::Patterns;
 use crate::{SetDirs, scan};
 

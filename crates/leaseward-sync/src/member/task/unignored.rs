@@ -17,9 +17,9 @@ use rustix::fs::Stat;
 
 use super::{OpenSet, SetTask};
 use crate::EncodedManifest;
-use crate::apply::is_as_put;
-use crate::dir::{Dir, Kind, Parents, is_shut, kind};
 use crate::error::{Error, Result, at};
+use crate::fs::dir::{Dir, Kind, Parents, is_shut, kind};
+use crate::install::tree::is_as_put;
 use crate::member::WantedSet;
 use crate::member::disk::Disk;
 use crate::member::fetch::blocking;

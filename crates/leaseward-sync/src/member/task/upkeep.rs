@@ -15,17 +15,17 @@ use leaseward_state::token::UnixMillis;
 use tokio::time::timeout;
 
 use super::{OpenSet, Outcome, SetTask, wanted_manifests};
-use crate::apply::{Drift, DriftKind};
 use crate::error::Error;
+use crate::install::tree::{Drift, DriftKind};
 use crate::limits::{DRIFTS_REPORTED_MAX, FINISH_AFTER, REPAIR_PAUSE_MAX};
+use crate::member::attribution::{ChangeAuthor, names};
 use crate::member::disk::Disk;
 use crate::member::fetch::{Failure, blocking, drop_leftovers, way_back};
-use crate::member::hear::Watch;
-use crate::member::witness::{ChangeAuthor, names};
+use crate::member::inotify::Watch;
+use crate::member::render;
 use crate::member::{WantedSet, WantedVersion};
 use crate::patterns::Patterns;
-use crate::render;
-use crate::tree::scan_some;
+use crate::scan::scan_some;
 
 impl SetTask {
     /// Lets others go first, unless something else is wanted meanwhile.

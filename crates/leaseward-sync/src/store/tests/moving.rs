@@ -65,7 +65,7 @@ fn compacting_takes_little_room_at_a_time_also_from_the_floor() {
     let temp = tempfile::tempdir().unwrap();
     let blobs: Vec<_> = (0..10).map(blob).collect();
     store(&temp).put_many(&blobs).unwrap();
-    let free = crate::space::free(Dir::open(temp.path()).unwrap(), temp.path(), 0).unwrap().bytes;
+    let free = crate::fs::space::free(Dir::open(temp.path()).unwrap(), temp.path(), 0).unwrap().bytes;
     let store = BlobStore::open(temp.path()).unwrap().with_floor(free / 2 * 3);
     assert_eq!(store.put(blob(10).0, &blob(10).1).unwrap_err().code(), "LW0605");
     blobs[1..].iter().for_each(|(digest, _)| store.remove(*digest).unwrap());

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::dir::failing;
+use crate::fs::dir::failing;
 use crate::limits::PACKS_OPEN_MAX;
 
 #[test]

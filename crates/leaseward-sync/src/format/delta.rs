@@ -1,0 +1,263 @@
+//! Encodes a version as its difference from a base version. Small changes are committed and transferred this way.
+//!
+//! A delta has a header, the new manifest compressed against the old one, and the chunks that only the new version has.
+//! A rename therefore costs only its manifest lines.
+//!
+//! Invariants:
+//! - [`Delta::decode`] returns exactly the encoded manifest and chunks, or an error.
+//! - No chunk is returned under a wrong digest.
+//! - Equal trees produce equal deltas.
+//! - No input causes a panic, or allocates more than twice
+//!   [`DELTA_PLAIN_BYTES_MAX`](crate::limits::DELTA_PLAIN_BYTES_MAX).
+//!
+//! Deltas are not chained, and do not exploit similarity to unchanged files.
+
+mod anchors;
+mod compress;
+pub(crate) mod pairing;
+mod parts;
+mod whole;
+
+use leaseward_state::apply::feature::{DELTAS_IN_PARTS, DELTAS_LEAVE_OUT};
+use leaseward_state::config::{Chunk, Digest, Manifest};
+
+use crate::error::{Error, Result};
+use crate::format::tables::DigestSet;
+use crate::limits::{BLOB_BYTES_MAX, DELTA_PARTS_BYTES_MAX};
+use crate::{EncodedManifest, digest_of};
+
+const MAGIC: [u8; 4] = *b"LWDL";
+/// Magic 4, form 1, zero 3, base 32, next 32, plain length of the manifest 4, length of its frame 4, plain length of
+/// the chunks 4, crc32c 4 (of everything else).
+const HEADER: usize = 88;
+const CRC_AT: usize = 84;
+
+/// How the chunks of a delta are written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    /// All at once. Every release reads it.
+    Whole = 1,
+    /// A few at a time: shorter, quicker, and for larger changes.
+    Parts = 2,
+    /// As [`Form::Parts`], where not all of them fit: the chunks of the others are to be fetched. Never in the log.
+    SomeParts = 3,
+}
+
+impl Form {
+    /// Returns the best form that every node can read at this feature level.
+    #[must_use]
+    pub fn at(feature_level: u32) -> Self {
+        if feature_level >= DELTAS_IN_PARTS { Self::Parts } else { Self::Whole }
+    }
+
+    /// Like [`Form::at`], for a delta that is sent outside the log.
+    #[must_use]
+    pub fn beside_log_at(feature_level: u32) -> Self {
+        if feature_level >= DELTAS_LEAVE_OUT { Self::SomeParts } else { Self::at(feature_level) }
+    }
+}
+
+/// Reads the uncompressed bytes of a chunk. Called from several threads.
+pub type ReadChunk<'a> = dyn Fn(Chunk) -> Result<Vec<u8>> + Sync + 'a;
+
+/// Receives a batch of decoded chunks with their digests.
+pub type KeepChunks<'a> = dyn FnMut(Vec<(Digest, Vec<u8>)>) -> Result<()> + 'a;
+
+/// Returns the chunks that `one` names and `other` does not, each once, in order of `one`.
+#[must_use]
+pub fn only_in(one: &Manifest, other: &Manifest) -> Vec<Chunk> {
+    // Most files are the same in both, and stand in the same order: of those nothing is looked up.
+    let mut theirs = other.entries.iter().peekable();
+    let (mut fresh, mut seen) = (Vec::<Chunk>::new(), DigestSet::default());
+    for entry in &one.entries {
+        while theirs.next_if(|their| their.path < entry.path).is_some() {}
+        let chunks = entry.node.chunks();
+        if theirs.peek().is_none_or(|their| their.path != entry.path || their.node.chunks() != chunks) {
+            fresh.extend(chunks.iter().filter(|chunk| seen.insert(chunk.digest)));
+        }
+    }
+    if !fresh.is_empty() {
+        for chunk in other.chunks() {
+            seen.remove(&chunk.digest);
+        }
+        fresh.retain(|chunk| seen.contains(&chunk.digest));
+    }
+    fresh
+}
+
+/// Returns the bytes of these chunks together.
+#[must_use]
+pub fn plain_bytes(chunks: &[Chunk]) -> u64 {
+    chunks.iter().map(|chunk| u64::from(chunk.size)).sum()
+}
+
+/// Returns whether so many new bytes may be an edit of so many old ones. The delta of what replaces little is about as long as its blobs.
+#[must_use]
+pub fn is_edit(old_bytes: u64, new_bytes: u64) -> bool {
+    4 * old_bytes >= new_bytes
+}
+
+/// What stands behind the header.
+struct Body {
+    form: Form,
+    manifest: Vec<u8>,
+    chunks: Vec<u8>,
+    /// Plain bytes of those.
+    chunk_bytes: u64,
+}
+
+/// Why no delta is made.
+enum Stop {
+    TooLong,
+    Failed(Error),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// Returns the delta that makes `next` of `base`, or `None` if it would be longer than `most` bytes or is of more than its form
+/// holds. `read` is asked for chunks of both. [`Form::SomeParts`] is written only where something is left out.
+///
+/// # Errors
+/// What `read` returns; [`Error::BadDelta`] for a chunk that is not as long as its manifest says.
+pub fn encode(
+    form: Form,
+    base: &EncodedManifest,
+    next: &EncodedManifest,
+    read: &ReadChunk<'_>,
+    most: usize,
+) -> Result<Option<Vec<u8>>> {
+    let body = match form {
+        _ if next.text().len() > BLOB_BYTES_MAX => Err(Stop::TooLong),
+        Form::Whole => whole::encode(base, next, read, most),
+        Form::Parts | Form::SomeParts => parts::encode(form, base, next, read, most),
+    };
+    let Body { form, manifest, chunks, chunk_bytes } = match body {
+        Ok(body) => body,
+        Err(Stop::TooLong) => return Ok(None),
+        Err(Stop::Failed(error)) => return Err(error),
+    };
+    let words = [next.text().len() as u32, manifest.len() as u32, chunk_bytes as u32, 0].map(u32::to_le_bytes);
+    let names = [base.name().0, next.name().0];
+    let mut out =
+        [&MAGIC, &[form as u8, 0, 0, 0], names.as_flattened(), words.as_flattened(), &manifest, &chunks].concat();
+    let crc = checksum(&out);
+    out[CRC_AT..HEADER].copy_from_slice(&crc.to_le_bytes());
+    Ok((out.len() <= most).then_some(out))
+}
+
+fn checksum(bytes: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&bytes[..CRC_AT]), &bytes[HEADER..])
+}
+
+fn read_exactly(read: &ReadChunk<'_>, chunk: Chunk) -> Result<Vec<u8>> {
+    let bytes = read(chunk)?;
+    if bytes.len() == chunk.size as usize {
+        Ok(bytes)
+    } else {
+        Err(bad("a chunk's length does not match the manifest"))
+    }
+}
+
+/// A delta with a validated header and checksum.
+#[derive(Debug, Clone, Copy)]
+pub struct Delta<'a> {
+    form: Form,
+    base: Digest,
+    next: Digest,
+    manifest_bytes: usize,
+    chunk_bytes: u64,
+    manifest: &'a [u8],
+    chunks: &'a [u8],
+}
+
+pub(crate) fn bad(why: impl ToString) -> Error {
+    Error::BadDelta { why: why.to_string() }
+}
+
+impl<'a> Delta<'a> {
+    /// Reads the header.
+    ///
+    /// # Errors
+    /// [`Error::BadDelta`] for bytes that [`encode`] would not write.
+    pub fn open(bytes: &'a [u8]) -> Result<Self> {
+        let (header, body) = bytes.split_at_checked(HEADER).ok_or_else(|| bad("truncated header"))?;
+        let is_ours = |form: &Form| header[..4] == MAGIC && header[4..8] == [*form as u8, 0, 0, 0];
+        let form = [Form::Whole, Form::Parts, Form::SomeParts].into_iter().find(is_ours);
+        let form = form.ok_or_else(|| bad("unrecognized header"))?;
+        let word = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+        if word(CRC_AT) != checksum(bytes) {
+            return Err(bad("checksum mismatch"));
+        }
+        let digest = |at: usize| {
+            let mut digest = [0; 32];
+            digest.copy_from_slice(&header[at..at + 32]);
+            Digest(digest)
+        };
+        let (manifest_bytes, chunk_bytes) = (word(72) as usize, u64::from(word(80)));
+        if manifest_bytes > BLOB_BYTES_MAX || chunk_bytes > DELTA_PARTS_BYTES_MAX {
+            return Err(bad("the declared size exceeds the limit"));
+        }
+        let (manifest, chunks) = body.split_at_checked(word(76) as usize).ok_or_else(|| bad("truncated manifest"))?;
+        Ok(Self { form, base: digest(8), next: digest(40), manifest_bytes, chunk_bytes, manifest, chunks })
+    }
+
+    /// Returns the digest of the base manifest.
+    #[must_use]
+    pub fn base(&self) -> Digest {
+        self.base
+    }
+
+    /// Returns the digest of the resulting manifest.
+    #[must_use]
+    pub fn next(&self) -> Digest {
+        self.next
+    }
+
+    /// Returns whether it makes every chunk that only the new manifest names.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.form != Form::SomeParts
+    }
+
+    /// Returns the plain bytes of the chunks that it makes. It makes no more, whatever else is wrong with it.
+    #[must_use]
+    pub fn chunk_bytes(&self) -> u64 {
+        self.chunk_bytes
+    }
+
+    /// Returns the manifest that it makes of `base`. `read` is asked for chunks of `base`; `keep` is given each chunk that only the
+    /// result names and that was not left out, some at a time. After an error it may have been given chunks that nothing names.
+    ///
+    /// # Errors
+    /// [`Error::BadDelta`] if `base` is another tree or anything does not match its name; what `read` and `keep` return;
+    /// [`Error::BadManifest`], [`Error::IllegalTree`], [`Error::TooLarge`] for what it makes.
+    pub fn decode(
+        &self,
+        base: &EncodedManifest,
+        read: &ReadChunk<'_>,
+        keep: &mut KeepChunks<'_>,
+    ) -> Result<EncodedManifest> {
+        match self.form {
+            _ if base.name() != self.base => Err(bad("base version mismatch")),
+            Form::Whole => whole::decode(self, base, read, keep),
+            Form::Parts | Form::SomeParts => parts::decode(self, base, read, keep),
+        }
+    }
+
+    /// Returns its manifest, whose frame refers to `prefix`.
+    fn manifest(&self, prefix: &[u8], base: &EncodedManifest) -> Result<EncodedManifest> {
+        let text = compress::expand(self.manifest, prefix, self.manifest_bytes)?;
+        if digest_of(&text) != self.next {
+            return Err(bad("manifest digest mismatch"));
+        }
+        EncodedManifest::read_named(text, self.next, Some(base))
+    }
+}
+
+#[cfg(test)]
+#[path = "delta_tests.rs"]
+pub(crate) mod tests;

@@ -1,0 +1,355 @@
+//! [`Form::Parts`] and [`Form::SomeParts`]: encodes new chunks as splices of old ones, a few at a time.
+//!
+//! The prefix and suffix that a chunk shares with its predecessor are neither compressed nor sent. Its digest is not
+//! sent either: the new manifest is compressed against the old one followed by the digests of the decoded chunks.
+//!
+//! Invariants:
+//! - The decoder holds one part in memory at a time.
+//! - Each chunk is stored under its own hash. The manifest, verified last, proves that the chunks were the right ones.
+//! - Golden tests pin the format.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use foldhash::HashMap;
+use leaseward_state::config::{Chunk, Digest};
+
+use super::compress::{expand, squeeze};
+use super::pairing::{self, Pair};
+use super::{Body, Delta, Form, HEADER, KeepChunks, ReadChunk, Stop, bad, only_in, plain_bytes, read_exactly};
+use crate::error::Result;
+use crate::fs::kernel;
+use crate::limits::{
+    BLOB_BYTES_MAX, CHUNK_BYTES_MAX, DELTA_EFFORT, DELTA_PART_BYTES, DELTA_PARTS_BYTES_MAX, DELTA_PLAIN_BYTES_MAX,
+    RELEASED_BYTES_MIN,
+};
+use crate::{EncodedManifest, digest_of, parallel};
+
+/// Some chunks that are made at one time. Parts stand one after another.
+#[derive(Debug)]
+pub(super) struct Part<'a> {
+    pub(super) splices: Vec<Splice>,
+    /// What the splices put in, with what they take out to refer to.
+    pub(super) frame: &'a [u8],
+    /// The crc32c of the names that it makes: an old chunk that is not what it was is found before anything of the part is kept.
+    pub(super) check: u32,
+}
+
+/// A chunk with some of its bytes replaced. Where nothing is left it makes no chunk, and only lends to the others.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Splice {
+    /// The number of the chunk among all that the old manifest names, from 1; 0 stands for one without bytes.
+    pub(super) old: u32,
+    /// Bytes that stay at its beginning.
+    pub(super) head: u32,
+    /// Bytes that stay at its end.
+    pub(super) tail: u32,
+    /// Bytes that are put between.
+    pub(super) put: u32,
+}
+
+impl Splice {
+    /// Returns which bytes of a chunk are between those that stay.
+    fn middle(self, chunk: &[u8]) -> Range<usize> {
+        self.head as usize..chunk.len() - self.tail as usize
+    }
+
+    /// Returns the bytes of the chunk that it makes.
+    fn size(self) -> u64 {
+        [self.head, self.put, self.tail].map(u64::from).iter().sum()
+    }
+}
+
+pub(super) fn encode(
+    form: Form,
+    base: &EncodedManifest,
+    next: &EncodedManifest,
+    read: &ReadChunk<'_>,
+    most: usize,
+) -> Result<Body, Stop> {
+    let mut parts = pairing::parts(base, next);
+    if parts.iter().map(|pairs| pairing::bytes(pairs)).sum::<u64>() > DELTA_PARTS_BYTES_MAX {
+        return Err(Stop::TooLong);
+    }
+    // Edits save most, so they have the room first.
+    parts.sort_by_key(|pairs| !pairing::is_edit(pairs));
+    let (edits, new) = parts.split_at(parts.partition_point(|pairs| pairing::is_edit(pairs)));
+    let (writer, may_leave_out) = (Writer::new(base, &parts, read, most), form == Form::SomeParts);
+    let mut written = writer.parts(edits, if may_leave_out { most.saturating_mul(DELTA_EFFORT) } else { most })?;
+    let room = |written: &[EncodedPart<'_>]| most.checked_sub(written.iter().map(|(_, bytes)| bytes.len()).sum());
+    if let Some(room) = room(&written).filter(|_| written.len() == edits.len()) {
+        written.extend(writer.parts(new, room)?);
+    }
+    let body = |form, written: &[EncodedPart<'_>]| {
+        let made: Vec<Chunk> = written.iter().flat_map(|(pairs, _)| pairing::made(pairs)).collect();
+        let chunks = written.iter().map(|(_, bytes)| bytes.as_slice()).collect::<Vec<_>>().concat();
+        let room = most.saturating_sub(HEADER + chunks.len());
+        let manifest = squeeze(&with_names(base, &made), [Ok(next.text())], next.text().len(), room)?;
+        Ok(Body { form, manifest, chunks, chunk_bytes: plain_bytes(&made) })
+    };
+    let is_all = written.len() == parts.len() && room(&written).is_some();
+    let complete = if is_all { body(Form::Parts, &written) } else { Err(Stop::TooLong) };
+    // The manifest has the rest of the room: it spells the names of all that is left out.
+    keep_what_saves(&mut written, most / 4 * 3);
+    match complete {
+        Err(Stop::TooLong) if may_leave_out && !written.is_empty() => body(Form::SomeParts, &written),
+        complete => complete,
+    }
+}
+
+/// The pairs of a part, and its stored form.
+type EncodedPart<'a> = (&'a [Pair], Vec<u8>);
+
+/// Keeps the parts that are likely to be shorter than their chunks as blobs, which take a third of a text, as far as there is room.
+fn keep_what_saves(written: &mut Vec<EncodedPart<'_>>, mut room: usize) {
+    written.retain(|(pairs, bytes)| {
+        let stays = bytes.len() <= room && 4 * bytes.len() as u64 <= plain_bytes(&pairing::made(pairs));
+        room -= if stays { bytes.len() } else { 0 };
+        stays
+    });
+}
+
+/// What the threads share that make parts.
+struct Writer<'a> {
+    read: &'a ReadChunk<'a>,
+    /// Of old chunks, as in a splice. By name and size: a manifest may say another size of the same name elsewhere.
+    numbers: HashMap<(Digest, u32), u32>,
+    /// Bytes of a part at most.
+    most: usize,
+    /// Held by whoever has a large part in memory.
+    large: Mutex<()>,
+}
+
+/// A splice, with what it takes out and what it puts in.
+struct Cut {
+    splice: Splice,
+    taken: Vec<u8>,
+    put: Vec<u8>,
+}
+
+impl<'a> Writer<'a> {
+    fn new(base: &EncodedManifest, parts: &[Vec<Pair>], read: &'a ReadChunk<'a>, most: usize) -> Self {
+        let old = parts.iter().flatten().filter_map(|pair| pair.old);
+        let mut numbers: HashMap<_, u32> = old.map(|chunk| ((chunk.digest, chunk.size), 0)).collect();
+        for (number, chunk) in (1..).zip(base.chunks()) {
+            if let Some(noted) = numbers.get_mut(&(chunk.digest, chunk.size)) {
+                *noted = number;
+            }
+        }
+        Self { read, numbers, most, large: Mutex::default() }
+    }
+
+    /// Writes parts until `effort` bytes were written, of use or not. Returns those that are no longer than a delta may be.
+    fn parts<'p>(&self, parts: &'p [Vec<Pair>], effort: usize) -> Result<Vec<EncodedPart<'p>>> {
+        let cost = |written: &Option<EncodedPart<'_>>| written.as_ref().map_or(self.most, |(_, bytes)| bytes.len());
+        let spent = AtomicUsize::new(0);
+        // Asked while it is taken, in order: only parts before it can keep one from being begun.
+        let parts = parts.iter().map(|pairs| (spent.load(Ordering::Relaxed) < effort).then_some(pairs));
+        let mut written = parallel::map(parts, |pairs| {
+            let Some(pairs) = pairs else { return Ok(None) };
+            let written = match self.part(pairs) {
+                Ok(bytes) => Some((pairs.as_slice(), bytes)),
+                Err(Stop::TooLong) => None,
+                Err(Stop::Failed(error)) => return Err(error),
+            };
+            release(pairing::bytes(pairs));
+            spent.fetch_add(cost(&written), Ordering::Relaxed);
+            Ok(written)
+        })?;
+        // As many as one thread would have written, so that equal trees make equal deltas.
+        let mut left = effort;
+        written.retain(|part| {
+            let is_begun = left > 0;
+            left = left.saturating_sub(cost(part));
+            is_begun
+        });
+        Ok(written.into_iter().flatten().collect())
+    }
+
+    fn part(&self, pairs: &[Pair]) -> Result<Vec<u8>, Stop> {
+        let is_large = pairing::bytes(pairs) > DELTA_PART_BYTES;
+        let _alone = is_large.then(|| self.large.lock().unwrap_or_else(PoisonError::into_inner));
+        let cut = |pair: &Pair| self.cut(*pair);
+        let mut cuts: Vec<Cut> =
+            if is_large { parallel::map(pairs.iter(), cut) } else { pairs.iter().map(cut).collect() }?;
+        let mut prefix = Vec::with_capacity(cuts.iter().map(|cut| cut.taken.len()).sum());
+        for cut in &mut cuts {
+            prefix.extend(std::mem::take(&mut cut.taken));
+        }
+        let (splices, size) = (cuts.iter().map(|cut| cut.splice).collect(), cuts.iter().map(|cut| cut.put.len()).sum());
+        let frame = squeeze(&prefix, cuts.into_iter().map(|cut| Ok(cut.put)), size, self.most)?;
+        let check = check_of(pairs.iter().filter_map(|pair| Some(pair.new?.digest)));
+        Ok(Part { splices, frame: &frame, check }.write())
+    }
+
+    fn cut(&self, pair: Pair) -> Result<Cut> {
+        let (old, new) = (read_any(self.read, pair.old)?, read_any(self.read, pair.new)?);
+        let number = pair.old.map_or(0, |old| self.numbers[&(old.digest, old.size)]);
+        let (head, tail) = common_ends(&old, &new);
+        if 2 * (head + tail) <= new.len() {
+            // Much is new, and may be like what stays.
+            let splice = Splice { old: number, head: 0, tail: 0, put: new.len() as u32 };
+            return Ok(Cut { splice, taken: old, put: new });
+        }
+        let splice =
+            Splice { old: number, head: head as u32, tail: tail as u32, put: (new.len() - head - tail) as u32 };
+        Ok(Cut { splice, taken: old[splice.middle(&old)].to_vec(), put: new[splice.middle(&new)].to_vec() })
+    }
+}
+
+/// Gives back the memory that a part of so many plain bytes took, if that is much: another thread may make the next one.
+fn release(bytes: u64) {
+    if bytes >= RELEASED_BYTES_MIN as u64 {
+        kernel::release_free_memory();
+    }
+}
+
+/// Returns how many bytes are the same at the beginning of both, and how many others at the end.
+fn common_ends(one: &[u8], other: &[u8]) -> (usize, usize) {
+    /// Bytes that are compared at one time.
+    const BLOCK: usize = 256;
+    fn same<T: PartialEq>(one: impl Iterator<Item = T>, other: impl Iterator<Item = T>) -> usize {
+        one.zip(other).take_while(|(one, other)| one == other).count()
+    }
+    let head = BLOCK * same(one.chunks_exact(BLOCK), other.chunks_exact(BLOCK));
+    let head = head + same(one.iter().skip(head), other.iter().skip(head));
+    let (one, other) = (&one[head..], &other[head..]);
+    let tail = BLOCK * same(one.rchunks_exact(BLOCK), other.rchunks_exact(BLOCK));
+    (head, tail + same(one.iter().rev().skip(tail), other.iter().rev().skip(tail)))
+}
+
+pub(super) fn decode(
+    delta: &Delta<'_>,
+    base: &EncodedManifest,
+    read: &ReadChunk<'_>,
+    keep: &mut KeepChunks<'_>,
+) -> Result<EncodedManifest> {
+    let old: Vec<Option<Chunk>> = std::iter::once(None).chain(base.chunks().map(Some)).collect();
+    let parts = split(delta, &old)?;
+    let mut made = Vec::new();
+    for part in parts {
+        let chunks = part.make(&old, read)?;
+        made.extend(chunks.iter().map(|(digest, bytes)| Chunk { digest: *digest, size: bytes.len() as u32 }));
+        keep(chunks)?;
+        release(part.splices.iter().map(|splice| splice.size()).sum());
+    }
+    let next = delta.manifest(&with_names(base, &made), base)?;
+    let mut fresh = only_in(&next, base);
+    fresh.sort_unstable_by_key(|chunk| chunk.digest);
+    made.sort_unstable_by_key(|chunk| chunk.digest);
+    if !delta.is_complete() {
+        fresh.retain(|chunk| made.binary_search_by_key(&chunk.digest, |made| made.digest).is_ok());
+    }
+    if made == fresh { Ok(next) } else { Err(bad("the chunks do not match the manifest")) }
+}
+
+/// Returns the parts of a delta, if each splice fits its chunk of `old` and all stay within the limits.
+fn split<'a>(delta: &Delta<'a>, old: &[Option<Chunk>]) -> Result<Vec<Part<'a>>> {
+    let (mut parts, mut left) = (Vec::new(), delta.chunks);
+    let (mut read, mut made, mut names) = (0, 0, 0);
+    while !left.is_empty() {
+        let part = Part::read(&mut left).ok_or_else(|| bad("truncated part"))?;
+        if part.splices.is_empty() {
+            return Err(bad("a part is empty"));
+        }
+        let before = read + made;
+        for splice in &part.splices {
+            let chunk = old.get(splice.old as usize).ok_or_else(|| bad("a splice refers to a nonexistent chunk"))?;
+            let size = chunk.map_or(0, |chunk| u64::from(chunk.size));
+            if splice.size() - u64::from(splice.put) > size || splice.size() > CHUNK_BYTES_MAX as u64 {
+                return Err(bad("a splice does not fit its chunk"));
+            }
+            (read, made, names) = (read + size, made + splice.size(), names + usize::from(splice.size() > 0));
+        }
+        let is_too_much = read + made - before > DELTA_PLAIN_BYTES_MAX as u64 || read + made > DELTA_PARTS_BYTES_MAX;
+        if is_too_much || names * NAME_BYTES > BLOB_BYTES_MAX {
+            return Err(bad("the declared size exceeds the limit"));
+        }
+        parts.push(part);
+    }
+    if made == delta.chunk_bytes { Ok(parts) } else { Err(bad("length mismatch")) }
+}
+
+impl<'a> Part<'a> {
+    /// Returns the stored form: how many splices, the four numbers of each and the length of the frame, all in LEB128; then the frame,
+    /// and the check (4 bytes, the lowest first).
+    pub(super) fn write(&self) -> Vec<u8> {
+        let splices = self.splices.iter().flat_map(|splice| [splice.old, splice.head, splice.tail, splice.put]);
+        let mut bytes = Vec::new();
+        for mut number in [self.splices.len() as u32].into_iter().chain(splices).chain([self.frame.len() as u32]) {
+            while number >= 0x80 {
+                bytes.push(number as u8 | 0x80);
+                number >>= 7;
+            }
+            bytes.push(number as u8);
+        }
+        [&bytes, self.frame, &self.check.to_le_bytes()].concat()
+    }
+
+    /// Takes a part off the beginning of these bytes.
+    fn read(left: &mut &'a [u8]) -> Option<Self> {
+        let mut number = || {
+            let last = left.iter().take(5).position(|byte| *byte < 0x80)?;
+            let digits = left.split_off(..=last)?.iter().rev();
+            u32::try_from(digits.fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f))).ok()
+        };
+        let mut splices = Vec::new();
+        for _ in 0..number()? {
+            splices.push(Splice { old: number()?, head: number()?, tail: number()?, put: number()? });
+        }
+        let length = number()? as usize;
+        let (frame, check) = (left.split_off(..length)?, left.split_off(..4)?);
+        Some(Self { splices, frame, check: u32::from_le_bytes(check.try_into().ok()?) })
+    }
+
+    /// Returns the chunks that it makes. [`split`] has found that it fits `old`.
+    fn make(&self, old: &[Option<Chunk>], read: &ReadChunk<'_>) -> Result<Vec<(Digest, Vec<u8>)>> {
+        let taken = |splice: &Splice| old[splice.old as usize].map_or(0, |old| old.size - splice.head - splice.tail);
+        let mut prefix = Vec::with_capacity(self.splices.iter().map(taken).sum::<u32>() as usize);
+        let mut edited = Vec::new();
+        for splice in &self.splices {
+            let bytes = read_any(read, old[splice.old as usize])?;
+            prefix.extend_from_slice(&bytes[splice.middle(&bytes)]);
+            if splice.size() > 0 {
+                edited.push((splice, bytes));
+            }
+        }
+        let put = expand(self.frame, &prefix, self.splices.iter().map(|splice| splice.put as usize).sum())?;
+        drop(prefix);
+        let (mut left, mut made) = (put.as_slice(), Vec::with_capacity(edited.len()));
+        for (splice, old) in edited {
+            let (Range { start, end }, (put, rest)) = (splice.middle(&old), left.split_at(splice.put as usize));
+            let new = [&old[..start], put, &old[end..]].concat();
+            made.push((digest_of(&new), new));
+            left = rest;
+        }
+        if check_of(made.iter().map(|(digest, _)| *digest)) != self.check {
+            return Err(bad("chunk digest mismatch"));
+        }
+        Ok(made)
+    }
+}
+
+/// Bytes of a name in a manifest.
+const NAME_BYTES: usize = 64;
+
+/// Returns what the frame of the new manifest refers to: the old one, and each new chunk as the line of a small file has it.
+fn with_names(base: &EncodedManifest, made: &[Chunk]) -> Vec<u8> {
+    let mut text = Vec::with_capacity(base.text().len() + made.len() * (NAME_BYTES + 8));
+    text.extend_from_slice(base.text());
+    for chunk in made {
+        text.extend_from_slice(itoa::Buffer::new().format(chunk.size).as_bytes());
+        text.push(b' ');
+        text.extend_from_slice(chunk.digest.hex().as_bytes());
+    }
+    text
+}
+
+fn check_of(names: impl Iterator<Item = Digest>) -> u32 {
+    names.fold(0, |crc, name| crc32c::crc32c_append(crc, &name.0))
+}
+
+fn read_any(read: &ReadChunk<'_>, chunk: Option<Chunk>) -> Result<Vec<u8>> {
+    chunk.map_or(Ok(Vec::new()), |chunk| read_exactly(read, chunk))
+}

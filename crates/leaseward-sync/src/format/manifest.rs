@@ -1,0 +1,461 @@
+//! The text format of a manifest: one line per path, so that versions are easy to read and compare.
+//!
+//! Invariants:
+//! - Equal trees encode to equal bytes, and [`decode`] accepts only what [`encode`] writes.
+//! - No input causes a panic, and allocation is bounded by the input's length.
+//! - Golden tests pin the format.
+//!
+//! ```text
+//! leaseward manifest 1
+//! d 755 conf.d
+//! f 644 12 DIGEST = conf.d/base.conf            one chunk, which is the whole file
+//! f 644 0 DIGEST - empty
+//! f 644 524288 DIGEST DIGEST:262144,DIGEST:262144 large
+//! l current<TAB>conf.d/base.conf
+//! end 4 CRC32C
+//! ```
+//!
+//! Where a set keeps extended attributes, `xattrs` is the second line, and those of a file follow its line:
+//!
+//! ```text
+//! x 6e67696e78 user.origin                      the value in hexadecimal, `-` for none, and the name
+//! ```
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+
+use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
+use leaseward_state::limits::{FILES_MAX, SET_BYTES_MAX};
+
+use crate::digest_of;
+use crate::error::{Error, Result};
+use crate::fs::xattr;
+use crate::limits::{BLOB_BYTES_MAX, CHUNK_BYTES_MAX, DEPTH_MAX, ENTRIES_MAX};
+
+const HEADER: &str = "leaseward manifest 1";
+/// Says that files have the attributes that stand here and no others.
+const XATTRS: &str = "xattrs";
+/// Hexadecimal digits of a digest.
+const DIGEST_CHARS: usize = 64;
+
+/// Returns the bytes of a manifest. They are deterministic: equal manifests have equal bytes.
+#[must_use]
+pub fn encode(manifest: &Manifest) -> Vec<u8> {
+    encode_lines(manifest).0
+}
+
+/// As [`encode`]. Returns also where the line of each entry ends.
+pub(crate) fn encode_lines(manifest: &Manifest) -> (Vec<u8>, Vec<u32>) {
+    let mut text = Vec::with_capacity(64 + manifest.entries.len() * 128);
+    let mut ends = Vec::with_capacity(manifest.entries.len());
+    text.extend_from_slice(HEADER.as_bytes());
+    text.push(b'\n');
+    if manifest.xattrs.is_some() {
+        text.extend_from_slice(XATTRS.as_bytes());
+        text.push(b'\n');
+    }
+    for entry in &manifest.entries {
+        encode_entry(&mut text, entry);
+        ends.push(text.len() as u32);
+        for (name, value) in manifest.xattrs_of(&entry.path).into_iter().flatten() {
+            encode_xattr(&mut text, name, value);
+        }
+    }
+    let crc = crc32c::crc32c(&text);
+    // Writing to memory cannot fail.
+    let _ = writeln!(text, "end {} {crc:08x}", manifest.entries.len());
+    (text, ends)
+}
+
+fn encode_entry(text: &mut Vec<u8>, entry: &ManifestEntry) {
+    let mut digits = itoa::Buffer::new();
+    match &entry.node {
+        ManifestNode::Directory { mode } => {
+            text.extend_from_slice(b"d ");
+            octal(text, *mode);
+            text.push(b' ');
+        }
+        ManifestNode::File { mode, size, digest, chunks } => {
+            text.extend_from_slice(b"f ");
+            octal(text, *mode);
+            text.push(b' ');
+            text.extend_from_slice(digits.format(*size).as_bytes());
+            text.push(b' ');
+            text.extend_from_slice(digest.hex().as_bytes());
+            text.push(b' ');
+            match chunks.as_slice() {
+                [] => text.push(b'-'),
+                [_] => text.push(b'='),
+                chunks => {
+                    for (i, chunk) in chunks.iter().enumerate() {
+                        text.extend_from_slice(if i == 0 { b"" } else { b"," });
+                        text.extend_from_slice(chunk.digest.hex().as_bytes());
+                        text.push(b':');
+                        text.extend_from_slice(digits.format(chunk.size).as_bytes());
+                    }
+                }
+            }
+            text.push(b' ');
+        }
+        ManifestNode::Symlink { .. } => text.extend_from_slice(b"l "),
+    }
+    escape(text, &entry.path);
+    if let ManifestNode::Symlink { target } = &entry.node {
+        text.push(b'\t');
+        escape(text, target);
+    }
+    text.push(b'\n');
+}
+
+/// Writes a mode, as `{:o}` does and without its machinery: every path has one.
+fn octal(text: &mut Vec<u8>, mode: u32) {
+    let digits = (32 - mode.leading_zeros()).div_ceil(3).max(1);
+    for digit in (0..digits).rev() {
+        text.push(b'0' + (mode >> (3 * digit) & 7) as u8);
+    }
+}
+
+fn encode_xattr(text: &mut Vec<u8>, name: &str, value: &[u8]) {
+    text.extend_from_slice(b"x ");
+    if value.is_empty() {
+        text.push(b'-');
+    }
+    for byte in value {
+        let _ = write!(text, "{byte:02x}");
+    }
+    text.push(b' ');
+    escape(text, name);
+    text.push(b'\n');
+}
+
+/// Returns the manifest that these bytes hold.
+///
+/// # Errors
+/// [`Error::BadManifest`] for bytes that [`encode`] would not write; [`Error::IllegalTree`] for a path, mode or chunk
+/// that may not be in a set; [`Error::TooLarge`] for too many paths or bytes.
+pub fn decode(bytes: &[u8]) -> Result<Manifest> {
+    decode_beside(bytes, BaseCursor::default()).map(|(manifest, _)| manifest)
+}
+
+/// A cursor over an already decoded manifest, used to skip parsing identical lines in another one.
+#[derive(Default)]
+pub(crate) struct BaseCursor<'a> {
+    entries: &'a [ManifestEntry],
+    /// Where the line of each entry ends, in `bytes`.
+    ends: &'a [u32],
+    bytes: &'a [u8],
+    at: usize,
+}
+
+impl<'a> BaseCursor<'a> {
+    /// `ends`: as [`decode_beside`] returns them.
+    pub(crate) fn new(manifest: &'a Manifest, ends: &'a [u32], bytes: &'a [u8]) -> Self {
+        // Where attributes are kept, an entry has more than a line.
+        if manifest.xattrs.is_some() {
+            return Self::default();
+        }
+        Self { entries: &manifest.entries, ends, bytes, at: HEADER.len() + 1 }
+    }
+
+    /// Returns the next entry, and the length of its line, if these bytes begin with that.
+    fn entry(&mut self, bytes: &[u8]) -> Option<(ManifestEntry, usize)> {
+        let line = self.bytes.get(self.at..*self.ends.first()? as usize)?;
+        let entry = self.entries.first().filter(|_| bytes.starts_with(line))?;
+        self.skip();
+        Some((entry.clone(), line.len()))
+    }
+
+    fn skip(&mut self) {
+        self.at = self.ends[0] as usize;
+        (self.entries, self.ends) = (&self.entries[1..], &self.ends[1..]);
+    }
+
+    /// Leaves out what comes no more after this path.
+    fn pass(&mut self, path: &str) {
+        while self.entries.first().is_some_and(|entry| entry.path.as_str() <= path) {
+            self.skip();
+        }
+    }
+}
+
+/// As [`decode`], where another manifest is known: a line that is in both is not taken apart. Returns also where the line of
+/// each entry ends.
+pub(crate) fn decode_beside(bytes: &[u8], mut known: BaseCursor<'_>) -> Result<(Manifest, Vec<u32>)> {
+    let whole = |why: &str| Error::BadManifest { line: 0, why: why.to_owned() };
+    if bytes.len() > BLOB_BYTES_MAX {
+        return Err(Error::TooLarge {
+            what: "bytes in a manifest",
+            size: bytes.len() as u64,
+            limit: BLOB_BYTES_MAX as u64,
+        });
+    }
+    let cut_off = || whole("unexpected end of data");
+    let body = bytes.strip_suffix(b"\n").ok_or_else(cut_off)?;
+    let signed = body.iter().rposition(|byte| *byte == b'\n').ok_or_else(cut_off)? + 1;
+    let (signed, end) = body.split_at(signed);
+    let entries = Vec::with_capacity(known.entries.len());
+    let mut manifest = Manifest { entries, ..Manifest::default() };
+    let mut ends = Vec::with_capacity(known.entries.len());
+    let (mut at, mut number) = (0, 0);
+    while at < signed.len() {
+        number += 1;
+        // The first line is no entry's.
+        if number > 1
+            && let Some((entry, length)) = known.entry(&signed[at..])
+        {
+            manifest.entries.push(entry);
+            at += length;
+            ends.push(at as u32);
+            continue;
+        }
+        let bad = |why: &str| Error::BadManifest { line: number, why: why.to_owned() };
+        let length = memchr::memchr(b'\n', &signed[at..]).ok_or_else(cut_off)?;
+        let line = std::str::from_utf8(&signed[at..at + length]).map_err(|_| bad("the line is not UTF-8"))?;
+        at += length + 1;
+        if number == 1 {
+            if line != HEADER {
+                return Err(bad(&format!("expected the header `{HEADER}`")));
+            }
+        } else if number == 2 && line == XATTRS {
+            manifest.xattrs = Some(BTreeMap::new());
+        } else if let Some(xattr) = line.strip_prefix("x ") {
+            let (Some(all), Some(entry)) = (&mut manifest.xattrs, manifest.entries.last()) else {
+                return Err(bad("an attribute belongs to no file"));
+            };
+            let (name, value) = decode_xattr(xattr).map_err(bad)?;
+            all.entry(entry.path.clone()).or_default().insert(name, value);
+        } else {
+            let entry = decode_entry(line).map_err(bad)?;
+            known.pass(&entry.path);
+            manifest.entries.push(entry);
+            ends.push(at as u32);
+        }
+    }
+    let crc = crc32c::crc32c(signed);
+    if end != format!("end {} {crc:08x}", manifest.entries.len()).as_bytes() {
+        return Err(whole("entry count or checksum mismatch in the last line"));
+    }
+    check(&manifest)?;
+    // One tree, one spelling. Of attributes neither the order nor a double is seen where they are read.
+    if manifest.xattrs.is_some() && encode(&manifest) != bytes {
+        return Err(whole("the encoding is not canonical"));
+    }
+    debug_assert!(encode(&manifest) == bytes, "leading zeros, needless escapes and long forms are refused");
+    Ok((manifest, ends))
+}
+
+/// A line whose fields are cut off one after another.
+struct Fields<'a>(&'a str);
+
+impl<'a> Fields<'a> {
+    fn next(&mut self) -> Result<&'a str, &'static str> {
+        // Most are a few bytes long.
+        let end = self.0.bytes().position(|byte| byte == b' ').ok_or("a field is missing")?;
+        let (field, rest) = self.0.split_at(end);
+        self.0 = &rest[1..];
+        Ok(field)
+    }
+
+    fn digest(&mut self) -> Result<Digest, &'static str> {
+        let (field, rest) = self.0.split_at_checked(DIGEST_CHARS).ok_or("invalid digest")?;
+        self.0 = rest.strip_prefix(' ').ok_or("invalid digest")?;
+        digest(field).ok_or("invalid digest")
+    }
+
+    fn mode(&mut self) -> Result<u32, &'static str> {
+        number(self.next()?, 8).and_then(|mode| mode.try_into().ok()).ok_or("the mode is not octal")
+    }
+}
+
+/// Returns a number as [`encode`] writes it: without a sign or a needless zero.
+fn number(text: &str, base: u64) -> Option<u64> {
+    if text.is_empty() || text.len() > 1 && text.starts_with('0') {
+        return None;
+    }
+    text.bytes().try_fold(0u64, |number, byte| {
+        let digit = u64::from(byte.wrapping_sub(b'0'));
+        if digit < base { number.checked_mul(base)?.checked_add(digit) } else { None }
+    })
+}
+
+/// Returns a digest as [`encode`] writes it: in lower case.
+fn digest(text: &str) -> Option<Digest> {
+    Digest::parse(text).filter(|_| !has(text, |byte| byte.is_ascii_uppercase()))
+}
+
+fn decode_entry(line: &str) -> Result<ManifestEntry, &'static str> {
+    let mut fields = Fields(line);
+    let (node, path) = match fields.next()? {
+        "d" => (ManifestNode::Directory { mode: fields.mode()? }, fields.0),
+        "l" => {
+            let (path, target) = fields.0.split_once('\t').ok_or("a field is missing")?;
+            (ManifestNode::Symlink { target: unescape(target)? }, path)
+        }
+        "f" => {
+            let mode = fields.mode()?;
+            let size = number(fields.next()?, 10).ok_or("the size is not a number")?;
+            let digest = fields.digest()?;
+            let chunks = decode_chunks(fields.next()?, size, digest)?;
+            (ManifestNode::File { mode, size, digest, chunks }, fields.0)
+        }
+        _ => return Err("unknown entry type; expected d, f or l"),
+    };
+    Ok(ManifestEntry { path: unescape(path)?, node })
+}
+
+fn decode_xattr(text: &str) -> Result<(String, Vec<u8>), &'static str> {
+    let (value, name) = text.split_once(' ').ok_or("a field is missing")?;
+    let digits = if value == "-" { "" } else { value };
+    let byte = |pair: &[u8]| {
+        let digit = |at: usize| (*pair.get(at)? as char).to_digit(16);
+        Some((digit(0)? * 16 + digit(1)?) as u8)
+    };
+    let value = digits.as_bytes().chunks(2).map(byte).collect::<Option<_>>();
+    Ok((unescape(name)?, value.ok_or("the value of an attribute is not hexadecimal")?))
+}
+
+fn decode_chunks(text: &str, size: u64, whole: Digest) -> Result<Vec<Chunk>, &'static str> {
+    let chunk = |item: &str| {
+        let (name, size) = item.split_once(':').ok_or("a chunk lacks its size")?;
+        let size = number(size, 10).and_then(|size| size.try_into().ok()).ok_or("a chunk's size is not a number")?;
+        Ok(Chunk { digest: digest(name).ok_or("invalid chunk digest")?, size })
+    };
+    match text {
+        "-" => Ok(Vec::new()),
+        "=" => Ok(vec![Chunk { digest: whole, size: u32::try_from(size).map_err(|_| "the chunk is too large")? }]),
+        list if list.contains(',') => list.split(',').map(chunk).collect(),
+        _ => Err("a single chunk must be written as `=`"),
+    }
+}
+
+/// Links that a path may lead through, as kernels have it.
+const LINKS_FOLLOWED_MAX: usize = 40;
+
+/// Returns whether no link of the tree leads out of it, also by way of others: each by itself may stay inside and both
+/// together not. Asked of what is published; members take what was published before this was asked.
+///
+/// # Errors
+/// [`Error::IllegalTree`] with the first one that does.
+pub fn check_links(manifest: &Manifest) -> Result<()> {
+    let links = manifest.entries.iter().filter_map(|entry| match &entry.node {
+        ManifestNode::Symlink { target } => Some((entry.path.as_str(), target.as_str())),
+        _ => None,
+    });
+    let links: BTreeMap<&str, &str> = links.collect();
+    links.iter().try_for_each(|(path, target)| {
+        follow(&links, path, target).map_err(|why| Error::illegal(path, format!("the link to `{target}` {why}")))
+    })
+}
+
+/// Goes where a link leads, as far as that is in the tree.
+fn follow(links: &BTreeMap<&str, &str>, path: &str, target: &str) -> Result<(), &'static str> {
+    let mut at: Vec<&str> = path.split('/').collect();
+    at.pop();
+    let mut left: Vec<&str> = target.split('/').rev().collect();
+    let mut followed = 0;
+    while let Some(part) = left.pop() {
+        match part {
+            "" | "." => {}
+            ".." => drop(at.pop().ok_or("leads out of the tree")?),
+            name => {
+                at.push(name);
+                let Some(target) = links.get(at.join("/").as_str()) else { continue };
+                followed += 1;
+                if followed > LINKS_FOLLOWED_MAX {
+                    // In a circle: nobody gets anywhere by it.
+                    return Ok(());
+                }
+                at.pop();
+                left.extend(target.split('/').rev());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Validates that `manifest` can be installed.
+///
+/// # Errors
+/// [`Error::IllegalTree`] for an illegal path, mode, depth or chunk list; [`Error::TooLarge`] above the limits.
+pub fn check(manifest: &Manifest) -> Result<()> {
+    let bounded = |what, size, limit| if size > limit { Err(Error::TooLarge { what, size, limit }) } else { Ok(()) };
+    bounded("paths in a set", manifest.entries.len() as u64, ENTRIES_MAX as u64)?;
+    manifest.check()?;
+    let (files, bytes) = manifest.totals();
+    bounded("files in a set", files, FILES_MAX)?;
+    bounded("bytes in a set", bytes, SET_BYTES_MAX)?;
+    let is_file = |path: &str| {
+        let at = manifest.entries.binary_search_by(|entry| entry.path.as_str().cmp(path));
+        at.is_ok_and(|at| matches!(manifest.entries[at].node, ManifestNode::File { .. }))
+    };
+    for (path, xattrs) in manifest.xattrs.iter().flatten() {
+        if !is_file(path) {
+            return Err(Error::illegal(path, "the path has attributes but is not a regular file in the set"));
+        }
+        xattr::check(path, xattrs)?;
+    }
+    let nothing = digest_of(&[]);
+    for entry in &manifest.entries {
+        if entry.path.bytes().filter(|byte| *byte == b'/').count() >= DEPTH_MAX {
+            return Err(Error::illegal(&entry.path, format!("the path is more than {DEPTH_MAX} directories deep")));
+        }
+        let ManifestNode::File { size, digest, chunks, .. } = &entry.node else { continue };
+        let whole = match chunks.as_slice() {
+            [] => *digest == nothing,
+            [one] => one.digest == *digest && u64::from(one.size) == *size,
+            _ => true,
+        };
+        if !whole {
+            return Err(Error::illegal(&entry.path, "the chunk list does not match the file's digest or size"));
+        }
+        if chunks.iter().any(|chunk| chunk.size == 0 || chunk.size as usize > CHUNK_BYTES_MAX) {
+            return Err(Error::illegal(&entry.path, format!("chunks must have 1 to {CHUNK_BYTES_MAX} bytes")));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a byte of a path is written as `\` and two hexadecimal digits: control characters and the backslash.
+fn is_odd(byte: u8) -> bool {
+    byte.is_ascii_control() || byte == b'\\'
+}
+
+/// Returns whether any of these is so. They are few, and one question for all of them is quicker than one for each.
+fn has(text: &str, is_so: impl Fn(u8) -> bool) -> bool {
+    text.bytes().fold(false, |found, byte| found | is_so(byte))
+}
+
+fn escape(text: &mut Vec<u8>, path: &str) {
+    if !has(path, is_odd) {
+        return text.extend_from_slice(path.as_bytes());
+    }
+    for byte in path.bytes() {
+        if is_odd(byte) {
+            let _ = write!(text, "\\{byte:02x}");
+        } else {
+            text.push(byte);
+        }
+    }
+}
+
+fn unescape(text: &str) -> Result<String, &'static str> {
+    if !has(text, is_odd) {
+        return Ok(text.to_owned());
+    }
+    let mut path = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some((plain, escaped)) = rest.split_once('\\') {
+        path.push_str(plain);
+        let code = escaped.get(..2).and_then(|code| u8::from_str_radix(code, 16).ok());
+        path.push(code.filter(u8::is_ascii).ok_or("an escape is not two hexadecimal digits")?.into());
+        rest = &escaped[2..];
+    }
+    path.push_str(rest);
+    let mut again = Vec::with_capacity(text.len());
+    escape(&mut again, &path);
+    if again == text.as_bytes() { Ok(path) } else { Err("unnecessary or missing escape") }
+}
+
+#[cfg(test)]
+#[path = "manifest_tests.rs"]
+mod tests;

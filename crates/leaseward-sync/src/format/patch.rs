@@ -1,0 +1,187 @@
+//! The rsync algorithm between one voter and a publisher that lacks the previous version.
+//!
+//! The voter lists the blobs that it lacks and those that they replace ([`parts`]). For each part it returns block
+//! checksums of the old blobs ([`Outline::signature`]). The publisher sends the bytes that match no block
+//! ([`Outline::patch`]).
+//!
+//! Invariants:
+//! - Checksums are only hints. Output is stored under its own hash, so a collision produces a blob that no manifest
+//!   references.
+//! - No input causes a panic, or allocates more than a small multiple of [`BLOB_BYTES_MAX`].
+//!
+//! Patches do not exploit similarity between different paths. A node that has both versions uses a
+//! [delta](crate::format::delta) instead.
+
+use std::io::Read as _;
+
+use fast_rsync::{Signature, SignatureOptions};
+use leaseward_state::config::{Digest, Manifest};
+
+use crate::error::Result;
+use crate::format::delta::pairing::{replaced, side_by_side};
+use crate::format::delta::{bad, plain_bytes};
+use crate::format::tables::DigestSet;
+use crate::limits::{
+    BLOB_BYTES_MAX, BLOB_ZSTD_LEVEL, FRAMES_ASKED_MAX, PATCH_BLOCK_BYTES, PATCH_HASH_BYTES, PATCH_PART_BYTES,
+};
+
+/// Blobs that a voter lacks, and those of its own that are likely to hold most of them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Part {
+    /// What they replace. Without any they are sent whole.
+    pub old: Vec<Digest>,
+    /// What is lacking, in order of the manifest.
+    pub new: Vec<Digest>,
+}
+
+/// Returns the chunks of `next` that are `lacking`, each once, with those that stood at their paths in `base` and do so no more.
+#[must_use]
+pub fn parts(base: &Manifest, next: &Manifest, mut lacking: DigestSet) -> Vec<Part> {
+    let (mut whole, mut parts, mut room) = (Part::default(), Vec::<Part>::new(), 0);
+    for (old, new) in replaced(base, next, &mut lacking) {
+        for (old, new) in side_by_side((&old, &new), PATCH_PART_BYTES, 1) {
+            let (old_bytes, new_bytes) = (plain_bytes(old), plain_bytes(new));
+            // An edit spoils a block at least. And of what is not of like size little is the same.
+            if old_bytes.min(new_bytes) < 2 * u64::from(PATCH_BLOCK_BYTES) || old_bytes > 8 * new_bytes {
+                whole.new.extend(new.iter().map(|chunk| chunk.digest));
+                continue;
+            }
+            let bytes = old_bytes.max(new_bytes);
+            if bytes > room {
+                parts.push(Part::default());
+                room = PATCH_PART_BYTES;
+            }
+            room = room.saturating_sub(bytes);
+            let part = parts.last_mut().expect("a part was pushed above");
+            part.old.extend(old.iter().map(|chunk| chunk.digest));
+            part.new.extend(new.iter().map(|chunk| chunk.digest));
+        }
+    }
+    parts.extend((!whole.new.is_empty()).then_some(whole));
+    parts
+}
+
+impl Part {
+    /// Returns parts as they travel: of each the old names and the new ones, each list behind its length (4 bytes, the lowest first).
+    #[must_use]
+    pub fn join(parts: &[Self]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for names in parts.iter().flat_map(|part| [&part.old, &part.new]) {
+            put(&mut bytes, names.iter().map(|name| name.0));
+        }
+        bytes
+    }
+
+    /// Returns what [`Part::join`] put together.
+    ///
+    /// # Errors
+    /// [`crate::Error::BadDelta`] for other bytes.
+    pub fn split(mut bytes: &[u8]) -> Result<Vec<Self>> {
+        let mut parts = Vec::new();
+        while !bytes.is_empty() {
+            parts.push(Self { old: take(&mut bytes, Digest)?, new: take(&mut bytes, Digest)? });
+        }
+        Ok(parts)
+    }
+}
+
+/// The inputs and output sizes of a patch. Sent as the signature request and as the patch's header.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Outline {
+    /// The blobs that it refers to, as one run of bytes.
+    pub old: Vec<Digest>,
+    /// Bytes of each blob that it makes.
+    pub sizes: Vec<u32>,
+}
+
+impl Outline {
+    /// Returns it as it travels: the names and the sizes, each list behind its length; numbers have 4 bytes, the lowest first.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        put(&mut bytes, self.old.iter().map(|name| name.0));
+        put(&mut bytes, self.sizes.iter().map(|size| size.to_le_bytes()));
+        bytes
+    }
+
+    /// Returns the outline that these bytes begin with, and the rest.
+    ///
+    /// # Errors
+    /// [`crate::Error::BadDelta`] if it is cut off, or about more than one patch may be.
+    pub fn decode(mut bytes: &[u8]) -> Result<(Self, &[u8])> {
+        let outline = Self { old: take(&mut bytes, Digest)?, sizes: take(&mut bytes, u32::from_le_bytes)? };
+        if outline.old.len().max(outline.sizes.len()) > FRAMES_ASKED_MAX || outline.bytes() > BLOB_BYTES_MAX as u64 {
+            return Err(bad("the declared size exceeds the limit"));
+        }
+        Ok((outline, bytes))
+    }
+
+    fn bytes(&self) -> u64 {
+        self.sizes.iter().copied().map(u64::from).sum()
+    }
+
+    /// Returns the signature of the old bytes, in librsync's form. Where they are more than the new ones its blocks are larger: it
+    /// never costs more than a thirtieth of what it may save.
+    #[must_use]
+    pub fn signature(&self, old: &[u8]) -> Vec<u8> {
+        let times = (old.len() as u64 / self.bytes().max(1)).clamp(1, BLOB_BYTES_MAX as u64 >> 10) as u32;
+        let options = SignatureOptions { block_size: times * PATCH_BLOCK_BYTES, crypto_hash_size: PATCH_HASH_BYTES };
+        Signature::calculate(old, options).into_serialized()
+    }
+
+    /// Returns the outline, and behind it what makes `new` out of the bytes that have this signature: a delta in librsync's form, as
+    /// one frame of zstd.
+    ///
+    /// # Errors
+    /// [`crate::Error::BadDelta`] for what is no signature.
+    pub fn patch(&self, signature: Vec<u8>, new: &[u8]) -> Result<Vec<u8>> {
+        // With blocks of no bytes the search would stay where it is, for ever.
+        if signature.get(4..8) == Some(&[0; 4]) {
+            return Err(bad("the signature's block size is zero"));
+        }
+        let signature = Signature::deserialize(signature).map_err(bad)?;
+        let mut steps = Vec::new();
+        fast_rsync::diff(&signature.index(), new, &mut steps).map_err(bad)?;
+        let mut bytes = self.encode();
+        bytes.append(&mut zstd::bulk::compress(&steps, BLOB_ZSTD_LEVEL).map_err(bad)?);
+        Ok(bytes)
+    }
+
+    /// Returns the blobs that a patch makes of the old bytes, as one run of bytes: [`Outline::blobs`] takes it apart.
+    ///
+    /// # Errors
+    /// [`crate::Error::BadDelta`] if it does not fit them, or makes more or less than the outline says.
+    pub fn apply(&self, old: &[u8], patch: &[u8]) -> Result<Vec<u8>> {
+        let size = self.bytes() as usize;
+        let mut decoder = zstd::stream::read::Decoder::with_buffer(patch).map_err(bad)?;
+        decoder.window_log_max(BLOB_BYTES_MAX.ilog2()).map_err(bad)?;
+        let mut steps = Vec::new();
+        // To refer to a block takes fewer bytes than it has, so the longest patch is all of the new bytes behind a few others.
+        decoder.take(self.bytes() + u64::from(PATCH_BLOCK_BYTES)).read_to_end(&mut steps).map_err(bad)?;
+        let mut new = Vec::with_capacity(size);
+        fast_rsync::apply_limited(old, &steps, &mut new, size).map_err(bad)?;
+        if new.len() == size { Ok(new) } else { Err(bad("length mismatch")) }
+    }
+
+    /// Returns each blob of what [`Outline::apply`] made.
+    pub fn blobs<'a>(&self, mut new: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+        self.sizes.iter().map_while(move |size| new.split_off(..*size as usize))
+    }
+}
+
+fn put<const N: usize>(bytes: &mut Vec<u8>, list: impl ExactSizeIterator<Item = [u8; N]>) {
+    bytes.extend_from_slice(&(list.len() as u32).to_le_bytes());
+    bytes.extend(list.flatten());
+}
+
+fn take<const N: usize, T>(bytes: &mut &[u8], read: impl Fn([u8; N]) -> T) -> Result<Vec<T>> {
+    let cut_off = || bad("truncated patch message");
+    let (count, rest) = bytes.split_first_chunk().ok_or_else(cut_off)?;
+    let list = rest.as_chunks::<N>().0.get(..u32::from_le_bytes(*count) as usize).ok_or_else(cut_off)?;
+    *bytes = &rest[list.len() * N..];
+    Ok(list.iter().copied().map(read).collect())
+}
+
+#[cfg(test)]
+#[path = "patch_tests.rs"]
+mod tests;

@@ -1,0 +1,11 @@
+//! File system access: directory handles, ownership, extended attributes, mounts and free space.
+
+pub(crate) mod dir;
+pub(crate) mod kernel;
+pub(crate) mod listing;
+pub(crate) mod mounts;
+pub(crate) mod owner;
+pub(crate) mod place;
+pub(crate) mod space;
+pub(crate) mod writeback;
+pub(crate) mod xattr;

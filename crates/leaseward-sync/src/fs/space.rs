@@ -1,0 +1,86 @@
+//! Free space checks.
+//!
+//! Invariant: a file system that does not count inodes, such as btrfs, never fails the inode check.
+
+use std::fmt;
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use crate::error::{self, Error, Result};
+use crate::fs::dir::Dir;
+use crate::limits::{RESERVE_ONE_IN, SYNC_ALL_BYTES_MAX};
+
+/// An amount of file system space.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Space {
+    /// Bytes, whole blocks.
+    pub bytes: u64,
+    /// Inodes: one for each file, directory and link.
+    pub inodes: u64,
+}
+
+impl fmt::Display for Space {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes and {} inodes", self.bytes, self.inodes)
+    }
+}
+
+/// Returns what an ordinary writer may still take on the file system of `fd`, after `reserve` bytes, which count
+/// for at most a twentieth of the file system.
+pub(crate) fn free(fd: impl AsFd, path: &Path, reserve: u64) -> Result<Space> {
+    let stat = rustix::fs::fstatvfs(fd).map_err(error::at("query the free space of", path))?;
+    let reserve = at_most(reserve, &stat);
+    let bytes = stat.f_bavail.saturating_mul(stat.f_frsize).saturating_sub(reserve);
+    let inodes = if stat.f_files == 0 { u64::MAX } else { stat.f_favail };
+    Ok(Space { bytes, inodes })
+}
+
+/// Returns how much of `reserve` counts on the file system of `path`.
+pub(crate) fn reserve_at(path: &Path, reserve: u64) -> Result<u64> {
+    Ok(at_most(reserve, &rustix::fs::statvfs(path).map_err(error::at("query the free space of", path))?))
+}
+
+fn at_most(reserve: u64, stat: &rustix::fs::StatVfs) -> u64 {
+    reserve.min(stat.f_blocks.saturating_mul(stat.f_frsize) / RESERVE_ONE_IN)
+}
+
+/// Returns an error unless `need` fits into the file system of `at`, and leaves the reserve there.
+pub(crate) fn fits(need: Space, at: &Dir, reserve: u64) -> Result<()> {
+    let free = free(at, at.path(), reserve)?;
+    if need.bytes > free.bytes || need.inodes > free.inodes {
+        return Err(Error::NotEnoughSpace { path: at.path().to_owned(), need, free });
+    }
+    Ok(())
+}
+
+/// Returns whether to sync a whole file system may take long because of what others wrote.
+pub(crate) fn others_write() -> bool {
+    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    unwritten(&meminfo).is_none_or(|bytes| bytes > SYNC_ALL_BYTES_MAX)
+}
+
+/// Returns how many bytes were written on this machine and are not on its disks yet.
+fn unwritten(meminfo: &str) -> Option<u64> {
+    let kib = |name: &str| {
+        let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
+        line.trim().strip_suffix(" kB")?.parse::<u64>().ok()
+    };
+    Some((kib("Dirty:")? + kib("Writeback:")?) << 10)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_on_its_way_to_the_disk_is_read_as_the_kernel_says_it() {
+        let text =
+            "MemTotal:       24105 kB\nDirty:               144 kB\nWriteback:             2 kB\nWritebackTmp: 9 kB\n";
+        assert_eq!(unwritten(text), Some(146 << 10));
+        assert_eq!(unwritten("Dirty: 1 kB\n"), None);
+        let here = std::fs::read_to_string("/proc/meminfo").unwrap();
+        assert!(unwritten(&here).is_some(), "this kernel says it, too");
+        // What it says now depends on others.
+        let _ = others_write();
+    }
+}

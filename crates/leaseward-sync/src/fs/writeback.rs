@@ -1,0 +1,60 @@
+//! Starts writeback while a tree is still being written, to shorten the final sync.
+//!
+//! It runs on its own thread, because the kernel blocks the caller while the disk is busy.
+//!
+//! Invariants:
+//! - Writeback does not establish durability.
+//! - Its errors are passed on to the final sync, because the kernel reports some errors only once.
+
+use std::thread::JoinHandle;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
+use crate::fs::dir::Dir;
+use crate::limits::WRITEBACK_BYTES;
+
+/// What was written since the last time, and whether the disk is at it.
+#[derive(Debug, Default)]
+pub(crate) struct Writeback {
+    bytes: u64,
+    running: Option<JoinHandle<Result<(), Errno>>>,
+    failed: Option<Errno>,
+}
+
+impl Writeback {
+    /// Notes that so many bytes were written below `root`, and begins if that is much by now and nothing is under way.
+    pub(crate) fn wrote(&mut self, root: &Dir, bytes: u64) {
+        self.bytes += bytes;
+        if self.bytes < WRITEBACK_BYTES || self.running.as_ref().is_some_and(|running| !running.is_finished()) {
+            return;
+        }
+        self.bytes = 0;
+        self.wait();
+        // Opened anew, and no other handle on the same: what goes wrong with a file is told to each. Without any of this the sync in the
+        // end takes longer, and nothing else.
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let own = rustix::fs::openat(root, ".", flags, Mode::empty()).ok();
+        let write = own.map(|own| move || rustix::fs::syncfs(own));
+        self.running = write.and_then(|write| std::thread::Builder::new().name("writeback".into()).spawn(write).ok());
+    }
+
+    /// Waits until nothing is under way any more. Returns what went wrong since the beginning.
+    pub(crate) fn end(&mut self) -> Result<(), Errno> {
+        self.wait();
+        self.failed.take().map_or(Ok(()), Err)
+    }
+
+    fn wait(&mut self) {
+        if let Some(Ok(Err(error))) = self.running.take().map(JoinHandle::join) {
+            self.failed.get_or_insert(error);
+        }
+    }
+}
+
+impl Drop for Writeback {
+    fn drop(&mut self) {
+        // Whoever unmounts the disk next finds nobody there.
+        self.wait();
+    }
+}

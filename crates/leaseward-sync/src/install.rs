@@ -1,0 +1,4 @@
+//! Installs a version of a config set on this machine. Each value of the `layout` policy has one module.
+
+pub(crate) mod files;
+pub(crate) mod tree;

@@ -1,0 +1,508 @@
+//! The files layout: replaces individual files in place.
+//!
+//! This suits directories shared with unmanaged files, and programs that cannot follow a directory exchange. Unlike
+//! with [`crate::Applier`], readers may briefly see a mix of old and new files.
+//!
+//! Invariants:
+//! - All new files and a journal are durable before the first file is replaced. Opening the set after a crash replays
+//!   the journal, which leaves the old or the new version.
+//! - If a step fails, no version is live until one is completely installed. Staged files stay untouched while a journal
+//!   refers to them, and files that the journal may have installed count as managed.
+//! - Unmanaged files are never replaced or removed.
+//! - If a file changed after it was examined, the version is staged again.
+//! - Drifted files are backed up before a version replaces them.
+//! - Owner-only files, such as secrets, are never copied to another file.
+
+mod baseline;
+mod interrupted;
+mod journal;
+mod plan;
+mod play;
+pub(crate) mod whole;
+
+use std::collections::{BTreeSet, HashSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
+
+use self::baseline::{Baseline, DriftedFiles, put_aside};
+use self::journal::{
+    Op, SwitchJournal, encode_paths, encode_version, journal, read_journal, read_paths, read_version, write_durably,
+};
+use self::plan::{StoredBytes, as_it_was_put, refuse_mounts};
+use self::play::JournalRunner;
+use crate::error::{Error, Result, at};
+use crate::format::frame;
+use crate::format::manifest::{check, encode};
+use crate::format::tables::DigestMap;
+use crate::fs::dir::{Dir, Parents, is_shut};
+use crate::fs::owner::{Owner, Owners};
+use crate::fs::place::{TargetLocation, identity};
+use crate::fs::space;
+use crate::install::tree::{Drift, DriftKind, Live, Lock, differs};
+use crate::limits::{DRIFTS_MAX, RESERVE_BYTES};
+use crate::patterns::Patterns;
+use crate::progress::Progress;
+use crate::{Applied, BlobStore, SetDirs, Space, digest_of};
+
+/// Where new files wait, inside the target, so that they are on its file system.
+const STAGE: &str = ".leaseward-stage";
+const JOURNAL: &str = "journal";
+pub(crate) const LIVE: &str = "live.files";
+const PREVIOUS: &str = "previous.files";
+/// What somebody had changed by hand where a version took its place, below the state's directory.
+const FOUND: &str = "found";
+/// Paths that versions took away, where something stands that somebody made by hand.
+const LEFT: &str = "left";
+
+/// Applies versions of one set file by file. Its methods block on the disk. One process at a time: it holds a lock.
+#[derive(Debug)]
+pub struct InPlace {
+    target: PathBuf,
+    /// The [`identity`] of the directory above it, when it was opened.
+    above: Option<(u64, u64)>,
+    state_dir: Dir,
+    live: Option<(u64, Manifest)>,
+    ready: Option<StagedFiles>,
+    /// How far the files are that are being staged.
+    pub(crate) written: Arc<Progress>,
+    ignore: Patterns,
+    owners: Owners,
+    reserve: u64,
+    /// What was replaced and only its owner may read, by chunks: secrets are in no other file than their own.
+    back: RollbackChunks,
+    /// Switches that were begun and not ended, the oldest first: what stands at their paths may be theirs.
+    halves: Vec<SwitchJournal>,
+    /// Their paths: names that stand there may not be durable, and another sync of them would prove nothing.
+    doubted: BTreeSet<String>,
+    /// What was changed by hand, may not be copied, and was left alone when a version took it away. A version that has it again has its
+    /// way there.
+    left: BTreeSet<String>,
+    /// Whether the newest half is the journal, which is played when the set is opened again if nothing else is staged.
+    is_journaled: bool,
+    _lock: Lock,
+}
+
+/// A version whose new files are staged.
+#[derive(Debug)]
+struct StagedFiles {
+    version: u64,
+    manifest: Manifest,
+    ops: Vec<Op>,
+    done: Applied,
+    /// How everything stood that it is about.
+    stood: Baseline,
+    /// Files of the live version that somebody changed, and that are replaced; whether the version has them for their owner alone.
+    by_hand: DriftedFiles,
+    /// What it leaves alone, as [`InPlace::left`].
+    left: BTreeSet<String>,
+}
+
+/// Chunks held in memory for a rollback, and their total size.
+#[derive(Debug, Default)]
+struct RollbackChunks {
+    chunks: DigestMap<Vec<u8>>,
+    bytes: u64,
+}
+
+impl InPlace {
+    /// Opens a set and completes an interrupted switch.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if another process has it open, [`Error::Io`], [`Error::DiskFull`].
+    pub fn open(dirs: &SetDirs) -> Result<Self> {
+        Self::open_beside(dirs, &Patterns::default())
+    }
+
+    /// As [`InPlace::open`], where programs write these paths themselves: they may have done so since the death.
+    pub(crate) fn open_beside(dirs: &SetDirs, ignore: &Patterns) -> Result<Self> {
+        std::fs::create_dir_all(&dirs.target).map_err(at("create directory", &dirs.target))?;
+        std::fs::create_dir_all(&dirs.state_dir).map_err(at("create directory", &dirs.state_dir))?;
+        let lock = Lock::take(&dirs.state_dir.join("lock"))?;
+        let target = dirs.target.canonicalize().map_err(at("resolve", &dirs.target))?;
+        let state_dir = Dir::open(&dirs.state_dir)?;
+        let mut this = Self {
+            above: target.parent().and_then(identity),
+            target,
+            state_dir,
+            live: None,
+            ready: None,
+            written: Arc::default(),
+            ignore: ignore.clone(),
+            owners: Owners::default(),
+            reserve: RESERVE_BYTES,
+            back: RollbackChunks::default(),
+            halves: Vec::new(),
+            doubted: BTreeSet::new(),
+            left: BTreeSet::new(),
+            is_journaled: false,
+            _lock: lock,
+        };
+        this.live = read_version(&this.state_dir, LIVE);
+        this.left = read_paths(&this.state_dir, LEFT);
+        this.read_halves()?;
+        if let Some(begun) = read_journal(&this.state_dir, JOURNAL) {
+            let (target, version) = (this.target.display().to_string(), begun.version);
+            tracing::info!(target, version, "resuming an interrupted switch");
+            if let Err(error) = this.resume(&begun) {
+                tracing::warn!(target, version, %error,
+                    "cannot resume the interrupted switch; no version is complete until the next apply");
+                this.doubt(begun);
+            }
+        }
+        if !this.is_journaled {
+            this.root()?.remove_tree(STAGE)?;
+        }
+        Ok(this)
+    }
+
+    /// Sets the number of bytes that an apply must leave free.
+    #[must_use]
+    pub fn with_reserve(self, bytes: u64) -> Self {
+        Self { reserve: bytes, ..self }
+    }
+
+    /// Sets the ignored paths and the owners for later applies. Changing the owners discards the staged version.
+    pub fn keep(&mut self, ignore: Patterns, owners: impl Into<Owners>) {
+        let owners = owners.into();
+        self.ignore = ignore;
+        if self.owners != owners {
+            self.owners = owners;
+            if let Err(error) = self.unstage() {
+                tracing::warn!(target = %self.target.display(), %error,
+                    "cannot discard the staged version after an owner change");
+            }
+        }
+    }
+
+    /// Returns the live version, or `None` after an incomplete switch.
+    #[must_use]
+    pub fn live(&self) -> Option<Live> {
+        let whole = self.live.as_ref().filter(|_| self.halves.is_empty());
+        whole.map(|(version, manifest)| Live { version: *version, manifest: digest_of(&encode(manifest)) })
+    }
+
+    /// Returns the manifest of the version that is live, or was before a switch that could not be ended.
+    #[must_use]
+    pub fn live_manifest(&self) -> Option<Manifest> {
+        self.live.as_ref().map(|(_, manifest)| manifest.clone())
+    }
+
+    /// Returns the version that is live, or was before a switch that could not be ended, with its manifest.
+    pub(crate) fn last_whole(&self) -> Option<(Live, Manifest)> {
+        let (version, manifest) = self.live.clone()?;
+        Some((Live { version, manifest: digest_of(&encode(&manifest)) }, manifest))
+    }
+
+    /// Returns the version that was live before, with its manifest.
+    #[must_use]
+    pub fn previous_manifest(&self) -> Option<(Live, Manifest)> {
+        let (version, manifest) = read_version(&self.state_dir, PREVIOUS)?;
+        Some((Live { version, manifest: digest_of(&encode(&manifest)) }, manifest))
+    }
+
+    /// Returns what is live, to be read from.
+    ///
+    /// # Errors
+    /// [`Error::Io`].
+    pub fn live_tree(&self) -> Result<Option<crate::Scanned>> {
+        match &self.live {
+            Some((_, manifest)) => {
+                Ok(Some(crate::Scanned::of(Arc::new(crate::EncodedManifest::new(manifest.clone())), self.root()?)))
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the directories that hold files of the set, for those who watch them.
+    #[must_use]
+    pub fn directories(&self) -> Vec<PathBuf> {
+        let Some((_, manifest)) = &self.live else { return Vec::new() };
+        let above = |entry: &ManifestEntry| entry.path.rsplit_once('/').map(|(above, _)| above.to_owned());
+        let all: BTreeSet<_> = manifest.entries.iter().map(above).collect();
+        all.into_iter().map(|above| above.map_or(self.target.clone(), |above| self.target.join(above))).collect()
+    }
+
+    /// Returns the paths of the live version, and those of the directories above them, without what programs write themselves.
+    pub(crate) fn paths(&self) -> HashSet<String> {
+        let entries = self.live.iter().flat_map(|(_, manifest)| &manifest.entries);
+        let whole = entries.map(|entry| entry.path.as_str()).filter(|path| !self.ignore.ignores(path));
+        let ends = |path: &str| path.match_indices('/').map(|(end, _)| end).chain([path.len()]).collect::<Vec<_>>();
+        whole.flat_map(|path| ends(path).into_iter().map(|end| path[..end].to_owned())).collect()
+    }
+
+    /// Discards the staged version.
+    ///
+    /// # Errors
+    /// [`Error::Io`].
+    pub fn unstage(&mut self) -> Result<()> {
+        match self.ready.take() {
+            Some(_) => self.clear_stage(),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns where the set lives.
+    #[must_use]
+    pub fn target(&self) -> &Path {
+        &self.target
+    }
+
+    /// Returns where the path that the set was opened by leads now. Files are found by their paths each time, in whichever directory is there.
+    pub(crate) fn leads(&self, target: &Path) -> TargetLocation {
+        let is_gone = matches!(self.target.try_exists(), Ok(false));
+        if !is_gone && identity(target) == identity(&self.target) {
+            return TargetLocation::Here;
+        }
+        let is_removed = is_gone && self.target.parent().and_then(identity) == self.above;
+        if is_removed || self.live.is_none() { TargetLocation::Anew } else { TargetLocation::Astray }
+    }
+
+    /// Returns how the files of the live version differ from it. Other files in the directory are none of ours.
+    ///
+    /// # Errors
+    /// [`Error::Io`].
+    pub fn verify(&self) -> Result<Vec<Drift>> {
+        let Some((_, manifest)) = &self.live else { return Ok(Vec::new()) };
+        let root = self.root()?;
+        let mut drifts = Vec::new();
+        for entry in &manifest.entries {
+            if self.ignore.ignores(&entry.path) || drifts.len() >= DRIFTS_MAX {
+                continue;
+            }
+            if let Some(kind) = difference(&root, entry, manifest, self.owners.of(&entry.path))? {
+                let mut drift = Drift::of(&entry.path, kind);
+                if let Ok(stat) = std::fs::symlink_metadata(self.target.join(&entry.path))
+                    && kind != DriftKind::Missing
+                {
+                    use std::os::unix::fs::MetadataExt as _;
+                    drift.owner = Some(stat.uid());
+                    drift.at = u64::try_from(stat.ctime() * 1000).ok();
+                }
+                drifts.push(drift);
+            }
+        }
+        Ok(drifts)
+    }
+
+    /// Returns which chunks a version takes that stand in no file here, and what space, which is checked.
+    ///
+    /// # Errors
+    /// [`Error::NotEnoughSpace`], [`Error::TargetNotOurs`], [`Error::OtherFileSystem`], [`Error::IllegalTree`], [`Error::Io`].
+    pub fn needs(&self, manifest: &Manifest) -> Result<crate::Needs> {
+        check(manifest)?;
+        if manifest.entry(STAGE).is_some() {
+            return Err(Error::illegal(self.target.join(STAGE), "the name is reserved for the staging directory"));
+        }
+        let root = self.root()?;
+        let mut needs = crate::Needs::default();
+        let mut seen = BTreeSet::new();
+        for entry in self.changed(&root, manifest)? {
+            needs.space.inodes += 1;
+            needs.space.bytes += crate::limits::BLOCK_BYTES;
+            if let ManifestNode::File { size, chunks, .. } = &entry.node {
+                needs.space.bytes += *size;
+                needs.fetch.extend(chunks.iter().filter(|chunk| seen.insert(chunk.digest)));
+            }
+        }
+        space::fits(needs.space, &root, self.reserve)?;
+        needs.fetch.sort_unstable_by_key(|chunk| chunk.digest);
+        Ok(needs)
+    }
+
+    /// As [`InPlace::needs`], with the room that the way back takes in `cache`. Where its plain bytes would not fit, it is compressed to find out.
+    pub(crate) fn needs_beside(&self, manifest: &Manifest, cache: &BlobStore) -> Result<crate::Needs> {
+        let (mut needs, root) = (self.needs(manifest)?, self.root()?);
+        let own = needs.space;
+        let fits = |stored: &StoredBytes<'_>| {
+            let back = self.way_back(manifest, cache, stored);
+            if !root.is_on_device_of(cache.root())? {
+                return space::fits(back, cache.root(), self.reserve).map(|()| own);
+            }
+            let both = Space { bytes: own.bytes + back.bytes, inodes: own.inodes + back.inodes };
+            space::fits(both, &root, self.reserve).map(|()| both)
+        };
+        let packed = |path: &str, offset, chunk| {
+            let plain = as_it_was_put(&root, path, offset, chunk).ok()??;
+            Some(frame::pack(&plain).ok()?.len() as u64)
+        };
+        needs.space = fits(&|_, _, chunk| Some(chunk.size.into())).or_else(|_| fits(&packed))?;
+        Ok(needs)
+    }
+
+    /// Writes the new files of `manifest` durably to the staging directory without replacing anything. Saves the
+    /// content to be replaced in `cache` for a rollback.
+    ///
+    /// # Errors
+    /// As [`InPlace::needs`]; [`Error::BlobCorrupt`]; [`Error::DiskFull`]; what `source` returns.
+    pub fn stage(
+        &mut self,
+        version: u64,
+        manifest: &Manifest,
+        source: &mut dyn FnMut(Digest) -> Result<Vec<u8>>,
+        cache: &BlobStore,
+    ) -> Result<()> {
+        if self.ready.as_ref().is_some_and(|ready| (ready.version, &ready.manifest) == (version, manifest)) {
+            return Ok(());
+        }
+        self.ready = None;
+        // Of the version before: if that is what is staged now, it is the way back.
+        let held = std::mem::take(&mut self.back);
+        self.needs(manifest)?;
+        self.clear_stage()?;
+        let root = self.root()?;
+        let stage = root.mkdir(STAGE)?;
+        let mut source = |digest| held.chunks.get(&digest).cloned().map_or_else(|| source(digest), Ok);
+        let staged = self.stage_into(&root, &stage, version, manifest, &mut source, cache);
+        match staged {
+            Ok(ready) => {
+                self.ready = Some(ready);
+                if !self.halves.is_empty() {
+                    // What was replaced by the switch that failed is nowhere else any more.
+                    self.back.bytes += held.bytes;
+                    self.back.chunks.extend(held.chunks);
+                }
+            }
+            Err(error) => {
+                self.clear_stage()?;
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number of the version that is staged.
+    #[must_use]
+    pub fn staged(&self) -> Option<u64> {
+        self.ready.as_ref().map(|ready| ready.version)
+    }
+
+    /// Moves the staged files into place.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::DiskFull`]: before the journal stands the old version is whole; after it no version is live,
+    /// and opening the set again finishes the new one, unless another one is staged. [`Error::Changed`] if nothing is staged, or
+    /// if somebody touched a file of the set since, [`Error::OtherFileSystem`] if something is mounted there. Then another
+    /// [`InPlace::stage`] looks at every file.
+    pub fn switch(&mut self) -> Result<Applied> {
+        let Some(StagedFiles { version, manifest, ops, done, stood, by_hand, left }) = self.ready.take() else {
+            return Err(Error::Changed { path: self.target.clone() });
+        };
+        let root = self.root()?;
+        // What was put aside for a switch that was not ended is nowhere else.
+        let looked = put_aside(&root, &by_hand, &self.state_dir, FOUND, !self.halves.is_empty())
+            .and_then(|()| self.leave(left))
+            // Last: what was changed while it was copied is staged anew.
+            .and_then(|()| refuse_mounts(&root, &ops))
+            .and_then(|()| stood.check(&root));
+        if let Err(error) = looked {
+            self.clear_stage()?;
+            return Err(error);
+        }
+        let begun = SwitchJournal { version, manifest, ops };
+        if let Err(error) = write_durably(&self.state_dir, JOURNAL, &journal(&begun)) {
+            // It may have its name all the same, and be played by whoever opens the set.
+            if !self.state_dir.stat(JOURNAL).is_ok_and(|found| found.is_none()) {
+                self.doubt(begun);
+            }
+            return Err(error);
+        }
+        match self.play(&begun) {
+            Ok(()) => Ok(done),
+            Err(error) => {
+                self.doubt(begun);
+                Err(error)
+            }
+        }
+    }
+
+    /// Notes what a version leaves alone.
+    fn leave(&mut self, left: BTreeSet<String>) -> Result<()> {
+        if left.is_subset(&self.left) {
+            return Ok(());
+        }
+        self.left.extend(left);
+        write_durably(&self.state_dir, LEFT, &encode_paths(&self.left))
+    }
+
+    /// Plays a journal that a death left, if what is staged is what it would put. Anybody may have been at the files since.
+    fn resume(&mut self, begun: &SwitchJournal) -> Result<()> {
+        let root = self.root()?;
+        JournalRunner::new(&root, &begun.manifest, None, &self.owners).prove(&begun.ops)?;
+        put_aside(&root, &self.by_hand_since(&root, begun)?, &self.state_dir, FOUND, true)?;
+        self.play(begun)
+    }
+
+    /// Takes every step, then says that the version is live, then forgets the journal.
+    fn play(&mut self, begun: &SwitchJournal) -> Result<()> {
+        let root = self.root()?;
+        let before = self.live.as_ref().map(|(_, manifest)| manifest);
+        JournalRunner::new(&root, &begun.manifest, before, &self.owners).run(&begun.ops)?;
+        if let Some((before, tree)) = &self.live
+            && *before != begun.version
+        {
+            write_durably(&self.state_dir, PREVIOUS, &encode_version(*before, tree))?;
+        }
+        write_durably(&self.state_dir, LIVE, &encode_version(begun.version, &begun.manifest))?;
+        self.forget_halves()?;
+        self.live = Some((begun.version, begun.manifest.clone()));
+        let left = self.left.len();
+        self.left.retain(|path| begun.manifest.entry(path).is_none());
+        if self.left.len() < left
+            && let Err(error) = write_durably(&self.state_dir, LEFT, &encode_paths(&self.left))
+        {
+            tracing::warn!(target = %self.target.display(), %error,
+                "cannot update the record of drifted files left in place");
+        }
+        if let Err(error) = root.remove_tree(STAGE) {
+            tracing::warn!(target = %self.target.display(), %error, "cannot remove the staging directory");
+        }
+        Ok(())
+    }
+
+    /// Drops the rollback data held in memory, once the live version is final.
+    pub fn finish(&mut self) {
+        self.back = RollbackChunks::default();
+    }
+
+    fn root(&self) -> Result<Dir> {
+        Dir::open(&self.target)
+    }
+}
+
+/// Returns how what stands at an entry's path differs from it, if it does.
+fn difference(
+    root: &Dir,
+    entry: &ManifestEntry,
+    manifest: &Manifest,
+    owner: Option<Owner>,
+) -> Result<Option<DriftKind>> {
+    let looks = (manifest.xattrs_of(&entry.path), owner);
+    let mut parents = Parents::new(root);
+    let (dir, name) = match parents.of(&entry.path) {
+        // A directory above it is gone, or somebody put something else in its place.
+        Err(error) if is_shut(&error) => return Ok(Some(DriftKind::Missing)),
+        found => found?,
+    };
+    match dir.stat(name)? {
+        None => Ok(Some(DriftKind::Missing)),
+        Some(stat) => match differs(&entry.node, looks, (dir, name.as_ref()), &stat, None) {
+            // An ordinary user may not read what he may not read any more.
+            Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::PermissionDenied => {
+                Ok(Some(DriftKind::Mode))
+            }
+            found => found,
+        },
+    }
+}
+
+#[cfg(test)]
+#[path = "files/full_tests.rs"]
+mod full_tests;
+#[cfg(test)]
+#[path = "files/halfway_tests.rs"]
+mod halfway_tests;
+#[cfg(test)]
+#[path = "files_tests.rs"]
+mod tests;

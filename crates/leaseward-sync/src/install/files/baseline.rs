@@ -1,0 +1,203 @@
+//! Records file metadata at staging to detect changes before the switch, and backs up drifted files.
+//!
+//! Invariants:
+//! - Any change to a file after the baseline was taken is detected.
+//! - Owner-only files, such as secrets, are never copied to another file.
+//!
+//! Unmanaged files are not tracked. Nor are ignored paths that the version does not replace.
+
+use std::collections::BTreeMap;
+
+use leaseward_state::config::Digest;
+use rustix::fs::Stat;
+
+use crate::digest_of;
+use crate::error::{Error, Result, at};
+use crate::fs::dir::{Dir, Kind, Parents, hash_file, is_shut, kind};
+use crate::install::tree::Stamp;
+use crate::limits::{FOUND_BYTES_MAX, FOUND_EARLIER_MAX};
+
+/// The metadata of a path, or `None` if it does not exist.
+type PathState = Option<PathMetadata>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct PathMetadata {
+    kind: Kind,
+    mode: u32,
+    owner: (u32, u32),
+    /// The same for every directory: others write in it.
+    stamp: Stamp,
+    /// Of a file that was changed so lately that another change may bear the same stamp.
+    digest: Option<Digest>,
+}
+
+/// The metadata of a set's paths at staging.
+#[derive(Debug, Default)]
+pub(super) struct Baseline(BTreeMap<String, PathState>);
+
+impl Baseline {
+    /// Looks at some paths. To be done before anything is concluded from what stands there.
+    pub(super) fn look<'a>(root: &Dir, paths: impl Iterator<Item = &'a str>) -> Result<Self> {
+        let mut parents = Parents::new(root);
+        paths.map(|path| Ok((path.to_owned(), look(&mut parents, path, is_young)?))).collect::<Result<_>>().map(Self)
+    }
+
+    /// As [`Self::look`], without those that cannot be looked at: programs may remove theirs at any moment.
+    pub(super) fn look_at_those_possible(root: &Dir, paths: Vec<&str>) -> Self {
+        let mut parents = Parents::new(root);
+        let looked = |path: &str| Some((path.to_owned(), look(&mut parents, path, is_young).ok()?));
+        Self(paths.into_iter().filter_map(looked).collect())
+    }
+
+    /// Adds what another look found at some paths.
+    pub(super) fn add<'a>(&mut self, mut other: Self, paths: impl Iterator<Item = &'a str>) {
+        self.0.extend(paths.filter_map(|path| other.0.remove_entry(path)));
+    }
+
+    /// # Errors
+    /// [`Error::Changed`] with the first path at which something else stands now.
+    pub(super) fn check(&self, root: &Dir) -> Result<()> {
+        let mut parents = Parents::new(root);
+        for (path, then) in &self.0 {
+            let was_young = then.as_ref().is_some_and(|then| then.digest.is_some());
+            // What cannot be looked at is not as it was, either.
+            if !look(&mut parents, path, |_| was_young).is_ok_and(|now| now == *then) {
+                return Err(Error::Changed { path: root.path().join(path) });
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_young(stamp: &Stamp) -> bool {
+    !stamp.is_old_enough()
+}
+
+/// Looks at a path. `reads`: whether a file that looks so is read besides.
+fn look(parents: &mut Parents<'_>, path: &str, reads: impl Fn(&Stamp) -> bool) -> Result<PathState> {
+    let (dir, name) = match parents.of(path) {
+        // Nothing of ours stands below what is no directory.
+        Err(error) if is_shut(&error) => return Ok(None),
+        found => found?,
+    };
+    let Some(stat) = dir.stat(name)? else { return Ok(None) };
+    let kind = kind(&stat);
+    let stamp = if kind == Kind::Directory { Stamp::default() } else { Stamp::of(&stat) };
+    let digest = match kind {
+        Kind::File if reads(&stamp) => Some(hash_file(&mut dir.file(name)?, &dir.path().join(name))?),
+        _ => None,
+    };
+    Ok(Some(PathMetadata { kind, mode: stat.st_mode & 0o7777, owner: (stat.st_uid, stat.st_gid), stamp, digest }))
+}
+
+/// Drifted files that a version replaces or removes, each with whether the set had it as owner-only.
+#[derive(Debug, Default)]
+pub(super) struct DriftedFiles {
+    /// The version has something else there.
+    pub(super) replaced: Vec<(String, bool)>,
+    /// It has nothing there: these may be copied, and are kept whatever else is.
+    pub(super) gone: Vec<(String, bool)>,
+}
+
+/// The name under which a path is put aside.
+fn flat(path: &str) -> String {
+    path.replace('%', "%25").replace('/', "%2F")
+}
+
+/// Returns whether what stands at a path can be put aside: a file that others may read and that is not too large, or a link.
+pub(super) fn may_be_kept(path: &str, stat: &Stat) -> bool {
+    let is_read_by_others =
+        kind(stat) == Kind::File && stat.st_mode & 0o077 != 0 && stat.st_size as u64 <= FOUND_BYTES_MAX;
+    (is_read_by_others || kind(stat) == Kind::Symlink) && flat(path).len() <= 255
+}
+
+/// Copies what somebody changed by hand to `into`, in place of what was put aside there before, unless that `stays`. What is or
+/// was for its owner alone, and what is replaced beyond the bound, is said and not kept.
+pub(super) fn put_aside(root: &Dir, by_hand: &DriftedFiles, state_dir: &Dir, into: &str, stays: bool) -> Result<()> {
+    if by_hand.replaced.is_empty() && by_hand.gone.is_empty() {
+        return Ok(());
+    }
+    if !stays {
+        state_dir.remove_tree(into)?;
+    }
+    let aside = child_or_new(state_dir, into)?;
+    let mut left = FOUND_BYTES_MAX;
+    let gone = by_hand.gone.iter().map(|path| (path, true));
+    for ((path, is_private), goes) in gone.chain(by_hand.replaced.iter().map(|path| (path, false))) {
+        let mut own = FOUND_BYTES_MAX;
+        let left = if goes { &mut own } else { &mut left };
+        let kept = if *is_private { None } else { copy(root, path, &aside, left)? };
+        let path = root.path().join(path);
+        tracing::warn!(path = %path.display(), kept = kept.map(|kept| kept.display().to_string()),
+            "the version replaces or removes a drifted file");
+    }
+    aside.sync()?;
+    state_dir.sync()
+}
+
+/// Copies one file, and returns where to, if it may be kept.
+fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<std::path::PathBuf>> {
+    let (mut parents, flat) = (Parents::new(root), flat(path));
+    let Ok((dir, name)) = parents.of(path) else { return Ok(None) };
+    let Some(stat) = dir.stat(name)? else { return Ok(None) };
+    let size = stat.st_size as u64;
+    if !may_be_kept(path, &stat) || size > *left {
+        return Ok(None);
+    }
+    let to = aside.path().join(&flat);
+    if aside.stat(&flat)?.is_some() {
+        // Of an attempt before this one.
+        let is_same = says(aside, &flat).is_some_and(|kept| Some(kept) == says(dir, name));
+        if is_same { aside.unlink(&flat) } else { keep_earlier(aside, &flat) }?;
+    }
+    if kind(&stat) == Kind::Symlink {
+        // Whatever it says: of a link nothing but that is copied.
+        let said = std::fs::read_link(dir.path().join(name)).and_then(|said| std::os::unix::fs::symlink(said, &to));
+        return said.map_err(at("copy", &to)).map(|()| Some(to));
+    }
+    let mut from = match dir.file(name) {
+        Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::PermissionDenied => return Ok(None),
+        opened => opened?,
+    };
+    // For nobody but whoever this is.
+    let mut file = aside.create(&flat)?;
+    // One that grows meanwhile is kept as far as it fits.
+    let copied = std::io::copy(&mut std::io::Read::take(&mut from, *left), &mut file);
+    match copied.and_then(|bytes| file.sync_all().map(|()| bytes)) {
+        Ok(bytes) => {
+            *left -= bytes;
+            Ok(Some(to))
+        }
+        Err(error) => {
+            // Half of it is of no use, and the disk may be full.
+            let _ = aside.unlink(&flat);
+            Err(Error::io("copy", &to, error))
+        }
+    }
+}
+
+/// Returns what tells a file or a link from another one, if it can be read.
+fn says(dir: &Dir, name: &str) -> Option<(Kind, Digest)> {
+    let path = dir.path().join(name);
+    match kind(&dir.stat(name).ok()??) {
+        Kind::File => Some((Kind::File, hash_file(&mut dir.file(name).ok()?, &path).ok()?)),
+        other => Some((other, digest_of(std::fs::read_link(path).ok()?.as_os_str().as_encoded_bytes()))),
+    }
+}
+
+/// Moves a copy out of the way of a later one, into the first of `%1`, `%2` … that has none of its name: no path is put aside under
+/// those. It goes if all have one.
+fn keep_earlier(aside: &Dir, flat: &str) -> Result<()> {
+    for number in 1..=FOUND_EARLIER_MAX {
+        let earlier = child_or_new(aside, &format!("%{number}"))?;
+        if earlier.stat(flat)?.is_none() {
+            aside.move_to(flat, &earlier, flat)?;
+            return earlier.sync();
+        }
+    }
+    aside.unlink(flat)
+}
+
+fn child_or_new(dir: &Dir, name: &str) -> Result<Dir> {
+    if dir.stat(name)?.is_some() { dir.child(name) } else { dir.mkdir(name) }
+}

@@ -1,0 +1,201 @@
+//! Tests in-place switches interrupted by a disk error, a crash or power loss.
+
+use std::fs;
+
+use super::tests::{Chunks, Place, published};
+use super::*;
+
+/// The path of a directory that stands in the way of a file: no step gets past it, not even root's.
+const SHUT: &str = "m";
+
+/// Puts something in the way of the file `m` after everything was looked at, as a disk that refuses a step would.
+fn shut(place: &Place) {
+    fs::create_dir_all(place.dirs.target.join(SHUT).join("in")).unwrap();
+}
+
+/// Lets a version fail at its second file.
+fn fails_halfway(place: &Place, open: &mut InPlace, version: u64, tree: &(Manifest, Chunks)) {
+    let mut give = |digest| tree.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
+    open.stage(version, &tree.0, &mut give, &place.cache()).unwrap();
+    let ready = open.ready.as_mut().unwrap();
+    // What came after the last look.
+    ready.stood = Baseline::default();
+    shut(place);
+    open.switch().unwrap_err();
+    assert_eq!(open.live(), None, "neither version is wholly there");
+}
+
+#[test]
+fn a_switch_that_failed_halfway_is_played_when_the_set_is_opened_and_nothing_else_was_staged() {
+    let place = Place::new();
+    let mut open = place.open();
+    place.apply(&mut open, 1, &published(&[("a", "1"), ("z", "1")])).unwrap();
+    let two = [("a", "2"), (SHUT, "2"), ("z", "2")];
+    fails_halfway(&place, &mut open, 2, &published(&two));
+    drop(open);
+    // Still in the way.
+    let open = place.open();
+    assert_eq!(open.live(), None, "it is half of it");
+    drop(open);
+    fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
+    let open = place.open();
+    assert_eq!(open.live().unwrap().version, 2);
+    place.has(&two);
+}
+
+#[test]
+fn what_a_program_wrote_since_is_not_replaced_by_a_switch_that_is_played_later() {
+    let (place, ignore) = (Place::new(), Patterns::new(&["z".to_owned()]).unwrap());
+    let open = || InPlace::open_beside(&place.dirs, &ignore).unwrap().with_reserve(0);
+    let (mut first, two) = (open(), published(&[(SHUT, "2"), ("z", "2")]));
+    place.apply(&mut first, 1, &published(&[("z", "1")])).unwrap();
+    fails_halfway(&place, &mut first, 2, &two);
+    drop(first);
+    fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
+    fs::write(place.dirs.target.join("z"), "its own").unwrap();
+    place.apply(&mut open(), 2, &two).unwrap();
+    place.has(&[(SHUT, "2"), ("z", "its own")]);
+}
+
+#[test]
+fn what_is_staged_for_one_version_is_never_put_for_another_whoever_dies_in_between() {
+    for is_unstaged in [false, true] {
+        let place = Place::new();
+        let mut open = place.open();
+        place.apply(&mut open, 1, &published(&[("a", "1"), ("b", "1"), ("z", "1")])).unwrap();
+        let two = published(&[("a", "2"), ("b", "1"), ("half", "2"), (SHUT, "2"), ("z", "2")]);
+        fails_halfway(&place, &mut open, 2, &two);
+        assert_eq!(place.files()["half"], "2");
+        fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
+        // Other files by the same numbers.
+        let three = published(&[("b", "3"), ("c", "3"), ("d", "3"), ("z", "1")]);
+        let mut give = |digest| three.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
+        open.stage(3, &three.0, &mut give, &place.cache()).unwrap();
+        if is_unstaged {
+            open.unstage().unwrap();
+        }
+        drop(open);
+        let mut open = place.open();
+        assert_eq!(open.live(), None, "a version that is not there is said to be live: {:?}", place.files());
+        assert_eq!((place.files()["a"].as_str(), place.files()["z"].as_str()), ("2", "1"), "something was put");
+        // What was put halfway is known as ours, replaced and removed; also by the version that was there before.
+        if is_unstaged {
+            place.apply(&mut open, 1, &published(&[("a", "1"), ("b", "1"), ("z", "1")])).unwrap();
+            place.has(&[("a", "1"), ("b", "1"), ("z", "1")]);
+            assert_eq!(open.live().unwrap().version, 1);
+        } else {
+            place.apply(&mut open, 4, &published(&[("half", "4"), ("z", "1")])).unwrap();
+            place.has(&[("half", "4"), ("z", "1")]);
+        }
+        assert!(!place.dirs.state_dir.join(FOUND).exists(), "what was ours was taken for changed by hand");
+        drop(open);
+        let open = place.open();
+        assert!(open.live().is_some() && open.halves.is_empty() && open.doubted.is_empty());
+    }
+}
+
+#[test]
+fn what_somebody_put_where_a_failed_version_wanted_a_file_is_his() {
+    let place = Place::new();
+    let mut open = place.open();
+    place.apply(&mut open, 1, &published(&[("a", "1")])).unwrap();
+    fails_halfway(&place, &mut open, 2, &published(&[("a", "2"), (SHUT, "2"), ("z", "2")]));
+    fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
+    fs::write(place.dirs.target.join("z"), "mine").unwrap();
+    let three = published(&[("a", "3"), ("z", "3")]);
+    assert!(matches!(place.apply(&mut open, 3, &three), Err(Error::TargetNotOurs { .. })));
+    place.apply(&mut open, 4, &published(&[("a", "4")])).unwrap();
+    place.has(&[("a", "4"), ("z", "mine")]);
+}
+
+#[test]
+fn of_several_edits_before_a_switch_has_ended_the_first_ones_and_the_last_one_are_kept() {
+    let place = Place::new();
+    let mut open = place.open();
+    place.apply(&mut open, 1, &published(&[("a", "1")])).unwrap();
+    for edit in ["first", "first", "second", "third", "fourth", "last"] {
+        fs::write(place.dirs.target.join("a"), edit).unwrap();
+        fails_halfway(&place, &mut open, 2, &published(&[("a", "2"), (SHUT, "2")]));
+        fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
+    }
+    let kept = |path| fs::read_to_string(place.dirs.state_dir.join(FOUND).join(path)).unwrap_or_default();
+    assert_eq!(["%1/a", "%2/a", "%3/a", "%4/a", "a"].map(kept), ["first", "second", "third", "", "last"]);
+}
+
+#[test]
+fn halves_are_bounded_however_often_it_is_tried() {
+    use crate::limits::HALVES_MAX;
+    let place = Place::new();
+    let mut open = place.open();
+    place.apply(&mut open, 1, &published(&[("a", "1"), ("z", "1")])).unwrap();
+    for version in 2..HALVES_MAX as u64 + 6 {
+        let text = version.to_string();
+        fails_halfway(&place, &mut open, version, &published(&[("a", &text), (SHUT, &text), ("z", &text)]));
+        fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
+        if version == 10 {
+            drop(open);
+            // Nobody plays it: it is a half by then.
+            shut(&place);
+            open = place.open();
+            fs::remove_dir_all(place.dirs.target.join(SHUT)).unwrap();
+        }
+    }
+    assert!(open.halves.len() <= HALVES_MAX + 1, "{}", open.halves.len());
+    place.apply(&mut open, 100, &published(&[("a", "100"), ("z", "100")])).unwrap();
+    place.has(&[("a", "100"), ("z", "100")]);
+    let left = fs::read_dir(&place.dirs.state_dir).unwrap().map(|entry| entry.unwrap().file_name());
+    assert!(left.into_iter().all(|name| !name.to_string_lossy().starts_with("half.")));
+}
+
+#[test]
+fn a_staged_file_that_a_power_cut_took_is_missed() {
+    let place = Place::new();
+    let mut open = place.open();
+    place.apply(&mut open, 1, &published(&[("a", "1"), ("b", "1")])).unwrap();
+    let two = published(&[("a", "2"), ("b", "2")]);
+    let mut give = |digest| two.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
+    open.stage(2, &two.0, &mut give, &place.cache()).unwrap();
+    let StagedFiles { version, manifest, ops, .. } = open.ready.take().unwrap();
+    write_durably(&open.state_dir, JOURNAL, &journal(&SwitchJournal { version, manifest, ops })).unwrap();
+    fs::remove_file(place.dirs.target.join(STAGE).join("1")).unwrap();
+    drop(open);
+    let mut open = place.open();
+    assert_eq!(open.live(), None, "{:?}", place.files());
+    place.apply(&mut open, 2, &two).unwrap();
+    place.has(&[("a", "2"), ("b", "2")]);
+}
+
+#[test]
+fn a_journal_that_stands_by_a_name_that_was_not_made_durable_is_not_played_with_another_versions_files() {
+    let place = Place::new();
+    let mut open = place.open();
+    place.apply(&mut open, 1, &published(&[("a", "1"), ("b", "1")])).unwrap();
+    let stage = |open: &mut InPlace, version, tree: &(Manifest, Chunks)| {
+        let mut give = |digest| tree.1.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
+        open.stage(version, &tree.0, &mut give, &place.cache()).unwrap();
+    };
+    let (two, three) = (published(&[("a", "2"), ("b", "1")]), published(&[("a", "1"), ("b", "3")]));
+    stage(&mut open, 2, &two);
+    crate::fs::dir::failing::after(0);
+    open.switch().unwrap_err();
+    crate::fs::dir::failing::after(usize::MAX);
+    assert!(place.dirs.state_dir.join(JOURNAL).exists(), "another sync failed");
+    stage(&mut open, 3, &three);
+    drop(open);
+    let mut open = place.open();
+    place.has(&[("a", "1"), ("b", "1")]);
+    place.apply(&mut open, 3, &three).unwrap();
+    place.has(&[("a", "1"), ("b", "3")]);
+    assert_eq!(open.live().unwrap().version, 3);
+    // One that comes back with a power cut, although it was taken away.
+    stage(&mut open, 4, &two);
+    let StagedFiles { version, manifest, ops, .. } = open.ready.take().unwrap();
+    stage(&mut open, 5, &published(&[("a", "5"), ("b", "3")]));
+    write_durably(&open.state_dir, JOURNAL, &journal(&SwitchJournal { version, manifest, ops })).unwrap();
+    drop(open);
+    let mut open = place.open();
+    assert_eq!((place.files()["a"].as_str(), place.files()["b"].as_str()), ("1", "3"), "something was put");
+    assert_eq!(open.live(), None);
+    place.apply(&mut open, 4, &two).unwrap();
+    place.has(&[("a", "2"), ("b", "1")]);
+}

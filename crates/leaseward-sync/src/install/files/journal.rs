@@ -1,0 +1,123 @@
+//! The formats of the in-place journal and the live version record.
+//!
+//! Invariants:
+//! - Later releases can read both.
+//! - A torn or unparsable file is treated as absent.
+
+use std::collections::BTreeSet;
+
+use leaseward_state::config::Manifest;
+
+use crate::error::Result;
+use crate::format::manifest::{decode, encode};
+use crate::fs::dir::Dir;
+
+/// One step of a switch. Each may be taken twice.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Op {
+    /// A directory is there, with this mode.
+    Directory(String, u32),
+    /// The staged file of this number stands at the path.
+    Put(u64, String),
+    /// The file or link is gone.
+    Remove(String),
+    /// The directory is gone, if nobody else has something in it.
+    RemoveDirectory(String),
+}
+
+impl Op {
+    /// Returns the path that it is about.
+    pub(super) fn path(&self) -> &str {
+        match self {
+            Self::Directory(path, _) | Self::Put(_, path) | Self::Remove(path) | Self::RemoveDirectory(path) => path,
+        }
+    }
+}
+
+pub(super) fn encode_version(version: u64, manifest: &Manifest) -> Vec<u8> {
+    let mut bytes = version.to_le_bytes().to_vec();
+    bytes.extend(encode(manifest));
+    bytes
+}
+
+/// A path holds no NUL byte.
+pub(super) fn encode_paths(paths: &BTreeSet<String>) -> Vec<u8> {
+    paths.iter().flat_map(|path| path.bytes().chain([0])).collect()
+}
+
+/// Reads what [`encode_paths`] wrote; nothing if there is none.
+pub(super) fn read_paths(dir: &Dir, name: &str) -> BTreeSet<String> {
+    let bytes = read(dir, name).unwrap_or_default();
+    let paths = bytes.split(|byte| *byte == 0).filter(|path| !path.is_empty());
+    paths.filter_map(|path| String::from_utf8(path.to_vec()).ok()).collect()
+}
+
+pub(super) fn journal(begun: &SwitchJournal) -> Vec<u8> {
+    let tree = encode(&begun.manifest);
+    let mut bytes = begun.version.to_le_bytes().to_vec();
+    bytes.extend((tree.len() as u64).to_le_bytes());
+    bytes.extend(tree);
+    for op in &begun.ops {
+        // A path holds no NUL byte.
+        let text = match op {
+            Op::Directory(path, mode) => format!("d{mode} {path}\0"),
+            Op::Put(number, path) => format!("p{number} {path}\0"),
+            Op::Remove(path) => format!("r {path}\0"),
+            Op::RemoveDirectory(path) => format!("x {path}\0"),
+        };
+        bytes.extend_from_slice(text.as_bytes());
+    }
+    bytes
+}
+
+/// The plan of a switch, recorded before its first step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct SwitchJournal {
+    pub(super) version: u64,
+    pub(super) manifest: Manifest,
+    pub(super) ops: Vec<Op>,
+}
+
+/// Reads a journal.
+pub(super) fn read_journal(dir: &Dir, name: &str) -> Option<SwitchJournal> {
+    let bytes = read(dir, name)?;
+    let (head, rest) = bytes.split_at_checked(16)?;
+    let version = u64::from_le_bytes(head[..8].try_into().ok()?);
+    let length = usize::try_from(u64::from_le_bytes(head[8..].try_into().ok()?)).ok()?;
+    let (manifest, ops) = rest.split_at_checked(length)?;
+    let mut ops = ops.split(|byte| *byte == 0).filter(|op| !op.is_empty());
+    let ops = ops.try_fold(Vec::new(), |mut all, op| {
+        all.push(decode_op(std::str::from_utf8(op).ok()?)?);
+        Some(all)
+    })?;
+    Some(SwitchJournal { version, manifest: decode(manifest).ok()?, ops })
+}
+
+fn decode_op(text: &str) -> Option<Op> {
+    let (head, path) = text.split_once(' ')?;
+    let path = path.to_owned();
+    Some(match head.split_at_checked(1)? {
+        ("d", mode) => Op::Directory(path, mode.parse().ok()?),
+        ("p", number) => Op::Put(number.parse().ok()?, path),
+        ("r", "") => Op::Remove(path),
+        ("x", "") => Op::RemoveDirectory(path),
+        _ => return None,
+    })
+}
+
+pub(super) fn write_durably(dir: &Dir, name: &str, body: &[u8]) -> Result<()> {
+    dir.write_durably(name, &[body, &crc32c::crc32c(body).to_le_bytes()])
+}
+
+fn read(dir: &Dir, name: &str) -> Option<Vec<u8>> {
+    let mut bytes = std::fs::read(dir.path().join(name)).ok()?;
+    let body = bytes.len().checked_sub(4)?;
+    let crc = bytes.split_off(body);
+    (crc == crc32c::crc32c(&bytes).to_le_bytes()).then_some(bytes)
+}
+
+pub(super) fn read_version(dir: &Dir, name: &str) -> Option<(u64, Manifest)> {
+    let bytes = read(dir, name)?;
+    let (version, manifest) = bytes.split_at_checked(8)?;
+    Some((u64::from_le_bytes(version.try_into().ok()?), decode(manifest).ok()?))
+}

@@ -1,0 +1,377 @@
+//! Plans and stages an in-place switch: the paths to create, replace and remove.
+//!
+//! Invariants:
+//! - Only managed paths are replaced or removed: those of the live version or an interrupted switch, even if they have
+//!   drifted. Content that exists nowhere else is backed up first, or left alone.
+//! - New files are complete and durable before the journal is written.
+//! - Entries that obstruct a new file are removed before it is installed.
+//! - Mounts at affected paths are detected before the journal is written.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
+use rustix::fs::{Mode, StatVfsMountFlags};
+
+use super::baseline::{Baseline, DriftedFiles, may_be_kept};
+use super::journal::{Op, SwitchJournal};
+use super::{InPlace, RollbackChunks, StagedFiles, difference};
+use crate::error::{Error, Result, at};
+use crate::format::delta::plain_bytes;
+use crate::fs::dir::{Dir, Kind, Parents, give, is_shut, kind, read_piece};
+use crate::fs::xattr;
+use crate::install::tree::DriftKind;
+use crate::limits::{BLOCK_BYTES, PACKED_BYTES_MORE, RENDERED_BYTES_MAX, SYNC_EACH_MAX};
+use crate::{Applied, BlobStore, Space, digest_of};
+
+impl InPlace {
+    /// Returns what may be ours at a path: of the live version, and of those whose switch was not ended.
+    fn known<'a>(&'a self, path: &'a str) -> impl Iterator<Item = (&'a ManifestEntry, &'a Manifest)> {
+        let live = self.live.iter().map(|(_, manifest)| manifest);
+        let all = live.chain(self.halves.iter().map(|half| &half.manifest));
+        all.filter_map(move |manifest| Some((manifest.entry(path)?, manifest)))
+    }
+
+    /// Returns whether the live version has something at a path, or one before it had and it was left alone: whatever stands there now,
+    /// a newer one has its way there.
+    fn is_in_live(&self, path: &str) -> bool {
+        let live = self.live.as_ref();
+        live.is_some_and(|(_, manifest)| manifest.entry(path).is_some()) || self.left.contains(path)
+    }
+
+    /// Returns whether a switch that was not ended may have changed a name. What is mounted there since cannot be made anew, and must not
+    /// keep the version before from coming back.
+    fn is_doubted(&self, root: &Dir, path: &str) -> bool {
+        self.doubted.contains(path) && root.refuse_across(path).is_ok()
+    }
+
+    /// Returns whether what stands at a path has the content that one of ours has there.
+    fn is_ours(&self, root: &Dir, path: &str) -> Result<bool> {
+        for (entry, manifest) in self.known(path) {
+            if !matches!(difference(root, entry, manifest, None)?, Some(DriftKind::Missing | DriftKind::Content)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the entries that are not on the disk as they should be. A file in the way that is not ours is refused, and so is
+    /// one that would have to go to another file system.
+    pub(super) fn changed<'a>(&self, root: &Dir, manifest: &'a Manifest) -> Result<Vec<&'a ManifestEntry>> {
+        let mut changed = Vec::new();
+        for entry in &manifest.entries {
+            let not_ours = || Err(Error::TargetNotOurs { path: self.target.join(&entry.path) });
+            match difference(root, entry, manifest, self.owners.of(&entry.path))? {
+                // It stands there by a name that may not be durable: it is made anew.
+                None if self.is_doubted(root, &entry.path) => {}
+                None => continue,
+                Some(DriftKind::Missing) => {}
+                Some(DriftKind::Content) if self.is_in_the_way(root, entry)? => return not_ours(),
+                Some(DriftKind::Content) if self.is_a_programs(root, entry)? => match entry.node {
+                    // What is below it has no place.
+                    ManifestNode::Directory { .. } => return not_ours(),
+                    _ => continue,
+                },
+                Some(_) if self.is_in_live(&entry.path) || self.is_ours(root, &entry.path)? => {}
+                // A program has made it its own since this version was published.
+                Some(_) if self.ignore.ignores(&entry.path) => continue,
+                // A directory that was there before keeps its mode and owner.
+                Some(DriftKind::Mode | DriftKind::Owner) if matches!(entry.node, ManifestNode::Directory { .. }) => {
+                    continue;
+                }
+                Some(_) => return not_ours(),
+            }
+            if !matches!(entry.node, ManifestNode::Directory { .. }) {
+                root.refuse_across(&entry.path)?;
+            }
+            changed.push(entry);
+        }
+        Ok(changed)
+    }
+
+    /// Returns whether a program has written its own file where the version has something.
+    fn is_a_programs(&self, root: &Dir, entry: &ManifestEntry) -> Result<bool> {
+        Ok(self.ignore.ignores(&entry.path) && !self.is_ours(root, &entry.path)?)
+    }
+
+    /// Returns whether a directory in which somebody has something stands where a file of the version belongs.
+    fn is_in_the_way(&self, root: &Dir, entry: &ManifestEntry) -> Result<bool> {
+        if matches!(entry.node, ManifestNode::Directory { .. }) {
+            return Ok(false);
+        }
+        let found = match root.child(&entry.path) {
+            Err(error) if is_shut(&error) => return Ok(false),
+            found => found?,
+        };
+        let mut is_in_the_way = false;
+        found.roam(&mut |path, _, _, _| {
+            let path = format!("{}/{path}", entry.path);
+            is_in_the_way = is_in_the_way || self.ignore.ignores(&path) || self.removal(root, &path)?.is_none();
+            Ok(())
+        })?;
+        Ok(is_in_the_way)
+    }
+
+    pub(super) fn stage_into(
+        &mut self,
+        root: &Dir,
+        stage: &Dir,
+        version: u64,
+        manifest: &Manifest,
+        source: &mut dyn FnMut(Digest) -> Result<Vec<u8>>,
+        cache: &BlobStore,
+    ) -> Result<StagedFiles> {
+        let old = self.live.iter().map(|(_, live)| live).chain(self.halves.iter().map(|half| &half.manifest));
+        let old: BTreeSet<&str> = old.flat_map(|tree| &tree.entries).map(|entry| entry.path.as_str()).collect();
+        let paths = manifest.entries.iter().map(|entry| entry.path.as_str()).chain(old.iter().copied());
+        // Before any of it is read.
+        let (own, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.ignore.ignores(path));
+        let (mut stood, own) = (Baseline::look(root, others.into_iter())?, Baseline::look_at_those_possible(root, own));
+        let (mut by_hand, mut gone_by_hand, mut left) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let mut puts = Vec::new();
+        let mut done = Applied::default();
+        let mut back = RollbackChunks::default();
+        let changed = self.changed(root, manifest)?;
+        // Programs may write their files meanwhile, but for those that are about to be replaced.
+        stood.add(own, changed.iter().map(|entry| entry.path.as_str()));
+        let each = changed.len() <= SYNC_EACH_MAX;
+        self.written.expect(changed.iter().map(|entry| plain_bytes(entry.node.chunks())).sum());
+        for entry in changed {
+            let number = puts.len() as u64;
+            let name = number.to_string();
+            match &entry.node {
+                ManifestNode::Directory { mode } => {
+                    self.remember(root, &entry.path, cache, &mut back)?;
+                    by_hand.extend(self.changed_by_hand(root, &entry.path)?);
+                    puts.push(Op::Directory(entry.path.clone(), *mode));
+                    continue;
+                }
+                ManifestNode::Symlink { target } => stage.symlink(target, &name)?,
+                ManifestNode::File { mode, digest, chunks, .. } => {
+                    let path = stage.path().join(&name);
+                    let mut file = stage.create(&name)?;
+                    let mut hasher = blake3::Hasher::new();
+                    for chunk in chunks {
+                        let bytes = source(chunk.digest)?;
+                        hasher.update(&bytes);
+                        file.write_all(&bytes).map_err(at("write", &path))?;
+                        done.bytes += bytes.len() as u64;
+                        self.written.advance(bytes.len() as u64);
+                    }
+                    if hasher.finalize().as_bytes() != &digest.0 {
+                        let why = "digest or length mismatch";
+                        return Err(Error::BlobCorrupt { path: PathBuf::from("the source"), digest: *digest, why });
+                    }
+                    if let Some(owner) = self.owners.of(&entry.path) {
+                        give(&file, owner.user, owner.group, &path)?;
+                    }
+                    if let Some(xattrs) = manifest.xattrs_of(&entry.path) {
+                        xattr::write(&file, xattrs, &path)?;
+                    }
+                    rustix::fs::fchmod(&file, Mode::from_raw_mode(*mode)).map_err(at("set the mode of", &path))?;
+                    if each {
+                        file.sync_all().map_err(at("sync", &path))?;
+                    }
+                    done.written += 1;
+                }
+            }
+            self.remember(root, &entry.path, cache, &mut back)?;
+            by_hand.extend(self.changed_by_hand(root, &entry.path)?);
+            puts.push(Op::Put(number, entry.path.clone()));
+        }
+        let wanted: BTreeMap<&str, &ManifestNode> =
+            manifest.entries.iter().map(|entry| (entry.path.as_str(), &entry.node)).collect();
+        // What stands below a file to be goes first, the rest when everything new is there.
+        let (mut first, mut last) = (Vec::new(), Vec::new());
+        let is_left = |path: &&&str| !wanted.contains_key(**path) && !self.ignore.ignores(path);
+        for path in old.iter().rev().filter(is_left) {
+            let Some(op) = self.removal(root, path)? else {
+                left.extend(self.changed_by_hand(root, path)?.map(|(path, _)| path));
+                continue;
+            };
+            if let Op::Remove(path) = &op {
+                self.remember(root, path, cache, &mut back)?;
+                gone_by_hand.extend(self.changed_by_hand(root, path)?);
+            }
+            let mut above = path.match_indices('/').filter_map(|(end, _)| wanted.get(&path[..end]));
+            let is_below_a_file = above.any(|node| !matches!(node, ManifestNode::Directory { .. }));
+            if is_below_a_file { first.push(op) } else { last.push(op) }
+        }
+        if each {
+            stage.sync()?;
+            // Its own name: what is put is looked for by it.
+            root.sync()?;
+        } else {
+            stage.sync_file_system()?;
+        }
+        done.linked = manifest.totals().0.saturating_sub(done.written);
+        self.back = back;
+        let ops = [first, puts, last].concat();
+        let by_hand = DriftedFiles { replaced: by_hand, gone: gone_by_hand };
+        Ok(StagedFiles { version, manifest: manifest.clone(), ops, done, stood, by_hand, left })
+    }
+
+    /// Returns what was changed by hand where a switch that was begun is yet to have its way. Refuses what no switch would have been
+    /// begun for: to replace what is somebody else's, and to remove what cannot be put aside.
+    pub(super) fn by_hand_since(&self, root: &Dir, begun: &SwitchJournal) -> Result<DriftedFiles> {
+        let mut by_hand = DriftedFiles::default();
+        for op in &begun.ops {
+            let path = op.path();
+            let not_ours = || Err(Error::TargetNotOurs { path: self.target.join(path) });
+            let is_others = || Ok::<_, Error>(!self.is_in_live(path) && !self.is_ours(root, path)?);
+            let stands = || matches!(Parents::new(root).of(path).and_then(|(dir, name)| dir.stat(name)), Ok(Some(_)));
+            match begun.manifest.entry(path) {
+                Some(entry) if difference(root, entry, &begun.manifest, None)? != Some(DriftKind::Content) => {}
+                Some(entry) if is_others()? || self.is_a_programs(root, entry)? => return not_ours(),
+                Some(_) => by_hand.replaced.extend(self.changed_by_hand(root, path)?),
+                None if matches!(op, Op::RemoveDirectory(_)) || !stands() => {}
+                None if is_others()? => return not_ours(),
+                None => match self.changed_by_hand(root, path)? {
+                    Some(_) if self.removal(root, path)?.is_none() => return not_ours(),
+                    found => by_hand.gone.extend(found),
+                },
+            }
+        }
+        Ok(by_hand)
+    }
+
+    /// Returns how a path goes that the version does not have, if what stands there is ours, or stands where ours did and can be put
+    /// aside.
+    fn removal(&self, root: &Dir, path: &str) -> Result<Option<Op>> {
+        let mut is_missing = true;
+        for (entry, manifest) in self.known(path) {
+            match (&entry.node, difference(root, entry, manifest, None)?) {
+                (_, Some(DriftKind::Missing)) => {}
+                (_, Some(DriftKind::Content)) => is_missing = false,
+                (ManifestNode::Directory { .. }, _) => return Ok(Some(Op::RemoveDirectory(path.to_owned()))),
+                _ => return Ok(Some(Op::Remove(path.to_owned()))),
+            }
+        }
+        // Removed by a switch that was not ended, and by a name that may not be durable.
+        if is_missing && self.is_doubted(root, path) {
+            return Ok(Some(Op::Remove(path.to_owned())));
+        }
+        if is_missing || !self.is_in_live(path) {
+            return Ok(None);
+        }
+        let mut parents = Parents::new(root);
+        let (dir, name) = parents.of(path)?;
+        let Some(stat) = dir.stat(name)? else { return Ok(None) };
+        if kind(&stat) == Kind::Directory {
+            return Ok(Some(Op::RemoveDirectory(path.to_owned())));
+        }
+        let was_private = self.known(path).any(|(entry, _)| is_private(entry));
+        let is_read = kind(&stat) != Kind::File || dir.file(name).is_ok();
+        if was_private || !is_read || !may_be_kept(path, &stat) {
+            tracing::warn!(path, "drifted file was removed from the set but cannot be backed up; leaving it in place");
+            return Ok(None);
+        }
+        Ok(Some(Op::Remove(path.to_owned())))
+    }
+
+    /// Returns the path if something else stands there than the live version has, and whether that has it for its owner alone.
+    fn changed_by_hand(&self, root: &Dir, path: &str) -> Result<Option<(String, bool)>> {
+        if self.ignore.ignores(path) || !self.is_in_live(path) || self.is_ours(root, path)? {
+            return Ok(None);
+        }
+        if self.known(path).next().is_none() {
+            // Left alone by a version before.
+            return Ok(Some((path.to_owned(), false)));
+        }
+        let is_private = self.known(path).any(|(entry, _)| is_private(entry));
+        for (entry, manifest) in self.known(path) {
+            if difference(root, entry, manifest, None)? == Some(DriftKind::Content) {
+                return Ok(Some((path.to_owned(), is_private)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns what the way back from `manifest` takes in `cache`, if a chunk takes what `stored` says: the files that it replaces or removes.
+    pub(super) fn way_back(&self, manifest: &Manifest, cache: &BlobStore, stored: &StoredBytes<'_>) -> Space {
+        let goes = |old: &&ManifestEntry| match manifest.entry(&old.path) {
+            Some(new) => new != *old,
+            None => !self.ignore.ignores(&old.path),
+        };
+        let gone = self.live.iter().flat_map(|(_, live)| &live.entries).filter(goes).filter(|old| !is_private(old));
+        let (mut seen, mut space) = (BTreeSet::new(), Space::default());
+        for (path, offset, chunk) in gone.flat_map(pieces) {
+            if !cache.contains(chunk.digest)
+                && seen.insert(chunk.digest)
+                && let Some(bytes) = stored(path, offset, chunk)
+            {
+                // Each is a pack of its own.
+                space.bytes += (bytes + PACKED_BYTES_MORE).next_multiple_of(BLOCK_BYTES);
+                space.inodes += 1;
+            }
+        }
+        space
+    }
+
+    /// Keeps the chunks of a file that will be replaced: in the cache, or in memory if it may be a secret, as those are for
+    /// their owner alone. Those of one version fit there.
+    fn remember(&self, root: &Dir, path: &str, cache: &BlobStore, back: &mut RollbackChunks) -> Result<()> {
+        let Some(old) = self.live.as_ref().and_then(|(_, manifest)| manifest.entry(path)) else { return Ok(()) };
+        for (path, offset, chunk) in pieces(old) {
+            let Some(bytes) = as_it_was_put(root, path, offset, chunk)? else { continue };
+            if !is_private(old) {
+                cache.put(chunk.digest, &bytes)?;
+            } else if back.bytes + u64::from(chunk.size) <= RENDERED_BYTES_MAX {
+                back.bytes += u64::from(chunk.size);
+                back.chunks.insert(chunk.digest, bytes);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Says how many bytes the chunk at an offset of a file takes in a store; none if it will not be put there.
+pub(super) type StoredBytes<'a> = dyn Fn(&str, u64, Chunk) -> Option<u64> + 'a;
+
+/// Returns the chunks of a file, each with its path and where it begins there.
+fn pieces(entry: &ManifestEntry) -> impl Iterator<Item = (&str, u64, Chunk)> {
+    entry.node.chunks().iter().scan(0, |end, chunk| {
+        let offset = std::mem::replace(end, *end + u64::from(chunk.size));
+        Some((entry.path.as_str(), offset, *chunk))
+    })
+}
+
+/// Returns the bytes of a chunk, if they still stand there.
+pub(super) fn as_it_was_put(root: &Dir, path: &str, offset: u64, chunk: Chunk) -> Result<Option<Vec<u8>>> {
+    let file = root.file(path).ok().filter(|file| file.metadata().is_ok_and(|meta| meta.is_file()));
+    let bytes = file.map(|file| read_piece(&file, offset, chunk.size, Path::new(path))).transpose()?;
+    Ok(bytes.filter(|bytes| digest_of(bytes) == chunk.digest))
+}
+
+/// Returns whether a version has a file for its owner alone.
+fn is_private(entry: &ManifestEntry) -> bool {
+    matches!(entry.node, ManifestNode::File { mode, .. } if mode & 0o077 == 0)
+}
+
+/// # Errors
+/// [`Error::OtherFileSystem`] with the first path that could not be replaced or removed: the steps before it would have been taken.
+pub(super) fn refuse_mounts(root: &Dir, ops: &[Op]) -> Result<()> {
+    for op in ops {
+        match op {
+            Op::Put(_, path) => root.refuse_across(path)?,
+            Op::Directory(path, _) if let Ok(stands) = root.child(path) => refuse_read_only(&stands)?,
+            Op::Remove(path) | Op::Directory(path, _) => match Parents::new(root).of(path) {
+                // What is on another file system may be removed there; what is mounted at this very place cannot.
+                Ok((above, name)) => above.refuse_across(name).and_then(|()| refuse_read_only(above))?,
+                Err(error) if is_shut(&error) => {}
+                Err(error) => return Err(error),
+            },
+            Op::RemoveDirectory(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// The set's own directory was written to a moment ago, so this is something that is mounted in it.
+fn refuse_read_only(dir: &Dir) -> Result<()> {
+    match rustix::fs::fstatvfs(dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY)) {
+        true => Err(Error::OtherFileSystem { path: dir.path().to_owned() }),
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,173 @@
+//! Presents a staged in-place version as a complete tree for the check hook, and converts sets between layouts.
+//!
+//! Invariants:
+//! - No file of the set is replaced or removed here.
+//! - A check's writes never reach ignored files.
+//! - The live version stays known after a layout change, so locally edited files count as drift and not as unmanaged.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use leaseward_state::config::{ManifestEntry, ManifestNode};
+
+use super::journal::{Op, encode_version, read_version, write_durably};
+use super::{InPlace, LIVE, PREVIOUS, STAGE};
+use crate::SetDirs;
+use crate::error::{Error, Result};
+use crate::fs::dir::{Dir, Kind, Parents, kind};
+use crate::install::tree::{Applier, lend, refuse_others};
+use crate::patterns::Patterns;
+
+/// Where a version stands as a whole, below the stage.
+const WHOLE: &str = "whole";
+
+impl InPlace {
+    /// Returns where what is staged stands as a whole, once [`InPlace::show_whole`] has put it there.
+    pub(crate) fn staged_tree(&self) -> PathBuf {
+        self.target.join(STAGE).join(WHOLE)
+    }
+
+    /// Makes a tree of what is staged: new files by another name, links to those that stay where they are, and copies of what programs
+    /// write themselves. Returns how many of these are not there, and the first of them.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::DiskFull`], [`Error::Changed`] if nothing is staged.
+    pub(crate) fn show_whole(&self) -> Result<Option<(usize, String)>> {
+        let Some(ready) = &self.ready else { return Err(Error::Changed { path: self.target.clone() }) };
+        let root = self.root()?;
+        let stage = root.child(STAGE)?;
+        stage.remove_tree(WHOLE)?;
+        let whole = stage.mkdir(WHOLE)?;
+        let put: BTreeMap<&str, u64> = ready
+            .ops
+            .iter()
+            .filter_map(|op| match op {
+                Op::Put(number, path) => Some((path.as_str(), *number)),
+                _ => None,
+            })
+            .collect();
+        let mut parents = Parents::new(&whole);
+        let show = |entry: &ManifestEntry| {
+            let (dir, name) = parents.of(&entry.path)?;
+            match (&entry.node, put.get(entry.path.as_str())) {
+                (ManifestNode::Directory { .. }, _) => dir.mkdir(name).map(drop),
+                (ManifestNode::Symlink { target }, _) => dir.symlink(target, name),
+                (_, Some(number)) if dir.hard_link(name, &stage, number.to_string())? => Ok(()),
+                (_, Some(_)) => Err(Error::Changed { path: stage.path().to_owned() }),
+                (_, None) => {
+                    let there = self.target.join(&entry.path);
+                    dir.symlink(there.to_str().ok_or_else(|| Error::illegal(&there, "the name is not UTF-8"))?, name)
+                }
+            }
+        };
+        let (own, others): (Vec<_>, Vec<_>) = ready.manifest.entries.iter().partition(|entry| {
+            let stays = !matches!(entry.node, ManifestNode::Directory { .. }) && !put.contains_key(entry.path.as_str());
+            stays && self.ignore.ignores(&entry.path)
+        });
+        others.into_iter().try_for_each(show)?;
+        if self.ignore.is_empty() {
+            return Ok(None);
+        }
+        let is_missing = |path: &str| whole.path().join(path).symlink_metadata().is_err();
+        let is_own = |path: &str| !Path::new(path).starts_with(STAGE) && self.ignore.ignores(path) && is_missing(path);
+        let lacks = lend(&root, &whole, self.reserve, &is_own)?;
+        // A link would let the check write to what could not be copied.
+        for entry in own.into_iter().filter(|entry| is_missing(&entry.path)) {
+            let (dir, name) = parents.of(&entry.path)?;
+            dir.create(name)?;
+        }
+        self.point_links_out(&whole)?;
+        Ok(lacks)
+    }
+
+    /// Has programs' links that lead out of the set, or to others' files, lead there from that tree, too: it stands elsewhere.
+    fn point_links_out(&self, whole: &Dir) -> Result<()> {
+        whole.roam_mount(&mut |path, dir, name, stat| {
+            let there = self.target.join(path);
+            let is_own = kind(stat) == Kind::Symlink && self.ignore.ignores(path);
+            if let (true, Some(name), Some(text)) = (is_own, name.to_str(), there.to_str())
+                && !whole.path().join(path).exists()
+                && there.canonicalize().is_ok_and(|to| self.is_of_others(&to))
+            {
+                dir.unlink(name)?;
+                dir.symlink(text, name)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns whether a path is neither the set's nor a program's own: of those the check is to find what will be live, or a copy.
+    fn is_of_others(&self, path: &Path) -> bool {
+        let Some(inside) = path.strip_prefix(&self.target).ok().and_then(Path::to_str) else { return true };
+        !self.ignore.ignores(inside) && self.live.as_ref().is_none_or(|(_, live)| live.entry(inside).is_none())
+    }
+
+    /// Removes that tree, and with it the copies.
+    ///
+    /// # Errors
+    /// [`Error::Io`].
+    pub(crate) fn hide_whole(&self) -> Result<()> {
+        self.root()?.child(STAGE)?.remove_tree(WHOLE)
+    }
+}
+
+/// Opens a set that is kept as single files from now on, whatever it was before.
+///
+/// # Errors
+/// As [`InPlace::open`].
+pub(crate) fn open_files(dirs: &SetDirs, ignore: &Patterns) -> Result<InPlace> {
+    if Applier::was_here(dirs) {
+        match Applier::open(dirs) {
+            Ok(applier) => from_tree(applier, dirs)?,
+            Err(error @ Error::Busy { .. }) => return Err(error),
+            // Somebody else's directory, or none, stands there now.
+            Err(error) => tracing::info!(%error,
+                "cannot read the set's tree layout state; continuing with the files layout"),
+        }
+    }
+    InPlace::open_beside(dirs, ignore)
+}
+
+fn from_tree(applier: Applier, dirs: &SetDirs) -> Result<()> {
+    let state_dir = Dir::open(&dirs.state_dir)?;
+    // Programs that did not know this left what they knew of a tree beside newer versions.
+    let known = read_version(&state_dir, LIVE).map_or(0, |(version, _)| version);
+    if let (Some(live), Some(manifest)) = (applier.live(), applier.live_manifest())
+        && live.version > known
+    {
+        write_durably(&state_dir, LIVE, &encode_version(live.version, &manifest))?;
+    }
+    applier.hand_over()
+}
+
+/// Opens a set that is kept as whole trees from now on, whatever it was before.
+///
+/// # Errors
+/// As [`Applier::open`]; [`Error::TargetNotOurs`] if others have files in its directory: then it stays known as single files.
+pub(crate) fn open_tree(dirs: &SetDirs, ignore: &Patterns) -> Result<Applier> {
+    if !dirs.state_dir.join(LIVE).exists() {
+        return Applier::open_beside(dirs, ignore);
+    }
+    // An interrupted switch is played to its end. What one left that could not be is changed by hand, for whole trees.
+    let mut files = InPlace::open_beside(dirs, ignore)?;
+    let live = files.live.clone();
+    files.clear_stage()?;
+    if let Some((_, manifest)) = &live
+        && dirs.target.is_dir()
+    {
+        let halves = files.halves.iter().map(|half| &half.manifest);
+        refuse_others(&files.root()?, halves.chain([manifest]), ignore)?;
+    }
+    files.forget_halves()?;
+    drop(files);
+    let mut applier = Applier::open_beside(dirs, ignore)?;
+    if let Some((version, manifest)) = live {
+        applier.take_over(version, manifest)?;
+    }
+    let state_dir = Dir::open(&dirs.state_dir)?;
+    for name in [LIVE, PREVIOUS] {
+        state_dir.unlink(name)?;
+    }
+    state_dir.sync()?;
+    Ok(applier)
+}

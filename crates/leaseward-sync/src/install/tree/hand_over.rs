@@ -1,0 +1,66 @@
+//! Converts a set between the tree and files layouts without losing track of the live version.
+//!
+//! Invariant: a directory that also holds unmanaged files is never adopted as a managed tree.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use leaseward_state::config::Manifest;
+
+use super::preserve::named;
+use super::record::{self, Record};
+use super::slot::{Phase, Slots, State, TreeId, root_id};
+use super::{Applier, Names, SetDirs};
+use crate::EncodedManifest;
+use crate::error::{Error, Result};
+use crate::fs::dir::Dir;
+use crate::fs::mounts;
+use crate::patterns::Patterns;
+
+/// Refuses a directory in which somebody has files beside those of these versions.
+///
+/// # Errors
+/// [`Error::TargetNotOurs`] with the first of them; [`Error::Io`].
+pub(crate) fn refuse_others<'a>(
+    root: &Dir,
+    versions: impl Iterator<Item = &'a Manifest>,
+    ignore: &Patterns,
+) -> Result<()> {
+    let ours: HashSet<&str> = versions.flat_map(named).collect();
+    root.roam(&mut |path, _, _, _| match ours.contains(path) || ignore.ignores(path) {
+        true => Ok(()),
+        false => Err(Error::TargetNotOurs { path: root.path().join(path) }),
+    })
+}
+
+impl Applier {
+    /// Returns whether a set was kept as whole trees here.
+    pub(crate) fn was_here(dirs: &SetDirs) -> bool {
+        Slots::are_in(&dirs.state_dir)
+    }
+
+    /// Forgets what is known of trees, and removes those beside the live one: from now on somebody else keeps the set.
+    pub(crate) fn hand_over(mut self) -> Result<()> {
+        let Names { next, previous, gone, .. } = self.names.clone();
+        let beside = [next.as_str(), &previous, &gone];
+        mounts::refuse_below(&self.parent, &beside)?;
+        self.write_state(State::EMPTY)?;
+        for name in beside {
+            self.parent.remove_tree(name)?;
+        }
+        self.drop_records()
+    }
+
+    /// Takes the directory that stands at the target for this version, whatever somebody made of its files: nothing is known of them.
+    /// Others have none there ([`refuse_others`]).
+    pub(crate) fn take_over(&mut self, version: u64, manifest: Manifest) -> Result<()> {
+        let Some(root) = root_id(&self.parent, &self.names.live)?.filter(|_| self.live().is_none()) else {
+            return Ok(());
+        };
+        let manifest = EncodedManifest::new(manifest);
+        let live = TreeId { version, manifest: manifest.name(), root };
+        Record::unproven(Arc::new(manifest)).save(&self.state_dir, &record::name(version, live.manifest))?;
+        let live = Some(live);
+        self.write_state(State { phase: Phase::Idle, live, previous: None, next: None })
+    }
+}

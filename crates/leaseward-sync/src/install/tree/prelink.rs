@@ -1,0 +1,274 @@
+//! Prelinks the next tree as a hard-linked copy of the live one, so that an apply only pays for changed files.
+//!
+//! Invariants:
+//! - The copy is at the staging path, so normal recovery removes it after a crash.
+//! - A prelinked file is kept only if it is the inode that the plan would link there. Everything else is built as
+//!   usual.
+//! - A complete copy is durable, so an apply need not sync the entries that it leaves unchanged.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use leaseward_state::config::{Manifest, ManifestNode};
+
+use super::Applier;
+use super::build::finish_directory;
+use super::plan::{Action, Origin, Plan, SourceTree};
+use super::record::{Stamp, look};
+use super::slot::{RootId, TreeId, root_id};
+use super::step::{Step, Steps};
+use crate::EncodedManifest;
+#[cfg(test)]
+use crate::error::Error;
+use crate::error::Result;
+use crate::fs::dir::{CHANGEABLE, Dir, Parents};
+
+/// A hard-linked copy of the live tree at the staging path.
+#[derive(Debug)]
+pub(crate) struct PrelinkedTree {
+    /// The live tree that it is a copy of.
+    live: TreeId,
+    root: RootId,
+    manifest: Arc<EncodedManifest>,
+    /// How each file that is in it looked.
+    stamps: Vec<Stamp>,
+}
+
+/// The entries of a prelinked tree that the new version keeps.
+#[derive(Debug, Default)]
+pub(crate) struct PrelinkedEntries {
+    /// For each entry of the new manifest: whether it stands there already.
+    stands: Vec<bool>,
+    /// Directories that stand there and whose names change. The root is not among them: it always counts as changed.
+    changed: HashSet<String>,
+    /// Files of the live tree that get another path: how they look since their old one was taken away.
+    moved: HashMap<usize, Stamp>,
+}
+
+impl PrelinkedEntries {
+    /// Returns how a file of a lender looks that moves, if that is known to prove it still.
+    pub(crate) fn moved(&self, origin: Origin) -> Option<Stamp> {
+        if origin.tree == 0 { self.moved.get(&origin.entry).copied() } else { None }
+    }
+
+    /// Returns whether an entry of the new manifest stands there already.
+    pub(crate) fn stands(&self, entry: usize) -> bool {
+        self.stands.get(entry).copied().unwrap_or(false)
+    }
+
+    /// Returns whether a directory that stands there needs no more work.
+    pub(crate) fn is_done(&self, entry: usize, path: &str) -> bool {
+        self.stands(entry) && !self.changed.contains(path)
+    }
+
+    /// Returns how many files and directories are not as they stood.
+    pub(crate) fn fresh(&self, actions: &[Action]) -> usize {
+        let made = |(entry, action): (usize, &Action)| {
+            matches!(action, Action::Write | Action::Directory) && !self.stands(entry)
+        };
+        actions.iter().enumerate().filter(|each| made(*each)).count() + self.changed.len()
+    }
+}
+
+fn above(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(above, _)| above)
+}
+
+/// What is done to the tree that was begun.
+struct Clearing<'a> {
+    root: &'a Dir,
+    steps: &'a mut Steps,
+    /// What stands there.
+    manifest: &'a Manifest,
+    changed: HashSet<String>,
+}
+
+impl Clearing<'_> {
+    /// Notes that names in the directory of `path` change, and lets us change them.
+    fn touch(&mut self, path: &str) -> Result<()> {
+        let dir = above(path);
+        let entries = &self.manifest.entries;
+        let Ok(at) = entries.binary_search_by(|entry| entry.path.as_str().cmp(dir)) else { return Ok(()) };
+        let ManifestNode::Directory { mode } = entries[at].node else { return Ok(()) };
+        if self.changed.insert(dir.to_owned()) && mode & CHANGEABLE != CHANGEABLE {
+            self.root.child(dir)?.set_mode(CHANGEABLE)?;
+        }
+        Ok(())
+    }
+
+    fn remove(&mut self, path: &str) -> Result<()> {
+        self.touch(path)?;
+        self.steps.before(Step::RemoveTree)?;
+        let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
+        match dir {
+            "" => self.root.remove_tree(name),
+            dir => self.root.child(dir)?.remove_tree(name),
+        }
+    }
+}
+
+impl PrelinkedTree {
+    /// Takes away from the tree at `root` what the new version has not, or not so.
+    pub(crate) fn clear(
+        &self,
+        root: &Dir,
+        manifest: &Manifest,
+        plan: &Plan,
+        lenders: &[SourceTree],
+        steps: &mut Steps,
+    ) -> Result<PrelinkedEntries> {
+        let mut clearing = Clearing { root, steps, manifest: &self.manifest, changed: HashSet::new() };
+        let mut stands = vec![false; manifest.entries.len()];
+        // The live tree, of which this is a copy, unless the plan is an old one.
+        let live = lenders.first().filter(|lender| lender.record.manifest.name() == self.manifest.name());
+        let (mut moved, mut is_lent) = (HashMap::new(), vec![false; self.manifest.entries.len()]);
+        for action in plan.actions.iter().filter(|_| live.is_some()) {
+            if let Action::Link(Origin { tree: 0, entry }) = action {
+                is_lent[*entry] = true;
+            }
+        }
+        let mut live = live.map(|lender| (Parents::new(&lender.root), &lender.proven));
+        let mut left = manifest.entries.len();
+        // Backwards, so that a directory is empty of what is ours when its turn comes. Both lists are sorted: one walk along them.
+        for (i, entry) in self.manifest.entries.iter().enumerate().rev() {
+            let is_file = matches!(entry.node, ManifestNode::File { .. });
+            if is_file && self.stamps[i] == Stamp::default() {
+                // It was never put there.
+                continue;
+            }
+            while left > 0 && manifest.entries[left - 1].path > entry.path {
+                left -= 1;
+            }
+            let at = left.checked_sub(1).filter(|at| manifest.entries[*at].path == entry.path);
+            let stays = at.is_some_and(|at| match (plan.actions[at], &entry.node) {
+                (Action::Link(origin), ManifestNode::File { .. }) => {
+                    let proven = lenders[origin.tree].proven[origin.entry];
+                    proven.is_some_and(|proven| proven.same_data(&self.stamps[i]))
+                }
+                (Action::Symlink, node) => manifest.entries[at].node == *node,
+                // Whatever its mode: what is in it may stay.
+                (Action::Directory, ManifestNode::Directory { .. }) => true,
+                _ => false,
+            });
+            match at.filter(|_| stays) {
+                Some(at) => {
+                    stands[at] = true;
+                    if manifest.entries[at].node != entry.node {
+                        clearing.changed.insert(entry.path.clone());
+                    }
+                }
+                None if is_lent[i]
+                    && let Some((live, proven)) = &mut live =>
+                {
+                    // To take a name away moves ctime, and otherwise the file would have to be read.
+                    let before = look(live, &entry.path);
+                    clearing.remove(&entry.path)?;
+                    let after = look(live, &entry.path);
+                    if proven[i] == Some(before) && after.same_data(&before) {
+                        moved.insert(i, after);
+                    }
+                }
+                None => clearing.remove(&entry.path)?,
+            }
+        }
+        for (entry, _) in manifest.entries.iter().zip(&stands).filter(|(_, stands)| !**stands) {
+            clearing.touch(&entry.path)?;
+        }
+        Ok(PrelinkedEntries { stands, changed: clearing.changed, moved })
+    }
+}
+
+impl Applier {
+    /// Begins the next tree, if the live one is large enough that it pays, and notes in `stamps` how its files look
+    /// then. Without it the next apply takes longer, and nothing else.
+    pub(super) fn begin_next(
+        &mut self,
+        live: TreeId,
+        root: &Dir,
+        manifest: &Arc<EncodedManifest>,
+        stamps: &mut [Stamp],
+    ) -> Result<()> {
+        let files = manifest.entries.iter().filter(|entry| matches!(entry.node, ManifestNode::File { .. }));
+        if files.count() < self.ahead_from {
+            return Ok(());
+        }
+        match self.link_all(live, root, manifest, stamps) {
+            Ok(ahead) => self.ahead = Some(ahead),
+            #[cfg(test)]
+            Err(Error::Killed) => return Err(Error::Killed),
+            Err(error) => {
+                tracing::info!(target = %self.names.live, %error,
+                    "cannot prelink the next tree; the next apply will be slower");
+                self.parent.remove_tree(&self.names.next)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn link_all(
+        &mut self,
+        live: TreeId,
+        root: &Dir,
+        manifest: &Arc<EncodedManifest>,
+        stamps: &mut [Stamp],
+    ) -> Result<PrelinkedTree> {
+        let next = self.make_root(true)?;
+        let (mut to, mut from) = (Parents::new(&next), Parents::new(root));
+        let mut linked = vec![Stamp::default(); stamps.len()];
+        for (i, entry) in manifest.entries.iter().enumerate() {
+            let (dir, name) = to.of(&entry.path)?;
+            match &entry.node {
+                ManifestNode::Directory { .. } => {
+                    self.steps.before(Step::MakeDirectory)?;
+                    dir.mkdir(name)?;
+                }
+                ManifestNode::Symlink { target } => {
+                    self.steps.before(Step::MakeLink)?;
+                    dir.symlink(target, name)?;
+                }
+                ManifestNode::File { .. } => {
+                    // A link moves ctime: what looked otherwise just before was touched by somebody else.
+                    if stamps[i] == Stamp::default() || look(&mut from, &entry.path) != stamps[i] {
+                        stamps[i] = Stamp::default();
+                        continue;
+                    }
+                    let (here, here_name) = from.of(&entry.path)?;
+                    self.steps.before(Step::LinkFile)?;
+                    if !self.steps.can_link() || !dir.hard_link(name, here, here_name)? {
+                        continue;
+                    }
+                    let after = dir.stat(name)?.as_ref().map_or_else(Stamp::default, Stamp::of);
+                    stamps[i] = if after.same_data(&stamps[i]) { after } else { Stamp::default() };
+                    linked[i] = after;
+                }
+            }
+        }
+        for entry in manifest.entries.iter().rev() {
+            if let ManifestNode::Directory { mode } = entry.node {
+                finish_directory(&next, &entry.path, mode, self.owners.of(&entry.path))?;
+            }
+        }
+        self.steps.before(Step::SyncTree)?;
+        next.sync_file_system()?;
+        let found = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;
+        Ok(PrelinkedTree { live, root: found, manifest: Arc::clone(manifest), stamps: linked })
+    }
+
+    /// Returns how the files of the tree that was begun looked, if it still is what it was made as.
+    pub(super) fn begun(&self) -> Result<Option<&[Stamp]>> {
+        let Some(ahead) = &self.ahead else { return Ok(None) };
+        Ok(self.is_copy_of_live(ahead)?.then_some(&ahead.stamps))
+    }
+
+    /// Returns what was begun, if it still is what it was made as: a copy of what is live.
+    pub(super) fn take_ahead(&mut self) -> Result<Option<PrelinkedTree>> {
+        let Some(ahead) = self.ahead.take() else { return Ok(None) };
+        Ok(self.is_copy_of_live(&ahead)?.then_some(ahead))
+    }
+
+    fn is_copy_of_live(&self, ahead: &PrelinkedTree) -> Result<bool> {
+        Ok(self.slots.state().live == Some(ahead.live)
+            && self.target_is_ours()?
+            && root_id(&self.parent, &self.names.next)? == Some(ahead.root))
+    }
+}

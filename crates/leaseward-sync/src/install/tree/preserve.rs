@@ -1,0 +1,485 @@
+//! Preserves ignored files, which programs write themselves, when a new tree replaces the old one.
+//!
+//! Invariants:
+//! - Every ignored path is preserved, unless the new version contains it and no program has changed it.
+//! - Files keep their inodes, so open descriptors still write to the live file.
+//! - If a program replaces, removes or creates a path in the old tree after it was linked, the change is repeated in
+//!   the new tree. A later change to the same path in the new tree wins.
+//! - A file that cannot be linked (another user's protected file, or too many links) is moved once the switch is
+//!   durable. If permissions also forbid that, the version is rejected before the switch. Any remaining failure is
+//!   logged, and the file stays in the old tree.
+//!
+//! Two cases are not covered: a crash between the exchange and the last pass, and a program's first write, at the
+//! moment of the exchange, to a path that the new version changes. The retained previous tree has the data in both
+//! cases.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::ffi::{OsStr, OsString};
+use std::io::ErrorKind::PermissionDenied;
+use std::path::{Path, PathBuf};
+
+use leaseward_state::config::{Manifest, ManifestNode};
+use rustix::fs::{Access, AtFlags, Stat, accessat};
+use rustix::io::Errno;
+
+use super::drift::{DriftKind, differs};
+use super::record::{ExpectedTree, Stamp};
+use super::step::{Step, Steps};
+use super::unlocked::unlocked;
+use crate::error::{Error, Result};
+use crate::fs::dir::{Dir, Inode, Kind, Parents, is_shut, kind, link_target};
+use crate::limits::{CARRY_PASSES_MAX, CARRY_SWAPS_MAX};
+use crate::patterns::Patterns;
+
+/// The inode that the new tree got for a preserved path. For a file, this is the old tree's inode.
+#[derive(Debug, Clone, Copy)]
+struct PreservedInode {
+    to: Inode,
+    directory: bool,
+}
+
+/// The trees, and a place beside them where nothing is that anybody reads: a name, free for us, on the same file system.
+#[derive(Clone, Copy)]
+pub(super) struct Trees<'a> {
+    pub(super) from: &'a Dir,
+    pub(super) to: &'a Dir,
+    pub(super) aside: (&'a Dir, &'a str),
+}
+
+/// A path with its last part: names that are not UTF-8 may look alike as paths.
+type Key = (String, OsString);
+
+/// The ignored paths that were preserved, and those that the file system refused to link.
+#[derive(Debug, Default)]
+pub(super) struct PreservedPaths {
+    taken: BTreeMap<Key, PreservedInode>,
+    refused: BTreeSet<Key>,
+    /// Files that had other names before, with how they looked then and look with one more: one of the others may be the set's.
+    relinked: Vec<(Stamp, Stamp)>,
+}
+
+/// A path that could not be preserved, with the owners and modes of the path and its directory.
+#[derive(Debug)]
+pub(super) struct UnmovablePath {
+    path: PathBuf,
+    rights: [Option<(u32, u32, u32)>; 2],
+}
+
+impl UnmovablePath {
+    /// Returns what a switch failed for, if it was that.
+    pub(super) fn of(error: &Error) -> Option<Self> {
+        let Error::NotCarried { path } = error else { return None };
+        Some(Self { path: path.clone(), rights: Self::rights(path) })
+    }
+
+    /// Refuses as the switch did, unless somebody has changed something about it.
+    pub(super) fn refuse_again(&self, target: &Path, ignore: &Patterns) -> Result<()> {
+        let is_ignored = self.path.strip_prefix(target).is_ok_and(|path| ignore.ignores(&path.to_string_lossy()));
+        match is_ignored && self.rights[0].is_some() && Self::rights(&self.path) == self.rights {
+            true => Err(Error::NotCarried { path: self.path.clone() }),
+            false => Ok(()),
+        }
+    }
+
+    fn rights(path: &Path) -> [Option<(u32, u32, u32)>; 2] {
+        let of = |path| rustix::fs::lstat(path).ok().map(|stat| (stat.st_uid, stat.st_gid, stat.st_mode));
+        [of(path), path.parent().and_then(of)]
+    }
+}
+
+impl PreservedPaths {
+    /// Gives the new tree every ignored path of the old one that it does not have.
+    pub(super) fn begin(trees: Trees<'_>, manifest: &Manifest, ignore: &Patterns, steps: &mut Steps) -> Result<Self> {
+        let mut carried = Self::default();
+        if !ignore.is_empty() {
+            carried.take_all(trees, &named(manifest), ignore, steps)?;
+            carried.refuse_left_behind(trees.from)?;
+        }
+        Ok(carried)
+    }
+
+    /// Refuses a switch after which a program would miss something: what is in a directory that cannot be looked into, or can be neither
+    /// linked nor moved.
+    fn refuse_left_behind(&self, from: &Dir) -> Result<()> {
+        let is_denied = |error: &Error| matches!(error, Error::Io { source, .. } if source.kind() == PermissionDenied);
+        let mut directories = self.taken.iter().filter(|(_, taken)| taken.directory).map(|(key, _)| key);
+        let shut = directories.find(|(path, _)| from.child(path).is_err_and(|error| is_denied(&error)));
+        let is_stuck = |(path, name): &&Key| {
+            matches!(below(from, path, |dir| Ok(dir.stat(name)?.map(|stat| gives_up(dir, &stat)))), Ok(Some(false)))
+        };
+        match shut.or_else(|| self.refused.iter().find(is_stuck)) {
+            Some((path, _)) => Err(Error::NotCarried { path: from.path().join(path) }),
+            None => Ok(()),
+        }
+    }
+
+    /// Takes along what programs made of files that the new version names: those only stand in until a program writes its own. `old` is
+    /// the version of the old tree. To be done after the last look at the new tree, which is no longer what was built then.
+    pub(super) fn keep_changed(
+        &mut self,
+        trees: Trees<'_>,
+        (old, manifest): (Option<&Manifest>, &Manifest),
+        ignore: &Patterns,
+        steps: &mut Steps,
+    ) -> Result<()> {
+        let files = manifest.entries.iter().filter(|entry| !matches!(entry.node, ManifestNode::Directory { .. }));
+        for path in files.map(|entry| entry.path.as_str()).filter(|path| ignore.ignores(path)) {
+            let name = OsStr::new(path.rsplit('/').next().unwrap_or(path));
+            let Some(to) = below(trees.to, path, |into| into.inode(name))? else { continue };
+            let keep = |dir: &Dir| {
+                let Some(stat) = dir.stat(name)?.filter(|stat| kind(stat) != Kind::Directory) else { return Ok(None) };
+                // One that both trees share is followed, too: its program may replace it at any moment.
+                if dir.inode(name)? != Some(to) && old.is_some_and(|old| is_as_put(old, path, (dir, name), &stat)) {
+                    return Ok(None);
+                }
+                self.taken.insert((path.to_owned(), name.to_owned()), PreservedInode { to, directory: false });
+                self.take(trees, path, dir, name, &stat, steps).map(Some)
+            };
+            below(trees.from, path, keep)?;
+        }
+        Ok(())
+    }
+
+    /// Puts into `expected` how files look that are the set's and a program's, by another name, since that was taken along.
+    pub(super) fn explain(&self, expected: &mut ExpectedTree) {
+        if self.relinked.is_empty() {
+            return;
+        }
+        expected.look = None;
+        let mut places: HashMap<u64, Vec<usize>> = HashMap::new();
+        for (i, stamp) in expected.stamps.iter().enumerate() {
+            places.entry(stamp.inode).or_default().push(i);
+        }
+        for (before, after) in &self.relinked {
+            for i in places.get(&before.inode).into_iter().flatten() {
+                if expected.stamps[*i] == *before {
+                    expected.stamps[*i] = *after;
+                }
+            }
+        }
+    }
+
+    /// Does in the new tree what programs did in the old one meanwhile, until that stands still.
+    pub(super) fn follow(
+        &mut self,
+        trees: Trees<'_>,
+        manifest: &Manifest,
+        ignore: &Patterns,
+        steps: &mut Steps,
+    ) -> Result<()> {
+        if ignore.is_empty() {
+            return Ok(());
+        }
+        let named = named(manifest);
+        self.refused.clear();
+        for _ in 0..CARRY_PASSES_MAX {
+            let removed = self.remove_gone(trees, steps)?;
+            if !self.take_all(trees, &named, ignore, steps)? && !removed {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves what could not be linked from the old tree to the new one. To be done when nothing takes the switch back any more:
+    /// the old tree does not have it afterwards.
+    pub(super) fn move_refused(&self, from: &Dir, to: &Dir) {
+        let mut stay = self.refused.iter().filter_map(|key| {
+            let path = &key.0;
+            let work = || match self.taken.get(key) {
+                Some(taken) => swap(from, to, key, taken.to),
+                None => {
+                    make_parents(from, to, path)?;
+                    Parents::new(from).of(path)?.0.move_to(&key.1, Parents::new(to).of(path)?.0, &key.1)
+                }
+            };
+            let moved = unlocked(from, path, || unlocked(to, path, work));
+            passed_over(moved.map(|()| true)).err().map(|error| (&key.0, error))
+        });
+        if let Some((path, error)) = stay.next() {
+            let others = stay.count();
+            tracing::warn!(tree = %from.path().display(), path, %error, others,
+                "cannot move an ignored file to the new version; it remains in the previous tree");
+        }
+    }
+
+    /// Removes from the old tree, which is kept for the set's sake, what programs have removed from the new one since: it is to free its
+    /// room. What the old version names stays.
+    pub(super) fn release(&mut self, from: &Dir, to: &Dir, old: &Manifest) -> Result<()> {
+        let named = named(old);
+        let mut gone = Vec::new();
+        for (key, taken) in self.taken.iter().filter(|(_, taken)| !taken.directory) {
+            let (path, name) = key;
+            if !named.contains(path.as_str()) && below(to, path, |dir| dir.inode(name))? != Some(taken.to) {
+                gone.push((key.clone(), taken.to));
+            }
+        }
+        for (key, inode) in gone {
+            if below(from, &key.0, |dir| dir.inode(&key.1))? == Some(inode) {
+                unlocked(from, &key.0, || Parents::new(from).of(&key.0)?.0.unlink(&key.1))?;
+            }
+            self.taken.remove(&key);
+        }
+        Ok(())
+    }
+
+    /// Returns whether there was anything to do.
+    fn take_all(
+        &mut self,
+        trees: Trees<'_>,
+        named: &HashSet<&str>,
+        ignore: &Patterns,
+        steps: &mut Steps,
+    ) -> Result<bool> {
+        let mut busy = false;
+        trees.from.roam_mount(&mut |path, dir, name, stat| {
+            let is_the_sets = named.contains(path) && !self.taken.contains_key(&(path.to_owned(), name.to_owned()));
+            if !ignore.ignores(path) || is_the_sets {
+                return Ok(());
+            }
+            busy |= passed_over(self.take(trees, path, dir, name, stat, steps))?;
+            Ok(())
+        })?;
+        Ok(busy)
+    }
+
+    fn take(
+        &mut self,
+        trees: Trees<'_>,
+        path: &str,
+        dir: &Dir,
+        name: &OsStr,
+        stat: &Stat,
+        steps: &mut Steps,
+    ) -> Result<bool> {
+        let key = (path.to_owned(), name.to_owned());
+        let directory = kind(stat) == Kind::Directory;
+        let here = below(trees.to, path, |into| into.inode(name))?;
+        let taken = match (self.taken.get(&key), here) {
+            (None, None) => {
+                make_parents(trees.from, trees.to, path)?;
+                let mut parents = Parents::new(trees.to);
+                let (into, part) = parents.of(path)?;
+                if !unlocked(trees.to, path, || make(into, part, path, dir, name, stat))? {
+                    if matches!(kind(stat), Kind::File | Kind::Special) {
+                        self.refused.insert(key);
+                    }
+                    return Ok(false);
+                }
+                if kind(stat) == Kind::File && stat.st_nlink > 1 {
+                    let (before, after) = (Stamp::of(stat), dir.stat(name)?.as_ref().map(Stamp::of));
+                    self.relinked.extend(after.filter(|after| after.same_data(&before)).map(|after| (before, after)));
+                }
+                into.inode(name)?
+            }
+            (Some(taken), Some(here)) if taken.to == here && is_other(*taken, trees, path, dir, name, stat)? => {
+                match (taken.directory, directory) {
+                    // What is in it is looked at path by path.
+                    (true, true) => Some(taken.to),
+                    (false, false) => {
+                        let put = || put_over(trees, path, dir, name, stat, taken.to, steps);
+                        let put = unlocked(trees.to, path, put)?;
+                        if put.is_none() {
+                            self.refused.insert(key.clone());
+                        }
+                        put
+                    }
+                    // Removed first, by the next pass.
+                    _ => return Ok(true),
+                }
+            }
+            _ => return Ok(false),
+        };
+        let Some(to) = taken else { return Ok(false) };
+        self.taken.insert(key, PreservedInode { to, directory });
+        Ok(true)
+    }
+
+    /// Removes what programs removed, what is below a directory first. Returns whether there was anything to do.
+    fn remove_gone(&mut self, trees: Trees<'_>, steps: &mut Steps) -> Result<bool> {
+        let gone = |(path, name): &Key, taken: &PreservedInode| match below(trees.from, path, |dir| dir.stat(name)) {
+            Ok(found) => Ok(found.is_none_or(|found| (kind(&found) == Kind::Directory) != taken.directory)),
+            // Nobody can tell.
+            Err(error) if is_shut(&error) => Ok(false),
+            Err(error) => Err(error),
+        };
+        let mut all = Vec::new();
+        for (key, taken) in self.taken.iter().rev() {
+            if gone(key, taken)? {
+                all.push((key.clone(), *taken));
+            }
+        }
+        for (key, taken) in &all {
+            let take = || take_away(trees, &key.0, &key.1, *taken, steps);
+            passed_over(unlocked(trees.to, &key.0, take).map(|()| true))?;
+            self.taken.remove(key);
+        }
+        Ok(!all.is_empty())
+    }
+}
+
+/// Returns whether this user may move a file out of a directory. One of his own he can open for that.
+fn gives_up(dir: &Dir, file: &Stat) -> bool {
+    let (Ok(own), me) = (dir.own_stat(), rustix::process::geteuid()) else { return true };
+    let is_denied = accessat(dir, ".", Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS);
+    let is_sticky = own.st_mode & 0o1000 != 0 && file.st_uid != me.as_raw() && !me.is_root();
+    own.st_uid == me.as_raw() || !(is_denied || is_sticky)
+}
+
+/// Returns whether what the old tree has is not what was taken along.
+fn is_other(taken: PreservedInode, trees: Trees<'_>, path: &str, dir: &Dir, name: &OsStr, stat: &Stat) -> Result<bool> {
+    match (kind(stat), taken.directory) {
+        (Kind::Directory, directory) => Ok(!directory),
+        // Made anew in the new tree; it may have become one, or have been one that is a file now.
+        (Kind::Symlink, false) => {
+            let wanted = link_target(dir, name)?;
+            Ok(below(trees.to, path, |into| link_target(into, name).map(Some))
+                .map_or(true, |found| found != Some(wanted)))
+        }
+        _ => Ok(dir.inode(name)?.is_some_and(|there| there != taken.to)),
+    }
+}
+
+/// Returns whether what stands at a path has the content that its version put there.
+pub(crate) fn is_as_put(version: &Manifest, path: &str, place: (&Dir, &OsStr), stat: &Stat) -> bool {
+    let found = version.entry(path).map(|put| differs(&put.node, (None, None), place, stat, None));
+    matches!(found, Some(Ok(drift)) if drift != Some(DriftKind::Content))
+}
+
+pub(super) fn named(manifest: &Manifest) -> HashSet<&str> {
+    manifest.entries.iter().map(|entry| entry.path.as_str()).collect()
+}
+
+/// The new version has a file where the program has made a directory since the plan, or the other way round: the version wins. And what a
+/// program takes away meanwhile is away.
+fn passed_over(done: Result<bool>) -> Result<bool> {
+    use std::io::ErrorKind::{AlreadyExists, NotADirectory, NotFound};
+    match done {
+        Err(Error::Io { source, .. }) if matches!(source.kind(), NotADirectory | AlreadyExists | NotFound) => Ok(false),
+        done => done,
+    }
+}
+
+/// Returns what is found in the directory of a path; nothing where there is none.
+pub(super) fn below<T>(tree: &Dir, path: &str, find: impl FnOnce(&Dir) -> Result<Option<T>>) -> Result<Option<T>> {
+    match Parents::new(tree).of(path).and_then(|(dir, _)| find(dir)) {
+        // A link stands in the way.
+        Err(Error::IllegalTree { .. }) => Ok(None),
+        Err(Error::Io { source, .. })
+            if matches!(source.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory) =>
+        {
+            Ok(None)
+        }
+        found => found,
+    }
+}
+
+/// Makes `part` in `into` like `name` in `dir`. Returns whether it could be made.
+fn make(into: &Dir, part: &str, path: &str, dir: &Dir, name: &OsStr, stat: &Stat) -> Result<bool> {
+    match kind(stat) {
+        // Programs give their files any name. Of directories and links with such names nothing is known below.
+        Kind::Directory | Kind::Symlink if name.to_str().is_none() => {
+            tracing::warn!(path, "cannot preserve an ignored path in the new version: the name is not UTF-8");
+            Ok(false)
+        }
+        Kind::Directory => like(&into.mkdir(part)?, stat).map(|()| true),
+        Kind::Symlink => into.symlink(&link_target(dir, name)?, part).map(|()| true),
+        Kind::File | Kind::Special => into.hard_link(name, dir, name),
+    }
+}
+
+/// Puts what the old tree has at `path` over `old` in the new one. Returns what was put there; none if nothing could be.
+fn put_over(
+    trees: Trees<'_>,
+    path: &str,
+    dir: &Dir,
+    name: &OsStr,
+    stat: &Stat,
+    old: Inode,
+    steps: &mut Steps,
+) -> Result<Option<Inode>> {
+    let (beside, spare) = trees.aside;
+    steps.before(Step::Carry)?;
+    beside.remove_tree(spare)?;
+    let made = match kind(stat) {
+        Kind::Symlink => beside.symlink(&link_target(dir, name)?, spare).map(|()| true)?,
+        _ => beside.hard_link(spare, dir, name)?,
+    };
+    let Some(ours) = beside.inode(spare)?.filter(|_| made) else { return Ok(None) };
+    let mut parents = Parents::new(trees.to);
+    let (into, _) = parents.of(path)?;
+    let (mut in_hand, mut expected) = (ours, old);
+    for _ in 0..CARRY_SWAPS_MAX {
+        steps.before(Step::Carry)?;
+        into.exchange_with(name, beside, spare)?;
+        let Some(out) = beside.inode(spare)?.filter(|out| *out != expected) else { break };
+        // The program has put a newer one there just now: back with it.
+        (in_hand, expected) = (out, in_hand);
+    }
+    steps.before(Step::Carry)?;
+    beside.remove_tree(spare)?;
+    Ok(Some(ours))
+}
+
+/// Exchanges what both trees have at a path, unless a program has put something there in the new one since `old` was taken along.
+fn swap(from: &Dir, to: &Dir, (path, name): &Key, old: Inode) -> Result<()> {
+    let (mut theirs, mut ours) = (Parents::new(from), Parents::new(to));
+    let ((dir, _), (into, _)) = (theirs.of(path)?, ours.of(path)?);
+    if into.inode(name)? != Some(old) {
+        return Ok(());
+    }
+    into.exchange_with(name, dir, name)?;
+    if dir.inode(name)? == Some(old) {
+        return Ok(());
+    }
+    into.exchange_with(name, dir, name)
+}
+
+/// Takes `path` away from the new tree, if it is still what was taken along.
+fn take_away(trees: Trees<'_>, path: &str, name: &OsStr, taken: PreservedInode, steps: &mut Steps) -> Result<()> {
+    let mut parents = Parents::new(trees.to);
+    let (into, _) = parents.of(path)?;
+    if into.inode(name)? != Some(taken.to) {
+        return Ok(());
+    }
+    steps.before(Step::Carry)?;
+    if taken.directory {
+        return into.remove_empty(name).map(drop);
+    }
+    let (beside, spare) = trees.aside;
+    beside.remove_tree(spare)?;
+    into.move_to(name, beside, spare)?;
+    if beside.inode(spare)?.is_some_and(|found| found != taken.to) {
+        // The program has put a newer one there just now. One that is there again is newer still.
+        match beside.move_to(spare, into, name) {
+            Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::AlreadyExists => {}
+            done => return done,
+        }
+    }
+    steps.before(Step::Carry)?;
+    beside.remove_tree(spare)
+}
+
+/// Makes the directories above `path` as they are in `from`, where they are missing.
+pub(super) fn make_parents(from: &Dir, to: &Dir, path: &str) -> Result<()> {
+    for (end, _) in path.match_indices('/') {
+        let above = &path[..end];
+        let mut parents = Parents::new(to);
+        let (into, part) = parents.of(above)?;
+        if into.stat(part)?.is_none() {
+            let made = unlocked(to, above, || into.mkdir(part))?;
+            like(&made, &from.child(above)?.own_stat()?)?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn like(made: &Dir, stat: &Stat) -> Result<()> {
+    let (owner, group) = (rustix::fs::Uid::from_raw(stat.st_uid), rustix::fs::Gid::from_raw(stat.st_gid));
+    // Only root may give a directory away; others keep their own, and give it to a group of theirs.
+    let _ = rustix::fs::fchown(made, Some(owner), Some(group)).or_else(|_| rustix::fs::fchown(made, None, Some(group)));
+    let mode = stat.st_mode & 0o7777;
+    // What is made in it would be given to another group than before.
+    let is_of_group = made.own_stat()?.st_gid == stat.st_gid;
+    made.set_mode(if is_of_group { mode } else { mode & !0o2000 })
+}

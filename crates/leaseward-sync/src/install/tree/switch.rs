@@ -1,0 +1,213 @@
+//! Switches to the staged tree and does the deferred cleanup.
+//!
+//! Invariants:
+//! - When the switch succeeds, the new tree is live and durable. Recovery covers the deferred work, so skipping it only
+//!   costs time.
+//! - Unlinking an older tree changes the ctime of shared files. Their stamps are refreshed only if they matched just
+//!   before the unlink. Otherwise the file loses its stamp and is read again.
+//!
+//! A scan misses an edit that falls in the microseconds between that `stat` and the unlink and also restores mtime.
+//! Full verification finds it, because it reads every file.
+
+use std::sync::Arc;
+
+use leaseward_state::config::ManifestNode;
+
+use super::preserve::{PreservedPaths, Trees};
+use super::record::{self, Record, Stamp, TreeCheck, check_tree, settle_stamps, unlink_shared};
+use super::slot::{Phase, State, TreeId, root_id};
+use super::step::Step;
+use super::{Applied, Applier, StagedTree};
+use crate::EncodedManifest;
+#[cfg(test)]
+use crate::error::Error;
+use crate::error::Result;
+use crate::fs::dir::{CHANGEABLE, Dir};
+use crate::fs::mounts;
+
+impl Applier {
+    /// Makes what is ready live: looks at it once more, exchanges the trees, keeps the old one, and syncs the names.
+    pub(super) fn switch_to_ready(&mut self) -> Result<Applied> {
+        let Some(StagedTree { wanted, manifest, mut expected, exists, done, .. }) = self.ready.take() else {
+            return Err(self.changed(&self.names.next));
+        };
+        self.refuse_mounts()?;
+        // Somebody may have put his own there since it was planned: a check or a load balancer may have taken long.
+        self.refuse_target_of_others(&manifest)?;
+        let before = *self.slots.state();
+        let root = self.parent.child(&self.names.next)?;
+        let mut carried = None;
+        if exists {
+            // What programs replace meanwhile is put there.
+            self.clear(&self.names.gone.clone())?;
+            let from = self.parent.child(&self.names.live)?;
+            let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
+            let begun = PreservedPaths::begin(trees, &manifest, &self.ignore, &mut self.steps)?;
+            begun.explain(&mut expected);
+            carried = Some(begun);
+        }
+        if exists && let Some(live) = self.parent.stat(&self.names.live)? {
+            // Last: while it was built nothing was to inherit a group from it, and all was to be put there.
+            if live.st_mode & 0o7000 != 0 || live.st_mode & CHANGEABLE != CHANGEABLE {
+                root.set_mode(live.st_mode & 0o7777)?;
+            }
+        }
+        self.steps.before(Step::Check)?;
+        let stamps = match expected.look.take().and_then(TreeCheck::just_now) {
+            Some(stamps) => stamps,
+            None => check_tree(&root, &manifest, &expected, &self.owners)?,
+        };
+        if let Some(carried) = carried.as_mut().filter(|_| !self.ignore.is_empty()) {
+            let (from, old) = (self.parent.child(&self.names.live)?, self.live_manifest());
+            let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
+            let versions = (old.as_deref().map(|old| &**old), &**manifest);
+            carried.keep_changed(trees, versions, &self.ignore, &mut self.steps)?;
+        }
+        let next = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;
+        let next = TreeId { version: wanted.version, manifest: wanted.manifest, root: next };
+        self.write_state(State { phase: Phase::Staged, next: Some(next), ..before })?;
+        self.exchange(exists)?;
+        let mut left = None;
+        if let Some(mut carried) = carried {
+            // What programs did between the first look and the switch.
+            let from = self.parent.child(&self.names.next)?;
+            let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
+            carried.follow(trees, &manifest, &self.ignore, &mut self.steps)?;
+            left = Some((carried, from));
+        }
+        self.put_aside_previous()?;
+        let displaced = root_id(&self.parent, &self.names.next)?;
+        let previous = before.live.filter(|live| Some(live.root) == displaced);
+        if previous.is_some() {
+            self.steps.before(Step::KeepPrevious)?;
+            self.parent.rename(&self.names.next, &self.names.previous)?;
+        }
+        self.steps.before(Step::SyncParent)?;
+        if let Err(error) = self.parent.sync() {
+            let old = if previous.is_some() { &self.names.previous } else { &self.names.next };
+            self.switch_back(&old.clone(), exists)?;
+            return Err(error);
+        }
+        if let Some((carried, from)) = left {
+            carried.move_refused(&from, &root);
+            self.carried = previous.is_some().then_some(carried);
+        }
+        // The disk says so from here on, and whoever opens it reads that from the staged state.
+        self.slots.note(State { phase: Phase::Idle, live: Some(next), previous, next: None });
+        self.planned = None;
+        self.know(Some((next, Arc::new(Record::unproven(manifest)))));
+        self.unfinished = Some(stamps);
+        Ok(done)
+    }
+
+    /// Undoes a switch whose names cannot be made durable. The next sync might say that they are: the kernel says once that it lost
+    /// them. Then the next switch writes all of them anew. After a crash either tree may be live; both are whole.
+    fn switch_back(&mut self, old: &str, exists: bool) -> Result<()> {
+        if !exists {
+            return self.parent.rename(&self.names.live, &self.names.next);
+        }
+        self.parent.exchange(old, &self.names.live)?;
+        if *old != self.names.next {
+            self.parent.rename(old, &self.names.next)?;
+        }
+        Ok(())
+    }
+
+    fn exchange(&mut self, exists: bool) -> Result<()> {
+        self.steps.before(Step::Switch)?;
+        // Once more: to take along what programs write may have lasted a while.
+        self.refuse_mounts()?;
+        if exists {
+            self.parent.exchange(&self.names.next, &self.names.live)?;
+        } else {
+            self.parent.rename(&self.names.next, &self.names.live)?;
+        }
+        Ok(())
+    }
+
+    /// Does the work deferred by the last switch, if any: removes the oldest tree, prelinks the next one, and records
+    /// stamps so that later scans and applies need not read the live files.
+    ///
+    /// # Errors
+    /// [`crate::Error::Io`], [`crate::Error::DiskFull`]; then opening the set again does it, or the next apply.
+    pub fn finish(&mut self) -> Result<()> {
+        let Some(mut stamps) = self.unfinished.take() else { return Ok(()) };
+        let state = *self.slots.state();
+        self.write_state(state)?;
+        let Some(live) = state.live else { return Ok(()) };
+        let Some(record) = self.record(&live) else { return Ok(()) };
+        let root = self.parent.child(&self.names.live)?;
+        self.shed(&self.names.gone.clone(), &root, &record, &mut stamps)?;
+        self.steps.before(Step::RemoveTree)?;
+        self.parent.remove_tree(&self.names.next)?;
+        self.drop_records()?;
+        self.begin_next(live, &root, &record.manifest, &mut stamps)?;
+        self.prove(live, &root, &record.manifest, stamps)
+    }
+
+    /// Returns whether the look of every file proves what is in it. Otherwise somebody was at one when it became live, or what the
+    /// switch left to be done is not done.
+    pub(crate) fn is_proven(&self) -> bool {
+        let record = self.slots.state().live.and_then(|live| self.record(&live));
+        record.is_none_or(|record| {
+            let mut files = record.manifest.entries.iter().zip(&record.stamps);
+            files.all(|(entry, stamp)| !matches!(entry.node, ManifestNode::File { .. }) || *stamp != Stamp::default())
+        })
+    }
+
+    /// Frees the room of what programs have removed of their own since the last switch: the tree that was live before has it, too. Who
+    /// opens the set again forgets what was taken along; then it stays until the next version.
+    ///
+    /// # Errors
+    /// [`crate::Error::Io`].
+    pub(crate) fn release_removed(&mut self) -> Result<()> {
+        let Some(previous) = self.slots.state().previous else { return Ok(()) };
+        let Some(record) = self.record(&previous) else { return Ok(()) };
+        let Some(carried) = &mut self.carried else { return Ok(()) };
+        let (from, to) = (self.parent.child(&self.names.previous)?, self.parent.child(&self.names.live)?);
+        carried.release(&from, &to, &record.manifest)
+    }
+
+    /// Removes a tree that may share files with the live one, and notes how those look then: it moves their ctime.
+    pub(super) fn shed(&mut self, name: &str, root: &Dir, record: &Record, stamps: &mut [Stamp]) -> Result<()> {
+        mounts::refuse_below(&self.parent, &[name])?;
+        let gone = if self.parent.stat(name)?.is_some() { Some(self.parent.child(name)?) } else { None };
+        self.steps.before(Step::RemoveTree)?;
+        unlink_shared(root, gone.as_ref(), &record.manifest, stamps)?;
+        self.steps.before(Step::RemoveTree)?;
+        self.parent.remove_tree(name)
+    }
+
+    /// Records how the files of the live tree look, once nothing of ours moves that any more.
+    pub(super) fn prove(
+        &mut self,
+        live: TreeId,
+        root: &Dir,
+        manifest: &Arc<EncodedManifest>,
+        mut stamps: Vec<Stamp>,
+    ) -> Result<()> {
+        self.steps.before(Step::Stamp)?;
+        let probe = self.parent.mkdir(&self.names.gone)?;
+        let settled = settle_stamps(root, manifest, &mut stamps, &probe);
+        self.steps.before(Step::RemoveTree)?;
+        self.parent.remove_tree(&self.names.gone)?;
+        settled?;
+        let record = Arc::new(Record { manifest: Arc::clone(manifest), stamps });
+        self.know(Some((live, Arc::clone(&record))));
+        self.steps.before(Step::SaveRecord)?;
+        record.save(&self.state_dir, &record::name(live.version, live.manifest))
+    }
+
+    /// What is left then costs time later, and nothing else.
+    pub(super) fn finish_if_possible(&mut self) -> Result<()> {
+        match self.finish() {
+            #[cfg(test)]
+            Err(Error::Killed) => Err(Error::Killed),
+            Err(error) => {
+                tracing::warn!(target = %self.names.live, %error, "could not clean up after a switch");
+                Ok(())
+            }
+            Ok(()) => Ok(()),
+        }
+    }
+}

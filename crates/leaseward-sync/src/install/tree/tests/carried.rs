@@ -1,0 +1,389 @@
+//! Tests writes to ignored files that race with a switch.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use super::*;
+
+fn ignoring(applier: &mut Applier) {
+    let patterns = ["**/*.db", "cache", "now"].map(str::to_owned);
+    applier.keep(Patterns::new(&patterns).unwrap(), None);
+}
+
+/// Writes as careful programs do: beside the place, and then over it.
+fn replace(path: &Path, content: &str) {
+    let new = path.with_extension("db-new");
+    fs::write(&new, content).unwrap();
+    fs::rename(new, path).unwrap();
+}
+
+fn read(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(path).unwrap()
+}
+
+/// A machine with version 1 and what a program wrote beside it, and version 2.
+fn machine() -> (Machine, Published) {
+    let machine = Machine::new();
+    let mut applier = machine.open();
+    ignoring(&mut applier);
+    put(&mut applier, 1, &Published::new(&[("a", "1"), ("sub/b", "1")])).unwrap();
+    let files =
+        [("kept.db", "old"), ("left.db", "old"), ("sub/x.db", "old"), ("cache/deep/y", "old"), ("now", "-> old")];
+    write(&machine.dirs.target, &files);
+    write(
+        &machine.dirs.target,
+        &[("cache/dir/z", "old"), ("cache/file", "old"), ("late.db", "old"), ("gone.db", "old")],
+    );
+    (machine, Published::new(&[("a", "2"), ("sub/b", "1")]))
+}
+
+/// What a program does between the first look and the switch.
+fn work(target: &Path) {
+    for path in ["kept.db", "sub/x.db", "cache/deep/y", "late.db"] {
+        replace(&target.join(path), "new");
+    }
+    fs::remove_file(target.join("gone.db")).unwrap();
+    fs::remove_file(target.join("now")).unwrap();
+    symlink("new", target.join("now")).unwrap();
+    fs::remove_dir_all(target.join("cache/dir")).unwrap();
+    fs::write(target.join("cache/dir"), "a file").unwrap();
+    fs::remove_file(target.join("cache/file")).unwrap();
+    write(target, &[("cache/file/w", "a directory"), ("made.db", "new"), ("cache/made/v", "new")]);
+}
+
+#[test]
+fn what_programs_do_to_their_files_during_a_switch_is_not_undone() {
+    let (machine, two) = machine();
+    let (target, kept) = (machine.dirs.target.clone(), inode(&machine.path("left.db")));
+    let done = AtomicBool::new(false);
+    let mut applier = machine.open();
+    ignoring(&mut applier);
+    applier.steps.hook = Some(Box::new(move |step| {
+        if step == Step::Switch {
+            work(&target);
+        }
+        if step == Step::Carry && !done.swap(true, Ordering::Relaxed) {
+            // The new tree is live: what is done there comes last.
+            replace(&target.join("late.db"), "last");
+        }
+        true
+    }));
+    put(&mut applier, 2, &two).unwrap();
+    for path in ["kept.db", "sub/x.db", "cache/deep/y", "made.db", "cache/made/v"] {
+        assert_eq!(read(machine.path(path)), "new", "{path}");
+    }
+    assert_eq!((read(machine.path("left.db")), inode(&machine.path("left.db"))), ("old".to_owned(), kept));
+    assert_eq!((read(machine.path("late.db")), machine.path("gone.db").exists()), ("last".to_owned(), false));
+    assert_eq!(fs::read_link(machine.path("now")).unwrap(), Path::new("new"));
+    assert_eq!(read(machine.path("cache/dir")), "a file");
+    assert_eq!(read(machine.path("cache/file/w")), "a directory");
+    assert_eq!(applier.verify().unwrap(), vec![]);
+    assert!(!machine.siblings().contains(&".app.leaseward-gone".to_owned()), "{:?}", machine.siblings());
+}
+
+#[test]
+fn a_program_that_comes_in_between_has_the_last_word() {
+    // The step at which it comes; before each of them its file is another one.
+    for nth in 0.. {
+        let (machine, two) = machine();
+        let (target, count) = (machine.dirs.target.clone(), std::sync::Arc::new(AtomicUsize::new(0)));
+        let mut applier = machine.open();
+        ignoring(&mut applier);
+        let counted = std::sync::Arc::clone(&count);
+        applier.steps.hook = Some(Box::new(move |step| {
+            if step == Step::Switch {
+                replace(&target.join("kept.db"), "new");
+                fs::remove_file(target.join("gone.db")).unwrap();
+            }
+            if step == Step::Carry && counted.fetch_add(1, Ordering::Relaxed) == nth {
+                replace(&target.join("kept.db"), "last");
+                replace(&target.join("gone.db"), "last");
+            }
+            true
+        }));
+        put(&mut applier, 2, &two).unwrap();
+        if count.load(Ordering::Relaxed) <= nth {
+            assert!(nth > 3, "the hook was not called");
+            assert_eq!((read(machine.path("kept.db")), machine.path("gone.db").exists()), ("new".to_owned(), false));
+            return;
+        }
+        assert_eq!(read(machine.path("kept.db")), "last", "step {nth}");
+        assert_eq!(read(machine.path("gone.db")), "last", "step {nth}");
+    }
+}
+
+#[test]
+fn a_death_during_it_leaves_whole_files_and_nothing_beside_the_trees() {
+    for nth in 0.. {
+        let (machine, two) = machine();
+        let (target, mut count) = (machine.dirs.target.clone(), 0);
+        let mut applier = machine.open();
+        ignoring(&mut applier);
+        applier.steps.hook = Some(Box::new(move |step| {
+            if step == Step::Switch {
+                work(&target);
+            }
+            count += usize::from(step == Step::Carry);
+            step != Step::Carry || count <= nth
+        }));
+        let outcome = put(&mut applier, 2, &two);
+        drop(applier);
+        if outcome.is_ok() {
+            assert!(nth > 10, "the hook was not called");
+            return;
+        }
+        let mut applier = machine.open();
+        ignoring(&mut applier);
+        assert_eq!((applier.live().unwrap().version, applier.previous().unwrap().version), (2, 1), "step {nth}");
+        assert_eq!(applier.verify().unwrap(), vec![], "step {nth}");
+        for path in ["kept.db", "sub/x.db", "cache/deep/y", "late.db", "left.db"] {
+            assert!(["old", "new"].contains(&read(machine.path(path)).as_str()), "step {nth}: {path}");
+        }
+        assert_eq!(machine.siblings(), [".app.leaseward-prev", "app"], "step {nth}");
+    }
+}
+
+#[test]
+fn directories_of_programs_keep_all_of_their_mode() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let (machine, two) = machine();
+    let modes = [("cache", 0o2775), ("cache/deep", 0o1777), ("sub", 0o755)];
+    for (path, mode) in &modes[..2] {
+        fs::set_permissions(machine.path(path), fs::Permissions::from_mode(*mode)).unwrap();
+    }
+    let mut applier = machine.open();
+    ignoring(&mut applier);
+    put(&mut applier, 2, &two).unwrap();
+    for (path, mode) in modes {
+        assert_eq!(fs::metadata(machine.path(path)).unwrap().permissions().mode() & 0o7777, mode, "{path}");
+    }
+}
+
+/// Links are refused while this lives.
+struct NoLinks;
+
+impl NoLinks {
+    fn now() -> Self {
+        crate::fs::dir::failing::LINKS.set(true);
+        Self
+    }
+}
+
+impl Drop for NoLinks {
+    fn drop(&mut self) {
+        crate::fs::dir::failing::LINKS.set(false);
+    }
+}
+
+#[test]
+fn what_cannot_be_linked_is_moved_once_the_switch_is_durable() {
+    let (machine, two) = machine();
+    let (target, kept) = (machine.dirs.target.clone(), inode(&machine.path("left.db")));
+    let _no_links = NoLinks::now();
+    let mut applier = machine.open();
+    ignoring(&mut applier);
+    // A switch that is taken back takes nothing with it.
+    let mut syncs = 0;
+    loop {
+        assert!(syncs < 100, "no sync was the last one before the switch was durable");
+        crate::fs::dir::failing::after(syncs);
+        let outcome = put(&mut applier, 2, &two);
+        if outcome.is_ok() {
+            break;
+        }
+        for path in ["kept.db", "left.db", "sub/x.db", "cache/deep/y"] {
+            assert_eq!(read(target.join(path)), "old", "{path} after sync {syncs}");
+        }
+        syncs += 1;
+    }
+    crate::fs::dir::failing::after(usize::MAX);
+    assert!(syncs > 2, "{syncs} syncs are too few to mean anything");
+    for path in ["kept.db", "left.db", "sub/x.db", "cache/deep/y", "cache/dir/z"] {
+        assert_eq!(read(machine.path(path)), "old", "{path}");
+    }
+    assert_eq!(inode(&machine.path("left.db")), kept, "a program that has it open goes on with it");
+    assert_eq!((applier.live().unwrap().version, applier.verify().unwrap()), (2, vec![]));
+}
+
+#[test]
+fn a_newer_file_that_cannot_be_linked_takes_the_place_of_the_one_that_was() {
+    let (machine, two) = machine();
+    let target = machine.dirs.target.clone();
+    let mut applier = machine.open();
+    ignoring(&mut applier);
+    applier.steps.hook = Some(Box::new(move |step| {
+        if step == Step::Switch {
+            replace(&target.join("kept.db"), "new");
+            crate::fs::dir::failing::LINKS.set(true);
+        }
+        true
+    }));
+    put(&mut applier, 2, &two).unwrap();
+    drop(NoLinks::now());
+    assert_eq!((read(machine.path("kept.db")), read(machine.path("left.db"))), ("new".to_owned(), "old".to_owned()));
+    assert_eq!(applier.verify().unwrap(), vec![]);
+}
+
+/// `cp -al` makes a backup that shares its files with the set.
+#[test]
+fn a_backup_of_links_to_the_sets_own_files_holds_up_no_version() {
+    let (machine, two) = machine();
+    let mut applier = machine.open();
+    ignoring(&mut applier);
+    let backup = machine.path("cache/backup");
+    fs::create_dir(&backup).unwrap();
+    for (name, link) in [("a", "a"), ("sub/b", "b"), ("sub/b", "b-again")] {
+        fs::hard_link(machine.path(name), backup.join(link)).unwrap();
+    }
+    put(&mut applier, 2, &two).unwrap();
+    assert_eq!((read(machine.path("a")), read(machine.path("sub/b"))), ("2".into(), "1".into()));
+    assert_eq!(["a", "b", "b-again"].map(|link| read(backup.join(link))), ["1", "1", "1"]);
+    assert_eq!(applier.verify().unwrap(), vec![]);
+}
+
+/// Its inode is another one.
+#[test]
+fn a_restored_tree_with_what_programs_wrote_in_it_is_the_sets_if_that_is_known() {
+    let (machine, two) = machine();
+    let copied = machine.temp.path().join("copied");
+    let copy = |from: &Path, to: &Path| {
+        assert!(std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+    };
+    copy(&machine.dirs.target, &copied);
+    fs::remove_dir_all(&machine.dirs.target).unwrap();
+    copy(&copied, &machine.dirs.target);
+    let patterns = Patterns::new(&["**/*.db", "cache", "now"].map(str::to_owned)).unwrap();
+    let mut applier = Applier::open_beside(&machine.dirs, &patterns).unwrap().with_reserve(0);
+    assert_eq!(applier.live().map(|live| live.version), Some(1));
+    put(&mut applier, 2, &two).unwrap();
+    assert_eq!((read(machine.path("a")), read(machine.path("kept.db"))), ("2".into(), "old".into()));
+    drop(applier);
+
+    // Where nothing is known it may be anybody's, and what is in it somebody's only copy.
+    fs::remove_dir_all(&machine.dirs.state_dir).unwrap();
+    let mut applier = Applier::open_beside(&machine.dirs, &patterns).unwrap().with_reserve(0);
+    assert_eq!(put(&mut applier, 3, &two).unwrap_err().code(), "LW0805");
+}
+
+#[test]
+fn what_a_program_removes_frees_its_room_though_the_old_tree_is_kept() {
+    let (machine, two) = machine();
+    let mut applier = machine.open();
+    ignoring(&mut applier);
+    put(&mut applier, 2, &two).unwrap();
+    applier.finish().unwrap();
+    let old = |path: &str| machine.temp.path().join("etc/.app.leaseward-prev").join(path);
+    fs::remove_file(machine.path("kept.db")).unwrap();
+    replace(&machine.path("cache/deep/y"), "new");
+    applier.release_removed().unwrap();
+    assert_eq!(["kept.db", "cache/deep/y", "left.db", "a"].map(|path| old(path).exists()), [false, false, true, true]);
+    assert_eq!((read(machine.path("cache/deep/y")), machine.path("left.db").exists()), ("new".into(), true));
+    // The way back has what programs have now.
+    put(&mut applier, 3, &Published::new(&[("a", "1"), ("sub/b", "1")])).unwrap();
+    assert_eq!((read(machine.path("cache/deep/y")), machine.path("kept.db").exists()), ("new".into(), false));
+}
+
+/// It is ignored, and the first version names it all the same.
+#[test]
+fn what_the_old_version_names_stays_in_its_tree() {
+    let machine = Machine::new();
+    let mut applier = machine.open();
+    ignoring(&mut applier);
+    put(&mut applier, 1, &Published::new(&[("a", "1"), ("named.db", "published")])).unwrap();
+    put(&mut applier, 2, &Published::new(&[("a", "2")])).unwrap();
+    applier.finish().unwrap();
+    fs::remove_file(machine.path("named.db")).unwrap();
+    applier.release_removed().unwrap();
+    assert_eq!(read(machine.temp.path().join("etc/.app.leaseward-prev/named.db")), "published");
+}
+
+/// Does `work` as an ordinary user would: modes are heeded, also by root.
+fn by_the_modes(work: impl FnOnce() + Send) {
+    use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+    std::thread::scope(|scope| {
+        let worker = scope.spawn(move || {
+            let mut held = capabilities(None).unwrap();
+            held.effective -= CapabilitySet::DAC_OVERRIDE | CapabilitySet::DAC_READ_SEARCH;
+            set_capabilities(None, held).unwrap();
+            work();
+        });
+        worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    });
+}
+
+#[test]
+fn directories_that_their_owner_may_not_change_go_along_with_what_is_in_them() {
+    let machine = Machine::new();
+    let mode = |path: &str| fs::metadata(machine.path(path)).unwrap().mode() & 0o777;
+    let shut = |path: &str| fs::set_permissions(machine.path(path), fs::Permissions::from_mode(0o555)).unwrap();
+    let source = tempfile::tempdir().unwrap();
+    write(source.path(), &[("a", "1"), ("ours/b", "1")]);
+    fs::set_permissions(source.path().join("ours"), fs::Permissions::from_mode(0o755)).unwrap();
+    let one = Published::of(source.path());
+    fs::write(source.path().join("a"), "2").unwrap();
+    fs::set_permissions(source.path().join("ours"), fs::Permissions::from_mode(0o555)).unwrap();
+    let two = Published::of(source.path());
+    by_the_modes(|| {
+        let mut applier = machine.open();
+        ignoring(&mut applier);
+        put(&mut applier, 1, &one).unwrap();
+        write(&machine.dirs.target, &[("ours/x.db", "old"), ("cache/deep/y", "old"), ("cache/deep/z", "old")]);
+        shut("cache/deep");
+        shut("cache");
+        shut("");
+        let target = machine.dirs.target.clone();
+        applier.steps.hook = Some(Box::new(move |step| {
+            if step == Step::Switch {
+                let deep = target.join("cache/deep");
+                fs::set_permissions(&deep, fs::Permissions::from_mode(0o755)).unwrap();
+                replace(&deep.join("y"), "new");
+                fs::remove_file(deep.join("z")).unwrap();
+                fs::set_permissions(&deep, fs::Permissions::from_mode(0o555)).unwrap();
+            }
+            true
+        }));
+        put(&mut applier, 2, &two).unwrap();
+        assert_eq!(applier.verify().unwrap(), vec![]);
+        applier.steps.hook = None;
+        // Also for a check, and away again.
+        put(&mut applier, 3, &one).unwrap();
+        applier.stage(4, &two.manifest, &mut |digest| two.give(digest)).unwrap();
+        assert_eq!(applier.lend_own().unwrap(), None);
+        applier.take_back_own().unwrap();
+        applier.switch().unwrap();
+        applier.finish().unwrap();
+    });
+    assert_eq!(["a", "ours/x.db", "cache/deep/y"].map(|path| read(machine.path(path))), ["2", "old", "new"]);
+    assert!(!machine.path("cache/deep/z").exists());
+    assert_eq!(["", "ours", "cache", "cache/deep"].map(mode), [0o555; 4]);
+}
+
+#[test]
+fn a_version_that_would_leave_a_programs_files_behind_is_refused() {
+    let is_root = rustix::process::geteuid().is_root();
+    for (mode, of_another_user, left) in [(0o000, false, "cache/deep is"), (0o755, true, "cache/deep/y is")] {
+        if of_another_user && !is_root {
+            eprintln!("left out: a directory of another user, which only root can make");
+            continue;
+        }
+        let (machine, two) = machine();
+        let deep = machine.path("cache/deep");
+        let give = |user, mode| {
+            std::os::unix::fs::chown(&deep, Some(user).filter(|_| of_another_user), None).unwrap();
+            fs::set_permissions(&deep, fs::Permissions::from_mode(mode)).unwrap();
+        };
+        give(12345, mode);
+        by_the_modes(|| {
+            let (mut applier, _no_links) = (machine.open(), NoLinks::now());
+            ignoring(&mut applier);
+            let stage = |applier: &mut Applier| applier.stage(2, &two.manifest, &mut |digest| two.give(digest));
+            stage(&mut applier).unwrap();
+            // The second time no machine leaves its load balancer for it.
+            for refused in [applier.switch().unwrap_err(), stage(&mut applier).unwrap_err()] {
+                assert!(refused.code() == "LW0805" && refused.to_string().contains(left), "{refused}");
+            }
+            give(0, 0o755);
+            put(&mut applier, 2, &two).unwrap();
+        });
+        assert_eq!(["cache/deep/y", "kept.db"].map(|path| read(machine.path(path))), ["old"; 2]);
+    }
+}

@@ -1,0 +1,325 @@
+//! Attributes drift to a program and its user with fanotify.
+//!
+//! Invariant: attribution is informational and affects no decision.
+//!
+//! A process that exits before it is looked up stays unknown, and the agent's own changes are skipped. Attribution
+//! needs `CAP_SYS_ADMIN` and a file system with file handles; without them, reports name no author.
+
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::mem::offset_of;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use nix::fcntl::AT_FDCWD;
+use nix::libc;
+use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags};
+use nix::unistd::{Uid, User};
+use tokio::io::unix::AsyncFd;
+use tokio::runtime::Handle;
+use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+use super::inotify::WatchScope;
+use crate::fs::kernel::{handle_of, register};
+use crate::limits::{USERS_NAMED_WITHIN, WATCHES_MAX, WITNESS_RESTS, WITNESSED_MAX, WITNESSES_MAX};
+
+/// The process that changed a path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ChangeAuthor {
+    pid: i32,
+    program: String,
+    user: u32,
+    /// Who logged in, whoever he became since.
+    login: Option<u32>,
+}
+
+impl ChangeAuthor {
+    /// Returns who a process is, as long as it lives.
+    fn of(pid: i32) -> Option<Self> {
+        let dir = Path::new("/proc").join(pid.to_string());
+        let program = std::fs::read_to_string(dir.join("comm")).ok()?.trim_end().to_owned();
+        let user = std::fs::metadata(&dir).ok()?.uid();
+        let login = std::fs::read_to_string(dir.join("loginuid")).ok().and_then(|text| text.trim().parse().ok());
+        Some(Self { pid, program, user, login: login.filter(|login| *login != u32::MAX) })
+    }
+
+    /// Returns in words who it was: `alice as root with vim`.
+    pub(crate) fn told(&self, names: &HashMap<u32, String>) -> String {
+        let name = |user: u32| names.get(&user).cloned().unwrap_or_else(|| format!("user {user}"));
+        let user = match self.login.filter(|login| *login != self.user) {
+            Some(login) => format!("{} as {}", name(login), name(self.user)),
+            None => name(self.user),
+        };
+        format!("{user} with {}", self.program)
+    }
+}
+
+/// Returns the names of all these users that the machine's directory gives in time.
+pub(crate) async fn names(doers: impl Iterator<Item = &ChangeAuthor>) -> HashMap<u32, String> {
+    let users: BTreeSet<u32> = doers.flat_map(|doer| doer.login.into_iter().chain([doer.user])).collect();
+    let look = |user: u32| Some((user, User::from_uid(Uid::from_raw(user)).ok()??.name));
+    let looking = spawn_blocking(move || users.into_iter().filter_map(look).collect());
+    timeout(USERS_NAMED_WITHIN, looking).await.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+/// The last known author of each changed path.
+#[derive(Debug, Default)]
+pub(crate) struct ChangeAuthors(Mutex<HashMap<String, ChangeAuthor>>);
+
+impl ChangeAuthors {
+    /// Returns who changed a path, or put a directory there that it is in: those of which `is_new` says that they do not belong there.
+    pub(crate) fn who(&self, path: &str, is_new: impl Fn(&str) -> bool) -> Option<ChangeAuthor> {
+        let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let above = path.rmatch_indices('/').map(|(end, _)| &path[..end]).take_while(|above| is_new(above));
+        std::iter::once(path).chain(above).find_map(|path| seen.get(path).cloned())
+    }
+
+    /// Forgets everybody: what they changed is there no more.
+    pub(crate) fn forget(&self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
+    /// Notes who a process is; of one that has ended, that it was nobody who is known.
+    fn note(&self, path: String, pid: i32, doer: Option<&ChangeAuthor>) {
+        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match doer {
+            Some(doer) if seen.len() < WITNESSED_MAX || seen.contains_key(&path) => {
+                seen.insert(path, doer.clone());
+            }
+            // It may be noted from when it lived.
+            None if seen.get(&path).is_some_and(|before| before.pid != pid) => drop(seen.remove(&path)),
+            _ => {}
+        }
+    }
+}
+
+/// Records the authors of changes until dropped.
+#[derive(Debug)]
+pub(crate) struct AttributionTask(AbortHandle);
+
+impl Drop for AttributionTask {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl AttributionTask {
+    /// Begins to note in `seen` who changes what is watched. Blocks, and must be called where tokio runs.
+    ///
+    /// # Errors
+    /// Where the kernel names nobody, or does it for many sets already.
+    pub(crate) fn begin(watched: &WatchScope, seen: Arc<ChangeAuthors>) -> io::Result<Self> {
+        let seat = GroupPermit::take().ok_or_else(|| io::Error::other("too many sets use fanotify"))?;
+        // The right to unlimited marks is the right to hear of other processes.
+        let flags = InitFlags::FAN_CLASS_NOTIF
+            | InitFlags::FAN_CLOEXEC
+            | InitFlags::FAN_NONBLOCK
+            | InitFlags::FAN_UNLIMITED_MARKS
+            | InitFlags::from_bits_retain(libc::FAN_REPORT_DFID_NAME);
+        let group = Fanotify::init(flags, EventFFlags::O_RDONLY)?;
+        let what = MaskFlags::FAN_MODIFY
+            | MaskFlags::FAN_CLOSE_WRITE
+            | MaskFlags::FAN_ATTRIB
+            | MaskFlags::FAN_CREATE
+            | MaskFlags::FAN_DELETE
+            | MaskFlags::FAN_MOVE
+            | MaskFlags::FAN_ONDIR
+            | MaskFlags::FAN_EVENT_ON_CHILD;
+        let how = MarkFlags::FAN_MARK_ADD | MarkFlags::FAN_MARK_ONLYDIR | MarkFlags::FAN_MARK_DONT_FOLLOW;
+        let mut directories = HashMap::new();
+        for directory in watched.directories.iter().take(WATCHES_MAX) {
+            let marked = group.mark(how, what, AT_FDCWD, Some(directory.as_path())).map_err(io::Error::from);
+            match marked.and_then(|()| handle_of(directory)) {
+                Ok(handle) => {
+                    let path = directory.strip_prefix(&watched.target).unwrap_or(Path::new(""));
+                    directories.insert(handle, path.to_string_lossy().into_owned());
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let ear = FanotifyGroup(Some((register(group.into())?, seat)));
+        let (heeded, ours) = (Arc::clone(&watched.heeded), std::process::id() as i32);
+        let noting = async move {
+            while let Ok(told) = ear.hear().await {
+                let mut last: Option<(i32, Option<ChangeAuthor>)> = None;
+                for FanotifyEvent { directory, name, pid } in events(&told).filter(|told| told.pid != ours) {
+                    let Some(path) = directories.get(directory).map(|directory| join(directory, name)) else {
+                        continue;
+                    };
+                    if !heeded.is_it(&path) {
+                        continue;
+                    }
+                    if last.as_ref().is_none_or(|(last, _)| *last != pid) {
+                        last = Some((pid, ChangeAuthor::of(pid)));
+                    }
+                    seen.note(path, pid, last.as_ref().and_then(|(_, doer)| doer.as_ref()));
+                }
+                // Whoever writes all the time is read now and then.
+                sleep(WITNESS_RESTS).await;
+            }
+        };
+        Ok(Self(tokio::spawn(noting).abort_handle()))
+    }
+}
+
+fn join(directory: &str, name: &[u8]) -> String {
+    match (directory, String::from_utf8_lossy(name)) {
+        // The directory itself.
+        (directory, name) if name == "." => directory.to_owned(),
+        ("", name) => name.into_owned(),
+        (directory, name) => format!("{directory}/{name}"),
+    }
+}
+
+/// Permission to use one of the fanotify groups that a user's processes share.
+struct GroupPermit;
+
+static SEATS_TAKEN: AtomicUsize = AtomicUsize::new(0);
+
+impl GroupPermit {
+    fn take() -> Option<Self> {
+        let more = |taken: usize| (taken < WITNESSES_MAX).then_some(taken + 1);
+        SEATS_TAKEN.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok().then_some(Self)
+    }
+}
+
+impl Drop for GroupPermit {
+    fn drop(&mut self) {
+        SEATS_TAKEN.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// An open fanotify group. Closing it is slow.
+struct FanotifyGroup(Option<(AsyncFd<OwnedFd>, GroupPermit)>);
+
+impl FanotifyGroup {
+    /// Returns the next events, as the kernel writes them. Cancel safe.
+    async fn hear(&self) -> io::Result<Vec<u8>> {
+        let (fd, _) = self.0.as_ref().ok_or(io::ErrorKind::NotConnected)?;
+        let mut told = vec![0; 16 << 10];
+        loop {
+            let mut ready = fd.readable().await?;
+            match rustix::io::read(fd.get_ref(), &mut told[..]) {
+                Ok(length) => {
+                    told.truncate(length);
+                    return Ok(told);
+                }
+                Err(rustix::io::Errno::AGAIN) => ready.clear_ready(),
+                Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+}
+
+impl Drop for FanotifyGroup {
+    fn drop(&mut self) {
+        let Some(fd) = self.0.take().map(|(fd, seat)| (fd.into_inner(), seat)) else { return };
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn_blocking(move || drop(fd));
+        }
+    }
+}
+
+/// A fanotify event: a process changed an entry in a directory.
+#[derive(Debug, PartialEq, Eq)]
+struct FanotifyEvent<'a> {
+    /// The directory's handle.
+    directory: &'a [u8],
+    name: &'a [u8],
+    pid: i32,
+}
+
+/// Returns the events that name a directory and something in it: `fanotify_event_metadata` with one
+/// `fanotify_event_info_fid` each. What is cut off or of another form is passed over.
+fn events(mut told: &[u8]) -> impl Iterator<Item = FanotifyEvent<'_>> {
+    let next = move || {
+        let length = word(told, offset_of!(libc::fanotify_event_metadata, event_len))? as usize;
+        let (event, rest) = told.split_at_checked(length).filter(|_| length > 0)?;
+        told = rest;
+        Some(event)
+    };
+    std::iter::from_fn(next).filter_map(event)
+}
+
+fn event(event: &[u8]) -> Option<FanotifyEvent<'_>> {
+    /// Header 4, file system 8; then the handle: length 4, kind 4, bytes.
+    const HANDLE: usize = 12;
+    let pid = word(event, offset_of!(libc::fanotify_event_metadata, pid))? as i32;
+    let info = event.get(size_of::<libc::fanotify_event_metadata>()..)?;
+    if info.first() != Some(&libc::FAN_EVENT_INFO_TYPE_DFID_NAME) {
+        return None;
+    }
+    let (directory, name) = info.get(HANDLE..)?.split_at_checked(8 + word(info, HANDLE)? as usize)?;
+    Some(FanotifyEvent { directory, name: name.split(|byte| *byte == 0).next()?, pid })
+}
+
+fn word(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn raw(pid: i32, kind: u8, handle: &[u8], name: &[u8]) -> Vec<u8> {
+        let length = 24 + 12 + 8 + handle.len() + name.len() + 1;
+        let mut bytes = (length as u32).to_ne_bytes().to_vec();
+        bytes.extend_from_slice(&[3, 0, 24, 0]);
+        bytes.extend_from_slice(&[0; 12]);
+        bytes.extend_from_slice(&pid.to_ne_bytes());
+        bytes.extend_from_slice(&[kind, 0, 0, 0]);
+        bytes.extend_from_slice(&[0; 8]);
+        bytes.extend_from_slice(&(handle.len() as u32).to_ne_bytes());
+        bytes.extend_from_slice(&[1, 0, 0, 0]);
+        bytes.extend_from_slice(handle);
+        bytes.extend_from_slice(name);
+        bytes.push(0);
+        bytes
+    }
+
+    #[test]
+    fn events_are_read_as_far_as_they_are_whole() {
+        let named = libc::FAN_EVENT_INFO_TYPE_DFID_NAME;
+        let all = [raw(7, named, b"one", b"a"), raw(8, 1, b"no name", b""), raw(9, named, b"two", b".")].concat();
+        let read = |told: &[u8]| events(told).map(|told| (told.pid, told.name.to_vec())).collect::<Vec<_>>();
+        assert_eq!(read(&all), [(7, b"a".to_vec()), (9, b".".to_vec())]);
+        let one = raw(7, named, b"one", b"a");
+        assert_eq!(event(&one).map(|told| told.directory.to_vec()), Some(b"\x03\0\0\0\x01\0\0\0one".to_vec()));
+        for end in 0..all.len() {
+            assert!(read(&all[..end]).len() < 2, "{end}");
+        }
+    }
+
+    #[test]
+    fn who_is_named_is_who_was_there_last_or_put_the_directory_there() {
+        let seen = ChangeAuthors::default();
+        let (vi, sed) = (
+            ChangeAuthor { pid: 1, program: "vi".into(), user: 0, login: None },
+            ChangeAuthor { pid: 2, program: "sed".into(), user: 0, login: Some(1_000) },
+        );
+        let who = |path: &str| seen.who(path, |above| above == "new").map(|doer| doer.program);
+        for path in ["d", "new", "d/x"] {
+            seen.note(path.into(), 1, Some(&vi));
+        }
+        seen.note("d/x".into(), 2, Some(&sed));
+        assert_eq!(
+            [who("d/x"), who("new/y"), who("d/y"), who("e")],
+            [Some("sed".into()), Some("vi".into()), None, None]
+        );
+        // It ended, and somebody came after it who had ended, too.
+        seen.note("d/x".into(), 2, None);
+        assert!(who("d/x").is_some());
+        seen.note("d/x".into(), 3, None);
+        assert_eq!(who("d/x"), None);
+        seen.forget();
+        assert_eq!(who("d"), None);
+        let names = HashMap::from([(0, "root".to_owned())]);
+        assert_eq!([vi.told(&names), sed.told(&names)], ["root with vi", "user 1000 as root with sed"]);
+    }
+}

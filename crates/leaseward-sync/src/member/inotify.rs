@@ -1,0 +1,166 @@
+//! Watches a set with inotify to detect drift early.
+//!
+//! Invariants:
+//! - Events are only hints. Writes through mmap or other hard links raise none, and events may be lost. The periodic
+//!   scan finds those changes.
+//! - Writes to ignored paths do not trigger a scan.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustix::fs::inotify;
+use tokio::io::unix::AsyncFd;
+use tokio::time::sleep;
+
+use super::attribution::{AttributionTask, ChangeAuthors};
+use crate::fs::kernel::register;
+use crate::limits::{WATCH_SETTLES, WATCHES_MAX};
+use crate::patterns::Patterns;
+
+/// Selects the paths below a target whose changes are relevant.
+#[derive(Debug)]
+pub(crate) enum WatchFilter {
+    /// All but what programs write themselves: whatever else is there does not belong there.
+    AllBut(Patterns),
+    /// These, and the directories above them: others have files beside them.
+    Only(HashSet<String>),
+}
+
+impl WatchFilter {
+    pub(super) fn is_it(&self, path: &str) -> bool {
+        match self {
+            Self::AllBut(ignored) => !ignored.ignores(path),
+            Self::Only(paths) => paths.contains(path),
+        }
+    }
+}
+
+/// The directories and paths to watch for a set.
+#[derive(Debug)]
+pub(crate) struct WatchScope {
+    pub(crate) target: PathBuf,
+    /// The target, and directories below it.
+    pub(crate) directories: Vec<PathBuf>,
+    pub(crate) heeded: Arc<WatchFilter>,
+}
+
+/// A watch of some directories, each alone.
+#[derive(Debug)]
+pub(crate) struct Watch {
+    events: AsyncFd<OwnedFd>,
+    /// The directories by the kernel's numbers, from the target on.
+    directories: HashMap<i32, PathBuf>,
+    heeded: Arc<WatchFilter>,
+    /// Notes who it was, for as long as this watches.
+    _witness: Option<AttributionTask>,
+}
+
+impl Watch {
+    /// Watches these directories, as far as the kernel lets us.
+    pub(crate) fn new(watched: WatchScope, seen: Arc<ChangeAuthors>) -> io::Result<Self> {
+        let witness = AttributionTask::begin(&watched, seen);
+        if let Err(error) = &witness {
+            tracing::debug!(target = %watched.target.display(), %error, "drift attribution is unavailable");
+        }
+        let WatchScope { target, directories, heeded } = watched;
+        let fd = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
+        let what = inotify::WatchFlags::CLOSE_WRITE
+            | inotify::WatchFlags::MODIFY
+            | inotify::WatchFlags::ATTRIB
+            | inotify::WatchFlags::CREATE
+            | inotify::WatchFlags::DELETE
+            | inotify::WatchFlags::MOVE
+            | inotify::WatchFlags::MOVE_SELF
+            | inotify::WatchFlags::DELETE_SELF
+            | inotify::WatchFlags::ONLYDIR
+            | inotify::WatchFlags::DONT_FOLLOW;
+        let mut known = HashMap::new();
+        for directory in directories.iter().take(WATCHES_MAX) {
+            match inotify::add_watch(&fd, directory, what) {
+                Ok(number) => {
+                    known.insert(number, directory.strip_prefix(&target).unwrap_or(Path::new("")).to_owned());
+                }
+                Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(Self { events: register(fd)?, directories: known, heeded, _witness: witness.ok() })
+    }
+
+    /// Returns when something may have changed. Cancel safe.
+    pub(crate) async fn changed(&self) -> io::Result<()> {
+        loop {
+            let mut ready = self.events.readable().await?;
+            let heard = self.hear()?;
+            ready.clear_ready();
+            if heard {
+                return Ok(());
+            }
+            // Whoever writes all the time is read now and then: the kernel puts together what is the same.
+            sleep(WATCH_SETTLES).await;
+        }
+    }
+
+    /// Reads what has happened, and returns whether any of it is heeded.
+    fn hear(&self) -> io::Result<bool> {
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut reader = inotify::Reader::new(self.events.get_ref(), &mut buffer);
+        let mut heard = false;
+        loop {
+            match reader.next() {
+                Ok(event) => heard = heard || self.heeds(&event),
+                Err(rustix::io::Errno::AGAIN) => return Ok(heard),
+                Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Returns whether an event is one of the set's. What says nothing of a name (a directory itself, events that were lost), is.
+    fn heeds(&self, event: &inotify::Event<'_>) -> bool {
+        let Some(name) = event.file_name().and_then(|name| name.to_str().ok()) else { return true };
+        let path = self.directories.get(&event.wd()).map(|directory| directory.join(name));
+        path.is_none_or(|path| path.to_str().is_none_or(|path| self.heeded.is_it(path)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn what_is_not_the_sets_is_not_heard() {
+        let temp = tempfile::tempdir().expect("a directory");
+        let target = temp.path().to_owned();
+        let write = |path: &str| fs::write(temp.path().join(path), path).expect("written");
+        fs::create_dir(target.join("d")).expect("made");
+        let directories = vec![target.clone(), target.join("d")];
+        let watch = |heeded| {
+            let heeded = Arc::new(heeded);
+            let watched = WatchScope { target: target.clone(), directories: directories.clone(), heeded };
+            Watch::new(watched, Arc::default()).expect("it is watched")
+        };
+        let ignored = Patterns::new(&["*.pid".to_owned(), "d/*.log".to_owned()]).expect("patterns");
+        let all = watch(WatchFilter::AllBut(ignored));
+        let only = watch(WatchFilter::Only(["d/b", "d"].map(str::to_owned).into()));
+        let heard = || (all.hear().expect("read"), only.hear().expect("read"));
+
+        assert_eq!(heard(), (false, false));
+        write("x.pid");
+        write("d/x.log");
+        assert_eq!(heard(), (false, false));
+        write("d/x.pid");
+        assert_eq!(heard(), (true, false), "the pattern is of the target alone");
+        write("d/b");
+        write("d/x.log");
+        assert_eq!(heard(), (true, true));
+        fs::remove_dir_all(target.join("d")).expect("removed");
+        assert_eq!(heard(), (true, true));
+    }
+}

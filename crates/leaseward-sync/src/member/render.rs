@@ -1,0 +1,235 @@
+//! Derives a member's tree from a published version: applies overlays, decrypts secrets and renders templates.
+//!
+//! Invariants:
+//! - Equal inputs give equal trees, so every member can identify the tree that it has.
+//! - Decrypted secrets exist only in the installed tree, readable only by their owner.
+//!
+//! Keys are handled by [`crate::format::secret`] and the template language by [`crate::member::template`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use leaseward_state::config::spec::SetSpec;
+use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
+
+use crate::digest_of;
+use crate::error::{Error, Result};
+use crate::format::secret::{Keys, MORE_BYTES, is_sealed};
+use crate::format::tables::DigestMap;
+use crate::limits::{CHUNK_BYTES_MAX, RENDERED_BYTES_MAX};
+use crate::member::template::{Facts, Filling};
+
+/// The ending of a file that is filled in.
+const TEMPLATE: &str = ".tmpl";
+
+/// The tree rendered for one member.
+#[derive(Debug, Default)]
+pub(crate) struct Rendered {
+    pub(crate) manifest: Manifest,
+    /// Chunks that stand in no store: what was filled in or opened.
+    pub(crate) made: DigestMap<Arc<Vec<u8>>>,
+}
+
+/// A published manifest with one member's overlays applied.
+#[derive(Debug, Default)]
+pub(crate) struct OverlaidManifest {
+    pub(crate) manifest: Manifest,
+    /// Where files of layers were published: a secret is bound to that path.
+    from: BTreeMap<String, String>,
+}
+
+impl From<Manifest> for OverlaidManifest {
+    fn from(manifest: Manifest) -> Self {
+        Self { manifest, from: BTreeMap::new() }
+    }
+}
+
+/// Returns whether members of such a set have something else than what was published.
+pub(crate) fn is_needed(spec: &SetSpec) -> bool {
+    spec.overlays || spec.templates || spec.key.is_some()
+}
+
+/// Lays the layers for this member over the rest. With `templates`, one and the file that it makes take each other's place. Pure.
+pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> OverlaidManifest {
+    let mut layers: Vec<(&str, Vec<&ManifestEntry>)> = Vec::new();
+    let mut tree: BTreeMap<String, (&str, ManifestNode)> = BTreeMap::new();
+    for entry in &published.entries {
+        let top = entry.path.split('/').next().unwrap_or_default();
+        if !top.starts_with('@') || !top.contains('=') {
+            tree.insert(entry.path.clone(), (&entry.path, entry.node.clone()));
+            continue;
+        }
+        match layers.last_mut() {
+            Some((layer, entries)) if *layer == top => entries.push(entry),
+            _ => layers.push((top, vec![entry])),
+        }
+    }
+    // Labels first, by their names; what is for this machine alone comes last.
+    layers.retain(|(layer, _)| is_for(layer, facts));
+    layers.sort_by_key(|(layer, _)| (layer.starts_with("@machine="), *layer));
+    for (layer, entries) in layers {
+        for entry in entries {
+            let Some(path) = entry.path.strip_prefix(layer).and_then(|path| path.strip_prefix('/')) else { continue };
+            if !matches!(entry.node, ManifestNode::Directory { .. }) {
+                // A file in the place of a directory takes all of it away.
+                let below = format!("{path}/");
+                tree.retain(|other, _| !other.starts_with(&below));
+            }
+            for (end, _) in path.match_indices('/') {
+                let above = tree.get(&path[..end]);
+                if !matches!(above, None | Some((_, ManifestNode::Directory { .. }))) {
+                    tree.remove(&path[..end]);
+                }
+                tree.entry(path[..end].to_owned()).or_insert(("", ManifestNode::Directory { mode: 0o755 }));
+            }
+            let mut node = entry.node.clone();
+            match (&mut node, tree.get(path)) {
+                // Whoever makes a directory only to put a file into it opens nothing that was closed.
+                (ManifestNode::Directory { mode }, Some((_, ManifestNode::Directory { mode: below }))) => {
+                    *mode &= below;
+                }
+                (ManifestNode::File { .. }, _) if templates => {
+                    let twin = path.strip_suffix(TEMPLATE).map_or_else(|| format!("{path}{TEMPLATE}"), str::to_owned);
+                    let is_below = |(from, node): &(&str, ManifestNode)| {
+                        matches!(node, ManifestNode::File { .. }) && from.split('/').next() != Some(layer)
+                    };
+                    if tree.get(&twin).is_some_and(is_below) {
+                        tree.remove(&twin);
+                    }
+                }
+                _ => {}
+            }
+            tree.insert(path.to_owned(), (&entry.path, node));
+        }
+    }
+    // Attributes go along with the file that they were published with.
+    let xattrs = published.xattrs.as_ref().map(|all| {
+        let of = |(path, (from, _)): (&String, &(&str, _))| Some((path.clone(), all.get(*from)?.clone()));
+        tree.iter().filter_map(of).collect()
+    });
+    let of_layers = tree.iter().filter(|(path, (from, _))| !from.is_empty() && from != path);
+    let from = of_layers.map(|(path, (from, _))| (path.clone(), (*from).to_owned())).collect();
+    let entries = tree.into_iter().map(|(path, (_, node))| ManifestEntry { path, node }).collect();
+    OverlaidManifest { manifest: Manifest { entries, xattrs }, from }
+}
+
+fn is_for(layer: &str, facts: &Facts) -> bool {
+    let Some((key, value)) = layer.strip_prefix('@').and_then(|layer| layer.split_once('=')) else { return false };
+    match key {
+        "machine" => facts.machine == value,
+        label => facts.labels.get(label).is_some_and(|has| has == value),
+    }
+}
+
+/// Returns the files of a laid tree whose content must be read to know what the member should have.
+pub(crate) fn sources<'a>(laid: &'a Manifest, spec: &'a SetSpec) -> impl Iterator<Item = &'a ManifestEntry> {
+    laid.entries.iter().filter(|entry| {
+        matches!(entry.node, ManifestNode::File { .. })
+            && (spec.key.is_some() || (spec.templates && entry.path.ends_with(TEMPLATE)))
+    })
+}
+
+/// Opens and fills in what is to be, with the content of files from `read`.
+///
+/// # Errors
+/// [`Error::IllegalTree`] for a template that cannot be filled in, a secret that cannot be opened, or two files of one
+/// name; what `read` returns.
+pub(crate) fn render(
+    OverlaidManifest { manifest: laid, from }: OverlaidManifest,
+    spec: &SetSpec,
+    mut filling: Filling<'_>,
+    keys: &Keys,
+    read: &mut dyn FnMut(Digest) -> Result<Vec<u8>>,
+) -> Result<Rendered> {
+    let mut done = Rendered::default();
+    let mut tree = BTreeMap::new();
+    let (mut given, mut total) = (0, 0);
+    let mut xattrs = laid.xattrs;
+    for ManifestEntry { path, node } in laid.entries {
+        let ManifestNode::File { mode, size, chunks, .. } = &node else {
+            put(&mut tree, path, node)?;
+            continue;
+        };
+        let template = spec.templates && path.ends_with(TEMPLATE);
+        // A version from before the set had its key may come back. It is no secret.
+        let key = match (&spec.key, chunks.first()) {
+            (Some(key), Some(first)) if is_sealed(&read(first.digest)?) => Some(key),
+            _ => None,
+        };
+        if key.is_none() && !template {
+            put(&mut tree, path, node)?;
+            continue;
+        }
+        given += if key.is_some() { size.saturating_sub(MORE_BYTES) } else { *size };
+        bounded(given)?;
+        let mut bytes = Vec::with_capacity(*size as usize);
+        for chunk in chunks {
+            bytes.extend_from_slice(&read(chunk.digest)?);
+        }
+        let mut mode = *mode;
+        if let Some(key) = key {
+            bytes = keys.open(key, from.get(&path).unwrap_or(&path), bytes)?;
+            mode &= 0o700;
+        }
+        let mut to = path.clone();
+        if template {
+            bytes = filling.fill_in(&path, &bytes, mode & 0o077 == 0)?;
+            to.truncate(path.len() - TEMPLATE.len());
+            if let Some(all) = &mut xattrs
+                && let Some(found) = all.remove(&path)
+            {
+                all.insert(to.clone(), found);
+            }
+        }
+        total += bytes.len() as u64;
+        bounded(total)?;
+        let digest = digest_of(&bytes);
+        let size = bytes.len() as u64;
+        let mut chunks = Vec::new();
+        for piece in bytes.chunks(CHUNK_BYTES_MAX) {
+            let chunk = Chunk { digest: digest_of(piece), size: piece.len() as u32 };
+            done.made.insert(chunk.digest, Arc::new(piece.to_vec()));
+            chunks.push(chunk);
+        }
+        put(&mut tree, to, ManifestNode::File { mode, size, digest, chunks })?;
+    }
+    done.manifest.xattrs = xattrs;
+    done.manifest.entries = tree.into_iter().map(|(path, node)| ManifestEntry { path, node }).collect();
+    crate::format::manifest::check(&done.manifest)?;
+    Ok(done)
+}
+
+fn bounded(size: u64) -> Result<()> {
+    if size <= RENDERED_BYTES_MAX {
+        return Ok(());
+    }
+    Err(Error::TooLarge { what: "bytes of templates and secrets in a set", size, limit: RENDERED_BYTES_MAX })
+}
+
+/// Refuses a version whose secrets no member would open: it would be rejected everywhere. Where layers differ for members,
+/// each file is asked by itself.
+///
+/// # Errors
+/// [`Error::TooLarge`].
+pub fn secrets_fit(published: &Manifest, spec: &SetSpec) -> Result<()> {
+    if spec.key.is_none() {
+        return Ok(());
+    }
+    let sizes = published.entries.iter().filter_map(|entry| match &entry.node {
+        ManifestNode::File { size, .. } => Some(size.saturating_sub(MORE_BYTES)),
+        _ => None,
+    });
+    bounded(if spec.overlays { sizes.max().unwrap_or(0) } else { sizes.sum() })
+}
+
+fn put(tree: &mut BTreeMap<String, ManifestNode>, path: String, node: ManifestNode) -> Result<()> {
+    if tree.contains_key(&path) {
+        return Err(Error::illegal(&path, "a template renders to this path, which already exists in the set"));
+    }
+    tree.insert(path, node);
+    Ok(())
+}
+
+#[cfg(test)]
+#[path = "render_tests.rs"]
+mod tests;

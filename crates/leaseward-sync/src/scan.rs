@@ -1,0 +1,405 @@
+//! Scans a directory into a manifest and chunks for publishing.
+//!
+//! Invariants:
+//! - Nothing outside the directory is read, whatever links it contains.
+//! - Entries that members cannot reproduce (devices, sockets, setuid bits, links out of the tree) are rejected with
+//!   their path.
+//! - If a file changes between [`scan`] and [`Scanned::read`], the result is the original chunk or an error, never a
+//!   wrong chunk.
+//!
+//! Memory use is one chunk per thread, the path list and a few megabytes of cached content.
+
+pub(crate) mod stat_cache;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::Read as _;
+use std::panic::resume_unwind;
+use std::path::Path;
+use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use fastcdc::v2020::{FastCDC, StreamCDC};
+use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode, check_link};
+use rustix::fs::Stat;
+
+use crate::error::{Error, Result, at};
+use crate::format::manifest;
+use crate::format::tables::DigestMap;
+use crate::fs::dir::{Dir, Kind, Parents, kind, link_target, read_piece};
+use crate::fs::listing;
+use crate::fs::xattr;
+use crate::install::tree::Stamp;
+use crate::limits::{
+    CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, PIECES_CUT_AHEAD, SCAN_FILES_AT_ONCE, SCAN_KEPT_BYTES,
+    SEEN_OPENING_BYTES,
+};
+use crate::scan::stat_cache::StatCache;
+use crate::{EncodedManifest, digest_of, parallel};
+
+/// A directory as it was when it was scanned.
+#[derive(Debug)]
+pub struct Scanned {
+    manifest: Arc<EncodedManifest>,
+    root: Dir,
+    places: DigestMap<Place>,
+    /// How each entry looked before it was read, where that proves what it holds; as nothing does, elsewhere.
+    looked: Vec<Stamp>,
+    /// Entries whose content was read, as it was not known.
+    read: HashSet<usize>,
+    /// What was read, as far as it is little: whoever publishes an edit sends it next.
+    kept: ChunkCache,
+    /// How many users its files and directories belong to.
+    owners: usize,
+}
+
+/// Chunks cached during a scan, with the remaining capacity in bytes.
+#[derive(Debug, Default)]
+struct ChunkCache(Mutex<(usize, DigestMap<Vec<u8>>)>);
+
+impl ChunkCache {
+    fn with_room(bytes: usize) -> Self {
+        Self(Mutex::new((bytes, DigestMap::default())))
+    }
+
+    fn keep(&self, digest: Digest, bytes: Vec<u8>) {
+        let mut kept = lock(&self.0);
+        if let Some(left) = kept.0.checked_sub(bytes.len()) {
+            kept.0 = left;
+            kept.1.insert(digest, bytes);
+        }
+    }
+
+    fn get(&self, digest: Digest) -> Option<Vec<u8>> {
+        lock(&self.0).1.get(&digest).cloned()
+    }
+}
+
+/// Where the bytes of a chunk stand.
+#[derive(Debug, Clone, Copy)]
+struct Place {
+    entry: usize,
+    offset: u64,
+    size: u32,
+}
+
+/// Returns what `directory` holds, as a manifest, with a plan to read each chunk. Blocks while it reads every file.
+///
+/// # Errors
+/// [`Error::IllegalTree`] for anything that may not be in a set, [`Error::Changed`] for a file that is being written,
+/// [`Error::TooLarge`] above the limits of a set, [`Error::Io`].
+pub fn scan(directory: &Path) -> Result<Scanned> {
+    scan_all(directory, false, StatCache::default, 0, &|_| true)
+}
+
+/// As [`scan_some`] of everything, and reads only files that are not as they were when [`Scanned::remember`] noted them in `seen`. That file
+/// need not exist.
+///
+/// # Errors
+/// As [`scan`].
+pub fn scan_again(directory: &Path, xattrs: bool, seen: &Path) -> Result<Scanned> {
+    std::thread::scope(|scope| {
+        // While the directory is listed: both take as long.
+        let known = scope.spawn(|| StatCache::load(seen));
+        let known = || known.join().unwrap_or_else(|panic| resume_unwind(panic));
+        scan_all(directory, xattrs, known, SCAN_KEPT_BYTES, &|_| true)
+    })
+}
+
+/// As [`scan`], without the paths that `is_part` refuses; it must take the directories above a path that it takes. With
+/// `xattrs` the extended attributes of files are part of the version.
+///
+/// # Errors
+/// As [`scan`].
+pub fn scan_some(directory: &Path, xattrs: bool, is_part: &(dyn Fn(&str) -> bool + Sync)) -> Result<Scanned> {
+    scan_all(directory, xattrs, StatCache::default, 0, is_part)
+}
+
+fn scan_all(
+    directory: &Path,
+    xattrs: bool,
+    seen: impl FnOnce() -> StatCache,
+    keeps: usize,
+    is_part: &(dyn Fn(&str) -> bool + Sync),
+) -> Result<Scanned> {
+    let root = Dir::open(directory)?;
+    let mut manifest = Manifest { xattrs: xattrs.then(BTreeMap::new), ..Manifest::default() };
+    let found = listing::list(&root, is_part)?;
+    let (mut unread, mut looked, mut owners) = (Vec::new(), Vec::with_capacity(found.len()), BTreeSet::new());
+    manifest.entries.reserve_exact(found.len());
+    let seen = seen();
+    let (mut parents, mut seen) = (Parents::new(&root), seen.walk(root.device_with_lasting_inodes()?));
+    for (path, stat) in found {
+        let is_file = kind(&stat) == Kind::File;
+        owners.insert(stat.st_uid);
+        let node = match seen.of(&path, &stat) {
+            Some(known) => known,
+            None => {
+                if is_file {
+                    unread.push(manifest.entries.len());
+                }
+                scan_entry(&path, &root, &mut parents, &stat)?
+            }
+        };
+        let stamp = Stamp::of(&stat);
+        looked.push(if is_file && stamp.is_old_enough() { stamp } else { Stamp::default() });
+        if let Some(all) = &mut manifest.xattrs
+            && is_file
+        {
+            let (dir, name) = parents.of(&path)?;
+            let found = xattr::read(&dir.file(name)?, &dir.path().join(name))?;
+            if !found.is_empty() {
+                all.insert(path.clone(), found);
+            }
+        }
+        manifest.entries.push(ManifestEntry { path, node });
+    }
+    let kept = ChunkCache::with_room(keeps);
+    cut_files(&root, &mut manifest.entries, &unread, &kept)?;
+    manifest::check(&manifest)?;
+    let places = places(&manifest);
+    let (read, owners) = (unread.into_iter().collect(), owners.len());
+    Ok(Scanned { manifest: Arc::new(EncodedManifest::new(manifest)), root, places, looked, read, kept, owners })
+}
+
+fn places(manifest: &Manifest) -> DigestMap<Place> {
+    let mut places = DigestMap::with_capacity_and_hasher(manifest.entries.len(), Default::default());
+    for (entry, found) in manifest.entries.iter().enumerate() {
+        let ManifestNode::File { chunks, .. } = &found.node else { continue };
+        let mut offset = 0;
+        for chunk in chunks {
+            places.entry(chunk.digest).or_insert(Place { entry, offset, size: chunk.size });
+            offset += u64::from(chunk.size);
+        }
+    }
+    places
+}
+
+fn ascending(digests: impl Iterator<Item = Digest>) -> std::vec::IntoIter<Digest> {
+    let mut digests: Vec<Digest> = digests.collect();
+    digests.sort_unstable();
+    digests.into_iter()
+}
+
+fn scan_entry(path: &str, root: &Dir, parents: &mut Parents<'_>, stat: &Stat) -> Result<ManifestNode> {
+    let here = || root.path().join(path);
+    match kind(stat) {
+        Kind::Directory => Ok(ManifestNode::Directory { mode: permissions(stat, here)? }),
+        Kind::File => {
+            // Its content is read afterwards, by several threads.
+            let mode = permissions(stat, here)?;
+            Ok(ManifestNode::File { mode, size: 0, digest: Digest([0; 32]), chunks: Vec::new() })
+        }
+        Kind::Symlink => {
+            let (dir, name) = parents.of(path)?;
+            let target = link_target(dir, OsStr::new(name))?;
+            check_link(path, &target).map_err(|bad| Error::illegal(here(), bad.why))?;
+            Ok(ManifestNode::Symlink { target })
+        }
+        Kind::Special => Err(Error::illegal(here(), "devices, pipes and sockets are not supported")),
+    }
+}
+
+fn permissions(stat: &Stat, here: impl Fn() -> std::path::PathBuf) -> Result<u32> {
+    if stat.st_mode & 0o7000 != 0 {
+        return Err(Error::illegal(here(), "setuid, setgid and sticky bits are not allowed"));
+    }
+    Ok(stat.st_mode & 0o777)
+}
+
+/// Fills in what the files hold.
+fn cut_files(root: &Dir, entries: &mut [ManifestEntry], unread: &[usize], kept: &ChunkCache) -> Result<()> {
+    let mut unread = unread.iter().copied().peekable();
+    let mut files: Vec<&mut ManifestEntry> =
+        entries.iter_mut().enumerate().filter_map(|(at, entry)| unread.next_if_eq(&at).map(|_| entry)).collect();
+    parallel::map(files.chunks_mut(SCAN_FILES_AT_ONCE), |run| cut_some(root, run, kept)).map(drop)
+}
+
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn cut_some(root: &Dir, files: &mut [&mut ManifestEntry], kept: &ChunkCache) -> Result<()> {
+    let mut parents = Parents::new(root);
+    for ManifestEntry { path, node } in files {
+        let ManifestNode::File { mode, size, digest, chunks } = node else { continue };
+        let (dir, name) = parents.of(path)?;
+        (*size, *digest, *chunks) = scan_file(dir, name, *mode, kept)?;
+    }
+    Ok(())
+}
+
+fn scan_file(dir: &Dir, name: &str, mode: u32, kept: &ChunkCache) -> Result<(u64, Digest, Vec<Chunk>)> {
+    let path = dir.path().join(name);
+    let mut file = dir.file(name)?;
+    let look = |file: &File| rustix::fs::fstat(file).map_err(at("stat", &path));
+    let before = look(&file)?;
+    if kind(&before) != Kind::File || before.st_mode & 0o7777 != mode {
+        return Err(Error::Changed { path });
+    }
+    let (digest, chunks) = cut(&mut file, before.st_size as u64, &path, kept)?;
+    let size = chunks.iter().map(|chunk| u64::from(chunk.size)).sum();
+    let after = look(&file)?;
+    let stamp = |stat: &Stat| (stat.st_ino, stat.st_size, stat.st_mode, stat.st_ctime, stat.st_ctime_nsec);
+    if stamp(&before) != stamp(&after) || size != after.st_size as u64 {
+        return Err(Error::Changed { path });
+    }
+    Ok((size, digest, chunks))
+}
+
+/// Returns the pieces that these bytes are stored in, as a file with that content is.
+#[must_use]
+pub fn pieces(bytes: &[u8]) -> Vec<&[u8]> {
+    if bytes.len() <= CHUNK_BYTES_MAX {
+        return if bytes.is_empty() { Vec::new() } else { vec![bytes] };
+    }
+    let cuts = FastCDC::new(bytes, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, CHUNK_BYTES_MAX);
+    cuts.map(|piece| &bytes[piece.offset..piece.offset + piece.length]).collect()
+}
+
+/// Returns the hash of the file and its pieces: one up to the largest chunk, content-defined ones above.
+fn cut(file: &mut File, size: u64, path: &Path, kept: &ChunkCache) -> Result<(Digest, Vec<Chunk>)> {
+    if size <= CHUNK_BYTES_MAX as u64 {
+        // One byte more shows a file that grows.
+        let bytes = read_piece(file, 0, size as u32 + 1, path)?;
+        if bytes.len() as u64 != size {
+            return Err(Error::Changed { path: path.to_owned() });
+        }
+        let digest = digest_of(&bytes);
+        let chunks = if size == 0 { vec![] } else { vec![Chunk { digest, size: size as u32 }] };
+        kept.keep(digest, bytes);
+        return Ok((digest, chunks));
+    }
+    // No more than was seen at first, so that a growing log ends the scan.
+    let bounded = file.take(size);
+    let pieces = StreamCDC::new(bounded, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, CHUNK_BYTES_MAX);
+    let failed = |error| Error::io("read", path, std::io::Error::from(error));
+    std::thread::scope(|scope| {
+        // To cut takes as long as to hash: one thread each.
+        let (give, given) = sync_channel::<Vec<u8>>(PIECES_CUT_AHEAD);
+        let hashing = scope.spawn(move || {
+            let (mut whole, mut chunks) = (blake3::Hasher::new(), Vec::new());
+            for piece in given {
+                whole.update(&piece);
+                let digest = digest_of(&piece);
+                chunks.push(Chunk { digest, size: piece.len() as u32 });
+                kept.keep(digest, piece);
+            }
+            (Digest(*whole.finalize().as_bytes()), chunks)
+        });
+        for piece in pieces {
+            if give.send(piece.map_err(failed)?.data).is_err() {
+                break;
+            }
+        }
+        drop(give);
+        Ok(hashing.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
+}
+
+impl Scanned {
+    /// Returns the tree that stands at `root`, as `manifest` says.
+    pub(crate) fn of(manifest: Arc<EncodedManifest>, root: Dir) -> Self {
+        let places = places(&manifest);
+        Self {
+            manifest,
+            root,
+            places,
+            looked: Vec::new(),
+            read: HashSet::new(),
+            kept: ChunkCache::default(),
+            owners: 0,
+        }
+    }
+
+    /// Returns how many users its files and directories belong to. A version does not say whose they are.
+    #[must_use]
+    pub fn owners(&self) -> usize {
+        self.owners
+    }
+
+    /// Notes what was read, for the next [`scan_again`], if that is enough to be worth it.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::DiskFull`].
+    pub fn remember(&self, seen: &Path) -> Result<()> {
+        let cost = |entry: &usize| match self.looked.get(*entry) {
+            Some(stamp) if *stamp != Stamp::default() => SEEN_OPENING_BYTES + stamp.size,
+            _ => 0,
+        };
+        let again: u64 = self.read.iter().map(cost).sum();
+        if again == 0 || again < stat_cache::bytes(&self.manifest) {
+            return Ok(());
+        }
+        stat_cache::remember(seen, &self.manifest, &self.looked)
+    }
+
+    /// Returns the names of the chunks of files that were read: all but those that [`scan_again`] knew. In ascending order.
+    pub fn read_now(&self) -> impl Iterator<Item = Digest> + '_ {
+        let read = |place: &Place| self.read.contains(&place.entry);
+        ascending(self.places.iter().filter(|(_, place)| read(place)).map(|(digest, _)| *digest))
+    }
+
+    /// Returns what the directory held.
+    #[must_use]
+    pub fn manifest(&self) -> &Manifest {
+        &self.manifest
+    }
+
+    /// Returns the same with its stored form: the blob that a version names.
+    #[must_use]
+    pub fn spelled(&self) -> &Arc<EncodedManifest> {
+        &self.manifest
+    }
+
+    /// Returns how many different chunks there are.
+    #[must_use]
+    pub fn pieces(&self) -> usize {
+        self.places.len()
+    }
+
+    /// Returns the names of all chunks, each once, in ascending order.
+    pub fn digests(&self) -> impl Iterator<Item = Digest> + '_ {
+        ascending(self.places.keys().copied())
+    }
+
+    /// Returns how many bytes a chunk has, if it is of this tree.
+    #[must_use]
+    pub fn size_of(&self, digest: Digest) -> Option<u32> {
+        self.places.get(&digest).map(|place| place.size)
+    }
+
+    /// Returns the plain bytes of a chunk, as they were read or read again from their file and verified. Blocks on the disk.
+    ///
+    /// # Errors
+    /// [`Error::Changed`] if the file is no longer what it was, [`Error::BlobMissing`] for a digest that is not of
+    /// this tree, [`Error::Io`].
+    pub fn read(&self, digest: Digest) -> Result<Vec<u8>> {
+        if let Some(bytes) = self.kept.get(digest) {
+            return Ok(bytes);
+        }
+        let bytes = self.read_unproven(digest)?;
+        if digest_of(&bytes) != digest {
+            let place = self.places.get(&digest).ok_or(Error::BlobMissing { digest })?;
+            return Err(Error::Changed { path: self.root.path().join(&self.manifest.entries[place.entry].path) });
+        }
+        Ok(bytes)
+    }
+
+    /// Returns what stands now where a chunk was: for whoever verifies what comes of it.
+    ///
+    /// # Errors
+    /// As [`Scanned::read`].
+    pub(crate) fn read_unproven(&self, digest: Digest) -> Result<Vec<u8>> {
+        let place = self.places.get(&digest).ok_or(Error::BlobMissing { digest })?;
+        let relative = &self.manifest.entries[place.entry].path;
+        let path = self.root.path().join(relative);
+        let file = self.root.file(relative).map_err(|_| Error::Changed { path: path.clone() })?;
+        read_piece(&file, place.offset, place.size, &path)
+    }
+}
+
+#[cfg(test)]
+#[path = "scan_tests.rs"]
+mod tests;

@@ -1,0 +1,105 @@
+//! The publisher's stat cache, which avoids rereading unchanged files.
+//!
+//! Invariants:
+//! - A file is skipped only if its inode metadata matches and was older than any file system clock tick when recorded.
+//!   An edit advances ctime, which cannot be set back.
+//! - If the cache is missing or corrupt, every file is read.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use leaseward_state::config::ManifestNode;
+use rustix::fs::Stat;
+
+use crate::EncodedManifest;
+use crate::error::{Result, at};
+use crate::install::tree::{Record, Stamp};
+use crate::limits::SEEN_FILES_MAX;
+
+/// The cached scan of one directory.
+#[derive(Debug, Default)]
+pub(crate) struct StatCache(Option<Record>);
+
+impl StatCache {
+    /// Returns what the file at `path` says; nothing if there is none, or it is damaged.
+    pub(crate) fn load(path: &Path) -> Self {
+        let record = std::fs::read(path).ok().and_then(|bytes| Record::decode(&bytes));
+        Self(record)
+    }
+
+    /// Returns what is known, for whoever goes through a directory in the order of its paths. `device`: where an inode is known by
+    /// its number alone.
+    pub(crate) fn walk(&self, device: Option<u64>) -> Walk<'_> {
+        Walk { record: self.0.as_ref(), at: 0, device, inodes: None }
+    }
+}
+
+/// What was read, from the path on that was asked for last.
+pub(crate) struct Walk<'a> {
+    record: Option<&'a Record>,
+    at: usize,
+    device: Option<u64>,
+    /// Where each file stands in the record, once one is asked for that has no place there.
+    inodes: Option<HashMap<u64, usize>>,
+}
+
+impl Walk<'_> {
+    /// Returns what a file holds, if it is known to be as it was. Paths are asked for in ascending order.
+    pub(crate) fn of(&mut self, path: &str, stat: &Stat) -> Option<ManifestNode> {
+        let record = self.record?;
+        let entries = &record.manifest.entries;
+        while entries.get(self.at).is_some_and(|entry| entry.path.as_str() < path) {
+            self.at += 1;
+        }
+        let at = match entries.get(self.at) {
+            Some(entry) if entry.path == path => self.at,
+            // Where a directory was renamed its files are what they were.
+            _ if self.device != Some(stat.st_dev) => return None,
+            _ => {
+                let inodes = || record.stamps.iter().enumerate().map(|(at, stamp)| (stamp.inode, at)).collect();
+                *self.inodes.get_or_insert_with(inodes).get(&stat.st_ino)?
+            }
+        };
+        let (node, stamp) = (&entries.get(at)?.node, record.stamps.get(at)?);
+        let ManifestNode::File { mode, .. } = node else { return None };
+        let same = *stamp != Stamp::default() && *stamp == Stamp::of(stat) && *mode == stat.st_mode & 0o7777;
+        same.then(|| node.clone())
+    }
+}
+
+/// Returns about how many bytes a note of a directory has.
+pub(crate) fn bytes(manifest: &EncodedManifest) -> u64 {
+    (manifest.text().len() + manifest.entries.len() * size_of::<Stamp>()) as u64
+}
+
+/// Notes what was read of a directory: how each entry looked before that, if its look proves something.
+pub(crate) fn remember(path: &Path, manifest: &Arc<EncodedManifest>, looked: &[Stamp]) -> Result<()> {
+    let record = Record { stamps: looked.to_vec(), manifest: Arc::clone(manifest) };
+    if let Some(above) = path.parent() {
+        std::fs::create_dir_all(above).map_err(at("create directory", above))?;
+    }
+    // Several may publish at a time.
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(format!(".{}", std::process::id()));
+    let temporary = PathBuf::from(temporary);
+    std::fs::write(&temporary, record.encode()).map_err(at("write", &temporary))?;
+    std::fs::rename(&temporary, path).map_err(at("rename a temporary file to", path))?;
+    path.parent().map_or(Ok(()), forget_oldest)
+}
+
+/// Keeps the files of the directories that were published last.
+fn forget_oldest(dir: &Path) -> Result<()> {
+    let mut files: Vec<_> = std::fs::read_dir(dir)
+        .map_err(at("list", dir))?
+        .flatten()
+        .filter_map(|file| Some((file.metadata().ok()?.modified().ok()?, file.path())))
+        .collect();
+    files.sort_unstable();
+    let over = files.len().saturating_sub(SEEN_FILES_MAX);
+    for (_, path) in &files[..over] {
+        // Another publisher may have been faster.
+        let _ = std::fs::remove_file(path);
+    }
+    Ok(())
+}
