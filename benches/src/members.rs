@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use leaseward::client::Client;
-use leaseward::clock::Moment;
-use leaseward::keeper::Keeper;
+use leaseward::client::clock::Moment;
+use leaseward::client::keepalive::Keeper;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse, VersionOrder};
 use leaseward_raft::runtime::random;

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use leaseward::client::Client;
-use leaseward::clock::Moment;
-use leaseward::keeper::Keeper;
+use leaseward::client::clock::Moment;
+use leaseward::client::keepalive::Keeper;
 use leaseward::{Cluster, Error, LostReason};
 use leaseward_raft::net::transport::Transport;
 use leaseward_state::command::Acquire;

@@ -28,7 +28,7 @@ fn found<T>(read: Result<T, leaseward::Error>) -> Result<Option<T>, ContentError
     }
 }
 
-fn begun(backup: leaseward::Result<leaseward::backup::Backup>) -> Result<Backup, ContentError> {
+fn begun(backup: leaseward::Result<leaseward::voter::backup::Backup>) -> Result<Backup, ContentError> {
     backup.map(|backup| Backup { revision: backup.revision, pieces: backup.pieces }).map_err(|error| failed(&error))
 }
 

@@ -6,6 +6,14 @@
 //! - An agent restarted within the same boot resumes its session and adopts the live shims. Otherwise it stops the
 //!   servers of earlier runs, and collects proofs of their death, before it opens a new session.
 
+pub(crate) mod drain_slots;
+pub(crate) mod queries;
+pub mod readiness;
+pub(crate) mod reconcile;
+pub(crate) mod reports;
+pub(crate) mod resume;
+pub(crate) mod session;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
@@ -32,19 +40,17 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use crate::agent::drain_slots::DrainSlots;
+use crate::agent::readiness::Readiness;
+use crate::agent::reconcile::{Ended, Serving};
+use crate::agent::resume::SavedSession;
 use crate::client::Client;
-use crate::clock::Moment;
+use crate::client::clock::Moment;
+use crate::client::keepalive::{Keeper, SessionStatus};
 use crate::content::Arrivals;
+use crate::content::source::FromVoters;
 use crate::error::{Error, Result};
-use crate::keeper::{Keeper, SessionStatus};
 use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX, TTL};
-use crate::opening;
-use crate::questions;
-use crate::readiness::Readiness;
-use crate::resume::{self, SavedSession};
-use crate::serving::{Ended, Serving};
-use crate::source::FromVoters;
-use crate::turns::DrainSlots;
 
 /// How long an agent waits for the proof that its servers are dead before it opens a new session without it.
 const SWEEP_WITHIN: Duration = Duration::from_secs(10);
@@ -262,7 +268,7 @@ impl Agent {
     /// instead.
     pub async fn run(mut self, mut adopted: Vec<Adopted>, stop: CancellationToken) {
         let (reports, report_queue) = mpsc::channel(REPORTS_WAITING_MAX);
-        let reporter = tokio::spawn(crate::reports::send(self.client.clone(), report_queue));
+        let reporter = tokio::spawn(crate::agent::reports::send(self.client.clone(), report_queue));
         let (wanted, wanted_sets) = watch::channel(Wanted::new());
         let (sync_reports, mut synced) = mpsc::channel(64);
         let mut sync_config = MemberConfig::new(&self.config.config_dir, self.config.data.join("sync"));
@@ -271,7 +277,7 @@ impl Agent {
         let readiness = Arc::clone(&self.config.readiness);
         let drained = tokio::spawn(Arc::clone(&readiness).follow(self.client.another(), machine.clone()));
         let gate = Arc::new(DrainSlots::new(self.client.another(), machine.clone(), readiness));
-        let answering = tokio::spawn(questions::answer(self.client.another(), machine, log_dir, sync_config.clone()));
+        let answering = tokio::spawn(queries::answer(self.client.another(), machine, log_dir, sync_config.clone()));
         let source = Arc::new(FromVoters::of(&self.client).beside(self.config.blobs.clone()));
         sync_config.facts = Facts { machine: self.config.machine.to_string(), labels: self.config.labels.clone() };
         sync_config.keys = self.config.keys.clone();
@@ -353,7 +359,7 @@ impl Agent {
         let swept = all && memory.as_ref().is_some_and(SavedSession::had_session);
         let incarnation = self.incarnation(memory.as_ref());
         let refused = |is_refused| self.config.readiness.set_refused(is_refused);
-        let (session, sent) = opening::open(&self.client, self.opening(incarnation.clone(), swept), refused).await;
+        let (session, sent) = session::open(&self.client, self.opening(incarnation.clone(), swept), refused).await;
         if let Err(error) = self.remember(session, &incarnation, self.config.ttl.as_millis() as u64) {
             warn!(%error, "failed to persist the session; restarting the agent will end it");
         }

@@ -6,6 +6,11 @@
 //! - An unresponsive node costs one attempt, not the caller's whole timeout.
 //! - A client never returns to an earlier recovery generation of its cluster.
 
+pub mod clock;
+pub(crate) mod cluster_id;
+pub mod keepalive;
+pub mod lease;
+
 use std::any::Any;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -26,8 +31,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
+use crate::client::cluster_id::ClusterPin;
 use crate::error::{Error, Result};
-use crate::known::ClusterPin;
 use crate::limits::{ATTEMPT, CONNECT_STAGGER, LAST_ATTEMPT_MIN, RETRY_PAUSE, WRITE_WITHIN};
 
 /// A client that sends requests to one node at a time, and switches nodes on failure. Clones share the connection.
@@ -556,7 +561,7 @@ mod tests {
         reports.send(report("a")).await.unwrap();
         reports.send(report("b")).await.unwrap();
         drop(reports);
-        timeout(Duration::from_secs(20), crate::reports::send(client, queue)).await.expect("all are delivered");
+        timeout(Duration::from_secs(20), crate::agent::reports::send(client, queue)).await.expect("all are delivered");
         assert_eq!(*busy.proposed.lock().unwrap(), [report("a"), report("a"), report("b")]);
     }
 
@@ -570,7 +575,7 @@ mod tests {
         let ended = Command::ReportServer { server, token: FencingToken(1), report };
         reports.send(sync).await.unwrap();
         reports.send(ended.clone()).await.unwrap();
-        let reporter = tokio::spawn(crate::reports::send(client, queue));
+        let reporter = tokio::spawn(crate::agent::reports::send(client, queue));
         let told = async {
             while !busy.proposed.lock().unwrap().contains(&ended) {
                 tokio::time::sleep(Duration::from_millis(5)).await;

@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::Client;
-use crate::clock::Moment;
+use crate::client::clock::Moment;
+use crate::client::keepalive::Keeper;
+use crate::client::lease::Lease;
 use crate::config_watch::ConfigWatch;
 use crate::error::{Error, Result};
-use crate::keeper::Keeper;
-use crate::lease::Lease;
 use crate::limits::{ATTEMPT, TTL, WRITE_WITHIN};
 use crate::voter::Voter;
 

@@ -12,8 +12,8 @@
 mod follow;
 mod format;
 mod newest;
+mod report_queue;
 mod reporter;
-mod words;
 
 use std::fmt;
 use std::sync::Arc;
@@ -30,8 +30,8 @@ use tracing::{debug, info, warn};
 use self::follow::{FileFollower, FileLookup};
 use self::format::Format;
 use self::newest::{FetchedVersion, Prefetcher};
+use self::report_queue::VersionTracker;
 use self::reporter::{Reporter, leave_word};
-use self::words::VersionTracker;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::limits::{ATTEMPT, CONFIG_RETRY, REASON_CHARS_MAX, WRITE_WITHIN};

@@ -4,19 +4,20 @@
 //! rebuild it: the log entry with the version's delta, and the base version's blobs. Published content therefore
 //! travels in its log entry or reaches a quorum first. This is checked again before the commit, for every entry point.
 
-mod arrivals;
 mod catch_up;
 mod deltas;
 mod elsewhere;
 mod forward;
+mod gc_pins;
 mod held;
-mod patience;
-mod promises;
+mod in_flight;
 mod publication;
 mod quorum;
+mod quota;
 mod ready;
 mod recent;
-mod room;
+pub(crate) mod source;
+mod timeouts;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,18 +37,18 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
 
-pub use self::arrivals::Arrivals;
 use self::deltas::Deltas;
 use self::forward::Backlogs;
+use self::gc_pins::GcPins;
 use self::held::DurableRevision;
-use self::patience::FetchTimeout;
-use self::promises::GcPins;
+pub use self::in_flight::Arrivals;
 use self::publication::Prepared;
 use self::quorum::OutgoingTransfers;
+use self::quota::DiskFullBackoff;
 pub use self::ready::PreparedVersion;
 pub(crate) use self::ready::make as apply_delta;
 use self::recent::ManifestCache;
-use self::room::DiskFullBackoff;
+use self::timeouts::FetchTimeout;
 use crate::error::{Error, Result};
 use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN, PROMISED_FOR, SENDINGS_AT_ONCE};
 

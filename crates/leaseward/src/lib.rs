@@ -90,44 +90,40 @@
 //! |---|---|
 //! | Supervise servers and sync config sets on a machine | [`Agent`] |
 //! | Start a node with custom Raft settings | [`voter::Voter`] |
-//! | Send commands or renew sessions directly | [`client::Client`], [`keeper::Keeper`] |
+//! | Send commands or renew sessions directly | [`client::Client`], [`client::keepalive::Keeper`] |
 //! | Verify or restore a backup, or recover from a lost majority | [`backup`] |
 //! | Answer load balancer health checks | [`readiness`] |
 //! | Manage machines over SSH | [`remote`] |
 //! | Look up a timeout or size limit | [`limits`] |
 
-mod adopt;
 pub mod agent;
-pub mod backup;
 pub mod client;
-pub mod clock;
 pub mod cluster;
 pub mod config_watch;
 mod content;
 mod error;
-mod fence_hook;
-pub mod keeper;
-mod known;
-pub mod lease;
 pub mod limits;
-mod opening;
-mod questions;
-pub mod readiness;
 pub mod remote;
-mod reports;
-mod resume;
-mod rollouts;
-mod serving;
-mod source;
-mod turns;
 pub mod voter;
 
 pub use agent::{Agent, AgentConfig};
+pub use client::lease::Lease;
 pub use cluster::{Builder, Cluster, LeaseRequest};
 pub use config_watch::{ConfigVersion, ConfigWatch};
 #[doc(hidden)]
 pub use content::PreparedVersion as Ready;
 pub use content::{Arrivals, PreparedVersion, QuorumContent};
 pub use error::{Error, LeaseLost, LostReason, Result};
-pub use lease::Lease;
 pub use leaseward_state::{FencingToken, LeaseName, MachineName, ServerName, SetName};
+
+// Released paths of modules that live elsewhere.
+#[doc(hidden)]
+pub use agent::readiness;
+#[doc(hidden)]
+pub use client::clock;
+#[doc(hidden)]
+pub use client::keepalive as keeper;
+#[doc(hidden)]
+pub use client::lease;
+#[doc(hidden)]
+pub use voter::backup;

@@ -1,5 +1,10 @@
 //! A cluster node: a Raft replica, its content store, and the failover and rollout loops that run while it leads.
 
+pub(crate) mod adopt;
+pub mod backup;
+pub(crate) mod fence_hook;
+pub(crate) mod rollouts;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +24,6 @@ use tracing::warn;
 use crate::content::QuorumContent;
 use crate::error::{Error, Result};
 use crate::limits::PROMISED_FOR;
-use crate::{adopt, fence_hook, rollouts};
 
 /// A running cluster node. [`crate::Builder`] starts one with the common settings. Dropping it aborts its background
 /// tasks.

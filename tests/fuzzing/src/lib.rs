@@ -107,7 +107,7 @@ fn backups(bytes: &[u8]) -> bool {
     // Changes of a file that is compressed and bears its hash seldom come past these.
     let mut packed = zstd::encode_all(bytes, 1).expect("memory compresses");
     packed.extend(leaseward_sync::digest_of(&packed).0);
-    let is_one = |bytes: &[u8]| in_a_file(bytes, |_, file| leaseward::backup::verify(file).is_ok());
+    let is_one = |bytes: &[u8]| in_a_file(bytes, |_, file| leaseward::voter::backup::verify(file).is_ok());
     is_one(bytes) | is_one(&packed)
 }
 

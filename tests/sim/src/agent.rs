@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward::client::Client;
-use leaseward::clock::Moment;
-use leaseward::keeper::{Keeper, SessionStatus};
+use leaseward::client::clock::Moment;
+use leaseward::client::keepalive::{Keeper, SessionStatus};
 use leaseward::{FencingToken, MachineName, ServerName, SetName};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{MachineView, Renewal, Renewed};

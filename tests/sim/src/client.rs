@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use leaseward::client::Client;
-use leaseward::clock::Moment;
-use leaseward::keeper::{Keeper, SessionStatus};
+use leaseward::client::clock::Moment;
+use leaseward::client::keepalive::{Keeper, SessionStatus};
 use leaseward::{Cluster, Lease, LeaseName, SetName};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};

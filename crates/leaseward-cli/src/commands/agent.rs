@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward::agent::readiness::Readiness;
 use leaseward::agent::{Agent, AgentConfig};
 use leaseward::client::Client;
-use leaseward::readiness::Readiness;
 use leaseward::voter::Voter;
 use leaseward::{MachineName, SetName};
 use leaseward_http::Api;

@@ -10,7 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward::backup::{self, BackupError, Contents, Restored, inspect, restore};
+use leaseward::voter::backup::{self, BackupError, Contents, Restored, inspect, restore};
 use leaseward_http::model::Time;
 use leaseward_state::{Generation, SetName};
 use serde_json::{Value, json};

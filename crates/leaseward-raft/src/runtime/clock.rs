@@ -1,7 +1,7 @@
 //! The clock that the leader expires sessions by. It must never run fast, so it is the slower of two (rule R3).
 //!
 //! Invariant: a deadline has passed only when it has passed on both the raw and the disciplined clock. A stopped
-//! clock only delays an expiry. Lease holders need the opposite bias, and use `leaseward::clock`.
+//! clock only delays an expiry. Lease holders need the opposite bias, and use `leaseward::client::clock`.
 
 use std::fmt::Debug;
 use std::sync::Arc;

@@ -115,7 +115,7 @@ fn only_what_counts_counts_and_too_much_is_told_before_anything_else() {
 
 #[test]
 fn there_may_be_more_directories_than_a_process_can_have_open() {
-    let name = "listing::tests::there_may_be_more_directories_than_a_process_can_have_open";
+    let name = "fs::listing::tests::there_may_be_more_directories_than_a_process_can_have_open";
     if crate::few_files::are_allowed(40, name) {
         let temp = tempfile::tempdir().unwrap();
         for i in 0..300 {

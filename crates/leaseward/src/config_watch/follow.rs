@@ -24,9 +24,9 @@ use tokio::time::{interval, sleep};
 use tracing::debug;
 
 use crate::client::Client;
+use crate::content::source::FromVoters;
 use crate::error::{Error, Result};
 use crate::limits::{CONFIG_FILE_BYTES_MAX, CONFIG_RETRY, VIEW_WITHIN, WRITE_WITHIN};
-use crate::source::FromVoters;
 
 /// How often it is looked whether renewals go to another node by now. Nothing is asked for it.
 const LOOK_EACH: Duration = Duration::from_millis(250);

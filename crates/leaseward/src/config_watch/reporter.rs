@@ -12,9 +12,9 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use crate::client::Client;
-use crate::clock::Moment;
+use crate::client::clock::Moment;
+use crate::client::keepalive::Keeper;
 use crate::error::{Error, Result};
-use crate::keeper::Keeper;
 use crate::limits::{CONFIG_RETRY, PROGRAM_TTL, WRITE_WITHIN};
 
 /// The report to send, with a sequence number that starts at 1.

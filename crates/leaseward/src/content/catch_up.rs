@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use super::QuorumContent;
-use super::promises::GcPins;
+use super::gc_pins::GcPins;
 use super::ready::make;
 use crate::error::Result;
 use crate::limits::{COLLECT_EACH, DELTA_WITHIN, MAKE_AFTER, MAKE_AFTER_MEMBERS, SETTLE_AFTER};

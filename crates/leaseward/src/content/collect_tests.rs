@@ -170,7 +170,7 @@ async fn blobs_of_backup(voters: &Voters, content: &QuorumContent) -> u64 {
     }
     let file = voters.dir.path().join("backup");
     std::fs::write(&file, bytes).unwrap();
-    crate::backup::verify(&file).unwrap().blobs
+    crate::voter::backup::verify(&file).unwrap().blobs
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,11 +9,11 @@
 //! Health checks, addresses, mounts, hooks and config sets are not supported. The script's `status` serves as the
 //! health check.
 
-mod ask;
+mod invoke;
 mod manage;
 mod memory;
-mod question;
-mod tend;
+mod request;
+mod supervise;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leaseward::keeper::SessionStatus;
+use leaseward::client::keepalive::SessionStatus;
 use leaseward::{FencingToken, Lease, LeaseName, SetName};
 use leaseward_raft::runtime::simulation;
 use leaseward_state::State;

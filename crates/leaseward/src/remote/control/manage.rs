@@ -21,18 +21,18 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use crate::agent::resume::SavedSession;
 use crate::client::Client;
-use crate::clock::Moment;
+use crate::client::clock::Moment;
+use crate::client::keepalive::{Keeper, SessionStatus};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
-use crate::keeper::{Keeper, SessionStatus};
 use crate::limits::REPORTS_WAITING_MAX;
 use crate::remote::MANAGER_LABEL;
 use crate::remote::control::ControlConfig;
-use crate::remote::control::ask::ScriptClient;
+use crate::remote::control::invoke::ScriptClient;
 use crate::remote::control::memory::StartedServers;
-use crate::remote::control::tend::{DesiredState, ServerController};
-use crate::resume::SavedSession;
+use crate::remote::control::supervise::{DesiredState, ServerController};
 
 /// What differs from the orders is looked at again after this.
 const AGAIN: Duration = Duration::from_millis(250);
@@ -49,7 +49,7 @@ pub async fn run(config: ControlConfig, client: Client, stop: CancellationToken)
     let memory = StartedServers::open(&config.data)
         .map_err(|error| Error::Start { code: "LW0600".into(), why: format!("{}: {error}", config.data.display()) })?;
     let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
-    let reporter = tokio::spawn(crate::reports::send(client.clone(), queue));
+    let reporter = tokio::spawn(crate::agent::reports::send(client.clone(), queue));
     let asker = ScriptClient::new(config.ssh.clone(), config.control.clone());
     let mut manager =
         Manager { asker, memory, reports, tended: BTreeMap::new(), ended: BTreeMap::new(), client, config };

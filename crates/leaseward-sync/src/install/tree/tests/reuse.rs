@@ -189,7 +189,7 @@ fn what_cannot_be_linked_is_written_from_its_twin_and_needs_no_source() {
 
 #[test]
 fn many_files_that_cannot_be_linked_are_not_kept_open_together() {
-    let name = "apply::tests::reuse::many_files_that_cannot_be_linked_are_not_kept_open_together";
+    let name = "install::tree::tests::reuse::many_files_that_cannot_be_linked_are_not_kept_open_together";
     if crate::few_files::are_allowed(64, name) {
         let names: Vec<String> = (0..300).map(|i| format!("f{i}")).collect();
         let mut files: Vec<_> = names.iter().map(|name| (name.as_str(), name.as_str())).collect();

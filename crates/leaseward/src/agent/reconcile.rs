@@ -36,7 +36,7 @@ use tracing::{debug, info, warn};
 
 use crate::agent::AgentConfig;
 use crate::client::Client;
-use crate::keeper::{Keeper, SessionStatus};
+use crate::client::keepalive::{Keeper, SessionStatus};
 use sets::{SetAvailability, Sets};
 use views::follow_views;
 

@@ -21,12 +21,12 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, warn};
 
+use crate::agent::readiness::Readiness;
 use crate::client::Client;
+use crate::client::lease::Lease;
 use crate::cluster::{Cluster, LeaseRequest};
 use crate::error::{Error, Result};
-use crate::lease::Lease;
 use crate::limits::{CHECKER_GONE, TURN_AGAIN_AFTER, TURN_GRACE, TURNS_TRIED_MAX};
-use crate::readiness::Readiness;
 
 /// Acquires drain slots and updates this machine's readiness.
 pub(crate) struct DrainSlots {

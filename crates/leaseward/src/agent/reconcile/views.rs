@@ -14,7 +14,7 @@ use tracing::debug;
 use super::AGAIN;
 use crate::agent::AgentConfig;
 use crate::client::Client;
-use crate::keeper::SessionStatus;
+use crate::client::keepalive::SessionStatus;
 
 /// Whoever does not answer for so long may only be slow.
 const SILENT_MIN: Duration = Duration::from_millis(100);

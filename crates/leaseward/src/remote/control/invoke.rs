@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use crate::limits::CONTROL_QUESTIONS_MAX;
-use crate::remote::control::question::{ResponseParser, SHELL, ScriptRequest, ScriptResponse, State, Verb, state};
+use crate::remote::control::request::{ResponseParser, SHELL, ScriptRequest, ScriptResponse, State, Verb, state};
 use crate::remote::near::exit_words;
 use crate::remote::sentinel::last_words;
 use crate::remote::ssh::Ssh;

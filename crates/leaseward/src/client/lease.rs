@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::tenure::Tenure;
 use crate::client::Client;
+use crate::client::keepalive::{Keeper, SessionStatus};
 use crate::error::{LeaseLost, LostReason, Result};
-use crate::keeper::{Keeper, SessionStatus};
 
 /// An exclusive lease, renewed in the background. Acquire one through [`crate::Cluster::lease`].
 ///

@@ -202,5 +202,5 @@ pub(crate) fn state(answer: &ScriptResponse) -> Result<State, String> {
 }
 
 #[cfg(test)]
-#[path = "question_tests.rs"]
+#[path = "request_tests.rs"]
 mod tests;

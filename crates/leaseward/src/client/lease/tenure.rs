@@ -12,8 +12,8 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::client::keepalive::{Keeper, SessionStatus};
 use crate::error::{LeaseLost, LostReason};
-use crate::keeper::{Keeper, SessionStatus};
 
 /// The runtime's timer does not count a suspend, so the clock is read at least this often.
 const CHECK_EACH: Duration = Duration::from_millis(250);

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{debug, warn};
 
 use crate::client::Client;
-use crate::clock::{Moment, Validity};
+use crate::client::clock::{Moment, Validity};
 use crate::limits::RENEWALS_PER_TTL;
 
 /// The holder's latest view of its session.

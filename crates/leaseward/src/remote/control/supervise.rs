@@ -16,10 +16,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::keeper::SessionStatus;
-use crate::remote::control::ask::{ScriptClient, ScriptError};
+use crate::client::keepalive::SessionStatus;
+use crate::remote::control::invoke::{ScriptClient, ScriptError};
 use crate::remote::control::memory::StartedServers;
-use crate::remote::control::question::{State, Verb};
+use crate::remote::control::request::{State, Verb};
 
 /// A grant that an order names must show up in an answer within this; else the order is stale.
 const GRANT_WITHIN: Duration = Duration::from_secs(2);
@@ -308,7 +308,7 @@ mod tests {
     use leaseward_state::Revision;
 
     use super::*;
-    use crate::clock::{Moment, Validity};
+    use crate::client::clock::{Moment, Validity};
     use crate::remote::ssh::Ssh;
 
     fn executable(path: &Path, text: &str) -> String {

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use crate::client::Client;
-use crate::clock::Moment;
+use crate::client::clock::Moment;
 use crate::error::Error;
 
 /// From one question to the next, at first and at most. Each is an entry of the log, and a machine whose name another one has asks for
@@ -56,8 +56,8 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::clock::Validity;
-    use crate::keeper::Keeper;
+    use crate::client::clock::Validity;
+    use crate::client::keepalive::Keeper;
 
     const TTL: Duration = Duration::from_secs(10);
 
