@@ -13,10 +13,10 @@ mod host;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::answer::Fault;
 use crate::api::Api;
 use crate::limits::HEAR_WITHIN;
 use crate::problem::{self, Code};
+use crate::response::Fault;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, header};

@@ -20,12 +20,12 @@ use leaseward_sync::EncodedManifest;
 use tokio::sync::Semaphore;
 use tokio::time::{Duration, Instant};
 
-use crate::answer::Fault;
-use crate::ask::{AsOf, Consistency, Freshness, Write, is_here};
-use crate::foreseen::prediction;
+use crate::extract::{AsOf, Consistency, Freshness, Write, is_here};
 use crate::limits::LEADER_SILENT_MAX;
 use crate::page::PageCache;
 use crate::problem;
+use crate::response::Fault;
+use crate::view::prediction::prediction;
 
 /// The cluster's content store, as used by the config and backup routes.
 pub trait Content: Send + Sync + 'static {
@@ -342,12 +342,12 @@ pub fn router(api: Api) -> Router {
     let document = Arc::new(crate::openapi::finish(document));
     router
         .merge(crate::console::routes())
-        .fallback(crate::answer::no_route)
-        .method_not_allowed_fallback(crate::answer::no_method)
+        .fallback(crate::response::no_route)
+        .method_not_allowed_fallback(crate::response::no_method)
         .layer(axum::extract::DefaultBodyLimit::max(crate::limits::BODY_BYTES_MAX))
         .layer(axum::Extension(document))
         .layer(axum::middleware::from_fn_with_state(api.clone(), crate::access::check))
-        .layer(axum::middleware::from_fn_with_state(api.clone(), crate::answer::finish))
+        .layer(axum::middleware::from_fn_with_state(api.clone(), crate::response::finish))
         .with_state(api)
 }
 

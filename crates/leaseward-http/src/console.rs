@@ -14,9 +14,9 @@ use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 
-use crate::answer::Fault;
 use crate::api::Api;
 use crate::problem::{self, Code};
+use crate::response::Fault;
 
 /// Where it is.
 const AT: &str = "/console/";

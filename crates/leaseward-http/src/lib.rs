@@ -14,21 +14,16 @@
 
 pub mod access;
 mod advice;
-mod answer;
 mod api;
-mod ask;
 mod console;
-mod describe;
-mod explain;
-mod foreseen;
-mod history;
+mod extract;
 pub mod limits;
 mod local;
 pub mod model;
 mod openapi;
-mod operation;
 mod page;
 pub mod problem;
+mod response;
 mod routes;
 mod server;
 pub mod suggest;
@@ -36,9 +31,9 @@ mod view;
 
 pub use advice::{fence_hook_warning, open_access_warning};
 pub use api::{Api, Backup, Base, Content, ContentError, Ready, router};
-pub use ask::can_be_tried;
-pub use describe::describe;
+pub use extract::can_be_tried;
 pub use local::serve_local;
 pub use openapi::document;
 pub use server::serve;
+pub use view::describe::describe;
 pub use view::{Remaining, lease, machine, phase, server, session};

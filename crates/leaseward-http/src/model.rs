@@ -19,11 +19,11 @@ mod machine;
 mod operation;
 mod policy;
 mod problem;
+mod resources;
 mod server;
 mod server_file;
 mod server_spec;
 mod set_policy;
-mod surroundings;
 mod text;
 mod transaction;
 
@@ -46,12 +46,12 @@ pub use machine::{ConfirmDead, Cordon, CordonShown, Machine, MachineList};
 pub use operation::{Operation, OperationList, OperationPhase, OperationStep, OperationWait};
 pub use policy::{BeginPause, Pause, Policy};
 pub use problem::Problem;
+pub use resources::{AnnounceFile, HookFile, LimitsFile, MountFile, VipFile};
 pub use server::{Heir, Server, ServerFailure, ServerHealth, ServerList, ServerOutput, ServerPhase, Wanted};
 pub use server_file::{CheckFile, CheckKind, Fence, ManagerFile, RestartFile, ServerFile};
 pub use set_policy::{
     DrainWord, DriftWord, LayoutWord, PinView, Resync, RolloutFile, RolloutView, SetHookFile, SetPolicy, SteerRollout,
     SteerWord, Unpin,
 };
-pub use surroundings::{AnnounceFile, HookFile, LimitsFile, MountFile, VipFile};
 pub use text::{BadDuration, Duration, Time, Wide};
 pub use transaction::{Change, Condition, Outcome, Transaction, TransactionResult};

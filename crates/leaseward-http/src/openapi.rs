@@ -8,7 +8,7 @@ use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 
 use crate::api::Api;
-use crate::ask::can_be_tried;
+use crate::extract::can_be_tried;
 use crate::model::Problem;
 use crate::routes;
 

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use leaseward_state::{Revision, State};
 use tokio::time::Instant;
 
-use crate::answer::Fault;
 use crate::api::Api;
-use crate::ask::{AsOf, Freshness};
+use crate::extract::{AsOf, Freshness};
 use crate::limits::{LISTS_KEPT, PAGE_MAX, PAGE_USUAL};
 use crate::problem::{self, Code};
+use crate::response::Fault;
 
 /// The states behind paginated lists in progress, oldest first.
 #[derive(Debug, Default)]

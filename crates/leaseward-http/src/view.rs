@@ -1,5 +1,11 @@
 //! Pure conversions from the replicated state to API objects.
 
+pub(crate) mod describe;
+pub(crate) mod explain;
+pub(crate) mod history;
+pub(crate) mod operation;
+pub(crate) mod prediction;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration as Span;
 

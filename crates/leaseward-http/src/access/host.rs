@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, header};
 
-use crate::answer::Fault;
 use crate::api::Api;
 use crate::problem::{self, Code};
+use crate::response::Fault;
 
 /// Accepts an IP address, `localhost`, this node's name and its advertised host. A browser always sends the header.
 pub(super) fn check(api: &Api, headers: &HeaderMap) -> Result<(), Fault> {

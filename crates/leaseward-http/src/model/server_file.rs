@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::Duration;
-use super::surroundings::{HookFile, LimitsFile, MountFile, VipFile};
+use super::resources::{HookFile, LimitsFile, MountFile, VipFile};
 
 /// A server spec.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

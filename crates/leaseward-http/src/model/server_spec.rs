@@ -6,9 +6,10 @@ use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::{Failback, FenceLevel, HealthCheck, ManagerKind, Probe, RestartPolicy, ServerSpec};
 use leaseward_state::{MachineName, ServerName};
 
+use super::resources;
 use super::{
     CheckFile, CheckKind, Duration, Fence, LimitsFile, ManagerFile, MountFile, Problem, RestartFile, ServerFile,
-    VipFile, surroundings,
+    VipFile,
 };
 use crate::problem::{self, Code};
 use crate::suggest;
@@ -108,7 +109,7 @@ impl ServerFile {
             priority: self.priority,
             addresses: self.vips.iter().map(VipFile::to_address).collect::<Result<_, _>>()?,
             mounts: self.mounts.iter().map(MountFile::to_mount).collect::<Result<_, _>>()?,
-            hooks: surroundings::to_hooks(
+            hooks: resources::to_hooks(
                 &self.hooks,
                 self.start_timeout.unwrap_or(START_TIMEOUT),
                 self.stop_grace.unwrap_or(STOP_GRACE),
@@ -152,7 +153,7 @@ impl ServerFile {
             config: spec.needs_sets.clone(),
             vips: spec.addresses.iter().map(VipFile::from_address).collect(),
             mounts: spec.mounts.iter().map(MountFile::from_mount).collect(),
-            hooks: surroundings::from_hooks(&spec.hooks),
+            hooks: resources::from_hooks(&spec.hooks),
             limits: LimitsFile::from_limits(spec.limits),
             state_file: spec.state_file.clone(),
             manager: (spec.manager == ManagerKind::Ssh).then_some(ManagerFile::Ssh),

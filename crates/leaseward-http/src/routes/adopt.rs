@@ -10,11 +10,11 @@ use leaseward_sync::patterns::Patterns;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Body, NoParams, Params, Write, name};
+use crate::extract::{Body, NoParams, Params, Write, name};
 use crate::model::{AdoptFiles, ConfigVersion};
 use crate::problem::{self, Code};
+use crate::response::{At, Fault};
 use crate::routes::publish::{again, commit, content, manifest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {

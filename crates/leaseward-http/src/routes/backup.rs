@@ -11,9 +11,9 @@ use futures_util::stream::unfold;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Consistency, Freshness, NoParams, Params};
+use crate::extract::{Consistency, Freshness, NoParams, Params};
+use crate::response::{At, Fault};
 use crate::routes::publish::content;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {

@@ -13,12 +13,12 @@ use leaseward_sync::format::frame;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::Fault;
 use crate::api::Api;
-use crate::ask::{Body, NoParams, Params, Write, bytes, not_found};
+use crate::extract::{Body, NoParams, Params, Write, bytes, not_found};
 use crate::limits::{BLOB_BYTES_MAX, FRAMES_BYTES_MAX, NAMES_BYTES_MAX};
 use crate::model::MissingBlobs;
 use crate::problem::{self, Code};
+use crate::response::Fault;
 use crate::routes::publish::{content, digest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {

@@ -20,12 +20,12 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Body, Freshness, NoParams, Params, Write, name, not_found};
+use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::limits::BLOB_BYTES_MAX;
 use crate::model::{ChangeFiles, ConfigDiff, ConfigVersion, FileChange, FileDiff, FileDiffKind, entry};
 use crate::problem::{self, Code};
+use crate::response::{At, Fault};
 use crate::routes::configs::find;
 use crate::routes::publish::{again, commit, content, digest, manifest, plain};
 

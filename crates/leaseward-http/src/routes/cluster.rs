@@ -14,12 +14,12 @@ use tokio::time::timeout;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Consistency, Freshness, NoParams, Params};
+use crate::extract::{Consistency, Freshness, NoParams, Params};
 use crate::limits::STATUS_READ_WITHIN;
 use crate::model::{ClusterStatus, Count, Duration, Health, Node, NodeRole, ServerPhase};
 use crate::problem;
+use crate::response::{At, Fault};
 use crate::routes::nodes::nodes;
 use crate::view;
 

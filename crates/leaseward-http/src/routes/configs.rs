@@ -17,12 +17,12 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Freshness, NoParams, Params, Write, name, not_found};
+use crate::extract::{Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{ConfigSet, ConfigSetList, ConfigVersionList, ManifestListing, MemberSyncList, entries};
 use crate::page::{Page, number_key};
 use crate::problem::{self, Code};
+use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 use crate::routes::publish::manifest;
 use crate::view;

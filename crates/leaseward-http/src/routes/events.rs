@@ -29,17 +29,17 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Consistency, Freshness, Params, wait};
-use crate::describe::describe;
+use crate::extract::{Consistency, Freshness, Params, wait};
 use crate::limits::{
     PAGE_MAX, PAGE_USUAL, REVISIONS_EACH_MIN, STREAM_BEHIND_MAX, STREAM_COMMENT, STREAM_EVENTS_AT_ONCE,
     STREAM_LOOK_EACH,
 };
 use crate::model::{Compacted, Duration, EventList, Snapshot, Time, Wide};
 use crate::problem::{self, Code};
+use crate::response::{At, Fault};
 use crate::suggest;
+use crate::view::describe::describe;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(events))

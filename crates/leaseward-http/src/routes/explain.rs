@@ -6,12 +6,13 @@ use leaseward_state::{LeaseName, ServerName, SetName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Freshness, NoParams, Params, name, not_found};
+use crate::extract::{Freshness, NoParams, Params, name, not_found};
 use crate::model::Explanation;
+use crate::response::{At, Fault};
 use crate::routes::nodes::nodes;
-use crate::{explain, suggest};
+use crate::suggest;
+use crate::view::explain;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(object))

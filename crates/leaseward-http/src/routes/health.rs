@@ -16,11 +16,11 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Consistency, Freshness, NoParams, Params, name, not_found};
+use crate::extract::{Consistency, Freshness, NoParams, Params, name, not_found};
 use crate::model::{self, ServerHealth, ServerPhase};
 use crate::problem::{self, Code};
+use crate::response::{At, Fault};
 use crate::routes::cluster::{count, takes_part};
 use crate::view;
 

@@ -19,13 +19,13 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Freshness, NoParams, Params, Write, is_here, name, not_found, wait};
+use crate::extract::{Body, Freshness, NoParams, Params, Write, is_here, name, not_found, wait};
 use crate::limits::TTL_MS_USUAL;
 use crate::model::{self, AcquireLease, Lease, LeaseList, Revoke, Wide};
 use crate::page::Page;
 use crate::problem::{self, Code};
+use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 use crate::view;
 

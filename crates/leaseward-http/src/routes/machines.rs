@@ -10,12 +10,12 @@ use leaseward_state::{Command, MachineName, Revision};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Freshness, NoParams, Params, Write, name, not_found};
+use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{self, ConfirmDead, Machine, MachineList, Operation};
 use crate::page::Page;
 use crate::problem::{self, Code};
+use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;

@@ -16,13 +16,13 @@ use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Body, Consistency, Freshness, NoParams, OptionalBody, Params, Write};
+use crate::extract::{Body, Consistency, Freshness, NoParams, OptionalBody, Params, Write};
 use crate::limits::{CONTENT_LATE_AFTER, STATUS_WITHIN};
 use crate::model::{Duration, Node, NodeList, NodeRole, ReplaceNode, Transfer};
 use crate::page::{Page, number_key};
 use crate::problem::{self, Code};
+use crate::response::{At, Fault};
 use crate::routes::ListParams;
 use crate::routes::cluster::takes_part;
 

@@ -10,12 +10,12 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Freshness, NoParams, Params, not_found};
+use crate::extract::{Freshness, NoParams, Params, not_found};
 use crate::model::{Operation, OperationList, Wide};
-use crate::operation;
 use crate::page::{Page, number_key};
+use crate::response::{At, Fault};
+use crate::view::operation;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(get))

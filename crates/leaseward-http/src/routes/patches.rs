@@ -18,11 +18,11 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::Fault;
 use crate::api::Api;
-use crate::ask::{NoParams, Params, Write, bytes};
+use crate::extract::{NoParams, Params, Write, bytes};
 use crate::limits::{BLOB_BYTES_MAX, FRAMES_BYTES_MAX, PATCHED_PLAIN_BYTES_MAX};
 use crate::problem::{self, Code};
+use crate::response::Fault;
 use crate::routes::publish::{content, digest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {

@@ -8,11 +8,11 @@ use leaseward_state::{Command, MachineName, UnixMillis, policy};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Freshness, NoParams, Params, Write, name};
+use crate::extract::{Body, Freshness, NoParams, Params, Write, name};
 use crate::model::{BeginPause, Duration, Policy};
 use crate::problem::{self, Code};
+use crate::response::{At, Fault, tagged};
 use crate::view;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {

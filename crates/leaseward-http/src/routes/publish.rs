@@ -21,12 +21,12 @@ use leaseward_sync::publication::{check_encrypted, not_encrypted};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault, tagged};
 use crate::api::{Api, Base, ContentError, Ready};
-use crate::ask::{Body, NoParams, Params, Write, is_here, name};
+use crate::extract::{Body, NoParams, Params, Write, is_here, name};
 use crate::limits::{DELTAS_KEPT_BYTES_MAX, PUBLISH_TRIES};
 use crate::model::{ConfigVersion, Publish, PublishSize, Rollback};
 use crate::problem::{self, Code};
+use crate::response::{At, Fault, tagged};
 use crate::routes::configs::find;
 use crate::view;
 

@@ -15,17 +15,17 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Freshness, NoParams, Params, Write, name, not_found};
-use crate::history;
+use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{BeginPause, History, Operation, Server, ServerFile, ServerList};
 use crate::page::Page;
 use crate::problem::{self, Code};
+use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;
 use crate::view;
+use crate::view::history;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -39,7 +39,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(pause))
         .routes(routes!(resume))
         .routes(routes!(incidents))
-        .merge(super::printed::routes())
+        .merge(super::logs::routes())
 }
 
 /// Options for defining a server.

@@ -10,13 +10,13 @@ use leaseward_state::{Command, FencingToken, LeaseName, Refusal, Reply, Revision
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Freshness, NoParams, Params, Write, name};
+use crate::extract::{Body, Freshness, NoParams, Params, Write, name};
 use crate::limits::{RENEWALS_MAX, TTL_MS_USUAL};
 use crate::model::{self, KeepAlive, Lease, OpenSession, Renew, Renewed, RenewedOne, Session, SessionList};
 use crate::page::{Page, number_key};
 use crate::problem::{self, Code};
+use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 use crate::view;
 

@@ -9,12 +9,12 @@ use leaseward_state::{Command, TokenName, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Body, Freshness, NoParams, OptionalBody, Params, Write, name};
+use crate::extract::{Body, Freshness, NoParams, OptionalBody, Params, Write, name};
 use crate::model::{CreateToken, RevokeToken, Token, TokenList};
 use crate::page::Page;
 use crate::problem::{self, Code};
+use crate::response::{At, Fault};
 use crate::routes::ListParams;
 use crate::routes::publish::digest;
 

@@ -8,11 +8,11 @@ use leaseward_state::{Command, Reply};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::{Api, Base};
-use crate::ask::{Body, NoParams, Params, Write, name};
+use crate::extract::{Body, NoParams, Params, Write, name};
 use crate::model::{Change, Condition, Duration, Outcome, Transaction, TransactionResult, Wanted};
 use crate::problem::{self, Code};
+use crate::response::{At, Fault};
 use crate::routes::publish::{checked, digest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {

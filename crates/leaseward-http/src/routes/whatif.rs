@@ -9,11 +9,11 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Freshness, Params, name, not_found};
-use crate::foreseen::prediction;
+use crate::extract::{Freshness, Params, name, not_found};
 use crate::model::Prediction;
+use crate::response::{At, Fault};
+use crate::view::prediction::prediction;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(deaths))

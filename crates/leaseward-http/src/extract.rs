@@ -17,10 +17,10 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::access::Caller;
-use crate::answer::Fault;
 use crate::limits::{KEY_BYTES_MAX, WAIT_MAX};
 use crate::model::Duration;
 use crate::problem::{self, Code};
+use crate::response::Fault;
 use crate::suggest;
 
 const FENCE: &str = "leaseward-fence";

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use crate::api::Api;
-use crate::ask::{AsOf, AsOfSlot};
+use crate::extract::{AsOf, AsOfSlot};
 use crate::limits::{REFUSAL_BYTES_MAX, REQUEST_WITHIN};
 use crate::model::{Prediction, Problem};
 use crate::problem::{self, Code};

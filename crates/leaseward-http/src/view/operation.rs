@@ -11,8 +11,8 @@ use leaseward_state::event::Recorded;
 use leaseward_state::server::{Cause, Placement, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, Revision, ServerName, State, UnixMillis};
 
-use crate::describe::describe;
 use crate::model::{Duration, Operation, OperationPhase, OperationStep, OperationWait};
+use crate::view::describe::describe;
 
 /// The action that an operation performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

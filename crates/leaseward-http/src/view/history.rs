@@ -7,9 +7,9 @@ use leaseward_state::event::Recorded;
 use leaseward_state::server::{FenceProof, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, ServerName, State, UnixMillis};
 
-use crate::describe::{cause_word, describe, proof};
 use crate::model::{Duration, History, Incident, Phase};
 use crate::view;
+use crate::view::describe::{cause_word, describe, proof};
 
 /// Returns the interruptions of a server that the ledger remembers, oldest first.
 pub(crate) fn of(state: &State, name: &ServerName) -> History {

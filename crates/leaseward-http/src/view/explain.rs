@@ -13,9 +13,9 @@ use leaseward_state::state::ConfigSet;
 use leaseward_state::{LeaseName, MachineName, ServerName, SetName, State};
 use leaseward_sync::rollout::waits_for;
 
-use crate::describe::{describe, proof};
 use crate::limits::EXPLAINED_EVENTS;
 use crate::model::{Duration, Explanation, Fact, Hint, MemberSync, Node, NodeRole, SyncPhase, Time};
+use crate::view::describe::{describe, proof};
 use crate::view::{self, Remaining};
 
 fn begin(state: &State, kind: &str, name: &str, sentence: String) -> Explanation {

@@ -12,12 +12,12 @@ use leaseward_state::{Command, MachineName, Revision, SetName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault, tagged};
 use crate::api::Api;
-use crate::ask::{Body, Consistency, Freshness, NoParams, Params, Write, name, not_found};
+use crate::extract::{Body, Consistency, Freshness, NoParams, Params, Write, name, not_found};
 use crate::limits::PUBLISH_TRIES;
 use crate::model::{ConfigSet, MemberSync, PinView, Resync, SetPolicy, SteerRollout, SteerWord, SyncPhase, Unpin};
 use crate::problem::{self, Code};
+use crate::response::{At, Fault, tagged};
 use crate::routes::cluster::takes_part;
 use crate::routes::publish::{content, is_encrypted};
 use crate::view;

@@ -10,12 +10,12 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::answer::{At, Fault};
 use crate::api::Api;
-use crate::ask::{Freshness, Params, name, not_found};
+use crate::extract::{Freshness, Params, name, not_found};
 use crate::limits::LINES_USUAL;
 use crate::model::ServerOutput;
 use crate::problem::{self, Code};
+use crate::response::{At, Fault};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(printed))
