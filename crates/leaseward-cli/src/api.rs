@@ -4,6 +4,8 @@
 //! an idempotency key.
 
 mod exchange;
+pub(crate) mod route;
+pub(crate) mod target;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,10 +21,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::api::exchange::{is_of_one_node, share, silent};
-use crate::diagnostic::Diagnostic;
-use crate::printer::Output;
-use crate::route::Route;
-use crate::target::Target;
+use crate::api::route::Route;
+use crate::api::target::Target;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::Output;
 
 /// Idempotency key of a change. Every node is sent the same key, so a retry on another node does not apply it twice.
 #[derive(Debug)]

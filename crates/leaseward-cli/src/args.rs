@@ -326,10 +326,10 @@ pub(crate) struct EventsArguments {
     #[arg(long)]
     pub(crate) after: Option<u64>,
     /// Show only events since this time: an age such as 10m, or a timestamp such as 2026-11-21T14:02:00Z
-    #[arg(long, value_name = "TIME", value_parser = crate::moment::parse)]
+    #[arg(long, value_name = "TIME", value_parser = crate::timestamp::parse)]
     pub(crate) since: Option<Time>,
     /// Show only events before this time: an age such as 10m, or a timestamp such as 2026-11-21T14:02:00Z
-    #[arg(long, value_name = "TIME", value_parser = crate::moment::parse, conflicts_with = "follow")]
+    #[arg(long, value_name = "TIME", value_parser = crate::timestamp::parse, conflicts_with = "follow")]
     pub(crate) until: Option<Time>,
 }
 

@@ -12,7 +12,7 @@ use axum::extract::State;
 use axum::response::Html;
 use axum::routing::get;
 
-use crate::printer::note;
+use crate::output::printer::note;
 
 /// Serves until it is told to stop. Arguments: the address, and the directory of the config set, in which `{machine}`
 /// stands for the machine's name.

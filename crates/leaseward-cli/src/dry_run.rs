@@ -8,7 +8,7 @@ use crate::args::{
     TokenCommand,
 };
 use crate::commands::run::OWN_ERROR;
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 
 /// Refuses a command that would act all the same.
 pub(crate) fn check(command: &Command) -> Result<(), Diagnostic> {

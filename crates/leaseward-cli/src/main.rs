@@ -11,17 +11,14 @@ mod args;
 mod commands;
 mod content;
 mod demo_server;
-mod diagnostic;
 mod dry_run;
 mod duration;
-mod moment;
-mod printer;
+mod output;
 mod publish;
-mod route;
 mod session;
 mod settings;
-mod target;
 mod telemetry;
+mod timestamp;
 mod unfinished;
 
 use std::ffi::OsString;
@@ -33,13 +30,13 @@ use clap::{CommandFactory, FromArgMatches};
 use reqwest::Method;
 use serde_json::Value;
 
+use crate::api::route::Route;
+use crate::api::target::Target;
 use crate::args::{Arguments, BackupCommand, Command, NodeCommand};
-use crate::diagnostic::Diagnostic;
-use crate::printer::note;
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::note;
 use crate::session::Session;
 use crate::settings::Settings;
-use crate::target::Target;
 
 fn main() -> ExitCode {
     // The shim first: it must stay a process of one thread, with nothing of ours in it.
@@ -116,14 +113,14 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
             }
             let settings = Settings::read(&agent.config)?;
             if agent.check {
-                printer::line(&format!("{} is valid", agent.config.display()));
+                output::printer::line(&format!("{} is valid", agent.config.display()));
                 return Ok(ExitCode::SUCCESS);
             }
             commands::agent::run(settings, &agent.config).await.map(ok)
         }
         Command::Dev(dev) => commands::dev::run(dev).await.map(ok),
         Command::Doctor(doctor) => {
-            commands::doctor::run(&printer::Output::parse(&global.output)?, doctor).await.map(ExitCode::from)
+            commands::doctor::run(&output::printer::Output::parse(&global.output)?, doctor).await.map(ExitCode::from)
         }
         Command::Explain { what } if !what.contains('/') => commands::explain::page(&what).map(ok),
         Command::Completion { shell } => {
@@ -132,14 +129,14 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
         }
         Command::Man { command, dir } => commands::manual::man(&command, dir.as_deref()).map(ok),
         Command::Version { check_cluster: false } => {
-            printer::line(&format!("leaseward {}", env!("CARGO_PKG_VERSION")));
+            output::printer::line(&format!("leaseward {}", env!("CARGO_PKG_VERSION")));
             Ok(ExitCode::SUCCESS)
         }
         Command::Backup(command) if !matches!(command, BackupCommand::Create { .. }) => {
-            commands::backup::offline(&printer::Output::parse(&global.output)?, command).await.map(ok)
+            commands::backup::offline(&output::printer::Output::parse(&global.output)?, command).await.map(ok)
         }
         Command::Node(NodeCommand::Recover { from, to, wait, generation }) => {
-            commands::backup::recover(&printer::Output::parse(&global.output)?, &from, &to, wait, generation)
+            commands::backup::recover(&output::printer::Output::parse(&global.output)?, &from, &to, wait, generation)
                 .await
                 .map(ok)
         }
@@ -149,7 +146,7 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
             commands::run::run(&target, run).await
         }
         Command::Context(context) => {
-            commands::context::run(&printer::Output::parse(&global.output)?, global.token_file, context).map(ok)
+            commands::context::run(&output::printer::Output::parse(&global.output)?, global.token_file, context).map(ok)
         }
         command => client(&Session::new(global)?, command).await,
     }
@@ -198,6 +195,6 @@ async fn call(session: &Session, method: &str, path: &str, body: Option<&str>) -
         .transpose()
         .map_err(|error| bad(format!("request body is not valid JSON: {error}")))?;
     let answer: Value = session.api.call(method, Route::typed(path)?, body.as_ref()).await?;
-    printer::document_line(&serde_json::to_string_pretty(&answer).map_err(|error| bad(error.to_string()))?);
+    output::printer::document_line(&serde_json::to_string_pretty(&answer).map_err(|error| bad(error.to_string()))?);
     Ok(())
 }

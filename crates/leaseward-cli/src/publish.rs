@@ -17,9 +17,9 @@ use leaseward_sync::{DigestSet, Scanned, digest_of, scan_again, scan_some};
 use reqwest::Method;
 use tokio::task::JoinSet;
 
+use crate::api::route::Route;
 use crate::api::{Api, Key};
-use crate::diagnostic::Diagnostic;
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
 
 /// Digests in one question about what is missing.
 const DIGESTS_AT_ONCE: usize = 50_000;
@@ -319,7 +319,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::target::Target;
+    use crate::api::target::Target;
 
     /// The first answer is what a second node says after the first one committed and died.
     async fn commit(keys: &Mutex<Vec<String>>, headers: &HeaderMap) -> (StatusCode, Json<Value>) {

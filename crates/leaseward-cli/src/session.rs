@@ -7,10 +7,10 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::api::Api;
+use crate::api::target::Target;
 use crate::args::Global;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, note};
-use crate::target::Target;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, note};
 
 /// A question for events waits so long, and is asked again.
 const EVENTS_WITHIN: Duration = Duration::from_secs(30);

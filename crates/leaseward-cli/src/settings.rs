@@ -14,7 +14,7 @@ use leaseward_raft::net::transport::Transport;
 use leaseward_raft::{Start, Timing, VotingEligibility};
 use serde::Deserialize;
 
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 
 /// The settings of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -388,7 +388,7 @@ impl Settings {
             // Other agents of this machine, such as those of a test, leave the well-known place alone.
             None => {
                 let is_the_one = rustix::process::geteuid().is_root() && self.node.data == Path::new(DATA);
-                is_the_one.then(|| PathBuf::from(crate::target::SOCKET))
+                is_the_one.then(|| PathBuf::from(crate::api::target::SOCKET))
             }
         }
     }

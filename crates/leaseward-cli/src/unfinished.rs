@@ -12,7 +12,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 
 /// Removes `$0` once its standard input has ended. A tar file may have directories that their owner must not write to.
 const SWEEP: &str =

@@ -7,8 +7,8 @@ mod args;
 #[allow(dead_code, reason = "as above")]
 mod duration;
 mod fake;
-#[path = "../src/moment.rs"]
-mod moment;
+#[path = "../src/timestamp.rs"]
+mod timestamp;
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -6,9 +6,9 @@ mod args;
 #[path = "../src/duration.rs"]
 #[allow(dead_code, reason = "as above")]
 mod duration;
-#[path = "../src/moment.rs"]
-mod moment;
 mod stage;
+#[path = "../src/timestamp.rs"]
+mod timestamp;
 
 use clap::{Command, CommandFactory};
 

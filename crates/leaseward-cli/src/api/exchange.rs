@@ -17,7 +17,7 @@ use reqwest::Method;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::{Api, problem};
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 
 /// Fills in a request: once for each node that is asked.
 pub(super) type Fill<'a> = dyn Fn(reqwest::RequestBuilder) -> reqwest::RequestBuilder + Sync + 'a;
@@ -273,7 +273,7 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::target::Target;
+    use crate::api::target::Target;
 
     const PATIENCE: Duration = Duration::from_secs(20);
 

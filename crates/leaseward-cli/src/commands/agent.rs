@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use self::address_book::AddressBook;
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 use crate::settings::{Role, Settings};
 use crate::telemetry;
 

@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 
 use crate::api::Api;
 use crate::args::BackupCommand;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, note};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, note};
 use crate::unfinished::TempPath;
 
 /// Writes a backup of the cluster.

@@ -1,25 +1,25 @@
 //! `leaseward config`: dispatches the subcommands for config sets.
 
+mod archive;
 mod contents;
-mod copies;
 mod edit;
+mod export;
 mod files;
-mod keeping;
 mod monitor;
+mod multi_publish;
 mod plan;
-mod sealing;
-mod spread;
-mod tarred;
-mod together;
+mod policy;
+mod secrets;
+mod wait;
 
 use leaseward_http::model::{ConfigSetList, ConfigVersion, ConfigVersionList, Rollback};
 use reqwest::Method;
 use serde_json::Value;
 
+use crate::api::route::Route;
 use crate::args::ConfigCommand;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Column, column, field, note, wide};
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Column, column, field, note, wide};
 use crate::session::{Session, person};
 
 fn set_columns() -> Vec<Column> {
@@ -66,10 +66,10 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
         ConfigCommand::Edit { set, path, key, message } => edit::edit(session, &set, &path, key, message).await?,
         ConfigCommand::Diff { set, from, to } => return files::diff(session, &set, from, to).await,
         ConfigCommand::Pull { set, to, tar, version, key } => {
-            copies::pull(session, &set, to, tar, version, key).await?;
+            export::pull(session, &set, to, tar, version, key).await?;
         }
         ConfigCommand::Verify { set, dir, version, key } => {
-            return copies::verify(session, &set, &dir, version, key).await;
+            return export::verify(session, &set, &dir, version, key).await;
         }
         ConfigCommand::History { set } => {
             session
@@ -86,17 +86,17 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
             let version: ConfigVersion = api.call(Method::POST, route, Some(&ask)).await?;
             note!("✓ {set} v{} = v{to} (rolled back as a new version; history is kept)", version.version);
             printer::object(&session.output, &version, &version_columns())?;
-            spread::everywhere(session, &set, version.version).await?;
+            wait::everywhere(session, &set, version.version).await?;
         }
         ConfigCommand::Monitor { set } => monitor::run(session, &set).await?,
-        ConfigCommand::Policy { set, values, file } => keeping::policy(session, &set, &values, file).await?,
-        ConfigCommand::Rollout { set, action } => keeping::rollout(session, &set, action).await?,
+        ConfigCommand::Policy { set, values, file } => policy::policy(session, &set, &values, file).await?,
+        ConfigCommand::Rollout { set, action } => policy::rollout(session, &set, action).await?,
         ConfigCommand::Pin { set, machine, version, as_is: _, message } => {
-            keeping::pin(session, &set, machine, version, message).await?;
+            policy::pin(session, &set, machine, version, message).await?;
         }
-        ConfigCommand::Unpin { set, machine } => keeping::unpin(session, &set, machine).await?,
-        ConfigCommand::Sync { set, machine } => keeping::sync(session, &set, machine).await?,
-        ConfigCommand::Key { file, create } => keeping::key(&file, create)?,
+        ConfigCommand::Unpin { set, machine } => policy::unpin(session, &set, machine).await?,
+        ConfigCommand::Sync { set, machine } => policy::sync(session, &set, machine).await?,
+        ConfigCommand::Key { file, create } => policy::key(&file, create)?,
         ConfigCommand::Rm { set } => {
             let route = Route::set(&set)?;
             let ignore = files::policy(session, &set).await?.ignore;

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use crate::api::target::{Context, Contexts};
 use crate::args::ContextCommand;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, column, field};
-use crate::target::{Context, Contexts};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, column, field};
 
 pub(crate) fn run(output: &Output, token_file: Option<PathBuf>, command: ContextCommand) -> Result<(), Diagnostic> {
     let bad = |error: std::io::Error| Diagnostic::new("LW0101", format!("--token-file: {error}"));

@@ -13,7 +13,7 @@ macro_rules! show {
 }
 
 mod cluster;
-mod story;
+mod demo;
 
 use std::path::PathBuf;
 
@@ -21,9 +21,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use self::cluster::DevCluster;
+use crate::api::target::{Context, Contexts};
 use crate::args::DevArguments;
-use crate::diagnostic::Diagnostic;
-use crate::target::{Context, Contexts};
+use crate::output::diagnostic::Diagnostic;
 
 /// Runs until the demo or the operator ends it.
 pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
@@ -57,7 +57,7 @@ async fn tell(cluster: &mut DevCluster, arguments: &DevArguments, began: Instant
     write_context(cluster.apis())?;
     show!("  API http://{}       CLI   export LEASEWARD_CONTEXT=dev", cluster.apis()[0]);
     if !arguments.no_demo {
-        story::tell(cluster, began).await?;
+        demo::tell(cluster, began).await?;
     }
     if arguments.exit_after_demo {
         return Ok(());

@@ -15,8 +15,8 @@ use serde::Serialize;
 
 pub(crate) use self::fence::hangup_is_ignored;
 use crate::args::DoctorArguments;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, column, field};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, column, field};
 use crate::settings::Settings;
 
 /// What the checks have found.

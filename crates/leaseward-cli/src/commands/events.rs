@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use leaseward_http::model::{EventList, EventRecord};
 
+use crate::api::route::Route;
 use crate::args::EventsArguments;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, column, field, line, note};
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, column, field, line, note};
 use crate::session::{RetryState, Session};
 
 /// How often in a row what is to come next may be gone before it is asked for.

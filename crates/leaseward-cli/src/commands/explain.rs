@@ -2,9 +2,9 @@
 
 use leaseward_http::model::Explanation;
 
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, column, field, line};
-use crate::route::Route;
+use crate::api::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, column, field, line};
 use crate::session::Session;
 
 include!(concat!(env!("OUT_DIR"), "/pages.rs"));

@@ -6,10 +6,10 @@ use leaseward_http::model::{
 use reqwest::Method;
 use serde_json::Value;
 
+use crate::api::route::Route;
 use crate::args::LeaseCommand;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Column, column, field, note, wide};
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Column, column, field, note, wide};
 use crate::session::Session;
 
 fn columns() -> Vec<Column> {

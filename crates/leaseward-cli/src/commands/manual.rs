@@ -7,8 +7,8 @@ use std::path::Path;
 use clap::{Command, CommandFactory};
 
 use crate::args::{Arguments, Shell};
-use crate::diagnostic::Diagnostic;
-use crate::printer;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer;
 
 /// Prints a completion script.
 pub(crate) fn completion(shell: Shell) {

@@ -8,10 +8,10 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::api::Api;
+use crate::api::route::Route;
 use crate::args::NodeCommand;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Column, column, field, note, wide};
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Column, column, field, note, wide};
 use crate::session::Session;
 
 /// Pause between two looks whether a node is gone.
@@ -183,7 +183,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::target::Target;
+    use crate::api::target::Target;
 
     /// Asks a node that knows nobody before it has caught up for the ids of two.
     async fn asked(node: &str) -> Result<u64, Diagnostic> {

@@ -6,10 +6,10 @@ use leaseward_http::model::{Operation, OperationPhase};
 use reqwest::Method;
 use serde::Serialize;
 
+use crate::api::route::Route;
 use crate::commands::whatif;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Column, column, field, note, wide};
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Column, column, field, note, wide};
 use crate::session::Session;
 
 fn columns() -> Vec<Column> {

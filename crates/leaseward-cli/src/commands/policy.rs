@@ -5,8 +5,8 @@ use reqwest::Method;
 use serde_json::Value;
 
 use crate::args::{MaintenanceCommand, PolicyCommand};
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, column, field, line, note};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, column, field, line, note};
 use crate::session::Session;
 
 pub(crate) async fn run(session: &Session, command: PolicyCommand) -> Result<(), Diagnostic> {

@@ -5,7 +5,7 @@ mod near;
 mod settings;
 
 use crate::args::RemoteCommand;
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 
 /// Runs until it is interrupted, or, at the far end, until the stream is over.
 pub(crate) async fn run(command: RemoteCommand) -> Result<(), Diagnostic> {

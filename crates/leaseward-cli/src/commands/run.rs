@@ -17,11 +17,11 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use crate::api::target::Target;
 use crate::args::RunArguments;
 use crate::commands::doctor::hangup_is_ignored;
-use crate::diagnostic::Diagnostic;
-use crate::printer::note;
-use crate::target::Target;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::note;
 
 /// The lease was lost and the command stopped (EX_TEMPFAIL, so that queues and systemd try again).
 const LOST: u8 = 75;

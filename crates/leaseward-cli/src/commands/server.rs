@@ -9,12 +9,12 @@ use leaseward_http::model::{BeginPause, History, Server, ServerFile, ServerList,
 use reqwest::Method;
 use serde_json::Value;
 
+use crate::api::route::Route;
 use crate::args::ServerCommand;
 use crate::commands::agent::agent_config;
 use crate::commands::operation;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Column, Output, column, content_line, field, line, note, wide};
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Column, Output, column, content_line, field, line, note, wide};
 use crate::session::Session;
 use crate::settings::Settings;
 

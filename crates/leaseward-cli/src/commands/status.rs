@@ -2,8 +2,8 @@
 
 use leaseward_http::model::{ClusterStatus, Health};
 
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, column, field, line};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, column, field, line};
 use crate::session::Session;
 
 /// Shows the cluster. Exits with 1 if it is degraded, with 6 if it is down.

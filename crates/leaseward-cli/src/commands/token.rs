@@ -15,10 +15,10 @@ use leaseward_state::TokenName;
 use reqwest::Method;
 use serde_json::Value;
 
+use crate::api::route::Route;
 use crate::args::TokenCommand;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, column, field, line, note};
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, column, field, line, note};
 use crate::session::{Session, person};
 
 pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), Diagnostic> {

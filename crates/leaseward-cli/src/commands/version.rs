@@ -2,8 +2,8 @@
 
 use leaseward_http::model::NodeList;
 
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, column, field};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, column, field};
 use crate::session::Session;
 
 /// Shows the version of every node. Exits with 1 if one does not answer or has another version.

@@ -10,9 +10,9 @@ use leaseward_http::model::{
     Server, ServerPhase, SyncPhase,
 };
 
+use crate::api::route::Route;
 use crate::commands::operation;
-use crate::diagnostic::Diagnostic;
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
 use crate::session::Session;
 
 pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagnostic> {

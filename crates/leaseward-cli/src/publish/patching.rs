@@ -14,8 +14,8 @@ use leaseward_sync::{DigestSet, Scanned};
 
 use super::{BATCHES_AT_ONCE, blob, blocking, failed, newest, size};
 use crate::api::Api;
-use crate::diagnostic::Diagnostic;
-use crate::route::Route;
+use crate::api::route::Route;
+use crate::output::diagnostic::Diagnostic;
 
 /// Plain bytes of the manifest and of what was read, below which they are sent whole: compressed they go in the first window of a
 /// connection, and patches take four round trips more.

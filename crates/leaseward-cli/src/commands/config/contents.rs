@@ -16,9 +16,9 @@ use leaseward_sync::digest_of;
 use leaseward_sync::format::secret::{self, Key, is_sealed};
 
 use super::files::failed;
-use crate::diagnostic::Diagnostic;
-use crate::printer;
-use crate::route::Route;
+use crate::api::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer;
 use crate::session::Session;
 
 /// Small files that are fetched at one time.

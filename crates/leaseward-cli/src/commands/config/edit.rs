@@ -14,13 +14,15 @@ use serde_json::{Value, json};
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::contents;
 use super::contents::{file, key_of};
+use super::export;
 use super::files::{change_of, failed, is_private, listing, policy, published, say_if_halted, small_enough, text_diff};
-use super::sealing::{fits, seal_change, stays_whole};
-use super::{contents, copies, spread};
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, field, note};
-use crate::route::Route;
+use super::secrets::{fits, seal_change, stays_whole};
+use super::wait;
+use crate::api::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, field, note};
 use crate::session::{Session, person};
 use crate::unfinished::private_dir;
 
@@ -83,7 +85,7 @@ pub(super) async fn edit(
         return unless_interrupted(published(session, set, &version)).await;
     }
     note!("✓ {set} v{}", version.version);
-    unless_interrupted(spread::everywhere(session, set, version.version)).await
+    unless_interrupted(wait::everywhere(session, set, version.version)).await
 }
 
 /// Gives up at Ctrl-C, which does not end this program any more once an editor has run.
@@ -139,7 +141,7 @@ async fn edit_held(
     // It outlives a terminal that is closed: what was written there is nowhere else.
     let dir = private_dir()?;
     let draft = dir.join(Path::new(path).file_name().unwrap_or_default());
-    let done = match copies::write_new(&draft, &before.bytes, 0o600) {
+    let done = match export::write_new(&draft, &before.bytes, 0o600) {
         Ok(()) => edit_draft(session, &read, (path, key), message, editor, (&draft, &before), fence).await,
         Err(error) => {
             std::fs::remove_dir_all(&dir).ok();

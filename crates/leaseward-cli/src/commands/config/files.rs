@@ -17,16 +17,18 @@ use reqwest::Method;
 use serde_json::json;
 use similar::TextDiff;
 
+use super::archive;
 use super::contents::{file, key_of};
-use super::sealing::{TreeEncryptor, fits, refuse_sealed, seal_change, stays_whole};
-use super::together::{self, Part};
-use super::{contents, plan, spread, tarred, version_columns};
+use super::multi_publish::{self, Part};
+use super::secrets::{TreeEncryptor, fits, refuse_sealed, seal_change, stays_whole};
+use super::wait;
+use super::{contents, plan, version_columns};
+use crate::api::route::Route;
 use crate::args::{PublishArguments, PutArguments};
 use crate::commands::wait::absent;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, column, field, line, note, one_line, wide};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, column, field, line, note, one_line, wide};
 use crate::publish::{PreparedPublish, Tree};
-use crate::route::Route;
 use crate::session::{Session, person};
 use crate::unfinished::TempPath;
 
@@ -104,13 +106,13 @@ pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> R
     let PublishArguments { set, from, tar, from_member, also, key, message, if_version } = arguments;
     let version = match (from, tar, from_member) {
         (Some(from), _, _) if !also.is_empty() => {
-            return together::publish(session, Part { set, from, if_version }, &also, key, message).await;
+            return multi_publish::publish(session, Part { set, from, if_version }, &also, key, message).await;
         }
         (Some(from), _, _) => publish_dir(session, &set, &from, key, message, if_version).await?,
         (None, Some(tar), _) => {
             let temp = TempPath::temporary()?;
-            let (unpacked, tar) = (temp.path().join("tree"), tarred::spooled(tar, temp.path())?);
-            tarred::unpack(&tar, &unpacked, policy(session, &set).await?.xattrs)?;
+            let (unpacked, tar) = (temp.path().join("tree"), archive::spooled(tar, temp.path())?);
+            archive::unpack(&tar, &unpacked, policy(session, &set).await?.xattrs)?;
             publish_dir(session, &set, &unpacked, key, message, if_version).await?
         }
         (None, None, Some(machine)) => {
@@ -141,7 +143,7 @@ async fn adopt(session: &Session, set: &str, mut ask: AdoptFiles) -> Result<Conf
 pub(super) async fn published(session: &Session, set: &str, version: &ConfigVersion) -> Result<(), Diagnostic> {
     note!("✓ {set} v{}", version.version);
     printer::object(&session.output, version, &version_columns())?;
-    spread::everywhere(session, set, version.version).await
+    wait::everywhere(session, set, version.version).await
 }
 
 pub(super) async fn policy(session: &Session, set: &str) -> Result<SetPolicy, Diagnostic> {

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use leaseward_http::model::{Duration, MemberSync, MemberSyncList, RolloutView, SyncPhase};
 use serde_json::{Value, json};
 
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Column, Output, column, field, note, wide};
-use crate::route::Route;
+use crate::api::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Column, Output, column, field, note, wide};
 use crate::session::{RefreshMode, Session};
 
 pub(super) async fn run(session: &Session, set: &str) -> Result<(), Diagnostic> {

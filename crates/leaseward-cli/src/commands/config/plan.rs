@@ -12,10 +12,10 @@ use leaseward_http::model::{
 use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
 
 use super::files::listing;
+use crate::api::route::Route;
 use crate::commands::wait::absent;
-use crate::diagnostic::Diagnostic;
-use crate::printer::note;
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::note;
 use crate::session::Session;
 
 /// Paths that are named; the others are counted.

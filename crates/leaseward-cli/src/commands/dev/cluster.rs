@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep};
 
 use super::program;
 use crate::api::Api;
-use crate::diagnostic::Diagnostic;
-use crate::route::Route;
-use crate::target::Target;
+use crate::api::route::Route;
+use crate::api::target::Target;
+use crate::output::diagnostic::Diagnostic;
 
 /// The cluster must be up within this.
 const UP_WITHIN: Duration = Duration::from_secs(30);

@@ -25,8 +25,8 @@ use tokio::time::Instant;
 use super::broken;
 use super::progress::Progress;
 use crate::args::DoctorArguments;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, column, field, note};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, column, field, note};
 
 /// The exit code of a program that was interrupted, as shells have it.
 const INTERRUPTED: u8 = 130;

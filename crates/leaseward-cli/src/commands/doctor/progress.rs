@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::printer::note;
+use crate::output::printer::note;
 
 /// What one trial takes on an idle machine with two processors; refined as soon as there are some.
 const TRIAL: Duration = Duration::from_millis(190);

@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 use crate::args::RemoteAgent;
 use crate::commands::agent::{agent_config, stopped};
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 use crate::settings::Settings;
 use crate::telemetry;
 
@@ -30,7 +30,7 @@ pub(super) async fn run(arguments: RemoteAgent) -> Result<(), Diagnostic> {
     let mut settings = if arguments.config.exists() { Settings::read(&arguments.config)? } else { Settings::default() };
     if arguments.check {
         agent_config(&settings)?;
-        crate::printer::line(&format!("{} is valid", arguments.config.display()));
+        crate::output::printer::line(&format!("{} is valid", arguments.config.display()));
         return Ok(());
     }
     telemetry::init(&settings.log);

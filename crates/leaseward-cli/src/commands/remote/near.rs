@@ -12,7 +12,7 @@ use tracing::{debug, error, info};
 use crate::args::RemoteRun;
 use crate::commands::agent::stopped;
 use crate::commands::remote::settings::{ManagedMachine, RemoteSettings};
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 use crate::telemetry;
 
 /// A machine whose memory another process has is tried again after this.
@@ -28,7 +28,7 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
     let settings = RemoteSettings::of(&arguments)?;
     let machines = settings.machines()?;
     if arguments.check {
-        crate::printer::line(&format!("settings are valid: {} machines", machines.len()));
+        crate::output::printer::line(&format!("settings are valid: {} machines", machines.len()));
         return Ok(());
     }
     telemetry::init(&settings.log);

@@ -13,7 +13,7 @@ use leaseward::remote::ssh::Ssh;
 use serde::Deserialize;
 
 use crate::args::RemoteRun;
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 use crate::settings::{DurationSetting, Log, Tls};
 
 /// What is run on a far machine that has our program.

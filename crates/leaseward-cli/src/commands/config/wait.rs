@@ -12,11 +12,11 @@ use std::time::Duration;
 use leaseward_http::model::{ConfigSet, MemberSync, MemberSyncList, RolloutView, SyncPhase};
 use tokio::time::{Instant, sleep_until};
 
+use crate::api::route::Route;
 use crate::commands::config::monitor::rollout_line;
 use crate::commands::wait::{absent, was_taken_back};
-use crate::diagnostic::Diagnostic;
-use crate::printer::note;
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::note;
 use crate::session::Session;
 
 /// So many members are told of one by one; of more, only how many are where.

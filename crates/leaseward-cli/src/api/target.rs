@@ -13,7 +13,7 @@ use leaseward_raft::net::transport::Transport;
 use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 
 /// The API of a node on this machine.
 const DEFAULT_API: &str = "127.0.0.1:7420";

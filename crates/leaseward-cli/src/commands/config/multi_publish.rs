@@ -9,10 +9,10 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::files::prepared;
-use super::spread;
+use super::wait;
 use crate::api::Key;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, column, field, note};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, column, field, note};
 use crate::publish::TRIES;
 use crate::session::{Session, person};
 
@@ -97,7 +97,7 @@ pub(super) async fn publish(
     let mut outcome = Ok(());
     for (part, done) in parts.iter().zip(&done.outcomes) {
         let Some(version) = done.version else { continue };
-        match spread::everywhere(session, &part.set, version).await {
+        match wait::everywhere(session, &part.set, version).await {
             Err(error) if outcome.is_err() => note!("✗ {}: {}", error.code, error.what()),
             Err(error) => outcome = Err(error),
             Ok(()) => {}

@@ -16,11 +16,11 @@ use leaseward_sync::format::secret::{Key, MORE_BYTES, is_sealed};
 use leaseward_sync::limits::RENDERED_BYTES_MAX;
 
 use super::contents::file;
-use super::copies::{refused, write_new};
+use super::export::{refused, write_new};
 use super::files::{failed, listing};
+use crate::api::route::Route;
 use crate::commands::wait::absent;
-use crate::diagnostic::Diagnostic;
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
 use crate::session::Session;
 
 const PULL_PLAIN: &str = "leaseward config pull SET --key FILE      download the files decrypted";

@@ -15,12 +15,12 @@ use comfy_table::{ContentArrangement, Table, presets};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 
 /// Prints a line on stderr, as `eprintln!` would. Where nobody reads it, we go on.
 macro_rules! note {
     ($($text:tt)*) => {
-        $crate::printer::say(format_args!($($text)*))
+        $crate::output::printer::say(format_args!($($text)*))
     };
 }
 pub(crate) use note;

@@ -17,12 +17,12 @@ use leaseward_sync::patterns::Patterns;
 use leaseward_sync::{digest_of, scan_some, write_xattrs};
 use serde_json::json;
 
+use super::archive;
 use super::contents::{Contents, key_of};
 use super::files::{failed, listing, newest, policy};
-use super::sealing::opens;
-use super::tarred;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, line, note};
+use super::secrets::opens;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, line, note};
 use crate::session::Session;
 use crate::unfinished::TempPath;
 
@@ -198,9 +198,9 @@ async fn pack(
                 .map_err(failed(to))?;
             }
             FileKind::File => {
-                tarred::append_xattrs(&mut archive, &xattrs(entry)?).map_err(failed(to))?;
+                archive::append_xattrs(&mut archive, &xattrs(entry)?).map_err(failed(to))?;
                 header.set_size(contents.size(entry));
-                let mut out = tarred::begin_file(&mut archive, &mut header, &entry.path).map_err(failed(to))?;
+                let mut out = archive::begin_file(&mut archive, &mut header, &entry.path).map_err(failed(to))?;
                 contents.write(entry, &mut out, to).await?;
                 out.end().map_err(failed(to))?;
             }

@@ -9,10 +9,10 @@ use reqwest::Method;
 use toml::Value;
 
 use super::monitor::rollout_line;
+use crate::api::route::Route;
 use crate::args::RolloutAction;
-use crate::diagnostic::Diagnostic;
-use crate::printer::{self, Output, column, field, line, note};
-use crate::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, column, field, line, note};
 use crate::session::{Session, person};
 
 fn refused(what: impl Into<String>) -> Diagnostic {

@@ -11,7 +11,7 @@ use std::str::FromStr;
 use leaseward_state::config::check_path;
 use leaseward_state::{BadName, LeaseName, MachineName, ServerName, SetName, TokenName};
 
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 
 /// A path of the API, with what is asked of it.
 #[derive(Debug, Clone, PartialEq, Eq)]

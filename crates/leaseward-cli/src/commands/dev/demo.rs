@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::cluster::DevCluster;
 use super::program;
 use crate::api::Api;
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 use crate::publish::{PreparedPublish, Tree};
 
 /// Each step of the story must come true within this.

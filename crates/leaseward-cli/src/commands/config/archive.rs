@@ -17,9 +17,9 @@ use leaseward_sync::limits::DEPTH_MAX;
 use leaseward_sync::write_xattrs;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-use super::copies::{refused, set_mode};
+use super::export::{refused, set_mode};
 use super::files::failed;
-use crate::diagnostic::Diagnostic;
+use crate::output::diagnostic::Diagnostic;
 
 /// What stands before the names of extended attributes in a tar file.
 const XATTR: &str = "SCHILY.xattr.";
@@ -415,5 +415,5 @@ fn attribute(keyword: &[u8]) -> Option<String> {
 }
 
 #[cfg(test)]
-#[path = "tarred_tests.rs"]
+#[path = "archive_tests.rs"]
 mod tests;

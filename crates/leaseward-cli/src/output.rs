@@ -1,0 +1,4 @@
+//! What the CLI prints: results on standard output, and errors on standard error.
+
+pub(crate) mod diagnostic;
+pub(crate) mod printer;
