@@ -40,7 +40,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .merge(routes::publish::routes())
         .merge(routes::adopt::routes())
         .merge(routes::changes::routes())
-        .merge(routes::keeping::routes())
+        .merge(routes::config_policy::routes())
         .merge(routes::blobs::routes())
         .merge(routes::patches::routes())
         .merge(routes::backup::routes())

@@ -12,7 +12,7 @@
 mod follow;
 mod format;
 mod newest;
-mod report_queue;
+mod progress;
 mod reporter;
 
 use std::fmt;
@@ -30,7 +30,7 @@ use tracing::{debug, info, warn};
 use self::follow::{FileFollower, FileLookup};
 use self::format::Format;
 use self::newest::{FetchedVersion, Prefetcher};
-use self::report_queue::VersionTracker;
+use self::progress::VersionTracker;
 use self::reporter::{Reporter, leave_word};
 use crate::client::Client;
 use crate::error::{Error, Result};

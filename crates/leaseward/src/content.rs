@@ -5,15 +5,15 @@
 //! travels in its log entry or reaches a quorum first. This is checked again before the commit, for every entry point.
 
 mod catch_up;
+mod delta_commit;
 mod deltas;
-mod elsewhere;
+mod disk_full;
 mod forward;
 mod gc_pins;
-mod held;
 mod in_flight;
 mod publication;
 mod quorum;
-mod quota;
+mod read_through;
 mod ready;
 mod recent;
 pub(crate) mod source;
@@ -37,14 +37,14 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
 
+use self::delta_commit::DurableRevision;
 use self::deltas::Deltas;
+use self::disk_full::DiskFullBackoff;
 use self::forward::Backlogs;
 use self::gc_pins::GcPins;
-use self::held::DurableRevision;
 pub use self::in_flight::Arrivals;
 use self::publication::Prepared;
 use self::quorum::OutgoingTransfers;
-use self::quota::DiskFullBackoff;
 pub use self::ready::PreparedVersion;
 pub(crate) use self::ready::make as apply_delta;
 use self::recent::ManifestCache;
