@@ -15,6 +15,7 @@ pub mod command;
 pub mod config;
 pub mod diff;
 pub mod event;
+pub mod feature;
 pub mod invariants;
 pub mod lease;
 pub mod limits;
@@ -24,6 +25,7 @@ mod nested;
 pub mod order;
 pub mod policy;
 pub mod propose;
+mod query;
 pub mod record;
 pub mod refusal;
 #[cfg(not(feature = "mutants"))]

@@ -11,14 +11,14 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::apply::feature::{OLDEST_ANSWERS_GO, REFUSALS_PASS};
 use crate::command::Reply;
 use crate::config::program::ProgramSync;
 use crate::config::render_inputs::SaidUnder;
 use crate::config::rollout::{Pin, Rollout};
 use crate::config::spec::SetSpec;
 use crate::config::{MemberSync, Version};
-use crate::event::RecordedEvent;
+use crate::event::Recorded;
+use crate::feature::{OLDEST_ANSWERS_GO, REFUSALS_PASS};
 use crate::lease::Lease;
 use crate::limits::{ANSWER_KEPT_MS, ANSWERS_KEPT_MAX, NAMED_ANSWER_KEPT_MS};
 use crate::machine::Machine;

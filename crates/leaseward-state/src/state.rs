@@ -245,7 +245,7 @@ impl State {
         self.feature_level
     }
 
-    /// Returns whether the cluster was created at [`crate::apply::feature::SAFE_DEFAULTS`] or above.
+    /// Returns whether the cluster was created at [`crate::feature::SAFE_DEFAULTS`] or above.
     #[must_use]
     pub fn has_safe_defaults(&self) -> bool {
         self.initial_level.is_some()

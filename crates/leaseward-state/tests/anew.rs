@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_state::apply::feature::FEATURE_LEVEL;
 use leaseward_state::command::{Acquire, Assign, OpenMachine, PublishSet};
 use leaseward_state::config::Digest;
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::lease::LeaseState;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{Cause, Placement, ServerSpec};

@@ -1,6 +1,6 @@
 //! Tests which stored replies are evicted at the limit.
 
-use leaseward_state::apply::feature::FEATURE_LEVEL;
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::limits::ANSWERS_KEPT_MAX;
 use leaseward_state::{ClusterMillis, Command, Entry, Request, RequestKey, Revision, State, Term, UnixMillis};
 

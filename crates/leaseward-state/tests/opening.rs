@@ -1,7 +1,7 @@
 //! Tests opening a session and acquiring a lease in one commit.
 
-use leaseward_state::apply::feature::FEATURE_LEVEL;
 use leaseward_state::command::{Acquire, Reply};
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::{
     ClusterMillis, Command, Entry, LeaseName, Refusal, Revision, SessionId, State, Term, UnixMillis,
 };

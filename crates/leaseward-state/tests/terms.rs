@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_state::apply::feature::REPORTS_NAME_TERMS;
 use leaseward_state::command::OpenMachine;
 use leaseward_state::config::SyncState;
 use leaseward_state::config::render_inputs::{Stale, Terms};
 use leaseward_state::config::spec::{Layout, SetSpec};
+use leaseward_state::feature::REPORTS_NAME_TERMS;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{ClusterMillis, Command, Entry, MachineName, Reply, SetName, State, Term, UnixMillis};

@@ -8,7 +8,7 @@ mod voters;
 use std::time::Duration;
 
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
-use leaseward_state::apply::feature::FEATURE_LEVEL;
+use leaseward_state::feature::FEATURE_LEVEL;
 
 use crate::chaos::Chaos;
 use crate::clocks::{MS, SECOND};

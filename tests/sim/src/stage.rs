@@ -17,7 +17,7 @@ use leaseward_raft::runtime::disk::Disk;
 use leaseward_raft::runtime::simulation::SimDisk;
 use leaseward_raft::storage::store::MemoryStore;
 use leaseward_state::Command;
-use leaseward_state::apply::feature::FEATURE_LEVEL;
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::Cordon;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::{FenceLevel, ServerSpec};

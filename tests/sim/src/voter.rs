@@ -10,7 +10,7 @@ use leaseward_failover::master::{self, ReignClock};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_raft::{Replica, Settings, Start, Timing};
-use leaseward_state::apply::feature::FEATURE_LEVEL;
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::order::Order;
 use leaseward_state::{MachineName, UnixMillis};
 use tokio::sync::watch;

@@ -9,7 +9,7 @@ use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{MemberChange, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::{NodeId, VotingEligibility};
-use leaseward_state::apply::feature::NODES_SAY_FULL;
+use leaseward_state::feature::NODES_SAY_FULL;
 use leaseward_state::{Revision, State as ClusterState};
 use tokio::task::JoinSet;
 use tokio::time::Instant;

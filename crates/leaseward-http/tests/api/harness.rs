@@ -188,7 +188,7 @@ fn free_address() -> SocketAddr {
 
 impl Cluster {
     pub(crate) async fn of(count: usize) -> Self {
-        Self::of_level(count, leaseward_state::apply::feature::FEATURE_LEVEL).await
+        Self::of_level(count, leaseward_state::feature::FEATURE_LEVEL).await
     }
 
     /// Returns a cluster of a release that knows this feature level.

@@ -1,6 +1,6 @@
 //! Nodes and the cluster as a whole, seen through a follower.
 
-use leaseward_state::apply::feature::FEATURE_LEVEL;
+use leaseward_state::feature::FEATURE_LEVEL;
 use serde_json::json;
 
 use crate::harness::{Cluster, ask, eventually};

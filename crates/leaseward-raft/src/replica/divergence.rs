@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Weak;
 
 use futures_util::future::join_all;
-use leaseward_state::apply::feature::STATE_DIGESTS;
+use leaseward_state::feature::STATE_DIGESTS;
 use tokio::time::sleep;
 use tracing::{error, info};
 

@@ -2,8 +2,8 @@
 
 use leaseward_raft::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use leaseward_raft::{Replica, Settings, Start};
-use leaseward_state::apply::feature::FEATURE_LEVEL;
 use leaseward_state::command::Acquire;
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::propose::{NotCommitted, Propose};
 use leaseward_state::{Command, LeaseName, Reply, Request, SessionId};
 use tokio::time::Instant;

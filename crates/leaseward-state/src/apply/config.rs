@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::Outcome;
-use super::feature::{NEW_SETS_GO_ON, NUMBERS_OUTLIVE_SETS, REMOVALS_ARE_HEARD};
 use super::machine::not_found as no_machine;
 use crate::command::{PublishSet, Reply};
 use crate::config::render_inputs::{SaidUnder, Terms};
 use crate::config::{MemberSync, SyncState, Version};
 use crate::event::Event;
+use crate::feature::{NEW_SETS_GO_ON, NUMBERS_OUTLIVE_SETS, REMOVALS_ARE_HEARD};
 use crate::limits::{
     ANEW_VERSIONS, ATOMIC_COMMANDS_MAX, BAD_KEPT_MAX, DELTA_BYTES_MAX, FILES_MAX, FORGOTTEN_SETS_MAX, SET_BYTES_MAX,
     SETS_MAX, TEXT_BYTES_MAX,

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use super::Outcome;
-use super::feature::HEIRS_ARE_TOLD;
 use super::machine::not_found as no_machine;
 use super::server::cut;
 use crate::command::Reply;
 use crate::event::Event;
+use crate::feature::HEIRS_ARE_TOLD;
 use crate::name::{MachineName, ServerName};
 use crate::refusal::Refusal;
 use crate::server::{FailoverTarget, Placement, Readiness, Server};

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use super::Outcome;
-use super::feature::REBOOTS_NEED_BOOT_IDS;
-use super::feature::{INCARNATIONS_COUNTED, PINS_GO_WITH_MACHINES, PROFILES_FOLLOW};
 use super::session::check_ttl;
 use crate::command::{OpenMachine, Reply};
 use crate::event::Event;
+use crate::feature::{INCARNATIONS_COUNTED, PINS_GO_WITH_MACHINES, PROFILES_FOLLOW, REBOOTS_NEED_BOOT_IDS};
 use crate::limits::{LOSSES_KEPT_MAX, MACHINES_MAX, META_BYTES_MAX, SESSIONS_MAX, TEXT_BYTES_MAX};
 use crate::machine::{Cordon, Machine};
 use crate::name::MachineName;

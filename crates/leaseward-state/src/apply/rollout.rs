@@ -9,15 +9,15 @@ use std::sync::Arc;
 
 use super::Outcome;
 use super::config::no_set;
-use super::feature::{
-    DRAINS_IN_TURN, FIRST_GOES_ROUND, LIVE_IS_GOOD, PINS_OF_THE_GONE, PINS_PROVE_NOTHING, REFUSED_IS_NO_WAY_BACK,
-};
 use super::machine::not_found as no_machine;
 use crate::command::Reply;
 use crate::config::Version;
 use crate::config::rollout::{Pin, Rollout, RolloutAction, RolloutStep};
 use crate::config::spec::SetSpec;
 use crate::event::{Event, RolloutChange};
+use crate::feature::{
+    DRAINS_IN_TURN, FIRST_GOES_ROUND, LIVE_IS_GOOD, PINS_OF_THE_GONE, PINS_PROVE_NOTHING, REFUSED_IS_NO_WAY_BACK,
+};
 use crate::limits::{NAMES_MAX, SETS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, SetName};
 use crate::record::RecordKey;

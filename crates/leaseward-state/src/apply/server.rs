@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use self::validate::{check_spec, check_version};
 use super::Outcome;
-use super::feature::{PROVEN_DEAD_MOVES, STARTED_AFRESH};
 use super::machine::not_found as no_machine;
 use crate::command::{Assign, Reply};
 use crate::event::Event;
+use crate::feature::{PROVEN_DEAD_MOVES, STARTED_AFRESH};
 use crate::lease::{GrantEnd, LeaseState, Waiter};
 use crate::limits::{SERVERS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, ServerName};

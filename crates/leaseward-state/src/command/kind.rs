@@ -108,3 +108,16 @@ impl Command {
         }
     }
 }
+
+impl Command {
+    /// Returns whether a session may be opened by it: whoever asked believes in it from then on, as by a renewal
+    /// (rule R4).
+    #[must_use]
+    pub fn opens_session(&self) -> bool {
+        match self {
+            Self::OpenSession { .. } | Self::OpenMachine(_) | Self::AcquireOpening { .. } => true,
+            Self::Atomic { commands, .. } => commands.iter().any(Self::opens_session),
+            _ => false,
+        }
+    }
+}

@@ -7,8 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::name::SetName;
-use crate::state::State;
-use crate::token::{Revision, SessionId, UnixMillis};
+use crate::token::{Revision, UnixMillis};
 
 /// What a program says of the file that it follows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,16 +42,4 @@ pub struct ProgramSync {
     pub reported: Revision,
     /// When it was reported, by the proposer's clock.
     pub at: UnixMillis,
-}
-
-impl State {
-    /// Returns the programs that say how far they are, by ascending sessions.
-    pub fn programs(&self) -> impl Iterator<Item = (SessionId, &ProgramSync)> {
-        self.programs.iter().map(|(session, found)| (*session, &**found))
-    }
-
-    /// Returns the programs that follow a file of a set, by ascending sessions.
-    pub fn programs_of<'a>(&'a self, set: &'a SetName) -> impl Iterator<Item = (SessionId, &'a ProgramSync)> {
-        self.programs().filter(move |(_, sync)| sync.report.set == *set)
-    }
 }

@@ -10,8 +10,6 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::spec::{Layout, SetSpec};
-use crate::name::{MachineName, SetName};
-use crate::state::{ConfigSet, State};
 use crate::token::SessionId;
 
 #[doc(hidden)]
@@ -70,21 +68,4 @@ pub enum StaleReason {
     Terms,
     /// Its machine was away since.
     Session,
-}
-
-impl State {
-    /// Returns why what a member said last of a set is out of date; `None` if it is not, or if nobody can tell.
-    #[must_use]
-    pub fn stale(&self, set_name: &SetName, set: &ConfigSet, name: &MachineName) -> Option<StaleReason> {
-        let machine = self.machine(name)?;
-        let said = self.syncs.get(&(set_name.clone(), name.clone()))?.under.as_ref()?;
-        let now = RenderInputs::of(set.attempt_of(name), &set.spec, &machine.profile.labels);
-        if said.terms.attempt != now.attempt {
-            Some(StaleReason::Resync)
-        } else if said.terms != now {
-            Some(StaleReason::Terms)
-        } else {
-            (machine.session.is_some() && said.session != machine.session).then_some(StaleReason::Session)
-        }
-    }
 }

@@ -18,8 +18,8 @@ pub(crate) mod pairing;
 mod parts;
 mod whole;
 
-use leaseward_state::apply::feature::{DELTAS_IN_PARTS, DELTAS_LEAVE_OUT};
 use leaseward_state::config::{Chunk, Digest, Manifest};
+use leaseward_state::feature::{DELTAS_IN_PARTS, DELTAS_LEAVE_OUT};
 
 use crate::error::{Error, Result};
 use crate::format::tables::DigestSet;

@@ -5,7 +5,7 @@
 //! - A node of an earlier release gets a form that it can decode.
 
 use leaseward_state::Command;
-use leaseward_state::apply::feature::REPORTS_NAME_TERMS;
+use leaseward_state::feature::REPORTS_NAME_TERMS;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::{debug, warn};

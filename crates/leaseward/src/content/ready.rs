@@ -8,12 +8,11 @@
 
 use std::sync::Arc;
 
-use leaseward_state::apply::feature::DELTAS_BETWEEN_VOTERS;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Chunk, Digest};
+use leaseward_state::feature::DELTAS_BETWEEN_VOTERS;
 use leaseward_state::limits::DELTA_BYTES_MAX;
-use leaseward_sync::format::delta;
-use leaseward_sync::format::delta::Form;
+use leaseward_sync::format::delta::{self, Form};
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
 use leaseward_sync::{BlobStore, DigestSet, EncodedManifest};
 use tokio::task::spawn_blocking;

@@ -3,7 +3,7 @@
 //! Invariant: unless local users are trusted, only root and the node's own user act as a node, an agent or an operator
 //! on the peer port. Any of these roles can make an agent run a command. Other users read and hold leases.
 
-use leaseward_state::apply::feature::SAFE_DEFAULTS;
+use leaseward_state::feature::SAFE_DEFAULTS;
 use leaseward_state::session::Owner;
 use leaseward_state::{Command, Revision, SessionId, State};
 

@@ -16,7 +16,7 @@ use leaseward_raft::replica::restore as raft;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::random;
 use leaseward_raft::storage::cluster_id::ClusterId;
-use leaseward_state::apply::feature::FEATURE_LEVEL;
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::Machine;
 use leaseward_state::server::{FenceEarned, Placement, Server};
 use leaseward_state::session::Owner;
