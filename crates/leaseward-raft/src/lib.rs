@@ -22,10 +22,11 @@ pub mod stored;
 pub mod types;
 
 pub use consensus::state_machine::Published;
-pub use replica::blobs::{BlobSender, Blobs, BoxedFuture, Frames, PublishCheck};
+pub use replica::blobs::{BlobSender, Blobs, Frames, PublishCheck};
 pub use replica::forward::Internal;
-pub use replica::rpc::machine_view;
+pub use replica::rpc::agent::machine_view;
 pub use replica::{Replica, Start, StartError};
+pub use runtime::BoxedFuture;
 pub use settings::{Settings, Timing};
 pub use types::{NodeId, NodeInfo, VotingEligibility};
 

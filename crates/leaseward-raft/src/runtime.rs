@@ -8,3 +8,9 @@ pub mod disk;
 pub mod random;
 #[cfg(feature = "simulation")]
 pub mod simulation;
+
+use std::future::Future;
+use std::pin::Pin;
+
+/// A boxed future, which lets a trait with async methods be used as a trait object.
+pub type BoxedFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

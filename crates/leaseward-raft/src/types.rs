@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 use std::future::Future;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use leaseward_state::{ClusterMillis, Reply, Request, Revision, UnixMillis};
@@ -10,7 +11,6 @@ use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::VOTE_WITHIN;
-use crate::storage::snapshot::SnapshotFile;
 
 #[doc(hidden)]
 pub use self::{BatchReplies as Answers, VotingEligibility as Standing};
@@ -140,4 +140,13 @@ impl AsyncRuntime for Runtime {
     fn oneshot<T: OptionalSend>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
         Tokio::oneshot()
     }
+}
+
+/// A whole snapshot on disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnapshotFile {
+    /// Where it is.
+    pub path: PathBuf,
+    /// Its size in bytes.
+    pub size: u64,
 }

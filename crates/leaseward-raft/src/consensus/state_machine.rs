@@ -24,10 +24,10 @@ use tracing::{debug, error, info, warn};
 use crate::consensus::state_digest::{DigestHistory, StateDigest};
 use crate::limits::{STORE_BACKLOG_RECORDS_MAX, STORE_BATCH_RECORDS, STORE_GATHERS_FOR};
 use crate::runtime::background;
-use crate::storage::snapshot::{SnapshotFile, Snapshots};
+use crate::storage::snapshot::Snapshots;
 use crate::storage::store::{AppliedTo, Change, StateStore};
 use crate::stored::{LogPosition, StoredMembership};
-use crate::types::{Batch, BatchReplies, NodeId, NodeInfo, TypeConfig};
+use crate::types::{Batch, BatchReplies, NodeId, NodeInfo, SnapshotFile, TypeConfig};
 
 #[doc(hidden)]
 pub use StateMachine as Machine;

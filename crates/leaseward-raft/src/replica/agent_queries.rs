@@ -10,7 +10,8 @@
 //! - Queries, results and waiting times are bounded.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use leaseward_state::MachineName;
 use tokio::sync::{oneshot, watch};
@@ -18,12 +19,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::limits::{ASKED_ABOUT_WITHIN, PRINTED_WITHIN, QUESTIONS_WAITING_MAX};
-use crate::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult, Purpose, RpcRequest, RpcResponse};
-use crate::replica::Replica;
+use crate::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult};
 use crate::runtime::random;
 
 /// What a node says that has no room for a question.
-const FULL: &str = "LW0503";
+pub(crate) const FULL: &str = "LW0503";
 
 /// The agent queries that are pending at this node.
 pub(crate) struct AgentQueries {
@@ -104,30 +104,8 @@ impl Drop for Withdraw<'_> {
     }
 }
 
-impl Replica {
-    /// Returns what a machine's agent says; `None` if it does not answer in time. Lines are at most the last
-    /// [`crate::limits::PRINTED_BYTES_MAX`] of them.
-    pub async fn told(&self, machine: MachineName, about: AgentQueryKind) -> Option<AgentQueryResult> {
-        let mut asked = JoinSet::new();
-        for node in self.status().membership.nodes.into_keys().filter(|node| *node != self.node()) {
-            let replica = self.clone();
-            let ask = RpcRequest::Told { machine: machine.clone(), about: about.clone() };
-            asked.spawn(async move {
-                // Not on the connection of the consensus: a node of an older release closes it when it is asked this.
-                match replica.ask(node, Purpose::Bulk, &ask, PRINTED_WITHIN).await {
-                    Ok(RpcResponse::Told(told)) => told,
-                    Ok(_) | Err(_) => None,
-                }
-            });
-        }
-        let here = self.clone();
-        asked.spawn(async move { here.shared.questions.ask(machine, about).await });
-        first(asked).await
-    }
-}
-
 /// Returns the first word of the machine, also if it refuses; that a node has no room, once nobody can say more.
-async fn first(mut asked: JoinSet<Option<AgentQueryResult>>) -> Option<AgentQueryResult> {
+pub(crate) async fn first(mut asked: JoinSet<Option<AgentQueryResult>>) -> Option<AgentQueryResult> {
     let until = Instant::now() + PRINTED_WITHIN;
     let mut full = None;
     while let Ok(Some(answer)) = timeout_at(until, asked.join_next()).await {

@@ -3,19 +3,14 @@
 //! Invariant: a blob that is reported as present is durable. The store itself is in `leaseward-sync`. The
 //! `leaseward` crate decides what must be on a quorum before a version refers to it.
 
-use std::future::Future;
-use std::pin::Pin;
-
 use leaseward_state::SetName;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 
 use crate::net::BytesReceived;
+use crate::runtime::BoxedFuture;
 use crate::types::NodeId;
-
-/// A boxed future, which lets a trait with async methods be used as a trait object.
-pub type BoxedFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Blobs in their stored form, each with its name.
 pub type Frames = Vec<(Digest, SharedBytes)>;

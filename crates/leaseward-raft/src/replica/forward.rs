@@ -16,7 +16,8 @@ use crate::consensus::state_machine::Published;
 use crate::limits::{COMMAND_BYTES_MAX, REMOVED_AFTER};
 use crate::net::connection::CallError;
 use crate::net::wire::{Outcome, Purpose, Renewal, Renewed, RpcRequest, RpcResponse};
-use crate::replica::{Core, Replica, Shared};
+use crate::replica::Replica;
+use crate::replica::shared::{Core, Shared};
 use crate::rules::{Rule, broken};
 use crate::types::{NodeId, NodeInfo};
 

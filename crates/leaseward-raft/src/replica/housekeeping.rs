@@ -10,7 +10,7 @@ use tokio::time::{Instant, interval};
 use tracing::{error, info, warn};
 
 use crate::limits::{ENTRIES_KEPT, FREE_INODES_MIN, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, STEPS_ASIDE_EACH};
-use crate::replica::{Core, Shared};
+use crate::replica::shared::{Core, Shared};
 use crate::runtime::background;
 use crate::types::{NodeId, Raft};
 

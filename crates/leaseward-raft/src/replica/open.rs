@@ -17,18 +17,18 @@ use tracing::warn;
 use crate::consensus::leader_contact::LastLeaderAck;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::state_machine::{Published, StateMachine};
-use crate::replica::StartError;
+use crate::replica::error::StartError;
 use crate::rules::{Rule, broken};
 use crate::runtime::background;
 use crate::runtime::disk::{Disk, RealDisk};
 use crate::settings::Settings;
 use crate::storage::identity::{DataDir, Identity};
 use crate::storage::sled_store::SledStore;
-use crate::storage::snapshot::{SnapshotError, SnapshotFile, Snapshots};
+use crate::storage::snapshot::{SnapshotError, Snapshots};
 use crate::storage::store::{AppliedTo, StateStore};
 use crate::storage::wal::{Wal, WalError, WalIdentity, Writer};
 use crate::stored::Membership;
-use crate::types::{NodeId, NodeInfo};
+use crate::types::{NodeId, NodeInfo, SnapshotFile};
 
 /// What a node has on its disk.
 pub(crate) struct Opened {

@@ -13,7 +13,7 @@ use std::path::Path;
 
 use leaseward_state::State;
 
-use crate::replica::StartError;
+use crate::replica::error::StartError;
 use crate::storage::cluster_id::ClusterId;
 use crate::storage::identity::DataDir;
 use crate::storage::snapshot::{SnapshotError, Snapshots};

@@ -16,13 +16,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use disk::SimDisk;
-
 use crate::net::transport::Duplex;
-use crate::replica::blobs::BoxedFuture;
+use crate::runtime::BoxedFuture;
 use crate::runtime::clock::ClockKind;
 use crate::runtime::disk::Disk;
 use crate::storage::store::StateStore;
+
+pub use disk::SimDisk;
 
 /// A machine that a node runs on.
 pub trait Host: Send + Sync {

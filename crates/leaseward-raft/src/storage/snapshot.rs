@@ -22,18 +22,11 @@ use crate::limits::{SNAPSHOTS_KEPT, STATE_RECORD_BYTES_MAX};
 use crate::runtime::disk::sync_names;
 use crate::storage::store::AppliedTo;
 
+pub use crate::types::SnapshotFile;
+
 const HEAD: Kind = Kind { name: "snapshot head", code: 0x30, version: 1, max: 1 << 20 };
 const RECORD: Kind = Kind { name: "snapshot record", code: 0x31, version: 1, max: STATE_RECORD_BYTES_MAX };
 const END: Kind = Kind { name: "snapshot end", code: 0x32, version: 1, max: 64 };
-
-/// A whole snapshot on disk.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SnapshotFile {
-    /// Where it is.
-    pub path: PathBuf,
-    /// Its size in bytes.
-    pub size: u64,
-}
 
 /// What a snapshot says before its records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

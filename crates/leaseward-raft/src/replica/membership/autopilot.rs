@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use crate::limits::{APPEND_ENTRIES_MAX, ASK_NODES_EACH, GONE_SHARE, MISSED_AFTER, STEADY_SHARE};
 use crate::net::wire::{MemberChange, NodeStatus, Purpose, RpcRequest, RpcResponse};
-use crate::replica::{Core, Shared};
+use crate::replica::shared::{Core, Shared};
 use crate::stored::Membership;
 use crate::types::{NodeId, NodeInfo};
 use choose::{Bounds, Reachability, VoterCandidate, VoterChoice, choose};

@@ -18,7 +18,7 @@ use tracing::{debug, info};
 
 use crate::net::wire::{MemberChange, Purpose, RpcRequest, RpcResponse};
 use crate::replica::membership::autopilot::SAY_WITHIN;
-use crate::replica::{Core, Shared};
+use crate::replica::shared::{Core, Shared};
 use crate::stored::Membership;
 use crate::types::{Batch, NodeId, NodeInfo, VotingEligibility};
 

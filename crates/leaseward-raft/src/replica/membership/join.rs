@@ -7,7 +7,7 @@ use tracing::{debug, info, warn};
 
 use crate::net::connection::{CallError, Connection};
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
-use crate::replica::StartError;
+use crate::replica::error::StartError;
 use crate::settings::Settings;
 use crate::types::{NodeId, NodeInfo};
 

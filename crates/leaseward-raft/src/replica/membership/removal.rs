@@ -12,8 +12,8 @@ use tracing::{info, warn};
 
 use crate::limits::REMOVED_AFTER;
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
-use crate::replica::Shared;
 use crate::replica::membership::autopilot::SAY_WITHIN;
+use crate::replica::shared::Shared;
 
 /// Runs until the node is gone.
 pub(crate) async fn run(weak: Weak<Shared>) {

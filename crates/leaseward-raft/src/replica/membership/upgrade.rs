@@ -13,7 +13,7 @@ use leaseward_state::{Command, Reply};
 use tracing::info;
 
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
-use crate::replica::{Core, Shared};
+use crate::replica::shared::{Core, Shared};
 use crate::rules::{Rule, broken};
 
 /// A node that does not say what it can read within this is not there.

@@ -10,7 +10,8 @@ use leaseward_state::{Command, Revision, SessionId, State};
 use crate::net::origin::Origin;
 use crate::net::transport::Transport;
 use crate::net::wire::{Hello, RpcRequest};
-use crate::replica::{Replica, Shared};
+use crate::replica::Replica;
+use crate::replica::shared::Shared;
 
 impl Replica {
     /// Sets whether every local user may request everything. Only the first call counts.

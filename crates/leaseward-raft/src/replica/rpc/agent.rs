@@ -1,0 +1,80 @@
+//! Handles the long polls with which agents follow their machine's orders, config sets and drain state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use leaseward_state::config::Version;
+use leaseward_state::config::rollout::WantedSet;
+use leaseward_state::{MachineName, Revision, State};
+use tokio::time::timeout;
+
+use crate::consensus::state_machine::Published;
+use crate::net::wire::{MachineView, RpcResponse, SetOrder, VersionOrder};
+use crate::replica::rpc::{VIEW_WITHIN, failed};
+use crate::replica::shared::Shared;
+use crate::rules::{Rule, broken};
+
+/// Returns what a machine should do and have, under the revision that changed it last.
+#[must_use]
+pub fn machine_view(state: &State, machine: &MachineName) -> MachineView {
+    let version = |version: &Version| VersionOrder { number: version.number, manifest: version.manifest };
+    let order = |wanted: WantedSet<'_>| SetOrder {
+        live: wanted.live.map(version),
+        staged: wanted.staged.map(version),
+        attempt: wanted.attempt,
+        spec: Arc::clone(wanted.spec),
+    };
+    let sets: BTreeMap<_, _> = state.wanted_sets(machine).map(|(name, wanted)| (name.clone(), order(wanted))).collect();
+    MachineView { revision: view_revision(state, machine), orders: state.orders(machine), sets }
+}
+
+fn view_revision(state: &State, machine: &MachineName) -> Revision {
+    let orders = state.machine(machine).map_or(Revision(0), |machine| machine.orders_revision);
+    state.sets().map(|(_, set)| set.modified).fold(orders, Revision::max)
+}
+
+impl Shared {
+    pub(super) async fn view(&self, machine: &MachineName, known: Revision) -> RpcResponse {
+        // Whoever knows nothing may have known more before it was started again: it is told what is so now, and not what
+        // a voter that is behind believes.
+        if known == Revision(0)
+            && !broken(Rule::View)
+            && let Err(error) = self.read(self.settings.propose_within).await
+        {
+            return failed("LW0501", error.to_string());
+        }
+        let mut published = self.published();
+        let changed = async {
+            loop {
+                {
+                    // Thousands of machines look at each change: what they should have is made only if it is news.
+                    let state = &published.borrow_and_update().state;
+                    if view_revision(state, machine) > known {
+                        return machine_view(state, machine);
+                    }
+                }
+                if published.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        let view = timeout(VIEW_WITHIN, changed).await;
+        let view = view.unwrap_or_else(|_| machine_view(&self.published().borrow().state, machine));
+        RpcResponse::View(Box::new(view))
+    }
+
+    pub(super) async fn drained(&self, machine: &MachineName, known: bool) -> RpcResponse {
+        let is_drained = |now: &Published| {
+            let cordon = now.state.machine(machine).and_then(|machine| machine.cordoned.as_ref());
+            cordon.is_some_and(|cordon| cordon.drains)
+        };
+        let mut published = self.published();
+        timeout(VIEW_WITHIN, published.wait_for(|now| is_drained(now) != known)).await.ok();
+        // Only what is so now is said: a voter that is behind would send a drained machine its clients again, and one that is cut
+        // off would keep from everybody that it is drained.
+        match self.read(self.settings.propose_within).await {
+            Ok(now) => RpcResponse::Yes(is_drained(&now)),
+            Err(error) => failed("LW0501", error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Routes each request to its handler.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::net::wire::{Hello, RpcRequest, RpcResponse};
+use crate::replica::rpc::consensus::{take_over, vote_answer};
+use crate::replica::rpc::content::{self, ContentHandler};
+use crate::replica::shared::{Core, Shared};
+
+impl Shared {
+    /// Returns the consensus core, if this node may use it on behalf of the caller.
+    fn core_for(&self, from: &Hello) -> Result<&Core, (&'static str, String)> {
+        match (self.core.get(), self.quarantined()) {
+            (Some(core), None) => Ok(core),
+            // Peers may add a removed node again.
+            (Some(core), _) if from.node.is_some() && !self.is_halted() => Ok(core),
+            (_, Some(why)) => Err(("LW0603", why)),
+            (None, None) => Err(("LW0501", "this node is still starting".to_owned())),
+        }
+    }
+
+    pub(super) async fn dispatch(
+        self: &Arc<Self>,
+        from: &Hello,
+        request: RpcRequest,
+    ) -> Result<RpcResponse, (&'static str, String)> {
+        // Both fail on a node that is starting or quarantined. A request that uses neither is served in any state.
+        let core = || self.core_for(from);
+        let active = || core().map(|_| self);
+        // A request that a peer forwarded is not forwarded again.
+        let may_forward = from.node.is_none();
+        let content = || ContentHandler { blobs: self.blobs.get().map(Arc::as_ref), sender: self.giver(from) };
+        Ok(match request {
+            RpcRequest::Ping => RpcResponse::Done,
+            RpcRequest::Full => RpcResponse::Yes(self.disk_full.load(Ordering::Relaxed)),
+            RpcRequest::Status => RpcResponse::Status(Box::new(self.status())),
+
+            RpcRequest::Recall { node, .. } => self.acknowledged_by(node),
+            RpcRequest::Append { vote, previous, entries, committed } => {
+                self.append(core()?, vote, previous, entries, committed).await
+            }
+            RpcRequest::Vote { vote, last } => vote_answer(core()?, vote, last).await,
+            RpcRequest::PreVote { term, last } => RpcResponse::Yes(core()?.elections.would_vote(from.node, term, last)),
+            RpcRequest::Confirm { vote, acknowledged, renewed } => {
+                self.confirm_leader(core()?, &vote, &acknowledged, renewed.as_deref())
+            }
+            RpcRequest::Digest(index) => RpcResponse::Digest(active()?.digests.at(index)),
+            RpcRequest::TakeOver { term } => take_over(self, core()?, term).await,
+
+            RpcRequest::SnapshotBegin { transfer, size, .. } => active()?.snapshot_begin(&transfer, size),
+            RpcRequest::SnapshotPiece { transfer, offset, bytes } => {
+                active()?.snapshot_piece(transfer, offset, bytes).await
+            }
+            RpcRequest::SnapshotEnd { vote, transfer, last, membership } => {
+                self.snapshot_end(core()?, vote, &transfer, last, membership).await
+            }
+
+            RpcRequest::Propose(request) => active()?.handle_proposal(request, may_forward).await,
+            RpcRequest::Renew(renewals) => RpcResponse::Renewed(active()?.renew(renewals, may_forward).await),
+            RpcRequest::ReadPoint => RpcResponse::ReadPoint(active()?.read_point(may_forward).await),
+            RpcRequest::Set { set, known } => active()?.set_view(&set, known).await,
+            RpcRequest::Join { info, replace, feature_level } => {
+                active()?.handle_join(info, replace, feature_level, may_forward).await
+            }
+            RpcRequest::Members(change) => active()?.handle_member_change(change, may_forward).await,
+
+            RpcRequest::MissingBlobs(digests) => content().missing(&digests).await,
+            RpcRequest::GetBlob(digest) => content().blob(digest).await,
+            RpcRequest::GetFrames(digests) => content().frames(digests).await,
+            RpcRequest::Delta { set, base, next } => content().delta(&set, base, next).await,
+            RpcRequest::PutBlobs(all) => content().store(|blobs, _| blobs.put(all)).await,
+            RpcRequest::PutFrames(frames) => content().store(|blobs, sender| blobs.put_frames(sender, frames)).await,
+            RpcRequest::PutDelta(delta) => content().store(|blobs, sender| blobs.put_delta(sender, delta)).await,
+
+            RpcRequest::View { machine, known } => active()?.view(&machine, known).await,
+            RpcRequest::Drained { machine, known } => active()?.drained(&machine, known).await,
+            RpcRequest::Questions { machine } => RpcResponse::Question(self.questions.next(&machine).await),
+            RpcRequest::Told { machine, about } => RpcResponse::Told(self.questions.ask(machine, about).await),
+            RpcRequest::Answered { id, told } => {
+                self.questions.answered(id, told);
+                RpcResponse::Done
+            }
+        })
+    }
+}

@@ -1,0 +1,105 @@
+//! Receives a snapshot from the leader in chunks, and installs it. An interrupted transfer resumes.
+
+use std::io;
+
+use openraft::{Snapshot, SnapshotMeta};
+use tracing::warn;
+
+use crate::limits::SNAPSHOT_PIECE_BYTES;
+use crate::net::wire::RpcResponse;
+use crate::replica::rpc::failed;
+use crate::replica::shared::{Core, Shared};
+use crate::runtime::background;
+use crate::storage::snapshot::SnapshotHead;
+use crate::stored::{LogPosition, StoredMembership, Vote};
+use crate::types::SnapshotFile;
+
+/// Names of transfers become file names.
+fn is_plain(name: &str) -> bool {
+    name.len() < 100 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+}
+
+impl Shared {
+    pub(super) fn snapshot_begin(&self, transfer: &str, size: u64) -> RpcResponse {
+        if !is_plain(transfer) {
+            return failed("LW0701", "invalid snapshot transfer ID");
+        }
+        self.snapshots.forget_incoming(transfer).ok();
+        let have = std::fs::metadata(self.snapshots.incoming(transfer)).map_or(0, |meta| meta.len());
+        RpcResponse::SnapshotAt(if have <= size { have } else { 0 })
+    }
+
+    pub(super) async fn snapshot_piece(&self, transfer: String, offset: u64, bytes: Vec<u8>) -> RpcResponse {
+        if !is_plain(&transfer) || bytes.len() > SNAPSHOT_PIECE_BYTES {
+            return failed("LW0701", "the snapshot chunk is too large or has an invalid transfer ID");
+        }
+        let path = self.snapshots.incoming(&transfer);
+        let write = move || -> io::Result<()> {
+            use std::os::unix::fs::FileExt;
+            let file = std::fs::OpenOptions::new().create(true).truncate(false).write(true).open(path)?;
+            file.write_all_at(&bytes, offset)?;
+            // Only what is durable is counted as received after a restart.
+            file.sync_data()
+        };
+        match background::blocking(write).await {
+            Ok(Ok(())) => RpcResponse::Done,
+            Ok(Err(error)) => failed("LW0605", error.to_string()),
+            Err(error) => failed("LW0605", error.to_string()),
+        }
+    }
+
+    pub(super) async fn snapshot_end(
+        &self,
+        core: &Core,
+        vote: Vote,
+        transfer: &str,
+        last: Option<LogPosition>,
+        membership: StoredMembership,
+    ) -> RpcResponse {
+        if !is_plain(transfer) {
+            return failed("LW0701", "invalid snapshot transfer ID");
+        }
+        if let Err(halted) = self.check_leaders_log(core, &vote, last.into_iter()).await {
+            return halted;
+        }
+        let path = self.snapshots.incoming(transfer);
+        let (snapshots, whole) = (self.snapshots.clone(), path.clone());
+        let read = background::blocking(move || {
+            // A piece whose answer was lost may be on its way to the disk still.
+            std::fs::File::open(&whole)?.sync_all()?;
+            snapshots.read(&whole).map(|(head, _)| head)
+        });
+        let read = read.await;
+        let head = match read {
+            Ok(Ok(head)) => head,
+            Err(error) => return failed("LW0605", error.to_string()),
+            Ok(Err(error)) => {
+                warn!(%error, "cannot read the snapshot received from the leader; it will be transferred again");
+                std::fs::remove_file(&path).ok();
+                return failed("LW0604", error.to_string());
+            }
+        };
+        // The core purges the log while the state machine still installs: the snapshot has its final name before, or
+        // a crash between the two would leave neither. An old one is not needed, and the core says so.
+        let newer = |(_, newest): (_, SnapshotHead)| head.applied.position > newest.applied.position;
+        let adopted = self.snapshots.newest_head().and_then(|newest| match newest.is_none_or(newer) {
+            true => self.snapshots.adopt(&path, &head.applied),
+            false => Ok(SnapshotFile { size: std::fs::metadata(&path)?.len(), path }),
+        });
+        let snapshot = match adopted {
+            Ok(snapshot) => snapshot,
+            Err(error) => return failed("LW0605", error.to_string()),
+        };
+        let meta = SnapshotMeta {
+            last_log_id: last.map(Into::into),
+            last_membership: membership.into(),
+            snapshot_id: transfer.to_owned(),
+        };
+        let snapshot = Snapshot { meta, snapshot: Box::new(snapshot) };
+        core.log.word().give_to_all();
+        match core.raft.install_full_snapshot(vote.into(), snapshot).await {
+            Ok(response) => RpcResponse::SnapshotInstalled { vote: response.vote.into() },
+            Err(error) => failed("LW0607", error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Starts a node: opens its data directory, listens, and spawns its tasks.
+//!
+//! The consensus core starts only after the peers have confirmed that the data directory was not rolled back.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use leaseward_state::Term;
+use openraft::error::{InitializeError, RaftError};
+use openraft::{Config, SnapshotPolicy};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::consensus::cluster_time::ClusterTime;
+use crate::consensus::confirm::{Confirmer, Rounds};
+use crate::consensus::election::{self, Elections};
+use crate::consensus::freshness::Freshness;
+use crate::consensus::leader_contact::{Ballots, LastLeaderAck};
+use crate::consensus::leader_ready;
+use crate::consensus::network::{CoreMetrics, Network};
+use crate::consensus::outgoing_snapshots::Outgoing;
+use crate::consensus::peer_acks::PeerTracker;
+use crate::consensus::proposer::Batcher;
+use crate::consensus::sessions::Sessions;
+use crate::limits::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, DISK_WAIT_MIN, FRAME_BYTES_MAX};
+use crate::net::links::Links;
+use crate::net::listener;
+use crate::replica::agent_queries::AgentQueries;
+use crate::replica::divergence::{self, Divergence};
+use crate::replica::error::{self, StartError};
+use crate::replica::membership::{self, autopilot, join, removal};
+use crate::replica::open::{self, Opened};
+use crate::replica::rpc::Server;
+use crate::replica::shared::{self, Core, Shared};
+use crate::replica::{Replica, blobs, housekeeping, start};
+use crate::runtime::clock::{GrantClock, KernelClock};
+use crate::runtime::random;
+use crate::settings::Settings;
+use crate::storage::cluster_id::ClusterId;
+use crate::storage::identity::DataDir;
+use crate::storage::snapshot::Snapshots;
+use crate::types::Raft;
+
+/// How a data directory without an identity gets one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Start {
+    /// It begins a new cluster.
+    Bootstrap,
+    /// It joins the cluster that one of these addresses belongs to.
+    Join {
+        /// Peer addresses, `host:port`.
+        addresses: Vec<String>,
+        /// Whether it takes the place of the node of its name, whose disk is gone.
+        replace: bool,
+    },
+}
+
+impl Replica {
+    /// Starts a node. Returns once it listens; it takes part when its peers have said that it may
+    /// ([`Replica::ready`]).
+    ///
+    /// # Errors
+    /// [`StartError`], with a stable code.
+    pub async fn start(settings: Settings, start: Start) -> Result<Self, StartError> {
+        Self::start_with_clock(settings, start, Box::new(KernelClock)).await
+    }
+
+    /// As [`Replica::start`], with a clock of the caller's for the sessions' deadlines.
+    ///
+    /// # Errors
+    /// [`StartError`], with a stable code.
+    pub async fn start_with_clock(
+        settings: Settings,
+        start: Start,
+        clock: Box<dyn GrantClock>,
+    ) -> Result<Self, StartError> {
+        let mut data = DataDir::open(&settings.data)?;
+        let instance = random::unique();
+        let is_new = data.identity().is_none();
+        let identity = match data.identity() {
+            Some(identity) => identity.clone(),
+            None => match &start {
+                Start::Bootstrap => data.begin(ClusterId::first(random::unique()).id(), 1)?,
+                Start::Join { addresses, replace } => {
+                    let joined = join::ask(&settings, addresses, *replace, instance).await?;
+                    data.claim(joined.cluster, joined.node, ClusterId::of(joined.cluster).generation().0)?
+                }
+            },
+        };
+        let bootstrap = data.is_beginning();
+        if !data.is_in_place() {
+            warn!(dir = %settings.data.display(), "this data directory was copied or moved; checking with the peers that it is current");
+        }
+        let listener = settings
+            .transport
+            .listen(settings.listen)
+            .await
+            .map_err(|error| StartError::Io { what: format!("cannot listen on {}", settings.listen), error })?;
+        let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster)
+            .map_err(|error| StartError::Io { what: "cannot open the snapshots".into(), error })?;
+        let clock: Arc<dyn GrantClock> = Arc::from(clock);
+        let word = LastLeaderAck::on(Arc::clone(&clock));
+        let (opened, published, keeper) = open::stores(&settings, &data, &identity, &snapshots, word).await?;
+
+        let memory = PeerTracker::open(data.path(), identity.cluster);
+        let links = Links::new(settings.transport, identity.cluster, identity.node, instance);
+        let (core_started, _) = watch::channel(false);
+        let shared = Arc::new(Shared {
+            settings,
+            identity,
+            instance,
+            links,
+            memory: Arc::new(memory),
+            heard: Arc::default(),
+            fresh: Freshness::default(),
+            snapshots,
+            outgoing: Outgoing::default(),
+            blobs: OnceLock::new(),
+            content_complete: std::sync::atomic::AtomicU64::new(0),
+            core: OnceLock::new(),
+            quarantined: Mutex::new(None),
+            divergence: watch::Sender::new(Divergence::recorded(data.path())),
+            digests: opened.machine.digests(),
+            log: opened.log.clone(),
+            trusts_local_users: OnceLock::new(),
+            publish_check: OnceLock::new(),
+            disk_full: AtomicBool::new(false),
+            bulk_heard: Mutex::default(),
+            sequence: std::sync::atomic::AtomicU64::new(1),
+            questions: AgentQueries::default(),
+            published,
+            core_started,
+            tasks: Mutex::new(JoinSet::new()),
+            keeper: Mutex::new(keeper),
+            data: Mutex::new(Some(data)),
+        });
+        let server = Arc::new(Server(Arc::downgrade(&shared)));
+        shared.spawn(listener::run(listener, server));
+        let replica = Self { shared: Arc::clone(&shared) };
+        let weak = Arc::downgrade(&shared);
+        shared.spawn(async move {
+            let join = if let Start::Join { addresses, .. } = &start { addresses.as_slice() } else { &[] };
+            // Nobody remembers anything of a node that has never been.
+            let has_no_past = is_new || bootstrap && opened.membership.voters.is_empty();
+            let takes_part = has_no_past || Shared::recall(&weak, &opened, join).await;
+            let Some(shared) = weak.upgrade() else { return };
+            if takes_part {
+                shared.start_core(opened, clock, bootstrap).await;
+            } else {
+                // Where it came first, its peers would take it for the node, and not the one that it is a copy of.
+                shared.links.close().await;
+            }
+        });
+        Ok(replica)
+    }
+}
+
+impl Shared {
+    async fn start_core(self: Arc<Self>, opened: Opened, clock: Arc<dyn GrantClock>, bootstrap: bool) {
+        let Opened { log, machine, membership, .. } = opened;
+        if election::has_rivals(self.identity.node, &membership) && log.resign(self.identity.node) {
+            self.heard.lost_leader();
+        }
+        let heartbeat = self.settings.timing.heartbeat.as_millis() as u64;
+        let config = Config {
+            cluster_name: "leaseward".into(),
+            heartbeat_interval: heartbeat,
+            // Our own elections decide when to campaign (election.rs). For the core these two only say how long a
+            // follower protects its leader: as long as a heartbeat takes.
+            election_timeout_min: heartbeat + 1,
+            election_timeout_max: heartbeat + 2,
+            enable_elect: false,
+            snapshot_policy: SnapshotPolicy::Never,
+            // housekeeping.rs purges.
+            max_in_snapshot_log_to_keep: u64::MAX,
+            install_snapshot_timeout: 60_000,
+            max_payload_entries: APPEND_ENTRIES_MAX,
+            ..Config::default()
+        };
+        const { assert!(APPEND_BYTES_MAX < FRAME_BYTES_MAX, "an append fits a frame") };
+        let config = match config.validate() {
+            Ok(config) => Arc::new(config),
+            Err(error) => return (self.settings.fatal)(&format!("invalid openraft configuration: {error}")),
+        };
+        let ballots = Ballots::of(log.word().clone());
+        let metrics = CoreMetrics::default();
+        let network = Network {
+            links: self.links.clone(),
+            ballots: ballots.clone(),
+            outgoing: self.outgoing.clone(),
+            promise: log.promise(),
+            metrics: Arc::clone(&metrics),
+        };
+        let raft = match Raft::new(self.identity.node, config, network, log.clone(), machine).await {
+            Ok(raft) => raft,
+            Err(error) => return (self.settings.fatal)(&format!("cannot start the consensus core: {error}")),
+        };
+        metrics.get_or_init(|| raft.metrics());
+        if bootstrap {
+            let members = BTreeMap::from([(self.identity.node, self.info())]);
+            match raft.initialize(members).await {
+                Ok(()) => {}
+                // It has begun, and its process ended before that was said.
+                Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
+                Err(error) => return (self.settings.fatal)(&format!("cannot bootstrap the cluster: {error}")),
+            }
+        }
+        let confirmer = Confirmer::start(Rounds {
+            node: self.identity.node,
+            raft: raft.clone(),
+            log: log.clone(),
+            patience: self.settings.timing.election_max.max(DISK_WAIT_MIN),
+            links: self.links.clone(),
+            memory: Arc::clone(&self.memory),
+        });
+        let (reign_sender, reign) = watch::channel(None);
+        let batcher = Batcher::start(raft.clone(), ClusterTime::new(self.published.clone()));
+        let elections = Elections {
+            node: self.identity.node,
+            raft: raft.clone(),
+            log: log.clone(),
+            links: self.links.clone(),
+            heard: Arc::clone(&self.heard),
+            timing: self.settings.timing,
+            started: Instant::now(),
+        };
+        // Nothing here may keep the node alive once nobody wants it any more.
+        let internal = Replica { shared: Arc::clone(&self) }.internal();
+        let (published, reigns) = (self.published.clone(), reign.clone());
+        let sessions = Sessions::start(Box::new(clock), confirmer.clone(), ballots, published, reigns, internal);
+        if bootstrap {
+            self.spawn(Self::begins(Arc::downgrade(&self), reign.clone()));
+        }
+        self.spawn(leader_ready::follow(raft.clone(), reign_sender));
+        self.spawn_until_halted(elections.clone().run());
+        self.spawn_until_halted(autopilot::run(Arc::downgrade(&self)));
+        self.spawn_until_halted(removal::run(Arc::downgrade(&self)));
+        self.spawn(divergence::run(Arc::downgrade(&self)));
+        self.spawn(housekeeping::watchdog(raft.clone(), self.settings.fatal.clone()));
+        let core =
+            Core { raft, log, confirmer, batcher, sessions, reign, elections, changing: tokio::sync::Mutex::new(()) };
+        if self.core.set(core).is_err() {
+            return;
+        }
+        self.core_started.send_replace(true);
+        info!(node = self.identity.node, "consensus started");
+        let weak = Arc::downgrade(&self);
+        drop(self);
+        housekeeping::run(weak).await;
+    }
+
+    /// Waits until this node leads the cluster that begins with it: its first entries are durable.
+    async fn begins(shared: Weak<Self>, mut reign: watch::Receiver<Option<Term>>) {
+        if reign.wait_for(Option::is_some).await.is_err() {
+            return;
+        }
+        let Some(shared) = shared.upgrade() else { return };
+        let said = shared.data.lock().expect("lock is not poisoned").as_ref().map_or(Ok(()), DataDir::has_begun);
+        if let Err(error) = said {
+            warn!(%error, "cannot record the completed bootstrap in the data directory");
+        }
+    }
+}
