@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use leaseward_state::server::HookStep;
 use leaseward_state::token::FencingToken;
 
-use crate::hook::HookOutcome;
+use crate::hook::outcome::HookOutcome;
 use crate::os::clock::BootInstant;
 
 /// Why an operation on this machine failed.

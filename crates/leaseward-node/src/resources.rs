@@ -27,12 +27,12 @@ use tracing::warn;
 
 use crate::address::Addresses;
 use crate::files::{self, Files};
-use crate::hook::{HookOutcome, Program, end_left_over};
+use crate::hook::outcome::HookOutcome;
+use crate::hook::{Program, end_left_over};
 use crate::os::cgroup;
 use crate::os::clock::BootInstant;
-use crate::shim::launch;
 use crate::shim::protocol::{Order, Work};
-use crate::shim::{DEFAULT_PATH, marks};
+use crate::shim::{DEFAULT_PATH, launch, marks};
 use mounts::MountRecord;
 
 /// The server's current deadline, which bounds work done for it. Zero cancels the work.

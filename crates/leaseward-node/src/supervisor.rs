@@ -36,14 +36,13 @@ use leaseward_state::token::FencingToken;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::Result;
 use crate::address::Addresses;
 use crate::error::{Error, io_error};
-use crate::files;
-use crate::hook::HookOutcome;
+use crate::hook::outcome::HookOutcome;
 use crate::limits::{COMMANDS_WAITING_MAX, EVENTS_WAITING_MAX, LOG_TAIL_BYTES_MAX, STUCK_LOOK, STUCK_PATIENCE};
 use crate::os::clock::BootInstant;
 use crate::os::watchdog::Watchdog;
+use crate::{Result, files};
 use owner::{Command, ExtendTarget, Owner};
 
 /// Where and how this machine runs servers.
@@ -54,7 +53,7 @@ pub struct NodeConfig {
     pub run_dir: PathBuf,
     /// What servers and shims print. Made if missing.
     pub log_dir: PathBuf,
-    /// The program whose `shim_arguments` lead to [`crate::shim::main`].
+    /// The program whose `shim_arguments` lead to [`crate::shim::entry::main`].
     pub shim_exe: PathBuf,
     /// Such as `["shim"]`.
     pub shim_arguments: Vec<OsString>,

@@ -6,15 +6,12 @@
 //!
 //! Out of scope: cgroup v1, and moving the agent to a leaf cgroup, which systemd's `DelegateSubgroup=` does.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+use std::{fs, io};
 
 use leaseward_state::server::ResourceLimits;
-
-use crate::doctor::attack::cgroup::{mounted, own};
 
 /// The period over which the kernel counts processor time, in microseconds: its own default.
 const CPU_PERIOD_US: u64 = 100_000;
@@ -161,6 +158,20 @@ fn enable(parent: &Path, needed: &[&str]) -> Result<(), String> {
             .map_err(|e| format!("enable `{controller}` in {}: {e}", parent.display()))?;
     }
     Ok(())
+}
+
+/// Returns where the unified hierarchy is mounted.
+pub(crate) fn mounted(mounts: &str) -> Option<PathBuf> {
+    mounts.lines().find_map(|line| {
+        let mut fields = line.split(' ');
+        let (_, path, kind) = (fields.next()?, fields.next()?, fields.next()?);
+        (kind == "cgroup2").then(|| Path::new(path).to_owned())
+    })
+}
+
+/// Returns where in it this process is.
+pub(crate) fn own(cgroups: &str) -> Option<&str> {
+    cgroups.lines().find_map(|line| line.strip_prefix("0::"))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use leaseward_state::server::{FenceLevel, FloatingAddress, HookStep};
 
 use super::{DeadlineWatch, Failure, ServerResources};
 use crate::address::AddressError;
-use crate::hook::HookOutcome;
+use crate::hook::outcome::HookOutcome;
 use crate::limits::ADDRESS_PATIENCE;
 use crate::os::clock::BootInstant;
 

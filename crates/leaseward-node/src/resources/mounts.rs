@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::{DeadlineWatch, Failure, Record, ServerResources, transient};
-use crate::hook::HookOutcome;
+use crate::hook::outcome::HookOutcome;
 use crate::limits::MOUNTS_STACKED_MAX;
 use crate::resources::mount::{
     Identity, Mounted, Progress, holders, is_from, let_unmounts_spread, place, prove_released, table,

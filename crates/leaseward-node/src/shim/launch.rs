@@ -23,9 +23,9 @@ use crate::files::{self, Files, LiveRecord};
 use crate::limits::{ADOPT_WAIT, LAUNCH_WAIT, SHIM_LINGER};
 use crate::os::process::{Pidfd, ProcessId};
 use crate::shim::link::{Lines, Link};
-use crate::shim::protocol::{Order, Reply, Request, Status, Work};
+use crate::shim::marks;
+use crate::shim::protocol::{COMMAND_FOLLOWS, Order, PassedFd, Reply, Request, Status, Work};
 use crate::shim::spares::Spares;
-use crate::shim::{COMMAND_FOLLOWS, PassedFd, marks};
 
 /// How a shim is started.
 #[derive(Debug, Clone)]

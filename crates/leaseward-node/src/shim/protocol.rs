@@ -6,6 +6,7 @@
 //! - The requests of one connection are answered in order. [`Reply::Over`] is unsolicited and may arrive at any time.
 //! - The encoding stays compatible, because an upgraded agent adopts shims of the previous release.
 
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 use leaseward_state::server::{Exit, ServerSpec};
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::os::clock::BootInstant;
 use crate::os::process::ProcessId;
+use crate::shim::init;
 
 /// The start request, sent to a shim once.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -108,3 +110,16 @@ pub(crate) struct Status {
     /// Whether the kernel granted the real-time class.
     pub(crate) real_time: bool,
 }
+
+/// The handshake byte, which identifies the descriptor passed with it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum PassedFd {
+    /// The standard input of a command.
+    Stdin = b'i',
+    /// Where the shim of a server says what goes wrong.
+    Log = b'e',
+}
+
+/// Ends the shim's own options; what follows is a command, or room for a server's name, for `ps`.
+pub(crate) const COMMAND_FOLLOWS: &str = "--";

@@ -18,7 +18,7 @@ use super::owner::Owner;
 use super::{NodeEventKind, StopMode};
 use crate::error::Error;
 use crate::files::{self, Files};
-use crate::hook::HookOutcome;
+use crate::hook::outcome::HookOutcome;
 use crate::limits::{SHIM_LOG_BYTES_MAX, STUCK_PAUSE, STUCK_PAUSE_MAX};
 use crate::os::clock::BootInstant;
 use crate::resources::{self, DeadlineWatch, Failure, ServerResources};

@@ -10,10 +10,8 @@ use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::AbortHandle;
 
 use super::{NodeConfig, NodeEventKind, Phase, ServerReport, Started, StopMode};
-use crate::Result;
 use crate::error::Error;
-use crate::files;
-use crate::hook::HookOutcome;
+use crate::hook::outcome::HookOutcome;
 use crate::limits::WATCHDOG_PATIENCE;
 use crate::os::clock::BootInstant;
 use crate::os::file_limit;
@@ -25,6 +23,7 @@ use crate::shim::protocol::{Order, Work};
 use crate::supervisor::health::Verdict;
 use crate::supervisor::probe;
 use crate::supervisor::state_file::{Line, NodeManagerState};
+use crate::{Result, files};
 
 /// What a task of ours says about one run.
 pub(super) enum Notice {

@@ -19,7 +19,7 @@ use super::owner::Owner;
 use super::{NodeEventKind, Started, StopMode};
 use crate::error::Error;
 use crate::files::Files;
-use crate::hook::HookOutcome;
+use crate::hook::outcome::HookOutcome;
 use crate::limits::TRY_LATER_PAUSE;
 use crate::os::clock::BootInstant;
 use crate::os::process::{Pidfd, ProcessId};

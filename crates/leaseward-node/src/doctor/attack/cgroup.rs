@@ -1,10 +1,11 @@
 //! A temporary v2 cgroup for freezing processes. Dropping it thaws the members and removes the cgroup.
 
-use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+use std::{fs, io};
+
+use crate::os::cgroup::{mounted, own};
 
 /// A directory in the unified hierarchy, below this process's own.
 #[derive(Debug)]
@@ -71,20 +72,6 @@ impl Drop for Cgroup {
             }
         }
     }
-}
-
-/// Returns where the unified hierarchy is mounted.
-pub(crate) fn mounted(mounts: &str) -> Option<PathBuf> {
-    mounts.lines().find_map(|line| {
-        let mut fields = line.split(' ');
-        let (_, path, kind) = (fields.next()?, fields.next()?, fields.next()?);
-        (kind == "cgroup2").then(|| Path::new(path).to_owned())
-    })
-}
-
-/// Returns where in it this process is.
-pub(crate) fn own(cgroups: &str) -> Option<&str> {
-    cgroups.lines().find_map(|line| line.strip_prefix("0::"))
 }
 
 #[cfg(test)]

@@ -1,0 +1,81 @@
+//! The entry point of the shim process: parses its arguments and selects its role.
+
+use std::ffi::{CString, OsString};
+use std::os::unix::ffi::OsStringExt;
+use std::process::ExitCode;
+
+use nix::sys::signal::SigSet;
+
+use crate::hook;
+use crate::os::kernel;
+use crate::shim::protocol::{COMMAND_FOLLOWS, Reply, Work};
+use crate::shim::{Channel, label, serve, timer};
+
+/// A shim without its kernel timer, guarded by its own loop only. Exists to show that the attack tests notice.
+#[cfg(debug_assertions)]
+const MUTANT: &str = "--mutant-without-kernel-timer";
+
+/// Runs a shim until its server is over; the code of the process `leaseward shim`.
+///
+/// Call it first thing in `main`, in a process that has one thread and has opened nothing: every descriptor but the
+/// standard three is closed. `arguments` are those after the word `shim`. The order comes on standard input, which
+/// must be a UNIX socket; a shim started by hand says so and ends.
+#[must_use]
+pub fn main(arguments: Vec<OsString>) -> ExitCode {
+    match run(arguments) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(why) => {
+            eprintln!("shim: {why}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(arguments: Vec<OsString>) -> Result<(), String> {
+    let threads = std::fs::read_dir("/proc/self/task").map_err(|e| format!("count threads: {e}"))?.count();
+    if threads != 1 {
+        return Err(format!("the process must be single-threaded, but has {threads} threads"));
+    }
+    kernel::close_inherited();
+    kernel::default_signals();
+    // All of them: what concerns us is read from a descriptor. SIGKILL cannot be blocked, which is the point.
+    SigSet::all().thread_set_mask().map_err(|e| format!("block signals: {e}"))?;
+    if arguments.first().is_some_and(|first| first == hook::GUARDS_A_HOOK) {
+        return hook::guard();
+    }
+    let (kernel_timer, command_line) = parse(arguments)?;
+    let mut channel = Channel::open()?;
+    let order = channel.order()?;
+    if let Work::Server { spec, .. } = &order.work {
+        kernel::set_search_path(spec.environment.get("PATH").map_or(DEFAULT_PATH, String::as_str));
+        let _ = label::show(&order.server);
+    }
+    match serve::Shim::start(order, &mut channel, command_line, kernel_timer) {
+        Ok(shim) => shim.serve(channel),
+        Err(why) => {
+            channel.tell(&Reply::Failed { why: why.clone() });
+            Err(why)
+        }
+    }
+}
+
+/// Returns whether to arm the kernel's timer (always, but for the mutant), and the command.
+pub(super) fn parse(arguments: Vec<OsString>) -> Result<(bool, Vec<CString>), String> {
+    #[cfg_attr(not(debug_assertions), expect(unused_mut, reason = "only the mutant changes it"))]
+    let mut kernel_timer = true;
+    let mut arguments = arguments.into_iter();
+    for argument in arguments.by_ref() {
+        if argument == COMMAND_FOLLOWS {
+            break;
+        }
+        #[cfg(debug_assertions)]
+        if argument == MUTANT {
+            kernel_timer = false;
+            continue;
+        }
+        return Err(format!("unknown argument {}", argument.display()));
+    }
+    let command =
+        arguments.map(|a| CString::new(a.into_vec()).map_err(|_| "an argument contains a NUL byte".to_owned()));
+    Ok((kernel_timer, command.collect::<Result<_, _>>()?))
+}
