@@ -3,11 +3,12 @@
 //!
 //! Invariant: with the tree layout, a failed apply leaves the old version live and complete.
 
+use std::fmt;
 use std::path::PathBuf;
 
 use leaseward_state::config::{BadPath, Digest};
 
-use crate::fs::space::Space;
+use crate::error;
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -308,4 +309,19 @@ impl From<BadPath> for Error {
 pub(crate) fn at<E: Into<std::io::Error>>(doing: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(E) -> Error {
     let path = path.into();
     move |source| Error::io(doing, path, source)
+}
+
+/// An amount of file system space.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Space {
+    /// Bytes, whole blocks.
+    pub bytes: u64,
+    /// Inodes: one for each file, directory and link.
+    pub inodes: u64,
+}
+
+impl fmt::Display for Space {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes and {} inodes", self.bytes, self.inodes)
+    }
 }

@@ -32,13 +32,13 @@ mod scan;
 mod small_disk;
 mod store;
 
+pub use error::Space;
 pub use error::{Error, Result};
 pub use format::encoded_manifest::EncodedManifest;
 #[doc(hidden)]
 pub use format::encoded_manifest::EncodedManifest as Spelled;
 pub use format::tables::{DigestMap, DigestSet};
 pub use fs::owner::{Owner, Owners};
-pub use fs::space::Space;
 pub use fs::xattr::{copy_xattrs, write_xattrs};
 pub use install::files::InPlace;
 #[cfg(feature = "simulation")]

@@ -6,6 +6,7 @@
 //! - An agent restarted within the same boot resumes its session and adopts the live shims. Otherwise it stops the
 //!   servers of earlier runs, and collects proofs of their death, before it opens a new session.
 
+mod config;
 pub(crate) mod drain_slots;
 pub(crate) mod queries;
 pub mod readiness;
@@ -15,13 +16,11 @@ pub(crate) mod resume;
 pub(crate) mod session;
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use leaseward_node::{Adopted, NodeConfig, NodeEvent, Supervisor, Watchdog, boot_id, fence};
 use leaseward_raft::net::wire::Renewed;
@@ -29,10 +28,8 @@ use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{Certificate, FenceLevel};
 use leaseward_state::session::Incarnation;
-use leaseward_state::{Command, MachineName, Revision, ServerName, SessionId, SetName};
+use leaseward_state::{Command, Revision, ServerName, SessionId};
 use leaseward_sync::Facts;
-use leaseward_sync::format::secret::Keys;
-use leaseward_sync::member::template::Filler;
 use leaseward_sync::member::{Member, MemberConfig, Wanted};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -40,17 +37,18 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use crate::agent::config::start_slots;
 use crate::agent::drain_slots::DrainSlots;
-use crate::agent::readiness::Readiness;
 use crate::agent::reconcile::{Ended, Serving};
 use crate::agent::resume::SavedSession;
 use crate::client::Client;
 use crate::client::clock::Moment;
 use crate::client::keepalive::{Keeper, SessionStatus};
-use crate::content::Arrivals;
 use crate::content::source::FromVoters;
 use crate::error::{Error, Result};
-use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX, TTL};
+use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX};
+
+pub use config::AgentConfig;
 
 /// How long an agent waits for the proof that its servers are dead before it opens a new session without it.
 const SWEEP_WITHIN: Duration = Duration::from_secs(10);
@@ -60,94 +58,6 @@ const OVERDUE_LOOKED_AT_EACH: Duration = Duration::from_millis(100);
 
 /// The usual [`AgentConfig::renewed_while_stopping`]: the command line waits 5 s for an agent.
 const RENEWED_WHILE_STOPPING: Duration = Duration::from_secs(4);
-
-/// The settings of an [`Agent`]. [`AgentConfig::new`] supplies the defaults.
-#[derive(Debug, Clone)]
-pub struct AgentConfig {
-    /// The machine's name in the cluster.
-    pub machine: MachineName,
-    /// Directory for the agent's persistent state.
-    pub data: PathBuf,
-    /// Directory for the sockets and death certificates of servers, preferably on a tmpfs. The path is at most 78 bytes
-    /// long. Default: `run` under `data`.
-    pub run_dir: PathBuf,
-    /// Directory for server logs. Default: `log` under `data`.
-    pub log_dir: PathBuf,
-    /// Parent directory of the config sets that are not in `targets`. Default: `config` under `data`.
-    pub config_dir: PathBuf,
-    /// Target directories of individual config sets.
-    pub targets: BTreeMap<SetName, PathBuf>,
-    /// Executable of the shim, the process that enforces a server's deadline.
-    pub shim_exe: PathBuf,
-    /// Leading arguments of `shim_exe`. Default: `shim`.
-    pub shim_arguments: Vec<OsString>,
-    /// Whether shims use real-time priority where permitted. Default: `true`.
-    pub real_time: bool,
-    /// The session's TTL. If the machine dies, its servers fail over after this time plus a grace period. Default:
-    /// [`TTL`].
-    pub ttl: Duration,
-    /// Labels for placement.
-    pub labels: BTreeMap<String, String>,
-    /// Total weight of the servers that the machine can run. Default: `None`, unlimited.
-    pub capacity: Option<u32>,
-    /// Maximum concurrent server starts; 0 is unlimited. Default: the number of CPUs, at least 2.
-    pub start_slots: u32,
-    /// Whether the kernel drops the packets of floating addresses after their deadline (fence level F3). Default:
-    /// `false`.
-    pub network_fence: bool,
-    /// The watchdog device and its timeout (fence level F4). The device resets the machine unless the agent pets it.
-    pub watchdog: Option<(PathBuf, Duration)>,
-    /// Interfaces for floating addresses, by subnet such as `10.0.0.0/24`. Other addresses are matched against the
-    /// interfaces' own subnets.
-    pub interfaces: BTreeMap<String, String>,
-    /// The machine's address, for operators and fence hooks.
-    pub address: String,
-    /// Keys that decrypt config sets on this machine.
-    pub keys: Keys,
-    /// The template renderer; see [`MemberConfig::filler`].
-    pub filler: Option<Filler>,
-    /// The readiness state reported to load balancers.
-    pub readiness: Arc<Readiness>,
-    /// How long a stopping agent keeps renewing its servers while config sync finishes. The caller should wait a little
-    /// longer than this, so that the watchdog can be disarmed. Default: 4 s.
-    pub renewed_while_stopping: Duration,
-    /// The blob store of a voter in this process, if any. The agent does not fetch blobs that the voter has or is
-    /// receiving.
-    pub blobs: Option<Arrivals>,
-}
-
-impl AgentConfig {
-    /// Returns the default settings, with all directories under `data`.
-    #[must_use]
-    pub fn new(machine: MachineName, data: impl Into<PathBuf>, shim_exe: impl Into<PathBuf>) -> Self {
-        let data = data.into();
-        let readiness = Readiness::new(Vec::new(), false, &data);
-        Self {
-            machine,
-            run_dir: data.join("run"),
-            log_dir: data.join("log"),
-            config_dir: data.join("config"),
-            data,
-            targets: BTreeMap::new(),
-            shim_exe: shim_exe.into(),
-            shim_arguments: vec!["shim".into()],
-            real_time: true,
-            ttl: TTL,
-            labels: BTreeMap::new(),
-            capacity: None,
-            start_slots: start_slots(),
-            network_fence: false,
-            watchdog: None,
-            interfaces: BTreeMap::new(),
-            address: String::new(),
-            keys: Keys::default(),
-            filler: None,
-            readiness,
-            renewed_while_stopping: RENEWED_WHILE_STOPPING,
-            blobs: None,
-        }
-    }
-}
 
 fn failed(code: &str, why: String) -> Error {
     Error::Start { code: code.to_owned(), why }
@@ -189,12 +99,6 @@ fn with_more(level: FenceLevel, network_fence: bool, watchdog: bool) -> FenceLev
         (FenceLevel::F2, true, false) => FenceLevel::F3,
         (level, ..) => level,
     }
-}
-
-/// Returns the default limit on concurrent starts: a machine can run more servers than it can start at once.
-fn start_slots() -> u32 {
-    let processors = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
-    u32::try_from(processors).unwrap_or(u32::MAX).max(2)
 }
 
 /// Supervises a machine's servers and syncs its config sets. Call [`Agent::open`], then [`Agent::run`].

@@ -6,6 +6,7 @@
 //! - An unresponsive node costs one attempt, not the caller's whole timeout.
 //! - A client never returns to an earlier recovery generation of its cluster.
 
+pub(crate) mod acquire;
 pub mod clock;
 pub(crate) mod cluster_id;
 pub mod keepalive;

@@ -2,28 +2,12 @@
 //!
 //! Invariant: a file system that does not count inodes, such as btrfs, never fails the inode check.
 
-use std::fmt;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use crate::error::{self, Error, Result};
+use crate::error::{self, Error, Result, Space};
 use crate::fs::dir::Dir;
 use crate::limits::{RESERVE_ONE_IN, SYNC_ALL_BYTES_MAX};
-
-/// An amount of file system space.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Space {
-    /// Bytes, whole blocks.
-    pub bytes: u64,
-    /// Inodes: one for each file, directory and link.
-    pub inodes: u64,
-}
-
-impl fmt::Display for Space {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes and {} inodes", self.bytes, self.inodes)
-    }
-}
 
 /// Returns what an ordinary writer may still take on the file system of `fd`, after `reserve` bytes, which count
 /// for at most a twentieth of the file system.

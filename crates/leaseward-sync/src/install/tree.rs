@@ -37,33 +37,33 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
 
-pub use self::build::Applied;
 use self::build::Build;
+use self::plan::SourceTree;
+use self::planning::CachedPlan;
+use self::prelink::PrelinkedTree;
+use self::record::ExpectedTree;
+use self::slot::{Phase, Slots, State, TreeId, root_id};
+use self::step::{Step, Steps};
+use crate::error::{Error, Result, Space, at};
+use crate::format::manifest::{check, encode};
+use crate::fs::dir::{CHANGEABLE, Dir};
+use crate::fs::owner::Owners;
+use crate::fs::place::{TargetLocation, identity};
+use crate::fs::writeback::Writeback;
+use crate::limits::{AHEAD_FILES_MIN, RESERVE_BYTES};
+use crate::patterns::Patterns;
+use crate::progress::Progress;
+use crate::{BlobStore, EncodedManifest, Scanned, digest_of};
+
+pub use self::build::Applied;
 pub(crate) use self::build::{ChunkBytes, Source};
 pub(crate) use self::checked::lend;
 pub(crate) use self::drift::differs;
 pub use self::drift::{Drift, DriftKind};
 pub(crate) use self::hand_over::refuse_others;
 pub(crate) use self::lock::Lock;
-use self::plan::SourceTree;
-use self::planning::CachedPlan;
-use self::prelink::PrelinkedTree;
 pub(crate) use self::preserve::is_as_put;
-use self::record::ExpectedTree;
 pub(crate) use self::record::{Record, Stamp, is_name as is_record};
-use self::slot::{Phase, Slots, State, TreeId, root_id};
-use self::step::{Step, Steps};
-use crate::error::{Error, Result, at};
-use crate::format::manifest::{check, encode};
-use crate::fs::dir::{CHANGEABLE, Dir};
-use crate::fs::owner::Owners;
-use crate::fs::place::{TargetLocation, identity};
-use crate::fs::space::Space;
-use crate::fs::writeback::Writeback;
-use crate::limits::{AHEAD_FILES_MIN, RESERVE_BYTES};
-use crate::patterns::Patterns;
-use crate::progress::Progress;
-use crate::{BlobStore, EncodedManifest, Scanned, digest_of};
 
 /// The directories of one set on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]

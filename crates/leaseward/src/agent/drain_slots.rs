@@ -23,8 +23,9 @@ use tracing::{debug, warn};
 
 use crate::agent::readiness::Readiness;
 use crate::client::Client;
+use crate::client::acquire::LeaseRequest;
 use crate::client::lease::Lease;
-use crate::cluster::{Cluster, LeaseRequest};
+use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::limits::{CHECKER_GONE, TURN_AGAIN_AFTER, TURN_GRACE, TURNS_TRIED_MAX};
 

@@ -34,7 +34,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::agent::AgentConfig;
+use crate::agent::config::AgentConfig;
 use crate::client::Client;
 use crate::client::keepalive::{Keeper, SessionStatus};
 use sets::{SetAvailability, Sets};

@@ -14,11 +14,10 @@ use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNo
 
 use super::Needs;
 use super::record::{Record, Stamp};
-use crate::error::Result;
+use crate::error::{Result, Space};
 use crate::format::tables::{DigestMap, DigestSet, InodeSet};
 use crate::fs::dir::{Dir, Kind, Parents, hash_file, kind};
 use crate::fs::owner::{Owner, Owners};
-use crate::fs::space::Space;
 use crate::fs::xattr;
 use crate::limits::BLOCK_BYTES;
 

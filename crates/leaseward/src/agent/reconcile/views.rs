@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::AGAIN;
-use crate::agent::AgentConfig;
+use crate::agent::config::AgentConfig;
 use crate::client::Client;
 use crate::client::keepalive::SessionStatus;
 
