@@ -8,15 +8,12 @@
 //!
 //! Passwords and encryption are out of scope: a token is only as confidential as its connection.
 
+pub(crate) mod caller;
 mod host;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::Api;
-use crate::limits::HEAR_WITHIN;
-use crate::problem::{self, Code};
-use crate::response::Fault;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
@@ -24,13 +21,16 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 use leaseward_raft::net::origin::Origin;
-use leaseward_state::access::{Access, AccessToken, Need, Role};
+use leaseward_state::access::{AccessToken, Need, Role};
 use leaseward_state::config::Digest;
-use leaseward_state::config::rollout::Pin;
-use leaseward_state::lease::Lease;
-use leaseward_state::session::Owner;
-use leaseward_state::{Command, SessionId, SetName, State as ClusterState, TokenName, UnixMillis};
+use leaseward_state::{SetName, State as ClusterState, TokenName, UnixMillis};
 use tokio::time::timeout;
+
+use crate::access::caller::Caller;
+use crate::api::Api;
+use crate::limits::HEAR_WITHIN;
+use crate::problem::{self, Code};
+use crate::response::Fault;
 
 /// The prefix of every access token. The secret and the name follow it.
 pub const TOKEN_PREFIX: &str = "lwt1";
@@ -38,15 +38,6 @@ pub const TOKEN_PREFIX: &str = "lwt1";
 /// Marks a request from the local socket, which only root and the agent's own user can use.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LocalCaller;
-
-/// An identified caller.
-#[derive(Debug, Clone)]
-pub(crate) struct Caller {
-    name: String,
-    token: Arc<AccessToken>,
-    /// Of an unprivileged user without a token.
-    origin: Option<Arc<Origin>>,
-}
 
 /// Formats a token as a client presents it.
 #[must_use]
@@ -233,42 +224,6 @@ fn need(method: &Method, path: &str) -> Option<Need> {
     })
 }
 
-/// Returns what a command needs.
-fn needs(state: &ClusterState, command: &Command) -> Vec<Need> {
-    match command {
-        Command::OpenSession { .. } => vec![Need::HoldSome],
-        Command::AcquireOpening { acquire, .. } => vec![Need::Hold(acquire.lease.clone())],
-        // A session's owner renews all of it or nothing: whoever may not do the same must not put anything in.
-        Command::Acquire(acquire) => {
-            let mut all = to_end(state, acquire.session);
-            all.push(Need::Hold(acquire.lease.clone()));
-            all
-        }
-        Command::Withdraw { lease, .. } | Command::Release { lease, .. } => vec![Need::Hold(lease.clone())],
-        Command::EndSession { session } => to_end(state, *session),
-        Command::Publish { sets, .. } => sets.iter().map(|publish| Need::Publish(publish.set.clone())).collect(),
-        Command::SteerRollout { set, .. } | Command::Resync { set, .. } => vec![Need::Publish(set.clone())],
-        Command::ChangeToken { .. } => vec![Need::Administer],
-        Command::Atomic { commands, .. } => commands.iter().flat_map(|command| needs(state, command)).collect(),
-        _ => vec![Need::Operate],
-    }
-}
-
-/// Returns what it needs to end a session.
-fn to_end(state: &ClusterState, session: SessionId) -> Vec<Need> {
-    match state.session(session) {
-        Some(found) if matches!(found.owner, Owner::Machine(_)) => vec![Need::Operate],
-        Some(found) if !found.leases.is_empty() => found.leases.iter().cloned().map(Need::Hold).collect(),
-        // One that only waits is whose the leases are that it waits for.
-        _ => {
-            let awaits = |lease: &&Lease| lease.waiters.iter().any(|waiter| waiter.session == session);
-            let awaited = state.leases().filter(|(_, lease)| awaits(lease)).map(|(name, _)| Need::Hold(name.clone()));
-            let needs: Vec<Need> = awaited.collect();
-            if needs.is_empty() { vec![Need::HoldSome] } else { needs }
-        }
-    }
-}
-
 fn bearer(state: &ClusterState, headers: &HeaderMap, now: UnixMillis) -> Result<Caller, Fault> {
     let unknown = |why: &str| Fault::from(problem::of(Code::WhoAsks, why));
     let given = headers.get(header::AUTHORIZATION).ok_or_else(|| unknown("this cluster requires an access token"))?;
@@ -288,71 +243,6 @@ fn bearer(state: &ClusterState, headers: &HeaderMap, now: UnixMillis) -> Result<
         return Err(unknown(&format!("access token {name} has expired")));
     }
     Ok(Caller { name: name.to_string(), token: Arc::new(found.clone()), origin: None })
-}
-
-impl Caller {
-    pub(crate) fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// Returns whether the token is as it was when its bearer asked.
-    fn is_known(&self, access: &Access) -> bool {
-        access.tokens.iter().any(|(name, token)| name.as_str() == self.name && *token == *self.token)
-    }
-
-    fn may(&self, need: &Need) -> Result<(), Fault> {
-        if self.token.may(need) {
-            return Ok(());
-        }
-        if let Some(origin) = &self.origin {
-            return Err(problem::of(Code::MayNot, origin.refusal()).into());
-        }
-        let roles: Vec<String> = self.token.roles.iter().map(ToString::to_string).collect();
-        let what = match need {
-            Need::Look => "reading needs a role".to_owned(),
-            Need::Publish(set) => format!("changing config/{set} needs publisher:{set}, operator or admin"),
-            Need::PublishSome => "uploading content needs publisher:SET, operator or admin".to_owned(),
-            Need::Hold(lease) => format!("lease/{lease} needs holder:PREFIX, operator or admin"),
-            Need::HoldSome => "this request needs holder:PREFIX, publisher:SET, operator or admin".to_owned(),
-            Need::Operate => "this request needs operator or admin".to_owned(),
-            Need::Administer => "this request needs admin".to_owned(),
-        };
-        Err(problem::of(Code::MayNot, format!("{what}; token {} has only {}", self.name, roles.join(", "))).into())
-    }
-
-    /// Refuses a command that the caller may not ask for.
-    pub(crate) fn may_all(&self, state: &ClusterState, command: &Command) -> Result<(), Fault> {
-        needs(state, command).iter().try_for_each(|need| self.may(need))
-    }
-
-    /// Refuses to renew a session that the caller could not end: whoever keeps a dead holder's alive keeps its leases from everybody.
-    pub(crate) fn may_renew(&self, state: &ClusterState, session: SessionId) -> Result<(), Fault> {
-        self.may_all(state, &Command::EndSession { session })
-    }
-
-    /// Signs a command: whatever name somebody gives himself, his token's stands with it.
-    pub(crate) fn signs(&self, command: &mut Command) {
-        match command {
-            Command::Publish { author, .. } => self.sign(author),
-            Command::SteerRollout { by, .. } | Command::ConfirmDead { by, .. } | Command::ChangeToken { by, .. } => {
-                self.sign(by);
-            }
-            Command::PinSet { pin: Some(Pin { by, .. }), .. } => self.sign(by),
-            Command::Atomic { commands, .. } => commands.iter_mut().for_each(|command| self.signs(command)),
-            _ => {}
-        }
-        if let Command::ChangeToken { token: Some(token), by, .. } = command {
-            token.by.clone_from(by);
-        }
-    }
-
-    fn sign(&self, who: &mut String) {
-        if who.is_empty() || *who == self.name {
-            who.clone_from(&self.name);
-        } else {
-            *who = format!("{who} ({})", self.name);
-        }
-    }
 }
 
 #[cfg(test)]

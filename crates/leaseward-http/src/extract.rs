@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use crate::access::Caller;
+use crate::access::caller::Caller;
 use crate::limits::{KEY_BYTES_MAX, WAIT_MAX};
 use crate::model::Duration;
 use crate::problem::{self, Code};

@@ -4,7 +4,8 @@
 //! the page, the page uses a newer state but still reports the first page's revision. A client that watches from that
 //! revision misses nothing.
 
-use std::collections::VecDeque;
+pub(crate) mod cache;
+
 use std::sync::Arc;
 
 use leaseward_state::{Revision, State};
@@ -12,28 +13,9 @@ use tokio::time::Instant;
 
 use crate::api::Api;
 use crate::extract::{AsOf, Freshness};
-use crate::limits::{LISTS_KEPT, PAGE_MAX, PAGE_USUAL};
+use crate::limits::{PAGE_MAX, PAGE_USUAL};
 use crate::problem::{self, Code};
 use crate::response::Fault;
-
-/// The states behind paginated lists in progress, oldest first.
-#[derive(Debug, Default)]
-pub(crate) struct PageCache(VecDeque<(Arc<State>, Option<Instant>)>);
-
-impl PageCache {
-    fn keep(&mut self, state: &Arc<State>, as_of: Option<Instant>) {
-        if self.find(state.revision()).is_none() {
-            self.0.push_back((Arc::clone(state), as_of));
-            if self.0.len() > LISTS_KEPT {
-                self.0.pop_front();
-            }
-        }
-    }
-
-    fn find(&self, revision: Revision) -> Option<(Arc<State>, Option<Instant>)> {
-        self.0.iter().find(|(state, _)| state.revision() == revision).cloned()
-    }
-}
 
 /// A page of a list, as it was asked for.
 #[derive(Debug)]

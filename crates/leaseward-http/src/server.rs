@@ -2,6 +2,9 @@
 //!
 //! Invariants: connections are bounded in number and in idle time, and every request carries its [`Origin`].
 
+pub(crate) mod local;
+mod middleware;
+
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -13,19 +16,20 @@ use axum::serve::Listener;
 use futures_util::StreamExt;
 use futures_util::stream::unfold;
 use http_body_util::BodyExt;
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
-use hyper::service::{Service, service_fn};
+use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use leaseward_raft::limits::IDLE_TIMEOUT;
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::net::slots::{Slot, Slots};
+use leaseward_state::Request;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tracing::debug;
 
-use crate::api::{Api, router};
+use crate::api::Api;
 use crate::limits::CONNECTIONS_MAX;
 
 /// Serves the API until the future is dropped.
@@ -78,4 +82,21 @@ fn with_timeout(body: Incoming) -> Body {
         })
         .fuse(),
     )
+}
+
+/// Returns a router for the API and the console, with access control and the common response headers.
+///
+/// A router cannot see its connections. Only [`crate::serve`] checks the local user and the `Host` header.
+pub fn router(api: Api) -> Router {
+    let (router, document) = crate::openapi::routes().split_for_parts();
+    let document = Arc::new(crate::openapi::finish(document));
+    router
+        .merge(crate::console::routes())
+        .fallback(crate::server::middleware::no_route)
+        .method_not_allowed_fallback(crate::server::middleware::no_method)
+        .layer(axum::extract::DefaultBodyLimit::max(crate::limits::BODY_BYTES_MAX))
+        .layer(axum::Extension(document))
+        .layer(axum::middleware::from_fn_with_state(api.clone(), crate::access::check))
+        .layer(axum::middleware::from_fn_with_state(api.clone(), crate::server::middleware::finish))
+        .with_state(api)
 }

@@ -21,7 +21,8 @@ use leaseward_sync::publication::{check_encrypted, not_encrypted};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::api::{Api, Base, ContentError, Ready};
+use crate::api::Api;
+use crate::content::{Base, ContentError, Ready};
 use crate::extract::{Body, NoParams, Params, Write, is_here, name};
 use crate::limits::{DELTAS_KEPT_BYTES_MAX, PUBLISH_TRIES};
 use crate::model::{ConfigVersion, Publish, PublishSize, Rollback};

@@ -3,12 +3,12 @@
 use axum::Json;
 use axum::extract::State;
 use leaseward_state::command::{self, Acquire};
-use leaseward_state::server;
-use leaseward_state::{Command, Reply};
+use leaseward_state::{Command, Reply, server};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::api::{Api, Base};
+use crate::api::Api;
+use crate::content::Base;
 use crate::extract::{Body, NoParams, Params, Write, name};
 use crate::model::{Change, Condition, Duration, Outcome, Transaction, TransactionResult, Wanted};
 use crate::problem::{self, Code};

@@ -10,7 +10,8 @@ use tokio::net::{UnixListener, UnixStream};
 use tracing::{debug, warn};
 
 use crate::access::LocalCaller;
-use crate::api::{Api, router};
+use crate::api::Api;
+use crate::server::router;
 
 /// Serves the API to root and to the user `own` until the future is dropped.
 ///

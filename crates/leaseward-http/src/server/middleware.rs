@@ -1,0 +1,146 @@
+//! Enforces the request timeout, adds the common response headers and writes errors as problem documents.
+//!
+//! Invariants: every error has a code, a request ID and the known leader. Every response names its revision.
+
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderName, HeaderValue, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use tokio::time::timeout;
+use tracing::{debug, warn};
+
+use crate::api::Api;
+use crate::extract::{AsOf, AsOfSlot};
+use crate::limits::{REFUSAL_BYTES_MAX, REQUEST_WITHIN};
+use crate::model::Problem;
+use crate::problem::{self, Code};
+use crate::response::{Fault, PendingProblem, ResponseRevision};
+
+const REVISION: HeaderName = HeaderName::from_static("leaseward-revision");
+
+const LEADER: HeaderName = HeaderName::from_static("leaseward-leader");
+
+const STALENESS: HeaderName = HeaderName::from_static("leaseward-staleness-ms");
+
+const SERVED_BY: HeaderName = HeaderName::from_static("leaseward-served-by");
+
+const REQUEST_ID: HeaderName = HeaderName::from_static("leaseward-request-id");
+
+const TIMEOUT: &str = "leaseward-timeout-ms";
+
+pub(crate) async fn no_route(request: Request) -> Fault {
+    problem::of(Code::Route, format!("there is no route {}", request.uri().path())).into()
+}
+
+pub(crate) async fn no_method(request: Request) -> Fault {
+    problem::of(Code::Method, format!("{} does not support the method {}", request.uri().path(), request.method()))
+        .into()
+}
+
+/// Runs a request within its deadline and puts on its answer what every answer carries.
+pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: Next) -> Response {
+    let id = api.new_request();
+    let noted = AsOfSlot::default();
+    request.extensions_mut().insert(noted.clone());
+    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let mut response = match deadline(&request) {
+        Ok(within) => match timeout(within, next.run(request)).await {
+            Ok(response) => response,
+            Err(_) => out_of_time(&method, within).into_response(),
+        },
+        Err(fault) => fault.into_response(),
+    };
+    as_problem(&mut response).await;
+    if let Some(PendingProblem(mut problem)) = response.extensions_mut().remove::<PendingProblem>() {
+        problem.instance = format!("urn:leaseward:request:{id}");
+        problem.leader = api.leader_name();
+        if problem.status >= 500 {
+            warn!(%method, path, request = id, code = problem.code, detail = problem.detail, "request failed");
+        } else {
+            debug!(%method, path, request = id, code = problem.code, detail = problem.detail, "request refused");
+        }
+        write_problem(&mut response, &problem);
+    }
+    let revision = response.extensions().get::<ResponseRevision>().map(|reflects| reflects.0);
+    let as_of = match noted.last() {
+        Some(as_of) => as_of,
+        // It reflects what this request has just committed.
+        None if revision.is_some() && !method.is_safe() => AsOf::Request,
+        None => AsOf::Moment(api.state_as_of()),
+    };
+    let revision = revision.unwrap_or_else(|| api.here().revision());
+    let headers = response.headers_mut();
+    headers.insert(REVISION, HeaderValue::from(revision.0));
+    headers.insert(LEADER, text(api.leader_name().as_deref().unwrap_or("-")));
+    headers.insert(STALENESS, staleness(as_of));
+    headers.insert(SERVED_BY, text(&api.shared.name));
+    headers.insert(REQUEST_ID, text(&id));
+    response
+}
+
+/// Makes a problem of what the router or an extractor refused in its own words.
+async fn as_problem(response: &mut Response) {
+    let status = response.status();
+    let is_plain =
+        response.headers().get(header::CONTENT_TYPE).is_none_or(|kind| kind.as_bytes().starts_with(b"text/"));
+    if !is_plain || status.as_u16() < 400 || response.extensions().get::<PendingProblem>().is_some() {
+        return;
+    }
+    let code = if status.is_server_error() { "LW0607" } else { Code::Unreadable.as_str() };
+    let body = std::mem::take(response.body_mut());
+    let words = axum::body::to_bytes(body, REFUSAL_BYTES_MAX).await.unwrap_or_default();
+    let mut problem = problem::with_code(code, String::from_utf8_lossy(&words).into_owned());
+    problem.status = status.as_u16();
+    response.extensions_mut().insert(PendingProblem(Box::new(problem)));
+}
+
+/// How long ago the answer was the newest there was, in milliseconds; `-` if this node has heard no leader yet.
+fn staleness(as_of: AsOf) -> HeaderValue {
+    match as_of {
+        AsOf::Request => HeaderValue::from(0_u64),
+        AsOf::Moment(Some(as_of)) => HeaderValue::from(u64::try_from(as_of.elapsed().as_millis()).unwrap_or(u64::MAX)),
+        AsOf::Moment(None) => HeaderValue::from_static("-"),
+    }
+}
+
+fn text(value: &str) -> HeaderValue {
+    HeaderValue::from_str(value).unwrap_or_else(|_| HeaderValue::from_static("?"))
+}
+
+fn write_problem(response: &mut Response, problem: &Problem) {
+    let body = serde_json::to_vec(problem).expect("a problem always serializes to JSON");
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+    headers.remove(header::CONTENT_LENGTH);
+    if let Some(wait) = problem.retry_after_ms {
+        headers.insert(header::RETRY_AFTER, HeaderValue::from(wait.div_ceil(1_000)));
+    }
+    if let Some(version) = problem.current_version
+        && let Ok(tag) = HeaderValue::from_str(&format!("\"v{version}\""))
+    {
+        headers.insert(header::ETAG, tag);
+    }
+    *response.body_mut() = body.into();
+}
+
+/// A request may take as long as it says; without a word, as long as the longest wait and a little more.
+fn deadline(request: &Request) -> Result<Duration, Fault> {
+    match request.headers().get(TIMEOUT) {
+        None => Ok(REQUEST_WITHIN + crate::limits::WAIT_MAX),
+        Some(value) => {
+            value.to_str().ok().and_then(|text| text.parse().ok()).map(Duration::from_millis).ok_or_else(|| {
+                problem::of(Code::Invalid, "Leaseward-Timeout-Ms must be a whole number of milliseconds").into()
+            })
+        }
+    }
+}
+
+fn out_of_time(method: &axum::http::Method, within: Duration) -> Fault {
+    let ms = within.as_millis();
+    if method.is_safe() {
+        return problem::of(Code::NoLeader, format!("request timed out after {ms} ms")).into();
+    }
+    problem::of(Code::Unknown, format!("request timed out after {ms} ms; the outcome is unknown")).into()
+}
