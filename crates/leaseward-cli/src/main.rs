@@ -9,7 +9,6 @@
 mod api;
 mod args;
 mod commands;
-mod content;
 mod demo_server;
 mod dry_run;
 mod duration;

@@ -1,5 +1,7 @@
 //! What the API needs from a voter's content store.
 
+mod voter;
+
 use std::sync::Arc;
 
 use axum::body::Bytes;

@@ -105,7 +105,7 @@ async fn start_voter(settings: &Settings, tasks: &mut JoinSet<()>) -> Result<Arc
         voter.replica().trust_local_users(trust);
     }
     tasks.spawn(warn_of_open_access(voter.replica().clone()));
-    let api = Api::new(voter.replica().clone(), Arc::new(crate::content::FromVoter(voter.content().clone())));
+    let api = Api::new(voter.replica().clone(), Arc::new(voter.content().clone()));
     info!(api = %settings.node.listen, peers = %settings.peer_listen(), node = voter.replica().node(), "voter started");
     if let Some(path) = settings.socket() {
         serve_locally(&path, api.clone(), tasks);

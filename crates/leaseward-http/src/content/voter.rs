@@ -1,16 +1,14 @@
-//! Adapts the voter's content store to the HTTP API's `Content` trait.
+//! Serves the API's content requests from a voter's store.
 
 use std::sync::Arc;
 
 use axum::body::Bytes;
 use leaseward::{MachineName, QuorumContent, SetName};
-use leaseward_http::{Backup, Base, Content, ContentError, Ready};
 use leaseward_raft::BoxedFuture;
 use leaseward_state::config::Digest;
 use leaseward_sync::EncodedManifest;
 
-/// The content of a voter.
-pub(crate) struct FromVoter(pub(crate) QuorumContent);
+use crate::content::{Backup, Base, Content, ContentError, Ready};
 
 fn failed(error: &leaseward::Error) -> ContentError {
     let (code, why) = (error.code(), error.to_string());
@@ -32,41 +30,41 @@ fn begun(backup: leaseward::Result<leaseward::voter::backup::Backup>) -> Result<
     backup.map(|backup| Backup { revision: backup.revision, pieces: backup.pieces }).map_err(|error| failed(&error))
 }
 
-impl Content for FromVoter {
+impl Content for QuorumContent {
     fn lacking(&self, digests: Vec<Digest>) -> BoxedFuture<'_, Result<Vec<Digest>, ContentError>> {
-        Box::pin(async move { Ok(self.0.lacking(&digests).await) })
+        Box::pin(async move { Ok(Self::lacking(self, &digests).await) })
     }
 
     fn get(&self, digest: Digest) -> BoxedFuture<'_, Result<Option<Vec<u8>>, ContentError>> {
-        Box::pin(async move { found(self.0.get(digest).await) })
+        Box::pin(async move { found(Self::get(self, digest).await) })
     }
 
     fn manifest(&self, digest: Digest) -> BoxedFuture<'_, Result<Option<Arc<EncodedManifest>>, ContentError>> {
-        Box::pin(async move { found(self.0.manifest(digest).await) })
+        Box::pin(async move { found(Self::manifest(self, digest).await) })
     }
 
     fn keep(&self, frames: Vec<(Digest, Bytes)>) -> BoxedFuture<'_, Result<(), ContentError>> {
-        Box::pin(async move { self.0.keep(frames).await.map_err(|error| failed(&error)) })
+        Box::pin(async move { Self::keep(self, frames).await.map_err(|error| failed(&error)) })
     }
 
     fn forward(&self, digests: &[Digest]) {
-        self.0.forward(digests);
+        Self::forward(self, digests);
     }
 
     fn adopt(&self, set: SetName, machine: MachineName) -> BoxedFuture<'_, Result<Digest, ContentError>> {
-        Box::pin(async move { self.0.adopt(&set, &machine).await.map_err(|error| failed(&error)) })
+        Box::pin(async move { Self::adopt(self, &set, &machine).await.map_err(|error| failed(&error)) })
     }
 
     fn may_keep(&self, set: SetName, keep: u32) -> BoxedFuture<'_, Result<u64, ContentError>> {
-        Box::pin(async move { self.0.may_keep(&set, keep).await.map_err(|error| failed(&error)) })
+        Box::pin(async move { Self::may_keep(self, &set, keep).await.map_err(|error| failed(&error)) })
     }
 
     fn backup(&self) -> BoxedFuture<'_, Result<Backup, ContentError>> {
-        Box::pin(async move { begun(self.0.backup().await) })
+        Box::pin(async move { begun(Self::backup(self).await) })
     }
 
     fn stale_backup(&self) -> BoxedFuture<'_, Result<Backup, ContentError>> {
-        Box::pin(async move { begun(self.0.stale_backup().await) })
+        Box::pin(async move { begun(Self::stale_backup(self).await) })
     }
 
     fn ready(&self, base: Base, manifest: Digest) -> BoxedFuture<'_, Result<Ready, ContentError>> {
@@ -76,7 +74,7 @@ impl Content for FromVoter {
                 Base::Empty => Some(None),
                 Base::Version(number, manifest) => Some(Some((number, manifest))),
             };
-            let ready = self.0.ready(base, manifest).await.map_err(|error| failed(&error))?;
+            let ready = Self::ready(self, base, manifest).await.map_err(|error| failed(&error))?;
             Ok(Ready { files: ready.files, bytes: ready.bytes, delta: ready.delta })
         })
     }
