@@ -13,8 +13,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::body::Bytes;
+use leaseward::client::Client;
 use leaseward_http::limits::PAGE_MAX;
 use leaseward_http::model::{EventList, Node, NodeList, Prediction, Problem};
+use leaseward_raft::net::transport::Transport;
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -50,6 +52,14 @@ pub(crate) struct Api {
 }
 
 impl Api {
+    /// Returns a client of the framed protocol of the cluster.
+    pub(crate) async fn peer_client(&self) -> Result<Client, Diagnostic> {
+        let nodes = self.nodes().await?;
+        let addresses: Vec<String> = nodes.into_iter().map(|node| node.peer_address).collect();
+        let client = Client::new(addresses, Transport::PlainAnywhere);
+        Ok(client)
+    }
+
     /// Returns a client of the cluster that `target` means.
     pub(crate) fn new(target: &Target) -> Self {
         let http = client(|builder| builder);
@@ -151,7 +161,7 @@ impl Api {
             let path = route.as_str();
             if leaseward_http::can_be_tried(path) {
                 let prediction = self.foresee(method, route, body, headers).await?;
-                crate::commands::whatif::show(output, &prediction)?;
+                crate::commands::crate::output::prediction::show(output, &prediction)?;
                 return Err(Diagnostic::new("", "").exit(0));
             }
             let body = body.map(|body| serde_json::to_string(body).unwrap_or_default()).unwrap_or_default();

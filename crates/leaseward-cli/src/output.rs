@@ -1,4 +1,5 @@
 //! What the CLI prints: results on standard output, and errors on standard error.
 
 pub(crate) mod diagnostic;
+pub(crate) mod prediction;
 pub(crate) mod printer;

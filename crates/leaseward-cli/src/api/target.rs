@@ -8,8 +8,6 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward::client::Client;
-use leaseward_raft::net::transport::Transport;
 use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
@@ -112,14 +110,6 @@ impl Target {
             None => (local(), None),
         };
         Ok(Self { api, token: token(file.as_ref())?, timeout })
-    }
-
-    /// Returns a client of the framed protocol of the cluster.
-    pub(crate) async fn client(&self) -> Result<Client, Diagnostic> {
-        let nodes = crate::api::Api::new(self).nodes().await?;
-        let addresses: Vec<String> = nodes.into_iter().map(|node| node.peer_address).collect();
-        let client = Client::new(addresses, Transport::PlainAnywhere);
-        Ok(client)
     }
 }
 

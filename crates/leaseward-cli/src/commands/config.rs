@@ -5,10 +5,14 @@ mod contents;
 mod edit;
 mod export;
 mod files;
+mod local_files;
 mod monitor;
 mod multi_publish;
 mod plan;
 mod policy;
+mod prepare;
+mod publish;
+mod query;
 mod secrets;
 mod wait;
 
@@ -61,7 +65,7 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
                 .await?;
         }
         ConfigCommand::Get { set, path, version, key } => files::get(session, &set, path, version, key).await?,
-        ConfigCommand::Publish(arguments) => files::publish(session, arguments).await?,
+        ConfigCommand::Publish(arguments) => publish::publish(session, arguments).await?,
         ConfigCommand::Put(arguments) => files::put(session, arguments).await?,
         ConfigCommand::Edit { set, path, key, message } => edit::edit(session, &set, &path, key, message).await?,
         ConfigCommand::Diff { set, from, to } => return files::diff(session, &set, from, to).await,

@@ -7,7 +7,6 @@ use reqwest::Method;
 use serde::Serialize;
 
 use crate::api::route::Route;
-use crate::commands::whatif;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Column, column, field, note, wide};
 use crate::session::Session;
@@ -32,7 +31,7 @@ pub(crate) async fn ask_first(
     let route = route.into();
     if !session.global.yes && !session.api.is_dry_run() {
         let prediction = session.api.foresee(Method::POST, &route, body, &[]).await?;
-        whatif::text(&prediction).iter().for_each(|line| note!("{line}"));
+        crate::output::prediction::text(&prediction).iter().for_each(|line| note!("{line}"));
     }
     session.confirm(what)?;
     ask(session, route, body).await

@@ -17,6 +17,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use crate::api::Api;
 use crate::api::target::Target;
 use crate::args::RunArguments;
 use crate::commands::doctor::hangup_is_ignored;
@@ -40,7 +41,7 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
     let own = |error: Diagnostic| error.exit(OWN_ERROR);
     let name =
         LeaseName::new(arguments.lease.clone()).map_err(|error| own(Diagnostic::new("LW0101", error.to_string())))?;
-    let client = target.client().await.map_err(own)?;
+    let client = Api::new(target).peer_client().await.map_err(own)?;
     let budget = arguments.grace.unwrap_or(arguments.ttl / 4);
     if budget * 2 > arguments.ttl {
         return Err(own(Diagnostic::new("LW0104", "--grace must be at most half of --ttl")

@@ -4,7 +4,7 @@ use leaseward_http::model::Prediction;
 
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Output, column, field, line};
+use crate::output::prediction::show;
 use crate::session::Session;
 
 pub(crate) async fn run(session: &Session, event: &[String]) -> Result<(), Diagnostic> {
@@ -22,22 +22,4 @@ pub(crate) async fn run(session: &Session, event: &[String]) -> Result<(), Diagn
             show(&session.output, &prediction)
         })
         .await
-}
-
-/// Shows what would come of something.
-pub(crate) fn show(output: &Output, prediction: &Prediction) -> Result<(), Diagnostic> {
-    match output {
-        Output::Table | Output::Wide => {
-            text(prediction).iter().for_each(|text| line(text));
-            Ok(())
-        }
-        _ => printer::object(output, prediction, &[column("WOULD", |of| field(of, "sentence"))]),
-    }
-}
-
-/// Returns a prediction as people read it.
-pub(crate) fn text(prediction: &Prediction) -> Vec<String> {
-    let mut lines = vec![prediction.sentence.clone()];
-    lines.extend(prediction.servers.iter().map(|server| format!("  {}", server.sentence)));
-    lines
 }

@@ -17,8 +17,7 @@ use leaseward_sync::limits::DEPTH_MAX;
 use leaseward_sync::write_xattrs;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-use super::export::{refused, set_mode};
-use super::files::failed;
+use super::local_files::{failed, refused, set_mode};
 use crate::output::diagnostic::Diagnostic;
 
 /// What stands before the names of extended attributes in a tar file.

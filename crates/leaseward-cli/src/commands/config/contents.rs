@@ -15,7 +15,7 @@ use leaseward_state::config::Digest;
 use leaseward_sync::digest_of;
 use leaseward_sync::format::secret::{self, Key, is_sealed};
 
-use super::files::failed;
+use super::local_files::failed;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer;

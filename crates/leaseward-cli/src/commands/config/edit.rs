@@ -14,12 +14,12 @@ use serde_json::{Value, json};
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::contents;
-use super::contents::{file, key_of};
-use super::export;
-use super::files::{change_of, failed, is_private, listing, policy, published, say_if_halted, small_enough, text_diff};
+use super::contents::{self, file, key_of};
+use super::files::{change_of, is_private, published, say_if_halted, small_enough, text_diff};
+use super::local_files::failed;
+use super::query::{listing, policy};
 use super::secrets::{fits, seal_change, stays_whole};
-use super::wait;
+use super::{export, wait};
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, field, note};

@@ -19,29 +19,14 @@ use serde_json::json;
 
 use super::archive;
 use super::contents::{Contents, key_of};
-use super::files::{failed, listing, newest, policy};
+use super::local_files::failed;
+use super::query::{listing, newest, policy};
 use super::secrets::opens;
+use crate::commands::config::local_files::{create_new, refused, set_mode};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, line, note};
 use crate::session::Session;
 use crate::unfinished::TempPath;
-
-pub(super) fn refused(error: leaseward_sync::Error) -> Diagnostic {
-    Diagnostic::new(error.code(), error.to_string())
-}
-
-fn create_new(path: &Path, mode: u32) -> Result<std::fs::File, Diagnostic> {
-    std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path).map_err(failed(path))
-}
-
-pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Diagnostic> {
-    create_new(path, mode)?.write_all(bytes).map_err(failed(path))?;
-    set_mode(path, mode)
-}
-
-pub(super) fn set_mode(path: &Path, mode: u32) -> Result<(), Diagnostic> {
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).map_err(failed(path))
-}
 
 /// Returns the extended attributes of a file as they were listed.
 fn xattrs(entry: &FileEntry) -> Result<Xattrs, Diagnostic> {
@@ -209,7 +194,7 @@ async fn pack(
     archive.into_inner().and_then(|mut out| out.flush()).map_err(failed(to))
 }
 
-fn mode(entry: &FileEntry) -> u32 {
+pub(super) fn mode(entry: &FileEntry) -> u32 {
     entry.mode.as_ref().and_then(|mode| u32::from_str_radix(mode, 8).ok()).unwrap_or(0o644)
 }
 

@@ -7,51 +7,31 @@ use std::path::{Path, PathBuf};
 
 use leaseward_http::limits::BLOB_BYTES_MAX;
 use leaseward_http::model::{
-    AdoptFiles, ChangeFiles, ConfigDiff, ConfigSet, ConfigVersion, FileChange, FileDiffKind, FileEntry, FileKind,
-    ManifestListing, RolloutView, SetPolicy,
+    ChangeFiles, ConfigDiff, ConfigSet, ConfigVersion, FileChange, FileDiffKind, FileEntry, FileKind, RolloutView,
 };
-use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_sync::format::secret::{Key, is_sealed};
-use leaseward_sync::patterns::Patterns;
 use reqwest::Method;
 use serde_json::json;
 use similar::TextDiff;
 
-use super::archive;
-use super::contents::{file, key_of};
-use super::multi_publish::{self, Part};
-use super::secrets::{TreeEncryptor, fits, refuse_sealed, seal_change, stays_whole};
-use super::wait;
-use super::{contents, plan, version_columns};
+use super::contents::{self, file, key_of};
+use super::secrets::{fits, seal_change, stays_whole};
+use super::{version_columns, wait};
 use crate::api::route::Route;
-use crate::args::{PublishArguments, PutArguments};
+use crate::args::PutArguments;
+use crate::commands::config::local_files::failed;
+use crate::commands::config::prepare::{files, replaced};
+use crate::commands::config::query::{listing, newest, policy};
 use crate::commands::wait::absent;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note, one_line, wide};
-use crate::publish::{PreparedPublish, Tree};
 use crate::session::{Session, person};
-use crate::unfinished::TempPath;
 
 /// So often somebody else may be faster before `put` gives up: each time one of those who publish has done so.
 const PUT_TRIES: usize = 50;
 
 /// Bytes of the largest file whose lines `diff` shows: it takes more than three times as much memory.
 const COMPARED_BYTES_MAX: u64 = 16 << 20;
-
-pub(super) fn failed(what: &Path) -> impl FnOnce(std::io::Error) -> Diagnostic + '_ {
-    move |error| Diagnostic::new("LW0104", format!("{}: {error}", what.display()))
-}
-
-pub(super) async fn newest(session: &Session, set: &str, version: Option<u64>) -> Result<u64, Diagnostic> {
-    match version {
-        Some(version) => Ok(version),
-        None => Ok(session.api.get::<ConfigSet>(Route::set(set)?).await?.version),
-    }
-}
-
-pub(super) async fn listing(session: &Session, set: &str, version: u64) -> Result<ManifestListing, Diagnostic> {
-    session.api.get(Route::set(set)?.then("versions").then(version)).await
-}
 
 pub(super) async fn get(
     session: &Session,
@@ -102,183 +82,11 @@ async fn show(
     }
 }
 
-pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> Result<(), Diagnostic> {
-    let PublishArguments { set, from, tar, from_member, also, key, message, if_version } = arguments;
-    let version = match (from, tar, from_member) {
-        (Some(from), _, _) if !also.is_empty() => {
-            return multi_publish::publish(session, Part { set, from, if_version }, &also, key, message).await;
-        }
-        (Some(from), _, _) => publish_dir(session, &set, &from, key, message, if_version).await?,
-        (None, Some(tar), _) => {
-            let temp = TempPath::temporary()?;
-            let (unpacked, tar) = (temp.path().join("tree"), archive::spooled(tar, temp.path())?);
-            archive::unpack(&tar, &unpacked, policy(session, &set).await?.xattrs)?;
-            publish_dir(session, &set, &unpacked, key, message, if_version).await?
-        }
-        (None, None, Some(machine)) => {
-            let ask = AdoptFiles { machine, parent: if_version, author: person(), message, may_be_empty: false };
-            adopt(session, &set, ask).await?
-        }
-        (None, None, None) => return Err(Diagnostic::new("LW0104", "specify --from, --tar or --from-member")),
-    };
-    published(session, &set, &version).await
-}
-
-async fn adopt(session: &Session, set: &str, mut ask: AdoptFiles) -> Result<ConfigVersion, Diagnostic> {
-    let route = || Route::set(set).map(|route| route.then("adopt"));
-    let mut adopted = session.api.call(Method::POST, route()?, Some(&ask)).await;
-    if adopted.as_ref().is_err_and(|error| error.to_string().contains(AdoptFiles::UNLESS_MEANT)) {
-        confirm_empty(session, set).await?;
-        ask.may_be_empty = true;
-        adopted = session.api.call(Method::POST, route()?, Some(&ask)).await;
-    }
-    let hint = format!("leaseward config publish {set} --from-member {} --if-version N", ask.machine);
-    adopted.map_err(|error| match error.code == "LW0412" {
-        true => error.hint(format!("{hint}      replace vN with the member's files")),
-        false => error,
-    })
-}
-
 /// Says that a version is committed, and waits until it is live.
 pub(super) async fn published(session: &Session, set: &str, version: &ConfigVersion) -> Result<(), Diagnostic> {
     note!("✓ {set} v{}", version.version);
     printer::object(&session.output, version, &version_columns())?;
     wait::everywhere(session, set, version.version).await
-}
-
-pub(super) async fn policy(session: &Session, set: &str) -> Result<SetPolicy, Diagnostic> {
-    match session.api.get(Route::set(set)?.then("policy")).await {
-        Err(error) if error.code == "LW0404" => Ok(SetPolicy::default()),
-        found => found,
-    }
-}
-
-async fn publish_dir(
-    session: &Session,
-    set: &str,
-    from: &Path,
-    key: Option<PathBuf>,
-    message: String,
-    if_version: Option<u64>,
-) -> Result<ConfigVersion, Diagnostic> {
-    let (mut prepared, sealed) = prepared(session, set, from, key).await?;
-    prepared.send(&session.api).await?;
-    let version = prepared.commit(&session.api, if_version, person(), message).await?;
-    if sealed.is_none() && !session.api.is_dry_run() {
-        prepared.remember().await;
-    }
-    Ok(version)
-}
-
-/// Reads a directory as it is to be published, and asks what of it the cluster lacks. What was encrypted for it lasts as long as
-/// the second one.
-pub(super) async fn prepared(
-    session: &Session,
-    set: &str,
-    from: &Path,
-    key: Option<PathBuf>,
-) -> Result<(PreparedPublish, Option<TempPath>), Diagnostic> {
-    let asked = policy(session, set);
-    let (tree, sealed, policy) = match key_of(key)? {
-        None => {
-            // Few sets keep attributes, so reading need not wait for the answer.
-            let (policy, tree) = tokio::join!(asked, Tree::of(from, false));
-            let policy = policy?;
-            fits(set, &policy, None)?;
-            let tree = if policy.xattrs { Tree::of(from, true).await? } else { tree? };
-            (tree, None, policy)
-        }
-        Some(key) => {
-            let temp = TempPath::temporary()?;
-            let policy = asked.await?;
-            fits(set, &policy, Some(&key))?;
-            let to = temp.path().join("tree");
-            TreeEncryptor::of(&key, &policy).directory(from, &to, "")?;
-            (Tree::of(&to, policy.xattrs).await?, Some(temp), policy)
-        }
-    };
-    let prepared = PreparedPublish::of(&session.api, set, tree).await?;
-    if sealed.is_none() {
-        refuse_sealed(set, from, prepared.tree())?;
-        say_if_laid_open(session, set, from, prepared.tree()).await?;
-    }
-    note!("{set}: {}", prepared.summary());
-    let ignore = Patterns::new(&policy.ignore).unwrap_or_default();
-    say_ignored(set, prepared.tree(), &ignore);
-    if files(prepared.tree()).next().is_none() {
-        confirm_empty(session, set).await?;
-    } else {
-        if files(prepared.tree()).all(|path| ignore.ignores(path)) {
-            confirm_only_ignored(session, set, &ignore).await?;
-        }
-        plan::confirm(session, set, prepared.tree(), &policy).await?;
-    }
-    Ok((prepared, sealed))
-}
-
-/// Returns the paths of all but directories.
-fn files(tree: &Manifest) -> impl Iterator<Item = &str> {
-    let files = tree.entries.iter().filter(|entry| !matches!(entry.node, ManifestNode::Directory { .. }));
-    files.map(|entry| entry.path.as_str())
-}
-
-/// Says which files of a version members may not take: a directory that is in use has what its programs wrote.
-fn say_ignored(set: &str, tree: &Manifest, ignore: &Patterns) {
-    let mut ignored = files(tree).filter(|path| ignore.ignores(path));
-    if let Some(path) = ignored.next() {
-        let all = ignored.count() + 1;
-        note!("{set}: {all} files match `ignore`, first {path}: members keep any copies that their programs wrote");
-    }
-}
-
-/// Says of a first version that its directory kept others from files which members will not keep them from: its own mode is no part of
-/// a version.
-async fn say_if_laid_open(session: &Session, set: &str, from: &Path, tree: &Manifest) -> Result<(), Diagnostic> {
-    let Some(mode) = from.metadata().ok().map(|found| found.mode() & 0o777).filter(|mode| mode & 0o001 == 0) else {
-        return Ok(());
-    };
-    let is_open = |node: &ManifestNode| matches!(node, ManifestNode::File { mode, .. } if mode & 0o004 != 0);
-    if let Some(entry) = tree.entries.iter().find(|entry| is_open(&entry.node))
-        && replaced(session, set).await?.is_none()
-    {
-        let (from, path) = (from.display(), &entry.path);
-        note!(
-            "{set}: {from} has mode {mode:o} but gets 755 on members: files such as {path} may be world-readable there"
-        );
-    }
-    Ok(())
-}
-
-/// Returns the version that the next one takes the place of.
-async fn replaced(session: &Session, set: &str) -> Result<Option<ConfigVersion>, Diagnostic> {
-    match session.api.get::<ConfigSet>(Route::set(set)?).await {
-        Err(error) if error.code == "LW0404" => Ok(None),
-        found => Ok(found?.newest),
-    }
-}
-
-/// As [`confirm_empty`], where a program has written its own files into that directory since.
-async fn confirm_only_ignored(session: &Session, set: &str, ignore: &Patterns) -> Result<(), Diagnostic> {
-    let Some(ConfigVersion { version, .. }) = replaced(session, set).await? else { return Ok(()) };
-    let entries = listing(session, set, version).await?.entries;
-    match entries.iter().filter(|entry| entry.kind != FileKind::Directory && !ignore.ignores(&entry.path)).count() {
-        0 => Ok(()),
-        lost => session.confirm(&format!(
-            "Every file to publish matches `ignore`: every member of {set} will lose the {lost} other files \
-             of v{version}."
-        )),
-    }
-}
-
-/// Asks whether nothing is to take the place of something: a directory that was not mounted looks so.
-async fn confirm_empty(session: &Session, set: &str) -> Result<(), Diagnostic> {
-    match replaced(session, set).await?.filter(|newest| newest.files > 0) {
-        Some(newest) => session.confirm(&format!(
-            "The new version has no files: every member of {set} will lose the {} files of v{}.",
-            newest.files, newest.version
-        )),
-        None => Ok(()),
-    }
 }
 
 pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<(), Diagnostic> {

@@ -8,7 +8,7 @@ use leaseward_http::model::{Change, Transaction, TransactionResult};
 use reqwest::Method;
 use serde_json::json;
 
-use super::files::prepared;
+use super::prepare::prepared;
 use super::wait;
 use crate::api::Key;
 use crate::output::diagnostic::Diagnostic;

@@ -11,7 +11,7 @@ use leaseward_http::model::{
 };
 use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
 
-use super::files::listing;
+use super::query::listing;
 use crate::api::route::Route;
 use crate::commands::wait::absent;
 use crate::output::diagnostic::Diagnostic;

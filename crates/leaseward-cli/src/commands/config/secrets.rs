@@ -16,8 +16,8 @@ use leaseward_sync::format::secret::{Key, MORE_BYTES, is_sealed};
 use leaseward_sync::limits::RENDERED_BYTES_MAX;
 
 use super::contents::file;
-use super::export::{refused, write_new};
-use super::files::{failed, listing};
+use super::local_files::{failed, refused, write_new};
+use super::query::listing;
 use crate::api::route::Route;
 use crate::commands::wait::absent;
 use crate::output::diagnostic::Diagnostic;

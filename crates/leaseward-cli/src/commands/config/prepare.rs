@@ -1,0 +1,131 @@
+//! Turns a directory or archive into a version to publish, and warns about likely mistakes.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use leaseward_http::model::{ConfigSet, ConfigVersion, FileKind};
+use leaseward_state::config::{Manifest, ManifestNode};
+use leaseward_sync::patterns::Patterns;
+
+use crate::api::route::Route;
+use crate::commands::config::contents::{file, key_of};
+use crate::commands::config::plan;
+use crate::commands::config::publish::publish;
+use crate::commands::config::query::{listing, newest, policy};
+use crate::commands::config::secrets::{TreeEncryptor, fits, refuse_sealed};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::note;
+use crate::publish::{PreparedPublish, Tree};
+use crate::session::Session;
+use crate::unfinished::TempPath;
+
+/// Reads a directory as it is to be published, and asks what of it the cluster lacks. What was encrypted for it lasts as long as
+/// the second one.
+pub(super) async fn prepared(
+    session: &Session,
+    set: &str,
+    from: &Path,
+    key: Option<PathBuf>,
+) -> Result<(PreparedPublish, Option<TempPath>), Diagnostic> {
+    let asked = policy(session, set);
+    let (tree, sealed, policy) = match key_of(key)? {
+        None => {
+            // Few sets keep attributes, so reading need not wait for the answer.
+            let (policy, tree) = tokio::join!(asked, Tree::of(from, false));
+            let policy = policy?;
+            fits(set, &policy, None)?;
+            let tree = if policy.xattrs { Tree::of(from, true).await? } else { tree? };
+            (tree, None, policy)
+        }
+        Some(key) => {
+            let temp = TempPath::temporary()?;
+            let policy = asked.await?;
+            fits(set, &policy, Some(&key))?;
+            let to = temp.path().join("tree");
+            TreeEncryptor::of(&key, &policy).directory(from, &to, "")?;
+            (Tree::of(&to, policy.xattrs).await?, Some(temp), policy)
+        }
+    };
+    let prepared = PreparedPublish::of(&session.api, set, tree).await?;
+    if sealed.is_none() {
+        refuse_sealed(set, from, prepared.tree())?;
+        say_if_laid_open(session, set, from, prepared.tree()).await?;
+    }
+    note!("{set}: {}", prepared.summary());
+    let ignore = Patterns::new(&policy.ignore).unwrap_or_default();
+    say_ignored(set, prepared.tree(), &ignore);
+    if files(prepared.tree()).next().is_none() {
+        confirm_empty(session, set).await?;
+    } else {
+        if files(prepared.tree()).all(|path| ignore.ignores(path)) {
+            confirm_only_ignored(session, set, &ignore).await?;
+        }
+        plan::confirm(session, set, prepared.tree(), &policy).await?;
+    }
+    Ok((prepared, sealed))
+}
+
+/// Returns the paths of all but directories.
+pub(super) fn files(tree: &Manifest) -> impl Iterator<Item = &str> {
+    let files = tree.entries.iter().filter(|entry| !matches!(entry.node, ManifestNode::Directory { .. }));
+    files.map(|entry| entry.path.as_str())
+}
+
+/// Says which files of a version members may not take: a directory that is in use has what its programs wrote.
+fn say_ignored(set: &str, tree: &Manifest, ignore: &Patterns) {
+    let mut ignored = files(tree).filter(|path| ignore.ignores(path));
+    if let Some(path) = ignored.next() {
+        let all = ignored.count() + 1;
+        note!("{set}: {all} files match `ignore`, first {path}: members keep any copies that their programs wrote");
+    }
+}
+
+/// Says of a first version that its directory kept others from files which members will not keep them from: its own mode is no part of
+/// a version.
+async fn say_if_laid_open(session: &Session, set: &str, from: &Path, tree: &Manifest) -> Result<(), Diagnostic> {
+    let Some(mode) = from.metadata().ok().map(|found| found.mode() & 0o777).filter(|mode| mode & 0o001 == 0) else {
+        return Ok(());
+    };
+    let is_open = |node: &ManifestNode| matches!(node, ManifestNode::File { mode, .. } if mode & 0o004 != 0);
+    if let Some(entry) = tree.entries.iter().find(|entry| is_open(&entry.node))
+        && replaced(session, set).await?.is_none()
+    {
+        let (from, path) = (from.display(), &entry.path);
+        note!(
+            "{set}: {from} has mode {mode:o} but gets 755 on members: files such as {path} may be world-readable there"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the version that the next one takes the place of.
+pub(super) async fn replaced(session: &Session, set: &str) -> Result<Option<ConfigVersion>, Diagnostic> {
+    match session.api.get::<ConfigSet>(Route::set(set)?).await {
+        Err(error) if error.code == "LW0404" => Ok(None),
+        found => Ok(found?.newest),
+    }
+}
+
+/// As [`confirm_empty`], where a program has written its own files into that directory since.
+async fn confirm_only_ignored(session: &Session, set: &str, ignore: &Patterns) -> Result<(), Diagnostic> {
+    let Some(ConfigVersion { version, .. }) = replaced(session, set).await? else { return Ok(()) };
+    let entries = listing(session, set, version).await?.entries;
+    match entries.iter().filter(|entry| entry.kind != FileKind::Directory && !ignore.ignores(&entry.path)).count() {
+        0 => Ok(()),
+        lost => session.confirm(&format!(
+            "Every file to publish matches `ignore`: every member of {set} will lose the {lost} other files \
+             of v{version}."
+        )),
+    }
+}
+
+/// Asks whether nothing is to take the place of something: a directory that was not mounted looks so.
+pub(super) async fn confirm_empty(session: &Session, set: &str) -> Result<(), Diagnostic> {
+    match replaced(session, set).await?.filter(|newest| newest.files > 0) {
+        Some(newest) => session.confirm(&format!(
+            "The new version has no files: every member of {set} will lose the {} files of v{}.",
+            newest.files, newest.version
+        )),
+        None => Ok(()),
+    }
+}
