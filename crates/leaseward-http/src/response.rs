@@ -7,7 +7,6 @@ use leaseward_state::Revision;
 use serde::Serialize;
 
 use crate::model::{Prediction, Problem};
-use crate::problem;
 
 /// The reason that a handler returns early.
 #[derive(Debug, Clone)]

@@ -24,7 +24,6 @@ use hyper_util::service::TowerToHyperService;
 use leaseward_raft::limits::IDLE_TIMEOUT;
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::net::slots::{Slot, Slots};
-use leaseward_state::Request;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tracing::debug;

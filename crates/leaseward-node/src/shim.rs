@@ -23,7 +23,6 @@ mod timer;
 
 use std::io::{self, IoSliceMut, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStringExt;
 use std::os::unix::net::UnixStream;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -32,7 +31,6 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 
 use crate::limits::ORDER_BYTES_MAX;
 use crate::os::kernel;
-use crate::shim::entry::parse;
 use crate::shim::protocol::{Order, PassedFd, Reply};
 
 pub use entry::main;

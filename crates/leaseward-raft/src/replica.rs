@@ -25,7 +25,6 @@ use std::time::Duration;
 use leaseward_state::{MachineName, Revision, Term};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tracing::info;
 
 use crate::consensus::sessions::Sessions;
 use crate::consensus::state_machine::Published;

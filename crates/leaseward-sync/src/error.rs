@@ -8,8 +8,6 @@ use std::path::PathBuf;
 
 use leaseward_state::config::{BadPath, Digest};
 
-use crate::error;
-
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 

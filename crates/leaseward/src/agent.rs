@@ -37,7 +37,6 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::agent::config::start_slots;
 use crate::agent::drain_slots::DrainSlots;
 use crate::agent::reconcile::{Ended, Serving};
 use crate::agent::resume::SavedSession;

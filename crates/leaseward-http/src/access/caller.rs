@@ -10,7 +10,6 @@ use leaseward_state::lease::Lease;
 use leaseward_state::session::Owner;
 use leaseward_state::{Command, SessionId, State as ClusterState};
 
-use crate::access::need;
 use crate::problem::{self, Code};
 use crate::response::Fault;
 

@@ -1,8 +1,6 @@
 //! What a hook's exit code means.
 
 use std::fmt;
-use std::os::unix::fs::FileExt;
-use std::os::unix::process::ExitStatusExt;
 
 use leaseward_state::server::{Hook, HookStep};
 

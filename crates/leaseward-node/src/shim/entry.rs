@@ -8,8 +8,9 @@ use nix::sys::signal::SigSet;
 
 use crate::hook;
 use crate::os::kernel;
+use crate::shim::exec::DEFAULT_PATH;
 use crate::shim::protocol::{COMMAND_FOLLOWS, Reply, Work};
-use crate::shim::{Channel, label, serve, timer};
+use crate::shim::{Channel, label, serve};
 
 /// A shim without its kernel timer, guarded by its own loop only. Exists to show that the attack tests notice.
 #[cfg(debug_assertions)]

@@ -6,7 +6,6 @@
 //! - The requests of one connection are answered in order. [`Reply::Over`] is unsolicited and may arrive at any time.
 //! - The encoding stays compatible, because an upgraded agent adopts shims of the previous release.
 
-use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 use leaseward_state::server::{Exit, ServerSpec};
@@ -15,7 +14,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::os::clock::BootInstant;
 use crate::os::process::ProcessId;
-use crate::shim::init;
 
 /// The start request, sent to a shim once.
 #[derive(Debug, Clone, Serialize, Deserialize)]

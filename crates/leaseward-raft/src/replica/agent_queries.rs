@@ -10,8 +10,7 @@
 //! - Queries, results and waiting times are bounded.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::Mutex;
 
 use leaseward_state::MachineName;
 use tokio::sync::{oneshot, watch};

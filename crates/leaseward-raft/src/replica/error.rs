@@ -1,7 +1,6 @@
 //! Why a node cannot start.
 
-use crate::replica::shared::Core;
-use crate::storage::identity::{Identity, IdentityError};
+use crate::storage::identity::IdentityError;
 use crate::storage::wal::WalError;
 
 /// Why a node cannot start.

@@ -11,7 +11,7 @@ use leaseward_sync::format::secret::Keys;
 use leaseward_sync::member::template::Filler;
 
 use crate::agent::RENEWED_WHILE_STOPPING;
-use crate::agent::readiness::{self, Readiness};
+use crate::agent::readiness::Readiness;
 use crate::content::Arrivals;
 use crate::limits::TTL;
 

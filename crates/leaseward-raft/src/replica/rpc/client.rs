@@ -8,7 +8,7 @@ use leaseward_state::{Request, Revision, SetName, State};
 use tokio::time::timeout;
 
 use crate::net::wire::{MemberChange, Purpose, RpcRequest, RpcResponse, SetView, VersionOrder};
-use crate::replica::rpc::{VIEW_WITHIN, failed, refused};
+use crate::replica::rpc::{VIEW_WITHIN, failed};
 use crate::replica::shared::Shared;
 use crate::types::NodeInfo;
 

@@ -33,7 +33,7 @@ impl<'a> ContentHandler<'a> {
         RpcResponse::Frames { frames, lacking }
     }
 
-    pub(super) async fn delta(self, set: &SetName, base: Option<Digest>, next: Digest) -> RpcResponse {
+    pub(super) async fn delta(self, set: &SetName, base: Digest, next: Digest) -> RpcResponse {
         let Some(blobs) = self.blobs else { return RpcResponse::Delta(None) };
         RpcResponse::Delta(blobs.delta(set, base, next).await)
     }

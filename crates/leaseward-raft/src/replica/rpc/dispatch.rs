@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use crate::net::wire::{Hello, RpcRequest, RpcResponse};
 use crate::replica::rpc::consensus::{take_over, vote_answer};
-use crate::replica::rpc::content::{self, ContentHandler};
+use crate::replica::rpc::content::ContentHandler;
 use crate::replica::shared::{Core, Shared};
 
 impl Shared {
