@@ -71,7 +71,7 @@ pub enum Errand {
     /// A command.
     Write(Command),
     /// Anything else.
-    RpcRequest(RpcRequest),
+    Ask(RpcRequest),
     /// A command, asked of one voter, once. What it answers is counted.
     WriteAt(usize, Command),
     /// Ask this voter what a set is now.
