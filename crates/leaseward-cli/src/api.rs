@@ -17,6 +17,7 @@ use leaseward::client::Client;
 use leaseward_http::limits::PAGE_MAX;
 use leaseward_http::model::{EventList, Node, NodeList, Prediction, Problem};
 use leaseward_raft::net::transport::Transport;
+use leaseward_state::Code;
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -98,8 +99,9 @@ impl Api {
     /// Returns a list, with the items of all its pages.
     pub(crate) async fn list<T: DeserializeOwned>(&self, route: impl Into<Route>) -> Result<T, Diagnostic> {
         let route = route.into().with("limit", PAGE_MAX);
-        let strange =
-            |why: &str| Diagnostic::new("LW0701", format!("unexpected response from {}: {why}", route.as_str()));
+        let strange = |why: &str| {
+            Diagnostic::new(Code::MalformedMessage, format!("unexpected response from {}: {why}", route.as_str()))
+        };
         let mut whole: Value = self.get(&route).await?;
         let mut next = next_page(&mut whole);
         while let Some(page) = next {
@@ -161,7 +163,7 @@ impl Api {
             let path = route.as_str();
             if leaseward_http::can_be_tried(path) {
                 let prediction = self.foresee(method, route, body, headers).await?;
-                crate::commands::crate::output::prediction::show(output, &prediction)?;
+                crate::output::prediction::show(output, &prediction)?;
                 return Err(Diagnostic::new("", "").exit(0));
             }
             let body = body.map(|body| serde_json::to_string(body).unwrap_or_default()).unwrap_or_default();
@@ -194,8 +196,9 @@ impl Api {
             })
             .await?;
         let bytes = if bytes.is_empty() { b"null".to_vec() } else { bytes };
-        serde_json::from_slice(&bytes)
-            .map_err(|error| Diagnostic::new("LW0701", format!("unexpected response from {path}: {error}")))
+        serde_json::from_slice(&bytes).map_err(|error| {
+            Diagnostic::new(Code::MalformedMessage, format!("unexpected response from {path}: {error}"))
+        })
     }
 
     /// Returns what would come of a change that is not made.
@@ -252,7 +255,7 @@ impl Api {
     ) -> Result<(), Diagnostic> {
         let route = route.into().with("consistency", &self.consistency);
         let path = route.as_str();
-        let mut last = Diagnostic::new("LW0501", "no API address is configured");
+        let mut last = Diagnostic::new(Code::Unavailable, "no API address is configured");
         // The refusal of a node says more than the silence of the next one.
         let mut has_response = false;
         let all = self.target.api.len();
@@ -270,7 +273,7 @@ impl Api {
             };
             let Some(mut response) = begun else {
                 if !has_response {
-                    last = Diagnostic::new("LW0501", format!("no response from the node at {address}"));
+                    last = Diagnostic::new(Code::Unavailable, format!("no response from the node at {address}"));
                 }
                 continue;
             };
@@ -286,7 +289,8 @@ impl Api {
             // What was taken cannot be given back: another node would begin anew.
             let broken = |error: reqwest::Error| {
                 let hint = "check that node's log, or try another node with --addr";
-                Diagnostic::new("LW0501", format!("download from {address} was interrupted: {error}")).hint(hint)
+                Diagnostic::new(Code::Unavailable, format!("download from {address} was interrupted: {error}"))
+                    .hint(hint)
             };
             while let Some(piece) = response.chunk().await.map_err(broken)? {
                 take(&piece)?;
@@ -356,7 +360,7 @@ fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {
         Ok(problem) => {
             let mut diagnostic = Diagnostic::new(&problem.code, problem.detail);
             // Whoever led, and hears no majority any more, is nobody to turn to.
-            if let Some(leader) = problem.leader.filter(|_| problem.retryable && problem.code != "LW0501") {
+            if let Some(leader) = problem.leader.filter(|_| problem.retryable && problem.code != Code::Unavailable) {
                 diagnostic = diagnostic.why(format!("the leader is {leader}"));
             }
             if !problem.hint.is_empty() {
@@ -364,6 +368,6 @@ fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {
             }
             diagnostic
         }
-        Err(_) => Diagnostic::new("LW0701", format!("{status}: {}", String::from_utf8_lossy(bytes))),
+        Err(_) => Diagnostic::new(Code::MalformedMessage, format!("{status}: {}", String::from_utf8_lossy(bytes))),
     }
 }

@@ -3,6 +3,8 @@
 //! Invariant: a dry run changes nothing. The API client intercepts changes to the cluster. A command with any other
 //! side effect either handles `--dry-run` itself or is rejected here.
 
+use leaseward_state::Code;
+
 use crate::args::{
     BackupCommand, Command, ConfigCommand, ContextCommand, NodeCommand, RemoteAgent, RemoteCommand, RemoteRun,
     TokenCommand,
@@ -13,7 +15,7 @@ use crate::output::diagnostic::Diagnostic;
 /// Refuses a command that would act all the same.
 pub(crate) fn check(command: &Command) -> Result<(), Diagnostic> {
     let Some(what) = acts(command) else { return Ok(()) };
-    let refused = Diagnostic::new("LW0104", format!("{what} does not support --dry-run"))
+    let refused = Diagnostic::new(Code::BadValue, format!("{what} does not support --dry-run"))
         .hint(format!("leaseward {what} …      without --dry-run"));
     Err(if matches!(command, Command::Run(_)) { refused.exit(OWN_ERROR) } else { refused })
 }

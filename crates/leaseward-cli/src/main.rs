@@ -26,6 +26,7 @@ use std::process::ExitCode;
 
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches};
+use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -187,7 +188,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
 
 /// A raw call of the API.
 async fn call(session: &Session, method: &str, path: &str, body: Option<&str>) -> Result<(), Diagnostic> {
-    let bad = |what: String| Diagnostic::new("LW0104", what);
+    let bad = |what: String| Diagnostic::new(Code::BadValue, what);
     let method = Method::from_bytes(method.to_uppercase().as_bytes()).map_err(|error| bad(error.to_string()))?;
     let body: Option<Value> = body
         .map(serde_json::from_str)

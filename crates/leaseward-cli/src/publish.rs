@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use leaseward_http::model::{ConfigSet, ConfigVersion, MissingBlobs, Publish, PublishSize};
+use leaseward_state::Code;
 use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_sync::format::frame;
 use leaseward_sync::format::patch::Part;
@@ -88,7 +89,7 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, Diagnostic> {
     tokio::task::spawn_blocking(work)
         .await
-        .map_err(|error| Diagnostic::new("LW0600", error.to_string()))?
+        .map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?
         .map_err(|error| failed(&error))
 }
 
@@ -242,7 +243,9 @@ impl PreparedPublish {
         let key = Key::new();
         for _ in 1..TRIES {
             match api.call_again(&key, Method::POST, &route, Some(&ask)).await {
-                Err(diagnostic) if diagnostic.code == "LW0801" && !api.is_dry_run() => self.send_again(api).await?,
+                Err(diagnostic) if diagnostic.code == Code::ContentMissing && !api.is_dry_run() => {
+                    self.send_again(api).await?
+                }
                 done => return done,
             }
         }
@@ -253,7 +256,7 @@ impl PreparedPublish {
 /// Returns the manifest of the newest version of a set that the asked node knows, if it knows any.
 async fn newest(api: &Api, set: &str) -> Result<Option<Digest>, Diagnostic> {
     match api.clone().consistency("stale").get::<ConfigSet>(Route::set(set)?).await {
-        Err(error) if error.code == "LW0404" => Ok(None),
+        Err(error) if error.code == Code::NotFound => Ok(None),
         known => Ok(known?.newest.and_then(|newest| Digest::parse(&newest.manifest))),
     }
 }
@@ -303,7 +306,7 @@ fn form(bytes: usize, is_near: impl FnOnce() -> bool) -> Pack {
 fn joined(done: Option<Result<Result<(), Diagnostic>, tokio::task::JoinError>>) -> Result<(), Diagnostic> {
     match done {
         Some(Ok(done)) => done,
-        Some(Err(error)) => Err(Diagnostic::new("LW0600", error.to_string())),
+        Some(Err(error)) => Err(Diagnostic::new(Code::Io, error.to_string())),
         None => Ok(()),
     }
 }

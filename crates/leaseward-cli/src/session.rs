@@ -4,6 +4,7 @@ use std::future::Future;
 use std::io::{IsTerminal, stdin, stdout};
 use std::time::Duration;
 
+use leaseward_state::Code;
 use serde_json::Value;
 
 use crate::api::Api;
@@ -44,7 +45,10 @@ pub(crate) fn person() -> String {
 
 /// Returns whether the cluster may answer a question soon that it does not answer now.
 fn passes(error: &Diagnostic) -> bool {
-    matches!(error.code.as_str(), "LW0501" | "LW0502" | "LW0503" | "LW0505")
+    matches!(
+        Code::parse(&error.code),
+        Some(Code::Unavailable | Code::OutcomeUnknown | Code::Overloaded | Code::TooStale)
+    )
 }
 
 /// Tracks transient errors in a command that runs until interrupted, so that each is printed once and not per retry.
@@ -137,7 +141,7 @@ impl Session {
     async fn changed_within(&self, after: u64, within: Duration) -> Result<(), Diagnostic> {
         match self.api.events_after(after, within).await {
             // So much, that not all of it is kept.
-            Err(error) if error.code == "LW0207" => Ok(()),
+            Err(error) if error.code == Code::Compacted => Ok(()),
             answer => answer.map(drop),
         }
     }
@@ -189,8 +193,9 @@ impl Session {
         if let Ok(outcome) = tokio::time::timeout(left, comes_true).await {
             return outcome;
         }
-        let late = Diagnostic::new("LW0504", format!("timed out after {:?} waiting for {what}", self.global.timeout))
-            .hint("--timeout 1m      wait longer");
+        let late =
+            Diagnostic::new(Code::TimedOut, format!("timed out after {:?} waiting for {what}", self.global.timeout))
+                .hint("--timeout 1m      wait longer");
         Err(match unanswered {
             Some(why) => late.why(why),
             None => late,
@@ -209,7 +214,7 @@ impl Session {
             }
             None => {
                 return Err(Diagnostic::new(
-                    "LW0104",
+                    Code::BadValue,
                     format!("confirmation required, but stdin is not a terminal. {what}"),
                 )
                 .hint(format!("--confirm {name}      confirm without a prompt")));
@@ -218,7 +223,7 @@ impl Session {
         if typed == name {
             return Ok(typed);
         }
-        Err(Diagnostic::new("LW0104", format!("cancelled: `{typed}` does not match {name}")))
+        Err(Diagnostic::new(Code::BadValue, format!("cancelled: `{typed}` does not match {name}")))
     }
 
     /// Asks on a terminal, refuses elsewhere without `--yes`.
@@ -228,7 +233,7 @@ impl Session {
         }
         if !stdin().is_terminal() {
             return Err(Diagnostic::new(
-                "LW0104",
+                Code::BadValue,
                 format!("confirmation required, but stdin is not a terminal. {what}"),
             )
             .hint("--yes      confirm without a prompt"));
@@ -239,6 +244,6 @@ impl Session {
         if answer.trim().eq_ignore_ascii_case("y") {
             return Ok(());
         }
-        Err(Diagnostic::new("LW0104", "cancelled; nothing was changed"))
+        Err(Diagnostic::new(Code::BadValue, "cancelled; nothing was changed"))
     }
 }

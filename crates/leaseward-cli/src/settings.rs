@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::{Start, Timing, VotingEligibility};
+use leaseward_state::Code;
 use serde::Deserialize;
 
 use crate::output::diagnostic::Diagnostic;
@@ -280,7 +281,7 @@ impl Settings {
     /// Reads a settings file.
     pub(crate) fn read(path: &Path) -> Result<Self, Diagnostic> {
         let text = std::fs::read_to_string(path).map_err(|error| {
-            Diagnostic::new("LW0100", format!("cannot read {}: {error}", path.display()))
+            Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display()))
                 .hint("create the file, or specify another one with --config")
         })?;
         Self::parse(&text, &path.display().to_string())
@@ -289,7 +290,7 @@ impl Settings {
     /// Returns the settings that `text` says; everything else at its default.
     pub(crate) fn parse(text: &str, origin: &str) -> Result<Self, Diagnostic> {
         let settings: Self = toml::from_str(text).map_err(|error| {
-            let code = if error.message().starts_with("unknown field") { "LW0103" } else { "LW0104" };
+            let code = if error.message().starts_with("unknown field") { Code::UnknownKey } else { Code::BadValue };
             let place = error.span().map_or_else(String::new, |span| {
                 let line = text[..span.start.min(text.len())].matches('\n').count() + 1;
                 format!(" line {line}")
@@ -306,15 +307,18 @@ impl Settings {
 
     fn validate(&self) -> Result<(), Diagnostic> {
         let bad = |key: &str, why: String, fix: &str| {
-            Err(Diagnostic::new("LW0104", format!("{key}: {why}")).hint(fix.to_owned()))
+            Err(Diagnostic::new(Code::BadValue, format!("{key}: {why}")).hint(fix.to_owned()))
         };
         if let Err(error) = leaseward::MachineName::new(self.node.name.clone()) {
             return bad("node.name", error.to_string(), "set node.name to a plain name such as \"n1\"");
         }
         let ttl = self.timing.lease_ttl.0;
         if ttl < Duration::from_millis(leaseward_state::limits::TTL_MS_MIN) {
-            return Err(Diagnostic::new("LW0102", format!("timing.lease_ttl: {ttl:?} is below the minimum of 200 ms"))
-                .hint("raise it: on a busy machine such a short TTL lets healthy leases expire"));
+            return Err(Diagnostic::new(
+                Code::TtlOutOfRange,
+                format!("timing.lease_ttl: {ttl:?} is below the minimum of 200 ms"),
+            )
+            .hint("raise it: on a busy machine such a short TTL lets healthy leases expire"));
         }
         if self.node.role == Role::Witness && self.cluster.join.is_empty() {
             return bad(

@@ -12,6 +12,8 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use leaseward_state::Code;
+
 use crate::output::diagnostic::Diagnostic;
 
 /// Removes `$0` once its standard input has ended. A tar file may have directories that their owner must not write to.
@@ -33,7 +35,7 @@ impl TempPath {
     /// Returns where something is made that gets this name.
     pub(crate) fn beside(place: &Path) -> Result<Self, Diagnostic> {
         let name = place.file_name().ok_or_else(|| {
-            Diagnostic::new("LW0104", format!("{} is not a valid file or directory name", place.display()))
+            Diagnostic::new(Code::BadValue, format!("{} is not a valid file or directory name", place.display()))
         })?;
         Ok(Self::at(place.with_file_name(format!(".{}.{}.tmp", name.to_string_lossy(), std::process::id()))))
     }
@@ -85,8 +87,8 @@ pub(crate) fn private_dir() -> Result<PathBuf, Diagnostic> {
         match DirBuilder::new().mode(0o700).create(&path) {
             Ok(()) => return Ok(path),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(Diagnostic::new("LW0104", format!("{}: {error}", path.display()))),
+            Err(error) => return Err(Diagnostic::new(Code::BadValue, format!("{}: {error}", path.display()))),
         }
     }
-    Err(Diagnostic::new("LW0600", format!("cannot create a temporary directory in {}", base.display())))
+    Err(Diagnostic::new(Code::Io, format!("cannot create a temporary directory in {}", base.display())))
 }

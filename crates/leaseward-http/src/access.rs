@@ -23,13 +23,13 @@ use futures_util::StreamExt;
 use leaseward_raft::net::origin::Origin;
 use leaseward_state::access::{AccessToken, Need, Role};
 use leaseward_state::config::Digest;
-use leaseward_state::{SetName, State as ClusterState, TokenName, UnixMillis};
+use leaseward_state::{Code, SetName, State as ClusterState, TokenName, UnixMillis};
 use tokio::time::timeout;
 
 use crate::access::caller::Caller;
 use crate::api::Api;
 use crate::limits::HEAR_WITHIN;
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::Fault;
 
 /// The prefix of every access token. The secret and the name follow it.
@@ -154,7 +154,7 @@ fn of_no_other_page(headers: &HeaderMap) -> Result<(), Fault> {
     let refused = |page: &str| {
         let detail =
             format!("cross-origin request from {page} refused: only the console served at this address is allowed");
-        Err(problem::of(Code::MayNot, detail).into())
+        Err(problem::of(Code::PermissionDenied, detail).into())
     };
     match said("sec-fetch-site") {
         Some("same-origin" | "none") => return Ok(()),
@@ -225,7 +225,7 @@ fn need(method: &Method, path: &str) -> Option<Need> {
 }
 
 fn bearer(state: &ClusterState, headers: &HeaderMap, now: UnixMillis) -> Result<Caller, Fault> {
-    let unknown = |why: &str| Fault::from(problem::of(Code::WhoAsks, why));
+    let unknown = |why: &str| Fault::from(problem::of(Code::Unauthenticated, why));
     let given = headers.get(header::AUTHORIZATION).ok_or_else(|| unknown("this cluster requires an access token"))?;
     let token = given.to_str().ok().and_then(|text| {
         let (kind, token) = text.split_once(' ')?;

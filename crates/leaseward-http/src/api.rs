@@ -11,7 +11,7 @@ use leaseward_raft::Replica;
 use leaseward_state::command::Condition;
 use leaseward_state::propose::Propose;
 use leaseward_state::record::Answer;
-use leaseward_state::{Command, Refusal, Reply, Request, Revision, SessionId, State};
+use leaseward_state::{Code, Command, Refusal, Reply, Request, Revision, SessionId, State};
 use tokio::sync::Semaphore;
 use tokio::time::{Duration, Instant};
 
@@ -97,7 +97,7 @@ impl Api {
     /// Returns the state of this node, unless it is older than asked for.
     pub(crate) fn read_here(&self, fresh: &Freshness) -> Result<Arc<State>, Fault> {
         if let Some(why) = self.replica.divergence() {
-            return Err(problem::with_code("LW0603", why).into());
+            return Err(problem::of(Code::Quarantined, why).into());
         }
         // The clock first: the state may only be newer than we say.
         let as_of = self.state_as_of();

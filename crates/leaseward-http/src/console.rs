@@ -13,9 +13,10 @@ use axum::extract::Path;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
+use leaseward_state::Code;
 
 use crate::api::Api;
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::Fault;
 
 /// Where it is.
@@ -67,7 +68,7 @@ pub(crate) fn routes() -> Router<Api> {
 
 fn file(headers: &HeaderMap, name: &str) -> Response {
     let Some((_, kind, text)) = FILES.iter().find(|(found, ..)| *found == name) else {
-        return Fault::from(problem::of(Code::Route, format!("there is no route {AT}{name}"))).into_response();
+        return Fault::from(problem::of(Code::NoSuchRoute, format!("there is no route {AT}{name}"))).into_response();
     };
     let tag = format!("\"{}\"", &blake3::hash(text.as_bytes()).to_hex()[..16]);
     let known = headers.get(header::IF_NONE_MATCH).and_then(|tag| tag.to_str().ok());

@@ -8,7 +8,7 @@ use axum::body::Bytes;
 use leaseward_raft::BoxedFuture;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::InlineDelta;
-use leaseward_state::{MachineName, Revision, SetName};
+use leaseward_state::{Code, MachineName, Revision, SetName};
 use leaseward_sync::EncodedManifest;
 
 /// The cluster's content store, as used by the config and backup routes.
@@ -66,7 +66,7 @@ pub trait Content: Send + Sync + 'static {
     /// [`ContentError`] if there is no leader, or this node has no content store.
     fn backup(&self) -> BoxedFuture<'_, Result<Backup, ContentError>> {
         let why = "cannot create a backup: this node has no content store".to_owned();
-        Box::pin(async move { Err(ContentError { code: "LW0107".to_owned(), why }) })
+        Box::pin(async move { Err(ContentError { code: Code::Unsupported.into(), why }) })
     }
 
     /// As [`Content::backup`], but falls back to this node's own state if there is no leader.

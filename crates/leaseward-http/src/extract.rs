@@ -11,7 +11,7 @@ use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use leaseward_state::command::Condition;
-use leaseward_state::{FencingToken, LeaseName, RequestKey, Revision, State as ClusterState};
+use leaseward_state::{Code, FencingToken, LeaseName, RequestKey, Revision, State as ClusterState};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -19,9 +19,8 @@ use tokio::time::Instant;
 use crate::access::caller::Caller;
 use crate::limits::{KEY_BYTES_MAX, WAIT_MAX};
 use crate::model::Duration;
-use crate::problem::{self, Code};
 use crate::response::Fault;
-use crate::suggest;
+use crate::{problem, suggest};
 
 const FENCE: &str = "leaseward-fence";
 const IDEMPOTENCY: &str = "idempotency-key";
@@ -79,14 +78,14 @@ impl<T: DeserializeOwned + Default, S: Send + Sync> FromRequest<S> for OptionalB
 
 pub(crate) fn bytes(read: Result<Bytes, BytesRejection>) -> Result<Bytes, Fault> {
     read.map_err(|error| {
-        let code = if error.status() == StatusCode::PAYLOAD_TOO_LARGE { Code::TooLarge } else { Code::Unreadable };
+        let code = if error.status() == StatusCode::PAYLOAD_TOO_LARGE { Code::BodyTooLarge } else { Code::BadValue };
         problem::of(code, error.body_text()).into()
     })
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Fault> {
     serde_json::from_slice(bytes).map_err(|error| {
-        let code = if error.is_data() { Code::Invalid } else { Code::Unreadable };
+        let code = if error.is_data() { Code::Invalid } else { Code::BadValue };
         suggest::problem(&error.to_string(), code).into()
     })
 }
@@ -126,7 +125,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
         }
         let own: Vec<&str> =
             query.split('&').filter(|pair| !is_common(pair.split('=').next().unwrap_or_default())).collect();
-        let unreadable = |why: String| Fault::from(problem::of(Code::Unreadable, why));
+        let unreadable = |why: String| Fault::from(problem::of(Code::BadValue, why));
         let uri: Uri =
             format!("/?{}", own.join("&")).parse().map_err(|_| unreadable("malformed query string".into()))?;
         match Query::<T>::try_from_uri(&uri) {
@@ -234,7 +233,7 @@ impl Freshness {
             Some(age) => format!("this node's state was last known to be current {} ago", Duration::from(age)),
             None => "this node has had no contact with a leader yet".to_owned(),
         };
-        Err(problem::of(Code::Stale, format!("{said}; `max_staleness` is {most}")).into())
+        Err(problem::of(Code::TooStale, format!("{said}; `max_staleness` is {most}")).into())
     }
 
     pub(crate) fn note(&self, as_of: AsOf) {
@@ -436,13 +435,13 @@ pub(crate) fn name<T: std::str::FromStr<Err = leaseward_state::BadName>>(text: &
 /// belongs to somebody else, it must not say then.
 ///
 /// # Errors
-/// [`Code::Unknown`], with the revision.
+/// [`Code::OutcomeUnknown`], with the revision.
 pub(crate) fn is_here(state: &ClusterState, committed: Revision, what: &str) -> Result<(), Fault> {
     if state.revision() >= committed {
         return Ok(());
     }
     let detail = format!("{what} was committed at revision {committed}, but this node has not applied it yet");
-    Err(problem::of(Code::Unknown, detail).into())
+    Err(problem::of(Code::OutcomeUnknown, detail).into())
 }
 
 /// Returns the fault for an object that does not exist.

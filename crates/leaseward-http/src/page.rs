@@ -8,13 +8,13 @@ pub(crate) mod cache;
 
 use std::sync::Arc;
 
-use leaseward_state::{Revision, State};
+use leaseward_state::{Code, Revision, State};
 use tokio::time::Instant;
 
 use crate::api::Api;
 use crate::extract::{AsOf, Freshness};
 use crate::limits::{PAGE_MAX, PAGE_USUAL};
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::Fault;
 
 /// A page of a list, as it was asked for.

@@ -2,13 +2,15 @@
 //!
 //! Invariant: an unknown key is LW0103, and the message names the closest valid key if one is similar.
 
+use leaseward_state::Code;
+
 use crate::model::Problem;
-use crate::problem::{self, Code};
+use crate::problem;
 
 /// Returns the problem for a serde error message about JSON or TOML. `otherwise` is the code for every error other than
 /// an unknown key.
 #[must_use]
-pub fn problem(message: &str, otherwise: Code) -> Problem {
+pub fn problem(message: &str, otherwise: impl Into<Code>) -> Problem {
     let (message, place) = match message.rsplit_once(" at line ") {
         Some((message, place)) => (message, format!(" at line {place}")),
         None => (message, String::new()),

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use leaseward_state::Code;
 use leaseward_state::server::HookStep;
 use leaseward_state::token::FencingToken;
 
@@ -161,19 +162,19 @@ impl Error {
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
-            Self::StaleToken { .. } | Self::Retired { .. } => "LW0310",
-            Self::OtherTokenLives { .. } | Self::Remains { .. } => "LW0311",
-            Self::NotHere { .. } => "LW0312",
-            Self::Stopping { .. } => "LW0313",
-            Self::DeadlinePassed { .. } => "LW0314",
-            Self::Launch { .. } => "LW0315",
-            Self::Unacked { .. } => "LW0316",
-            Self::Refused { .. } => "LW0317",
-            Self::BadOrder { .. } => "LW0318",
-            Self::Busy { .. } => "LW0319",
-            Self::Io { .. } => "LW0320",
-            Self::Closed => "LW0321",
-            Self::Hook { .. } => "LW0360",
+            Self::StaleToken { .. } | Self::Retired { .. } => Code::StaleLocalToken.as_str(),
+            Self::OtherTokenLives { .. } | Self::Remains { .. } => Code::OtherInstanceRuns.as_str(),
+            Self::NotHere { .. } => Code::ServerNotHere.as_str(),
+            Self::Stopping { .. } => Code::ServerStopping.as_str(),
+            Self::DeadlinePassed { .. } => Code::DeadlinePassed.as_str(),
+            Self::Launch { .. } => Code::LaunchFailed.as_str(),
+            Self::Unacked { .. } => Code::ShimTimeout.as_str(),
+            Self::Refused { .. } => Code::ShimRefused.as_str(),
+            Self::BadOrder { .. } => Code::UnrunnableSpec.as_str(),
+            Self::Busy { .. } => Code::MachineInUse.as_str(),
+            Self::Io { .. } => Code::NodeManagerIo.as_str(),
+            Self::Closed => Code::NodeManagerStopped.as_str(),
+            Self::Hook { .. } => Code::StartStepFailed.as_str(),
         }
     }
 }

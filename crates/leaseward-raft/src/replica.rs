@@ -39,9 +39,21 @@ use crate::replica::shared::Shared;
 use crate::runtime::background;
 use crate::types::{NodeId, NodeInfo};
 
-pub use self::start::Start;
-
 pub use self::error::StartError;
+
+/// How a data directory without an identity gets one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Start {
+    /// It begins a new cluster.
+    Bootstrap,
+    /// It joins the cluster that one of these addresses belongs to.
+    Join {
+        /// Peer addresses, `host:port`.
+        addresses: Vec<String>,
+        /// Whether it takes the place of the node of its name, whose disk is gone.
+        replace: bool,
+    },
+}
 
 /// A node of a cluster. Clones share it.
 #[derive(Clone)]
@@ -237,9 +249,7 @@ impl Replica {
         };
         background::blocking(close).await.ok();
     }
-}
 
-impl Replica {
     /// Returns what a machine's agent says; `None` if it does not answer in time. Lines are at most the last
     /// [`crate::limits::PRINTED_BYTES_MAX`] of them.
     pub async fn told(&self, machine: MachineName, about: AgentQueryKind) -> Option<AgentQueryResult> {
@@ -258,5 +268,11 @@ impl Replica {
         let here = self.clone();
         asked.spawn(async move { here.shared.questions.ask(machine, about).await });
         first(asked).await
+    }
+
+    /// Returns why the state of this node must not be served, not even as a stale read.
+    #[must_use]
+    pub fn divergence(&self) -> Option<String> {
+        self.shared.divergence()
     }
 }

@@ -11,6 +11,7 @@
 
 pub mod access;
 pub mod apply;
+mod code;
 pub mod command;
 pub mod config;
 pub mod diff;
@@ -37,6 +38,7 @@ pub mod session;
 pub mod state;
 pub mod token;
 
+pub use code::Code;
 pub use command::{Command, Entry, Reply, Request};
 pub use event::Event;
 pub use name::{BadName, LeaseName, MachineName, ServerName, SetName, TokenName};

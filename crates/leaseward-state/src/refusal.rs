@@ -4,6 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::code::Code;
 use crate::token::{FencingToken, SessionId};
 
 /// Why a command was refused.
@@ -147,21 +148,21 @@ impl Refusal {
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
-            Self::Invalid(_) => "LW0101",
-            Self::Ttl { .. } => "LW0102",
-            Self::TooMany { .. } => "LW0105",
-            Self::Held { .. } => "LW0202",
-            Self::StaleToken { .. } => "LW0203",
-            Self::NoSession { .. } => "LW0204",
-            Self::Delayed { .. } => "LW0205",
-            Self::Outdated(_) => "LW0206",
-            Self::NotFound { .. } => "LW0404",
-            Self::Exists { .. } => "LW0409",
-            Self::Version { .. } => "LW0412",
-            Self::InUse { .. } => "LW0413",
+            Self::Invalid(_) => Code::Invalid.as_str(),
+            Self::Ttl { .. } => Code::TtlOutOfRange.as_str(),
+            Self::TooMany { .. } => Code::LimitReached.as_str(),
+            Self::Held { .. } => Code::LeaseHeld.as_str(),
+            Self::StaleToken { .. } => Code::StaleToken.as_str(),
+            Self::NoSession { .. } => Code::SessionEnded.as_str(),
+            Self::Delayed { .. } => Code::LeaseDelayed.as_str(),
+            Self::Outdated(_) => Code::OutdatedView.as_str(),
+            Self::NotFound { .. } => Code::NotFound.as_str(),
+            Self::Exists { .. } => Code::AlreadyExists.as_str(),
+            Self::Version { .. } => Code::VersionConflict.as_str(),
+            Self::InUse { .. } => Code::WrongState.as_str(),
             Self::Part { refusal, .. } => refusal.code(),
-            Self::FeatureLevel { .. } => "LW0612",
-            Self::ConfigFull { .. } => "LW0112",
+            Self::FeatureLevel { .. } => Code::FeatureLevelTooLow.as_str(),
+            Self::ConfigFull { .. } => Code::ConfigQuota.as_str(),
         }
     }
 }

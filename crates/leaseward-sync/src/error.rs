@@ -6,6 +6,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use leaseward_state::Code;
 use leaseward_state::config::{BadPath, Digest};
 
 /// The result type of this crate.
@@ -221,26 +222,26 @@ impl Error {
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
-            Self::Io { .. } => "LW0600",
-            Self::DiskFull { .. } => "LW0605",
-            Self::BlobMissing { .. } => "LW0801",
-            Self::BlobCorrupt { .. } => "LW0802",
-            Self::NotEnoughSpace { .. } => "LW0803",
-            Self::IllegalTree { .. } | Self::Unusable { .. } | Self::NoOwner { .. } => "LW0804",
+            Self::Io { .. } => Code::Io.as_str(),
+            Self::DiskFull { .. } => Code::DiskFull.as_str(),
+            Self::BlobMissing { .. } => Code::ContentMissing.as_str(),
+            Self::BlobCorrupt { .. } => Code::DigestMismatch.as_str(),
+            Self::NotEnoughSpace { .. } => Code::NoSpaceForVersion.as_str(),
+            Self::IllegalTree { .. } | Self::Unusable { .. } | Self::NoOwner { .. } => Code::UnusableEntry.as_str(),
             Self::TargetNotOurs { .. }
             | Self::TargetTaken { .. }
             | Self::TargetMoved { .. }
             | Self::NotCarried { .. }
             | Self::Unignored { .. }
-            | Self::OtherFileSystem { .. } => "LW0805",
-            Self::BadManifest { .. } => "LW0806",
-            Self::Changed { .. } => "LW0807",
-            Self::TooLarge { .. } => "LW0808",
-            Self::Busy { .. } => "LW0809",
-            Self::BadDelta { .. } => "LW0810",
-            Self::CheckFailed { .. } => "LW0811",
-            Self::ReloadFailed { .. } => "LW0812",
-            Self::NoXattrs { .. } => "LW0813",
+            | Self::OtherFileSystem { .. } => Code::ForeignTarget.as_str(),
+            Self::BadManifest { .. } => Code::BadManifest.as_str(),
+            Self::Changed { .. } => Code::FileChanged.as_str(),
+            Self::TooLarge { .. } => Code::SetTooLarge.as_str(),
+            Self::Busy { .. } => Code::SetLocked.as_str(),
+            Self::BadDelta { .. } => Code::BadDelta.as_str(),
+            Self::CheckFailed { .. } => Code::CheckFailed.as_str(),
+            Self::ReloadFailed { .. } => Code::ReloadFailed.as_str(),
+            Self::NoXattrs { .. } => Code::NoXattrSupport.as_str(),
             #[cfg(test)]
             Self::Killed => "LW0000",
         }

@@ -1,8 +1,8 @@
 //! The rule for a new version of an encrypted set: every file is encrypted, and members can decrypt them all.
 
-use leaseward_state::SetName;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, ManifestNode};
+use leaseward_state::{Code, SetName};
 
 use crate::format::secret::is_sealed;
 use crate::{EncodedManifest, secrets_fit};
@@ -28,7 +28,7 @@ pub async fn check_encrypted<E, F: Future<Output = Result<Option<Vec<u8>>, E>>>(
             None => Some(Vec::new()),
         };
         if first.is_some_and(|bytes| !is_sealed(&bytes)) {
-            return Err(refuse("LW0101".to_owned(), not_encrypted(set, key, &entry.path)));
+            return Err(refuse(Code::Invalid.into(), not_encrypted(set, key, &entry.path)));
         }
     }
     Ok(())

@@ -28,7 +28,7 @@ use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{Certificate, FenceLevel};
 use leaseward_state::session::Incarnation;
-use leaseward_state::{Command, Revision, ServerName, SessionId};
+use leaseward_state::{Code, Command, Revision, ServerName, SessionId};
 use leaseward_sync::Facts;
 use leaseward_sync::member::{Member, MemberConfig, Wanted};
 use tokio::sync::{mpsc, watch};
@@ -55,11 +55,8 @@ const SWEEP_WITHIN: Duration = Duration::from_secs(10);
 /// Whether something of an expired server is still here is looked at so often, before the watchdog is opened.
 const OVERDUE_LOOKED_AT_EACH: Duration = Duration::from_millis(100);
 
-/// The usual [`AgentConfig::renewed_while_stopping`]: the command line waits 5 s for an agent.
-const RENEWED_WHILE_STOPPING: Duration = Duration::from_secs(4);
-
-fn failed(code: &str, why: String) -> Error {
-    Error::Start { code: code.to_owned(), why }
+fn failed(code: impl Into<String>, why: String) -> Error {
+    Error::Start { code: code.into(), why }
 }
 
 /// Opens the machine's watchdog. One that counts already is left alone while something of an expired server is here: to open it
@@ -81,10 +78,10 @@ async fn guard(supervisor: &Supervisor, path: &Path, timeout: Duration) -> Resul
         sleep(OVERDUE_LOOKED_AT_EACH).await;
     }
     let watchdog = Watchdog::open(path, timeout)
-        .map_err(|error| failed("LW0343", format!("cannot use watchdog {}: {error}", path.display())))?;
+        .map_err(|error| failed(Code::WatchdogUnusable, format!("cannot use watchdog {}: {error}", path.display())))?;
     let weakness = watchdog.weakness();
     if let Some(why) = weakness {
-        warn!(watchdog = %path.display(), why, "LW0343: this watchdog does not qualify for fence level F4");
+        warn!(watchdog = %path.display(), why, "{}: this watchdog does not qualify for fence level F4", Code::WatchdogUnusable);
     }
     let resets_within = watchdog.timeout() * 2;
     supervisor.guard(watchdog).await.map_err(closed)?;
@@ -122,10 +119,10 @@ impl Agent {
     pub async fn open(config: AgentConfig, client: Client) -> Result<(Self, Vec<Adopted>)> {
         for dir in [&config.data, &config.run_dir, &config.log_dir, &config.config_dir] {
             fs::create_dir_all(dir)
-                .map_err(|error| failed("LW0600", format!("cannot create {}: {error}", dir.display())))?;
+                .map_err(|error| failed(Code::Io, format!("cannot create {}: {error}", dir.display())))?;
         }
-        client.known().remember_in(config.data.join("cluster")).map_err(|error| failed("LW0600", error.to_string()))?;
-        let boot_id = boot_id().map_err(|error| failed("LW0600", error.to_string()))?;
+        client.known().remember_in(config.data.join("cluster")).map_err(|error| failed(Code::Io, error.to_string()))?;
+        let boot_id = boot_id().map_err(|error| failed(Code::Io, error.to_string()))?;
         let node = NodeConfig {
             run_dir: config.run_dir.clone(),
             log_dir: config.log_dir.clone(),
@@ -141,7 +138,7 @@ impl Agent {
             None => None,
             Some((path, timeout)) => guard(&supervisor, path, *timeout).await?,
         };
-        let run_mark = resume::mark(&config.run_dir).map_err(|error| failed("LW0600", error.to_string()))?;
+        let run_mark = resume::mark(&config.run_dir).map_err(|error| failed(Code::Io, error.to_string()))?;
         let (real_time, network_fence) = (config.real_time, config.network_fence);
         let level = tokio::task::spawn_blocking(move || fence::level(real_time)).await.unwrap_or_default();
         if network_fence {
@@ -370,7 +367,7 @@ async fn introduce(client: Client, open: Command, standing: watch::Receiver<Sess
         if standing.borrow().remaining() > ttl / 2 {
             match client.write_within(open.clone(), ttl / 4).await {
                 Ok(_) => return,
-                Err(error) if error.is_retryable() || error.code() == "LW0603" => {
+                Err(error) if error.is_retryable() || error.code() == Code::Quarantined => {
                     debug!(%error, "failed to update the machine profile; retrying");
                 }
                 Err(error) => return warn!(%error, "failed to update the machine profile; the old one still applies"),

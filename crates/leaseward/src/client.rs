@@ -26,7 +26,7 @@ use leaseward_raft::net::wire::{
 use leaseward_raft::runtime::random;
 use leaseward_state::config::Digest;
 use leaseward_state::propose::{Committed, NotCommitted};
-use leaseward_state::{Command, MachineName, Reply, Request, RequestKey, Revision};
+use leaseward_state::{Code, Command, MachineName, Reply, Request, RequestKey, Revision};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -447,7 +447,7 @@ impl Client {
     /// # Errors
     /// [`Error::Failed`] with `LW0801` if no node has the blob, or the last connection error if there was one.
     pub async fn blob(&self, digest: Digest) -> Result<Vec<u8>> {
-        let mut last = Error::Failed { code: "LW0801".into(), why: format!("no node has blob {digest}") };
+        let mut last = Error::Failed { code: Code::ContentMissing.into(), why: format!("no node has blob {digest}") };
         for _ in 0..2 * self.addresses().len().max(1) {
             match self.ask_heard(&RpcRequest::GetBlob(digest), Duration::from_secs(10)).await {
                 Ok((RpcResponse::Blob(Some(bytes)), _)) => return Ok(bytes),
@@ -464,12 +464,12 @@ impl Client {
 /// Returns whether this says something of the node that was asked, and nothing of the others: it knows no leader, or its data
 /// directory went back in time and it takes no part until somebody replaces it.
 fn is_of_one_node(code: &str) -> bool {
-    matches!(code, "LW0501" | "LW0603")
+    matches!(Code::parse(code), Some(Code::Unavailable | Code::Quarantined))
 }
 
 /// Returns what it means if no node is of more use.
 fn no_use(code: String, why: String) -> Error {
-    if code == "LW0501" { Error::Unavailable("no leader".into()) } else { Error::Failed { code, why } }
+    if code == Code::Unavailable { Error::Unavailable("no leader".into()) } else { Error::Failed { code, why } }
 }
 
 fn refused_or(committed: Committed) -> Result<Committed> {
@@ -480,7 +480,7 @@ fn refused_or(committed: Committed) -> Result<Committed> {
 }
 
 fn strange(answer: &RpcResponse) -> Error {
-    Error::Failed { code: "LW0701".into(), why: format!("unexpected response: {answer:?}") }
+    Error::Failed { code: Code::MalformedMessage.into(), why: format!("unexpected response: {answer:?}") }
 }
 
 #[cfg(test)]

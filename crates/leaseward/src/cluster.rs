@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::{Settings, Start};
-use leaseward_state::LeaseName;
+use leaseward_state::{Code, LeaseName};
 use serde::de::DeserializeOwned;
 
 use crate::client::Client;
@@ -215,7 +215,8 @@ impl Builder {
     /// [`Error::Start`], with a code such as `LW0104` if a required setting is missing, or `LW0603` if the data
     /// directory was rolled back or copied.
     pub async fn start(self) -> Result<Cluster> {
-        let missing = |what: &str| Error::Start { code: "LW0104".into(), why: format!("the builder needs {what}") };
+        let missing =
+            |what: &str| Error::Start { code: Code::BadValue.into(), why: format!("the builder needs {what}") };
         let listen = self.listen.ok_or_else(|| missing("listen()"))?;
         let data = self.data.ok_or_else(|| missing("data_dir()"))?;
         let name = self.name.unwrap_or_else(program_name);
@@ -241,7 +242,7 @@ impl Builder {
         let voter = Voter::start(settings, start).await?;
         if let Err(why) = voter.replica().ready_or_kept_out().await {
             voter.stop().await;
-            return Err(Error::Start { code: "LW0603".into(), why });
+            return Err(Error::Start { code: Code::Quarantined.into(), why });
         }
         let mut addresses = vec![address];
         addresses.extend(self.peers);

@@ -19,10 +19,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use leaseward_raft::net::wire::{SetView, VersionOrder};
-use leaseward_state::config::Digest;
-use leaseward_state::config::check_path;
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
-use leaseward_state::{Revision, SetName};
+use leaseward_state::config::{Digest, check_path};
+use leaseward_state::{Code, Revision, SetName};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
@@ -107,7 +106,7 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
     pub(crate) async fn start(client: &Client, name: &str, set: &str, file: &str) -> Result<Self> {
         let about = WatchTarget { set: SetName::new(set)?, file: file.to_owned() };
         let format = Format::of(file)?;
-        check_path(file).map_err(|bad| Error::Config { code: "LW0101", why: bad.to_string() })?;
+        check_path(file).map_err(|bad| Error::Config { code: Code::Invalid.as_str(), why: bad.to_string() })?;
         // What is awaited for seconds must not stand in the way of the program's leases, nor be given up with them.
         let client = client.another();
         if let Err(error) = client.learn().await {
@@ -257,7 +256,7 @@ impl<T> ConfigWatch<T> {
 /// Returns the set as it is now, and the version for programs.
 async fn first(follow: &FileFollower, set: &SetName) -> Result<(SetView, VersionOrder)> {
     let view = follow.now().await?;
-    let missing = |why: String| Error::Config { code: "LW0404", why };
+    let missing = |why: String| Error::Config { code: Code::NotFound.as_str(), why };
     match view.version {
         Some(order) => Ok((view, order)),
         None if view.revision.0 == 0 => Err(missing(format!("config/{set} does not exist"))),
@@ -283,7 +282,10 @@ async fn first_value<T: DeserializeOwned>(
         };
         match fetched {
             Ok((digest, bytes)) => {
-                return Ok(format.read(&bytes).map(|value| (digest, value)).map_err(|why| ("LW0815", why)));
+                return Ok(format
+                    .read(&bytes)
+                    .map(|value| (digest, value))
+                    .map_err(|why| (Code::UnreadableConfig.as_str(), why)));
             }
             Err(error) if Instant::now() + pause >= deadline => return Err(error),
             Err(_) => sleep(pause).await,

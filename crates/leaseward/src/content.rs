@@ -29,7 +29,7 @@ use leaseward_raft::net::wire::RpcResponse;
 use leaseward_raft::{BlobSender, Blobs, BoxedFuture, Frames, NodeId, Replica};
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
-use leaseward_state::{SetName, State};
+use leaseward_state::{Code, SetName, State};
 use leaseward_sync::format::delta::Delta;
 use leaseward_sync::limits::{FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
 use leaseward_sync::{BlobStore, DigestSet, EncodedManifest};
@@ -42,15 +42,16 @@ use self::deltas::Deltas;
 use self::disk_full::DiskFullBackoff;
 use self::forward::Backlogs;
 use self::gc_pins::GcPins;
-pub use self::in_flight::Arrivals;
 use self::publication::Prepared;
 use self::quorum::OutgoingTransfers;
-pub use self::ready::PreparedVersion;
-pub(crate) use self::ready::make as apply_delta;
 use self::recent::ManifestCache;
 use self::timeouts::FetchTimeout;
 use crate::error::{Error, Result};
 use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN, PROMISED_FOR, SENDINGS_AT_ONCE};
+
+pub use self::in_flight::Arrivals;
+pub use self::ready::PreparedVersion;
+pub(crate) use self::ready::make as apply_delta;
 
 /// One question to a peer about blobs; a slow disk has to sync many of them.
 const PEER_WITHIN: Duration = Duration::from_secs(30);
@@ -88,7 +89,7 @@ impl Blobs for LocalBlobs {
             match spawn_blocking(move || store.get(digest)).await {
                 Ok(Ok(bytes)) => Some(bytes),
                 Ok(Err(error)) => {
-                    if error.code() != "LW0801" {
+                    if error.code() != Code::ContentMissing {
                         warn!(%digest, %error, "failed to read a blob");
                     }
                     self.asked.notify_one();
@@ -167,7 +168,7 @@ fn read_frames(store: &BlobStore, digests: &[Digest]) -> (Frames, Vec<Digest>) {
                 frames.push((*digest, frame.into()));
             }
             Err(error) => {
-                if error.code() != "LW0801" {
+                if error.code() != Code::ContentMissing {
                     warn!(%digest, %error, "failed to read a blob");
                 }
                 lacking.push(*digest);
@@ -183,7 +184,7 @@ fn answered(
     match done {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err((error.code().to_owned(), error.to_string())),
-        Err(error) => Err(("LW0604".to_owned(), error.to_string())),
+        Err(error) => Err((Code::CorruptData.into(), error.to_string())),
     }
 }
 
@@ -292,7 +293,7 @@ impl QuorumContent {
         let store = Arc::clone(&self.store);
         match spawn_blocking(move || work(&store)).await {
             Ok(done) => done.map_err(failed),
-            Err(error) => Err(Error::Failed { code: "LW0604".into(), why: error.to_string() }),
+            Err(error) => Err(Error::Failed { code: Code::CorruptData.into(), why: error.to_string() }),
         }
     }
 
@@ -326,7 +327,7 @@ impl QuorumContent {
     /// [`Error::Failed`], with `LW0801` if no reachable node has the blob.
     pub async fn get(&self, digest: Digest) -> Result<Vec<u8>> {
         match self.get_now(digest).await {
-            Err(error) if error.code() == "LW0801" => {
+            Err(error) if error.code() == Code::ContentMissing => {
                 self.made(&[digest]).await;
                 self.with(move |store| store.get(digest)).await
             }
@@ -387,7 +388,7 @@ impl QuorumContent {
         other: Option<&Arc<EncodedManifest>>,
     ) -> Result<Arc<EncodedManifest>> {
         match self.manifest_now(digest, other).await {
-            Err(error) if error.code() == "LW0801" => {
+            Err(error) if error.code() == Code::ContentMissing => {
                 self.made(&[digest]).await;
                 self.manifest_now(digest, other).await
             }
@@ -437,7 +438,9 @@ impl QuorumContent {
                 // A disk that could not give something may give it now.
                 None => return self.with(move |store| Ok(unreadable(store, lacking))).await,
                 Some(Ok(left)) => lacking.extend(left?),
-                Some(Err(error)) => return Err(Error::Failed { code: "LW0604".into(), why: error.to_string() }),
+                Some(Err(error)) => {
+                    return Err(Error::Failed { code: Code::CorruptData.into(), why: error.to_string() });
+                }
             }
         }
     }
@@ -484,7 +487,7 @@ impl QuorumContent {
                 }
                 let got: BTreeSet<Digest> = frames.iter().map(|(digest, _)| *digest).collect();
                 if let Err(error) = self.with(move |store| store.put_loose(&frames)).await {
-                    if error.code() != "LW0802" {
+                    if error.code() != Code::DigestMismatch {
                         return Err(error);
                     }
                     warn!(node = id, %error, "rejected a corrupt blob from a voter");
@@ -523,7 +526,7 @@ fn unreadable(store: &BlobStore, mut digests: Vec<Digest>) -> Vec<Digest> {
 
 fn nobody_has(missing: &[Digest], all: usize, first: Digest) -> Error {
     let why = format!("{} of {all} blobs were not found on any reachable voter, first: {first}", missing.len());
-    Error::Failed { code: "LW0801".into(), why }
+    Error::Failed { code: Code::ContentMissing.into(), why }
 }
 
 fn failed(error: leaseward_sync::Error) -> Error {

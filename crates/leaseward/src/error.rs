@@ -4,7 +4,7 @@ use std::fmt;
 
 use leaseward_raft::net::connection::CallError;
 use leaseward_state::propose::NotCommitted;
-use leaseward_state::{BadName, FencingToken, LeaseName, Refusal};
+use leaseward_state::{BadName, Code, FencingToken, LeaseName, Refusal};
 
 /// An error from this library. [`Error::code`] identifies its page in `leaseward explain`.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -62,14 +62,14 @@ impl Error {
     #[must_use]
     pub fn code(&self) -> &str {
         match self {
-            Self::Unavailable(_) => "LW0501",
-            Self::Unknown => "LW0502",
+            Self::Unavailable(_) => Code::Unavailable.as_str(),
+            Self::Unknown => Code::OutcomeUnknown.as_str(),
             Self::Refused(refusal) => refusal.code(),
             Self::Failed { code, .. } | Self::Start { code, .. } => code,
             Self::Config { code, .. } => code,
-            Self::NotGranted => "LW0202",
-            Self::Lost(_) => "LW0201",
-            Self::Name(_) => "LW0101",
+            Self::NotGranted => Code::LeaseHeld.as_str(),
+            Self::Lost(_) => Code::LeaseLost.as_str(),
+            Self::Name(_) => Code::Invalid.as_str(),
         }
     }
 
@@ -81,7 +81,7 @@ impl Error {
         match self {
             Self::Unavailable(_) | Self::Unknown | Self::NotGranted => true,
             // Too much at once, or a disk that is full: nothing was done, and it passes.
-            Self::Failed { code, .. } => matches!(code.as_str(), "LW0503" | "LW0605"),
+            Self::Failed { code, .. } => matches!(Code::parse(&code), Some(Code::Overloaded | Code::DiskFull)),
             _ => false,
         }
     }
@@ -102,9 +102,9 @@ impl From<NotCommitted> for Error {
         match error {
             NotCommitted::NoLeader => Self::Unavailable("no leader".into()),
             NotCommitted::Unknown => Self::Unknown,
-            NotCommitted::Overloaded(why) => match why.split_once(": ") {
-                Some((code, why)) if code.starts_with("LW") => Self::Failed { code: code.into(), why: why.into() },
-                _ => Self::Failed { code: "LW0503".into(), why },
+            NotCommitted::Overloaded(why) => match Code::split(&why) {
+                Some((code, why)) => Self::Failed { code: code.into(), why: why.into() },
+                _ => Self::Failed { code: Code::Overloaded.into(), why },
             },
         }
     }

@@ -114,7 +114,7 @@ pub use config_watch::{ConfigVersion, ConfigWatch};
 pub use content::PreparedVersion as Ready;
 pub use content::{Arrivals, PreparedVersion, QuorumContent};
 pub use error::{Error, LeaseLost, LostReason, Result};
-pub use leaseward_state::{FencingToken, LeaseName, MachineName, ServerName, SetName};
+pub use leaseward_state::{Code, FencingToken, LeaseName, MachineName, ServerName, SetName};
 
 // Released paths of modules that live elsewhere.
 #[doc(hidden)]

@@ -15,7 +15,7 @@ use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_raft::{Replica, Settings, Start};
 use leaseward_state::order::Order;
 use leaseward_state::server::{Placement, ServerStatus};
-use leaseward_state::{MachineName, State, UnixMillis};
+use leaseward_state::{Code, MachineName, State, UnixMillis};
 use leaseward_sync::BlobStore;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -56,7 +56,7 @@ impl Voter {
             .map_err(|error| Error::Start { code: error.code().to_owned(), why: error.to_string() })?;
         let fences = settings_data.join("fence");
         std::fs::create_dir_all(&fences).map_err(|error| Error::Start {
-            code: "LW0600".to_owned(),
+            code: Code::Io.into(),
             why: format!("cannot create {}: {error}", fences.display()),
         })?;
         let content = QuorumContent::new(replica.clone(), store).keeping(content_kept);
@@ -142,7 +142,7 @@ impl NodeManager for Agents {
             if tokio::time::timeout(leaseward_failover::limits::ORDER_TAKEN_WITHIN, taken).await.is_err() {
                 warn!(
                     %machine, server = %order.server, token = %order.token,
-                    "LW0330: timed out waiting for the agent to act on its order"
+                    "{}: timed out waiting for the agent to act on its order", Code::OrderNotTaken
                 );
             }
         });

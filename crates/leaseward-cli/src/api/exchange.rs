@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use leaseward_raft::limits::{QUIET_BEFORE_ASKING, SILENT_AFTER};
+use leaseward_state::Code;
 use reqwest::Method;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
@@ -50,7 +51,7 @@ impl Api {
         let mut waiting = (first..first + count).map(|turn| turn % count);
         let mut asked = FuturesUnordered::new();
         let mut unsettled = Vec::new();
-        let mut last = Diagnostic::new("LW0501", "no API address is configured");
+        let mut last = Diagnostic::new(Code::Unavailable, "no API address is configured");
         // That one of them answered says more than that others did not.
         let mut declined = None;
         let mut sent = None;
@@ -75,7 +76,7 @@ impl Api {
                         let is_open = changes && !(unsettled.is_empty() && asked.is_empty());
                         last = match outcome {
                             Outcome::Said(Err(why)) if is_open && !settles(&why.code) => {
-                                if why.code == "LW0502" {
+                                if why.code == Code::OutcomeUnknown {
                                     unsettled.push(self.target.api[turn].as_str());
                                 }
                                 why
@@ -86,7 +87,7 @@ impl Api {
                             }
                             Outcome::Declined(why) => {
                                 // One that is behind says nothing of the others.
-                                if why.code != "LW0505" {
+                                if why.code != Code::TooStale {
                                     declined = Some(why.clone());
                                 }
                                 why
@@ -108,7 +109,7 @@ impl Api {
             }
         }
         if !changes || unsettled.is_empty() {
-            return Err(declined.filter(|_| last.code == "LW0501").unwrap_or(last));
+            return Err(declined.filter(|_| last.code == Code::Unavailable).unwrap_or(last));
         }
         let why = format!("no result from {}; last error: {}", unsettled.join(", "), last.what());
         Err(unknown(path, format!("{method} {path}: outcome unknown; the change may have been applied")).why(why))
@@ -122,7 +123,7 @@ impl Api {
             return Outcome::NotAsked;
         }
         let unanswered = |what: &str| {
-            Diagnostic::new("LW0501", format!("{what} at {address}"))
+            Diagnostic::new(Code::Unavailable, format!("{what} at {address}"))
                 .hint("leaseward context ls      list the configured clusters")
                 .hint("--addr host:port          connect to a specific node")
         };
@@ -163,19 +164,19 @@ impl Api {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "timed out reading the response".to_owned(),
             };
-            return Outcome::Silent(Diagnostic::new("LW0501", format!("{address}: {why}")));
+            return Outcome::Silent(Diagnostic::new(Code::Unavailable, format!("{address}: {why}")));
         }
         if status.is_success() {
             return Outcome::Said(Ok(bytes));
         }
         let mut why = problem(status, &bytes);
-        if why.code == "LW0501" && *method == Method::GET {
+        if why.code == Code::Unavailable && *method == Method::GET {
             why = why.hint("--consistency stale      read this node's local state, which may be out of date");
         }
-        match why.code.as_str() {
+        match Code::parse(&why.code) {
             // The disks of the others may have room.
-            code if is_of_one_node(code) || code == "LW0605" => Outcome::Declined(why),
-            "LW0502" if changes(method, path) => Outcome::Said(Err(unknown(path, why.what()))),
+            _ if is_of_one_node(&why.code) || why.code == Code::DiskFull => Outcome::Declined(why),
+            Some(Code::OutcomeUnknown) if changes(method, path) => Outcome::Said(Err(unknown(path, why.what()))),
             _ => Outcome::Said(Err(why)),
         }
     }
@@ -189,13 +190,23 @@ fn changes(method: &Method, path: &str) -> bool {
 /// Returns whether this says something of the node that was asked, and nothing of the others: it is cut off, is behind, or is kept out
 /// of its cluster.
 pub(super) fn is_of_one_node(code: &str) -> bool {
-    matches!(code, "LW0501" | "LW0505" | "LW0603")
+    matches!(Code::parse(code), Some(Code::Unavailable | Code::TooStale | Code::Quarantined))
 }
 
 /// Returns whether a refusal says what became of a change that another node may have made: not if it never came as far as
 /// the log.
 fn settles(code: &str) -> bool {
-    let unheard = matches!(code, "LW0401" | "LW0403" | "LW0502" | "LW0503" | "LW0614" | "LW0701");
+    let unheard = matches!(
+        Code::parse(code),
+        Some(
+            Code::Unauthenticated
+                | Code::PermissionDenied
+                | Code::OutcomeUnknown
+                | Code::Overloaded
+                | Code::ForeignCluster
+                | Code::MalformedMessage
+        )
+    );
     !(unheard || is_of_one_node(code) || code.starts_with("LW060"))
 }
 
@@ -211,7 +222,7 @@ fn unknown(path: &str, what: impl Into<String>) -> Diagnostic {
         "policy" | "maintenance" => "policy get",
         _ => "status",
     };
-    Diagnostic::new("LW0502", what)
+    Diagnostic::new(Code::OutcomeUnknown, what)
         .hint(format!("leaseward {shows}      check whether the change was applied before retrying"))
         .hint("leaseward events --since 10m      show recent changes")
 }

@@ -9,7 +9,7 @@ use std::fmt::{Display, Write};
 use std::str::FromStr;
 
 use leaseward_state::config::check_path;
-use leaseward_state::{BadName, LeaseName, MachineName, ServerName, SetName, TokenName};
+use leaseward_state::{BadName, Code, LeaseName, MachineName, ServerName, SetName, TokenName};
 
 use crate::output::diagnostic::Diagnostic;
 
@@ -38,7 +38,7 @@ impl Route {
     /// Returns the path of a file of a set's version.
     pub(crate) fn file(set: &str, version: u64, path: &str) -> Result<Self, Diagnostic> {
         let route = Self::set(set)?.then("versions").then(version).then("files");
-        check_path(path).map_err(|bad| Diagnostic::new("LW0106", bad.to_string()))?;
+        check_path(path).map_err(|bad| Diagnostic::new(Code::PathEscapes, bad.to_string()))?;
         Ok(path.split('/').fold(route, Self::then))
     }
 
@@ -71,7 +71,7 @@ impl Route {
     /// Returns a path as somebody typed all of it.
     pub(crate) fn typed(path: &str) -> Result<Self, Diagnostic> {
         if !path.starts_with('/') {
-            return Err(Diagnostic::new("LW0104", format!("invalid API path `{path}`"))
+            return Err(Diagnostic::new(Code::BadValue, format!("invalid API path `{path}`"))
                 .hint("use an absolute path such as /v1/leases"));
         }
         Ok(Self(path.to_owned()))
@@ -114,7 +114,7 @@ impl Route {
 }
 
 fn refused(bad: &BadName) -> Diagnostic {
-    Diagnostic::new("LW0101", bad.to_string())
+    Diagnostic::new(Code::Invalid, bad.to_string())
         .hint("names may contain letters, digits and . _ -; only lease names may contain /")
 }
 

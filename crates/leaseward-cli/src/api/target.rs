@@ -8,6 +8,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use leaseward_state::Code;
 use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
@@ -66,7 +67,7 @@ impl Contexts {
         let path = Self::path();
         match std::fs::read_to_string(&path) {
             Ok(text) => toml::from_str(&text).map_err(|error| {
-                Diagnostic::new("LW0104", format!("{}: {}", path.display(), error.message()))
+                Diagnostic::new(Code::BadValue, format!("{}: {}", path.display(), error.message()))
                     .hint("fix or delete the file")
             }),
             Err(_) => Ok(Self::default()),
@@ -76,7 +77,8 @@ impl Contexts {
     /// Writes the file.
     pub(crate) fn save(&self) -> Result<(), Diagnostic> {
         let path = Self::path();
-        let failed = |error: String| Diagnostic::new("LW0100", format!("cannot write {}: {error}", path.display()));
+        let failed =
+            |error: String| Diagnostic::new(Code::LocalFile, format!("cannot write {}: {error}", path.display()));
         if let Some(dir) = path.parent() {
             std::fs::create_dir_all(dir).map_err(|error| failed(error.to_string()))?;
         }
@@ -103,7 +105,7 @@ impl Target {
             Some(name) => match contexts.contexts.get(&name) {
                 Some(context) => (context.api.clone(), context.token_file.clone()),
                 None => {
-                    return Err(Diagnostic::new("LW0404", format!("there is no context `{name}`"))
+                    return Err(Diagnostic::new(Code::NotFound, format!("there is no context `{name}`"))
                         .hint("leaseward context ls      list contexts"));
                 }
             },
@@ -124,7 +126,7 @@ fn local() -> Vec<String> {
 /// Reads an access token.
 fn token(file: &Path) -> Result<String, Diagnostic> {
     let failed = |why: String| {
-        Diagnostic::new("LW0100", format!("cannot read the token in {}: {why}", file.display()))
+        Diagnostic::new(Code::LocalFile, format!("cannot read the token in {}: {why}", file.display()))
             .hint("leaseward token create NAME --role ROLE --to FILE      create a token")
     };
     let text = std::fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;

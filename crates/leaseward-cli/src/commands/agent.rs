@@ -14,6 +14,7 @@ use leaseward::client::Client;
 use leaseward::voter::Voter;
 use leaseward::{MachineName, SetName};
 use leaseward_http::Api;
+use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, Keys};
 use leaseward_sync::member::template::Filler;
 use tokio::net::UnixListener;
@@ -96,7 +97,7 @@ pub(crate) async fn run(settings: Settings, file: &Path) -> Result<(), Diagnosti
 
 async fn start_voter(settings: &Settings, tasks: &mut JoinSet<()>) -> Result<Arc<Voter>, Diagnostic> {
     let listener = tokio::net::TcpListener::bind(settings.node.listen).await.map_err(|error| {
-        Diagnostic::new("LW0600", format!("cannot listen on {}: {error}", settings.node.listen))
+        Diagnostic::new(Code::Io, format!("cannot listen on {}: {error}", settings.node.listen))
             .hint("the port may be in use; change node.listen")
     })?;
     let (replica, start) = settings.replica();
@@ -163,7 +164,7 @@ fn bind(path: &Path) -> std::io::Result<Option<UnixListener>> {
 
 pub(crate) fn agent_config(settings: &Settings) -> Result<AgentConfig, Diagnostic> {
     let name = MachineName::new(settings.node.name.clone())
-        .map_err(|error| Diagnostic::new("LW0101", format!("node.name: {error}")))?;
+        .map_err(|error| Diagnostic::new(Code::Invalid, format!("node.name: {error}")))?;
     let shim = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("leaseward"));
     let mut config = AgentConfig::new(name, settings.node.data.join("agent"), shim);
     config.filler = Some(Filler::this_program());
@@ -174,7 +175,7 @@ pub(crate) fn agent_config(settings: &Settings) -> Result<AgentConfig, Diagnosti
         config.config_dir.clone_from(dir);
     }
     for (set, path) in &settings.machine.targets {
-        let set = SetName::new(set.clone()).map_err(|error| Diagnostic::new("LW0101", error.to_string()))?;
+        let set = SetName::new(set.clone()).map_err(|error| Diagnostic::new(Code::Invalid, error.to_string()))?;
         config.targets.insert(set, path.clone());
     }
     let keys = settings.machine.keys.iter().map(|path| Key::read(path)).collect::<Result<Vec<_>, _>>();
@@ -202,7 +203,7 @@ async fn answer_load_balancers(
 ) -> Result<(), Diagnostic> {
     let Some(address) = settings.machine.readiness else { return Ok(()) };
     let listener = tokio::net::TcpListener::bind(address).await.map_err(|error| {
-        Diagnostic::new("LW0600", format!("cannot listen on {address}: {error}"))
+        Diagnostic::new(Code::Io, format!("cannot listen on {address}: {error}"))
             .hint("the port may be in use; change machine.readiness")
     })?;
     info!(%address, "readiness endpoint listening");

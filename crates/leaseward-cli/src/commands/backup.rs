@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use leaseward::voter::backup::{self, BackupError, Contents, Restored, inspect, restore};
 use leaseward_http::model::Time;
-use leaseward_state::{Generation, SetName};
+use leaseward_state::{Code, Generation, SetName};
 use serde_json::{Value, json};
 
 use crate::api::Api;
@@ -25,7 +25,7 @@ use crate::unfinished::TempPath;
 pub(crate) async fn create(api: &Api, output: &Output, file: &Path, force: bool) -> Result<(), Diagnostic> {
     let io = |error: std::io::Error| of_disk(&error, file);
     if !force && fs::symlink_metadata(file).is_ok() {
-        return Err(Diagnostic::new("LW0616", format!("{} already exists", file.display()))
+        return Err(Diagnostic::new(Code::TargetExists, format!("{} already exists", file.display()))
             .hint("--force      replace the file once the new backup is complete"));
     }
     if api.is_dry_run() {
@@ -103,10 +103,12 @@ pub(crate) async fn recover(
 ) -> Result<(), Diagnostic> {
     note!("reading {}, then waiting until the old cluster's servers are certain to have stopped", from.display());
     let recovered = backup::recover(from.to_owned(), to.to_owned(), wait, generation.map(Generation)).await;
-    let recovered = recovered.map_err(|error| match error.code() {
-        "LW0606" => Diagnostic::new("LW0606", error.to_string()).hint("stop the agent first"),
-        "LW0616" => of_backup(error),
-        code => Diagnostic::new(code, error.to_string()),
+    let recovered = recovered.map_err(|error| match Code::parse(error.code()) {
+        Some(Code::DataDirLocked) => {
+            Diagnostic::new(Code::DataDirLocked, error.to_string()).hint("stop the agent first")
+        }
+        Some(Code::TargetExists) => of_backup(error),
+        _ => Diagnostic::new(error.code(), error.to_string()),
     })?;
     let (restored, last_write) = (&recovered.restored, Time::from(recovered.last_write));
     let mut shown = shown_restored(restored, to);
@@ -151,7 +153,7 @@ fn report_omitted(shown: &mut Value, omitted: &[(SetName, u64)]) {
 /// Verifies a backup, and returns what to show of it.
 async fn check(file: PathBuf) -> Result<Value, Diagnostic> {
     let reading = tokio::task::spawn_blocking(move || inspect(&file)).await;
-    let read = reading.map_err(|error| Diagnostic::new("LW0600", error.to_string()))?;
+    let read = reading.map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?;
     let (contents, omitted) = read.map_err(of_backup)?;
     let mut shown = shown(&contents);
     report_omitted(&mut shown, &omitted);
@@ -171,7 +173,7 @@ fn of_backup(error: BackupError) -> Diagnostic {
 
 fn of_disk(error: &std::io::Error, file: &Path) -> Diagnostic {
     let full = error.kind() == std::io::ErrorKind::StorageFull;
-    Diagnostic::new(if full { "LW0605" } else { "LW0600" }, format!("{}: {error}", file.display()))
+    Diagnostic::new(if full { Code::DiskFull } else { Code::Io }, format!("{}: {error}", file.display()))
 }
 
 fn shown(contents: &Contents) -> Value {

@@ -103,7 +103,7 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
         ConfigCommand::Key { file, create } => policy::key(&file, create)?,
         ConfigCommand::Rm { set } => {
             let route = Route::set(&set)?;
-            let ignore = files::policy(session, &set).await?.ignore;
+            let ignore = query::policy(session, &set).await?.ignore;
             session.confirm(&format!(
                 "This deletes config set {set}. Its files stay on the members until another set uses the directory."
             ))?;

@@ -2,13 +2,15 @@
 
 use std::path::PathBuf;
 
+use leaseward_state::Code;
+
 use crate::api::target::{Context, Contexts};
 use crate::args::ContextCommand;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field};
 
 pub(crate) fn run(output: &Output, token_file: Option<PathBuf>, command: ContextCommand) -> Result<(), Diagnostic> {
-    let bad = |error: std::io::Error| Diagnostic::new("LW0101", format!("--token-file: {error}"));
+    let bad = |error: std::io::Error| Diagnostic::new(Code::Invalid, format!("--token-file: {error}"));
     let mut contexts = Contexts::load()?;
     match command {
         ContextCommand::Ls => {
@@ -29,7 +31,7 @@ pub(crate) fn run(output: &Output, token_file: Option<PathBuf>, command: Context
         }
         ContextCommand::Use { name } => {
             if !contexts.contexts.contains_key(&name) {
-                return Err(Diagnostic::new("LW0404", format!("there is no context `{name}`")));
+                return Err(Diagnostic::new(Code::NotFound, format!("there is no context `{name}`")));
             }
             contexts.current = Some(name);
             contexts.save()
@@ -43,7 +45,7 @@ pub(crate) fn run(output: &Output, token_file: Option<PathBuf>, command: Context
         }
         ContextCommand::Rm { name } => {
             if contexts.contexts.remove(&name).is_none() {
-                return Err(Diagnostic::new("LW0404", format!("there is no context `{name}`")));
+                return Err(Diagnostic::new(Code::NotFound, format!("there is no context `{name}`")));
             }
             if contexts.current.as_deref() == Some(name.as_str()) {
                 contexts.current = None;

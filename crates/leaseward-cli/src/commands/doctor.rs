@@ -11,13 +11,15 @@ mod progress;
 use std::path::PathBuf;
 
 use leaseward_node::doctor::checkup::{self, Finding, State};
+use leaseward_state::Code;
 use serde::Serialize;
 
-pub(crate) use self::fence::hangup_is_ignored;
 use crate::args::DoctorArguments;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field};
 use crate::settings::Settings;
+
+pub(crate) use self::fence::hangup_is_ignored;
 
 /// What the checks have found.
 #[derive(Debug, Serialize)]
@@ -56,7 +58,7 @@ async fn checks(output: &Output, doctor: DoctorArguments) -> Result<u8, Diagnost
 }
 
 fn broken(why: impl Into<String>) -> Diagnostic {
-    Diagnostic::new("LW0340", "cannot run the fence tests")
+    Diagnostic::new(Code::FenceTestFailed, "cannot run the fence tests")
         .why(why)
         .hint("leaseward doctor      check this machine's prerequisites")
 }

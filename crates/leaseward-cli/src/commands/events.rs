@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use leaseward_http::model::{EventList, EventRecord};
+use leaseward_state::Code;
 
 use crate::api::route::Route;
 use crate::args::EventsArguments;
@@ -26,7 +27,7 @@ pub(crate) async fn run(session: &Session, arguments: EventsArguments) -> Result
         let wait = if first { Duration::ZERO } else { Duration::from_secs(30) };
         let mut list = match session.api.events(chosen.clone(), after, wait).await {
             // Too far back: the oldest that are kept come next. They may be gone too by the time they are asked for.
-            Err(error) if error.code == "LW0207" && behind < TRIES => {
+            Err(error) if error.code == Code::Compacted && behind < TRIES => {
                 behind += 1;
                 // The newest one that is kept of those before the window. A restore keeps some from before its gap.
                 let before =

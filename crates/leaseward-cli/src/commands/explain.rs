@@ -1,6 +1,7 @@
 //! `leaseward explain`: prints the built-in page of an error code, or the cluster's explanation of an object's state.
 
 use leaseward_http::model::Explanation;
+use leaseward_state::Code;
 
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
@@ -16,7 +17,7 @@ pub(crate) fn page(what: &str) -> Result<(), Diagnostic> {
             line(page.trim_end());
             Ok(())
         }
-        None => Err(Diagnostic::new("LW0404", format!("unknown error code {what}"))
+        None => Err(Diagnostic::new(Code::NotFound, format!("unknown error code {what}"))
             .hint("error codes look like LW0412 and appear in every error message")
             .hint("objects look like server/pay-1, lease/batch/nightly, node/n1 or config/app")),
     }

@@ -3,6 +3,7 @@
 use leaseward_http::model::{
     AcquireLease, Duration, KeepAlive, Lease, LeaseList, Renew, RenewOne, Renewed, RenewedOne, Revoke, Wide,
 };
+use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -28,7 +29,7 @@ fn columns() -> Vec<Column> {
 }
 
 fn bad(what: &str, error: impl std::fmt::Display) -> Diagnostic {
-    Diagnostic::new("LW0104", format!("{what}: {error}"))
+    Diagnostic::new(Code::BadValue, format!("{what}: {error}"))
 }
 
 pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), Diagnostic> {
@@ -59,7 +60,7 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
             let ask = AcquireLease { holder, ttl, wait, ..AcquireLease::default() };
             let wait: std::time::Duration = wait.unwrap_or_default().into();
             let acquired = api.clone().and_waits(wait).call(Method::PUT, Route::lease(&name)?, Some(&ask)).await;
-            let lease: Lease = acquired.map_err(|error| match error.code == "LW0202" && !wait.is_zero() {
+            let lease: Lease = acquired.map_err(|error| match error.code == Code::LeaseHeld && !wait.is_zero() {
                 true => error.map_what(|what| format!("timed out waiting for lease {name}: {what}")),
                 false => error,
             })?;
@@ -83,7 +84,7 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
             let renewed: Renewed = api.call(Method::POST, "/v1/leases:renew", Some(&ask)).await?;
             match renewed.sessions.first() {
                 Some(one) if has_lost_all(one) => Err(Diagnostic::new(
-                    "LW0203",
+                    Code::StaleToken,
                     format!("session {id} no longer holds a lease: it was revoked or released"),
                 )
                 .hint("stop the work that the lease protected")),
@@ -92,7 +93,7 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
                     one,
                     &[column("SESSION", |one| field(one, "session")), column("ALIVE", |one| field(one, "alive"))],
                 ),
-                _ => Err(Diagnostic::new("LW0204", format!("session {id} has expired or was closed"))),
+                _ => Err(Diagnostic::new(Code::SessionEnded, format!("session {id} has expired or was closed"))),
             }
         }
         LeaseCommand::Release { name, token } => {

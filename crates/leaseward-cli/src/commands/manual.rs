@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use clap::{Command, CommandFactory};
+use leaseward_state::Code;
 
 use crate::args::{Arguments, Shell};
 use crate::output::diagnostic::Diagnostic;
@@ -27,16 +28,16 @@ pub(crate) fn completion(shell: Shell) {
 pub(crate) fn man(path: &[String], dir: Option<&Path>) -> Result<(), Diagnostic> {
     let mut root = Arguments::command();
     root.build();
-    let failed = |error: std::io::Error| Diagnostic::new("LW0600", format!("cannot write a manual page: {error}"));
+    let failed = |error: std::io::Error| Diagnostic::new(Code::Io, format!("cannot write a manual page: {error}"));
     if let Some(dir) = dir {
         fs::create_dir_all(dir).map_err(failed)?;
         return write_all(&root, "leaseward", dir).map_err(failed);
     }
     let mut command = &root;
     for part in path {
-        command = command
-            .find_subcommand(part)
-            .ok_or_else(|| Diagnostic::new("LW0404", format!("unknown command `{part}`")).hint("leaseward help"))?;
+        command = command.find_subcommand(part).ok_or_else(|| {
+            Diagnostic::new(Code::NotFound, format!("unknown command `{part}`")).hint("leaseward help")
+        })?;
     }
     let page = page(command).map_err(failed)?;
     printer::bytes(&page);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use leaseward_http::model::{Node, NodeList, NodeRole, ReplaceNode, Transfer};
+use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
@@ -144,7 +145,7 @@ async fn replace(session: &Session, node: &str, with: &str) -> Result<(), Diagno
 /// Returns a node as it is now.
 async fn known(api: &Api, id: u64, name: &str) -> Result<Node, Diagnostic> {
     let found = api.nodes().await?.into_iter().find(|known| known.id == id);
-    found.ok_or_else(|| Diagnostic::new("LW0404", format!("node/{name} does not exist")))
+    found.ok_or_else(|| Diagnostic::new(Code::NotFound, format!("node/{name} does not exist")))
 }
 
 fn node_route(id: u64) -> Route {
@@ -170,7 +171,7 @@ async fn ids(api: &Api, node: &str) -> Result<(u64, u64), Diagnostic> {
     }
     // Whoever was asked may be behind, or no part of the cluster any more: after a read as new as now it knows, or says so.
     let _: Value = api.get("/v1/leases?limit=1").await?;
-    of(api.nodes().await?).ok_or_else(|| Diagnostic::new("LW0404", format!("node/{node} does not exist")))
+    of(api.nodes().await?).ok_or_else(|| Diagnostic::new(Code::NotFound, format!("node/{node} does not exist")))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use leaseward_http::model::{Operation, OperationPhase};
+use leaseward_state::Code;
 use reqwest::Method;
 use serde::Serialize;
 
@@ -57,9 +58,9 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
         .until(&format!("operation {id}"), async || {
             let operation: Operation = match session.api.get(Route::from("/v1/operations").then(id)).await {
                 // The ledger is everybody's, and goes no further back: that says nothing of what became of it.
-                Err(error) if error.code == "LW0404" && last.is_some() => {
+                Err(error) if error.code == Code::NotFound && last.is_some() => {
                     let why = "no longer in the event history, so its outcome is unknown; it was not cancelled";
-                    return Err(Diagnostic::new("LW0207", format!("op/{id}: {why}"))
+                    return Err(Diagnostic::new(Code::Compacted, format!("op/{id}: {why}"))
                         .hint("leaseward status      show the current state"));
                 }
                 answer => answer?,
@@ -80,8 +81,8 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
         })
         .await;
     // It goes on. Whoever asked for it again would have it done twice.
-    ended.map_err(|error| match error.code.as_str() {
-        "LW0504" => {
+    ended.map_err(|error| match Code::parse(&error.code) {
+        Some(Code::TimedOut) => {
             let hint = format!("leaseward wait op/{id} --timeout 10m      keep waiting; do not repeat the request");
             let keeps = last.iter().flat_map(|operation| &operation.waits);
             let keeps: Vec<_> = keeps.map(|wait| format!("{} is waiting: {}", wait.server, wait.why)).collect();
@@ -98,10 +99,12 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
             note!("✓ {}{gap}", operation.sentence);
             Ok(())
         }
-        OperationPhase::Superseded => Err(Diagnostic::new("LW0302", operation.sentence.clone())
+        OperationPhase::Superseded => Err(Diagnostic::new(Code::Superseded, operation.sentence.clone())
             .hint(format!("leaseward events --for {}      show the request that superseded it", operation.subject))),
-        OperationPhase::Failed | OperationPhase::Running => Err(Diagnostic::new("LW0301", operation.sentence.clone())
-            .hint(format!("leaseward explain {}      show the cause", operation.subject))),
+        OperationPhase::Failed | OperationPhase::Running => {
+            Err(Diagnostic::new(Code::ServerFailed, operation.sentence.clone())
+                .hint(format!("leaseward explain {}      show the cause", operation.subject)))
+        }
     }
 }
 

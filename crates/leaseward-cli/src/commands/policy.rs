@@ -1,6 +1,7 @@
 //! `leaseward policy` and `leaseward maintenance`: cluster-wide failover settings.
 
 use leaseward_http::model::{BeginPause, Policy};
+use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -50,7 +51,7 @@ fn show(session: &Session, policy: &Value) -> Result<(), Diagnostic> {
 
 /// Sets one key, keeping the kind of value that it has.
 fn set(policy: &mut Value, pair: &str) -> Result<(), Diagnostic> {
-    let bad = |what: String| Diagnostic::new("LW0104", what).hint("leaseward policy get      list the keys");
+    let bad = |what: String| Diagnostic::new(Code::BadValue, what).hint("leaseward policy get      list the keys");
     let (key, text) = pair.split_once('=').ok_or_else(|| bad(format!("`{pair}` is not KEY=VALUE")))?;
     let known = policy.get_mut(key).filter(|_| !matches!(key, "version" | "maintenance"));
     let known = known.ok_or_else(|| bad(format!("unknown or read-only policy key `{key}`")))?;

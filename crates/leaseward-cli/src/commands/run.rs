@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use leaseward::{Cluster, Error, Lease, LeaseName};
 use leaseward_node::{BootInstant, GuardOrder, Guarded};
+use leaseward_state::Code;
 use leaseward_state::server::{Certificate, Exit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
@@ -39,12 +40,12 @@ pub(crate) const OWN_ERROR: u8 = 125;
 /// Returns the command's exit code, or one of ours.
 pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<ExitCode, Diagnostic> {
     let own = |error: Diagnostic| error.exit(OWN_ERROR);
-    let name =
-        LeaseName::new(arguments.lease.clone()).map_err(|error| own(Diagnostic::new("LW0101", error.to_string())))?;
+    let name = LeaseName::new(arguments.lease.clone())
+        .map_err(|error| own(Diagnostic::new(Code::Invalid, error.to_string())))?;
     let client = Api::new(target).peer_client().await.map_err(own)?;
     let budget = arguments.grace.unwrap_or(arguments.ttl / 4);
     if budget * 2 > arguments.ttl {
-        return Err(own(Diagnostic::new("LW0104", "--grace must be at most half of --ttl")
+        return Err(own(Diagnostic::new(Code::BadValue, "--grace must be at most half of --ttl")
             .hint("lower --grace or raise --ttl: the lease must be renewed before the grace period begins")));
     }
     let request = Cluster::with_client(client)
@@ -210,7 +211,7 @@ fn not_acquired(name: &str, wait: Duration) -> Diagnostic {
         true => format!("{name} is held by another client"),
         false => format!("timed out after {wait:?} waiting for lease {name}"),
     };
-    Diagnostic::new("LW0202", what)
+    Diagnostic::new(Code::LeaseHeld, what)
         .hint(format!("leaseward lease get {name}      show the holder"))
         .hint("--wait 5m      set how long to wait for the lease")
         .exit(NOT_ACQUIRED)

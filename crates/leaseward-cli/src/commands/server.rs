@@ -6,6 +6,7 @@ use std::path::Path;
 
 use leaseward::ServerName;
 use leaseward_http::model::{BeginPause, History, Server, ServerFile, ServerList, ServerOutput, ServerPhase};
+use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -129,14 +130,14 @@ async fn logs(session: &Session, name: &str, lines: u32, machine: Option<&str>) 
 /// Shows what a server printed here.
 fn logs_here(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
     let agent = agent_config(&Settings::read(config)?)?;
-    let server = ServerName::new(name).map_err(|error| Diagnostic::new("LW0101", error.to_string()))?;
+    let server = ServerName::new(name).map_err(|error| Diagnostic::new(Code::Invalid, error.to_string()))?;
     match leaseward_node::logs(&agent.log_dir, &server, usize::try_from(lines).unwrap_or(usize::MAX)) {
         Ok(printed) => {
             printed.iter().for_each(|text| content_line(text));
             Ok(())
         }
         Err(leaseward_node::Error::NotHere { .. }) => {
-            Err(Diagnostic::new("LW0404", format!("{name} has no logs on {}", agent.machine))
+            Err(Diagnostic::new(Code::NotFound, format!("{name} has no logs on {}", agent.machine))
                 .hint(format!("leaseward server logs {name}      fetch the logs through the cluster")))
         }
         Err(error) => Err(Diagnostic::new(error.code(), error.to_string())),
@@ -150,7 +151,7 @@ async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
     let new = serde_json::to_value(ServerFile::from_spec(&name, &wanted)).unwrap_or_default();
     let old = match get(session, &name).await {
         Ok(server) => serde_json::to_value(server.spec).unwrap_or_default(),
-        Err(error) if error.code == "LW0404" => Value::Null,
+        Err(error) if error.code == Code::NotFound => Value::Null,
         Err(error) => return Err(error),
     };
     let keys: BTreeSet<_> =
@@ -214,7 +215,7 @@ async fn runs(session: &Session, name: &str, is_new: impl Fn(&Server) -> bool) -
         .until(&format!("server {name} to start"), || async {
             let server = get(session, name).await?;
             if server.phase == ServerPhase::Failed {
-                return Err(Diagnostic::new("LW0301", format!("{name} failed: {}", server.status)).exit(1));
+                return Err(Diagnostic::new(Code::ServerFailed, format!("{name} failed: {}", server.status)).exit(1));
             }
             Ok(server.phase == ServerPhase::Running && is_new(&server))
         })
@@ -230,7 +231,7 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<(), Diagno
     }
     let before = match get(session, &name).await {
         Ok(server) => Some(server).filter(|server| is_restarted(server, &spec)),
-        Err(error) if error.code == "LW0404" => None,
+        Err(error) if error.code == Code::NotFound => None,
         Err(error) => return Err(error),
     };
     if before.is_some() && stdin().is_terminal() {
@@ -261,21 +262,22 @@ fn is_restarted(server: &Server, new: &ServerFile) -> bool {
 
 fn open(file: &Path) -> Result<(String, ServerFile), Diagnostic> {
     let text = std::fs::read_to_string(file)
-        .map_err(|error| Diagnostic::new("LW0100", format!("cannot read {}: {error}", file.display())))?;
+        .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", file.display())))?;
     let stem = file.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default();
     read(&text, &stem, &file.display().to_string())
 }
 
 /// A file may name its server; else its own name does.
 fn read(text: &str, stem: &str, origin: &str) -> Result<(String, ServerFile), Diagnostic> {
-    let mut table: toml::Table =
-        toml::from_str(text).map_err(|error| Diagnostic::new("LW0104", format!("{origin}: {}", error.message())))?;
+    let mut table: toml::Table = toml::from_str(text)
+        .map_err(|error| Diagnostic::new(Code::BadValue, format!("{origin}: {}", error.message())))?;
     let name = match table.remove("name") {
         Some(toml::Value::String(name)) => name,
-        Some(_) => return Err(Diagnostic::new("LW0104", format!("{origin}: `name` must be a string"))),
+        Some(_) => return Err(Diagnostic::new(Code::BadValue, format!("{origin}: `name` must be a string"))),
         None => stem.to_owned(),
     };
-    let rest = toml::to_string(&table).map_err(|error| Diagnostic::new("LW0104", format!("{origin}: {error}")))?;
+    let rest =
+        toml::to_string(&table).map_err(|error| Diagnostic::new(Code::BadValue, format!("{origin}: {error}")))?;
     let spec = ServerFile::from_toml(&rest).map_err(|problem| {
         let diagnostic = Diagnostic::new(&problem.code, format!("{origin}: {}", problem.detail));
         if problem.hint.is_empty() { diagnostic } else { diagnostic.hint(problem.hint) }

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use leaseward_http::access::{hash, spell};
 use leaseward_http::model::{CreateToken, RevokeToken, Token};
-use leaseward_state::TokenName;
+use leaseward_state::{Code, TokenName};
 use reqwest::Method;
 use serde_json::Value;
 
@@ -69,12 +69,12 @@ async fn create(
     ttl: Option<std::time::Duration>,
     to: Option<&Path>,
 ) -> Result<(), Diagnostic> {
-    let named = TokenName::new(name).map_err(|bad| Diagnostic::new("LW0101", bad.to_string()))?;
+    let named = TokenName::new(name).map_err(|bad| Diagnostic::new(Code::Invalid, bad.to_string()))?;
     let secret =
         format!("{:032x}{:032x}", leaseward_raft::runtime::random::unique(), leaseward_raft::runtime::random::unique());
     let token = spell(&named, &secret);
     let failed = |path: &Path, error: std::io::Error| {
-        Diagnostic::new("LW0100", format!("cannot write {}: {error}", path.display()))
+        Diagnostic::new(Code::LocalFile, format!("cannot write {}: {error}", path.display()))
     };
     // The file first: a token that nobody has is of no use, and the first one closes the door.
     let file = match to.filter(|_| !session.api.is_dry_run()) {
@@ -116,6 +116,9 @@ async fn create(
 
 /// Returns whether a refusal with this code says that nothing came into the log.
 fn was_not_made(code: &str) -> bool {
-    let never_came_there = matches!(code, "LW0501" | "LW0503" | "LW0505" | "LW0603" | "LW0614");
+    let never_came_there = matches!(
+        Code::parse(code),
+        Some(Code::Unavailable | Code::Overloaded | Code::TooStale | Code::Quarantined | Code::ForeignCluster)
+    );
     never_came_there || code.starts_with("LW01") || code.starts_with("LW04")
 }

@@ -9,6 +9,7 @@ use leaseward_http::model::{
     ClusterStatus, ConfigDiff, ConfigSet, ConfigVersion, ConfigVersionList, Health, Lease, LeaseState, MemberSyncList,
     Server, ServerPhase, SyncPhase,
 };
+use leaseward_state::Code;
 
 use crate::api::route::Route;
 use crate::commands::operation;
@@ -18,13 +19,13 @@ use crate::session::Session;
 pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagnostic> {
     if let Some(id) = condition.strip_prefix("op/") {
         let id = id.parse().map_err(|_| {
-            Diagnostic::new("LW0104", format!("`{condition}` is not an operation"))
+            Diagnostic::new(Code::BadValue, format!("`{condition}` is not an operation"))
                 .hint("use an operation ID as printed by --no-wait, such as op/57")
         })?;
         return operation::follow(session, id).await;
     }
     let bad = || {
-        Diagnostic::new("LW0104", format!("`{condition}` is not a condition")).hint(
+        Diagnostic::new(Code::BadValue, format!("`{condition}` is not a condition")).hint(
             "server/NAME=running, config/SET=synced[@VERSION], lease/NAME=free, lease/NAME=held, \
              cluster=healthy, op/ID",
         )
@@ -34,7 +35,7 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
     if kind == "config" {
         let version = asked_version(state).ok_or_else(bad)?;
         return match session.until(condition, || is_synced(session, name, version)).await {
-            Err(late) if late.code == "LW0504" => Err(with_reason(session, name, late).await),
+            Err(late) if late.code == Code::TimedOut => Err(with_reason(session, name, late).await),
             done => done,
         };
     }
@@ -46,7 +47,7 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
         _ => return Err(bad()),
     };
     match session.until(condition, || holds(session, &route, kind, state)).await {
-        Err(late) if kind == "cluster" && late.code == "LW0504" => {
+        Err(late) if kind == "cluster" && late.code == Code::TimedOut => {
             let Ok(status) = session.api.get::<ClusterStatus>(route).await else { return Err(late) };
             let more = status.warnings.iter().filter(|warning| !status.sentence.contains(warning.as_str()));
             let why: Vec<_> = std::iter::once(&status.sentence).chain(more).map(String::as_str).collect();
@@ -63,7 +64,9 @@ async fn holds(session: &Session, route: &Route, kind: &str, state: &str) -> Res
             let Some(server) = absent(api.get::<Server>(route).await)? else { return Ok(false) };
             if server.phase == ServerPhase::Failed && state != server.phase.as_str() {
                 // Somebody must start it again.
-                return Err(Diagnostic::new("LW0301", format!("{} failed: {}", server.name, server.status)).exit(1));
+                return Err(
+                    Diagnostic::new(Code::ServerFailed, format!("{} failed: {}", server.name, server.status)).exit(1)
+                );
             }
             Ok(server.phase.as_str() == state)
         }
@@ -100,7 +103,7 @@ async fn is_synced(session: &Session, name: &str, asked: Option<u64>) -> Result<
     };
     if let Some((version, why)) = was_taken_back(session, &set, asked).await? {
         let newest = set.version;
-        return Err(Diagnostic::new("LW0816", format!("{name} v{version} was rolled back"))
+        return Err(Diagnostic::new(Code::RolledBack, format!("{name} v{version} was rolled back"))
             .why(why)
             .hint(format!("leaseward config history {name}            show the current version and its reason"))
             .hint(format!("leaseward wait config/{name}=synced@{newest}      wait for the restored content")));
@@ -193,7 +196,7 @@ fn is_live(members: &MemberSyncList, asked: Option<u64>) -> bool {
 pub(crate) fn absent<T>(answer: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
     match answer {
         Ok(found) => Ok(Some(found)),
-        Err(error) if error.code == "LW0404" => Ok(None),
+        Err(error) if error.code == Code::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }

@@ -1,6 +1,7 @@
 //! `leaseward whatif` and dry-run output: prints the predicted effect on servers.
 
 use leaseward_http::model::Prediction;
+use leaseward_state::Code;
 
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
@@ -11,7 +12,7 @@ pub(crate) async fn run(session: &Session, event: &[String]) -> Result<(), Diagn
     let words: Vec<_> = event.iter().map(String::as_str).collect();
     let ["machine", machines, "down"] = words[..] else {
         return Err(Diagnostic::new(
-            "LW0104",
+            Code::BadValue,
             format!("cannot predict `{}`: expected `machine NAME down`", words.join(" ")),
         )
         .hint("leaseward whatif machine m1 down"));

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use leaseward_state::Code;
+
 /// An error with a stable code and a hint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Diagnostic {
@@ -68,24 +70,41 @@ impl Diagnostic {
 
 /// Returns what to do about a code where nobody knows more: what is found on this machine says no more than what is so.
 fn usual_hint(code: &str) -> Option<&'static str> {
-    Some(match code {
-        "LW0600" => "fix the file, directory or address in the message, or use another one",
-        "LW0701" => "check that the address is a Leaseward node, and its release: leaseward version --check-cluster",
-        "LW0804" => "fix or remove the path in the message, then try again",
-        "LW0807" => "try again once the files stop changing",
+    Some(match Code::parse(code) {
+        Some(Code::Io) => "fix the file, directory or address in the message, or use another one",
+        Some(Code::MalformedMessage) => {
+            "check that the address is a Leaseward node, and its release: leaseward version --check-cluster"
+        }
+        Some(Code::UnusableEntry) => "fix or remove the path in the message, then try again",
+        Some(Code::FileChanged) => "try again once the files stop changing",
         _ => return None,
     })
 }
 
 /// Returns the exit code that goes with an error code.
 fn exit_code(code: &str) -> u8 {
-    match code {
-        "LW0404" => 3,
-        "LW0401" | "LW0403" => 4,
-        "LW0202" | "LW0203" | "LW0205" | "LW0206" | "LW0409" | "LW0412" | "LW0413" => 5,
-        "LW0501" | "LW0503" | "LW0505" => 6,
-        "LW0502" | "LW0504" => 7,
-        "LW0100" | "LW0101" | "LW0102" | "LW0103" | "LW0104" | "LW0107" => 2,
+    match Code::parse(code) {
+        Some(Code::NotFound) => 3,
+        Some(Code::Unauthenticated | Code::PermissionDenied) => 4,
+        Some(
+            Code::LeaseHeld
+            | Code::StaleToken
+            | Code::LeaseDelayed
+            | Code::OutdatedView
+            | Code::AlreadyExists
+            | Code::VersionConflict
+            | Code::WrongState,
+        ) => 5,
+        Some(Code::Unavailable | Code::Overloaded | Code::TooStale) => 6,
+        Some(Code::OutcomeUnknown | Code::TimedOut) => 7,
+        Some(
+            Code::LocalFile
+            | Code::Invalid
+            | Code::TtlOutOfRange
+            | Code::UnknownKey
+            | Code::BadValue
+            | Code::Unsupported,
+        ) => 2,
         _ => 1,
     }
 }

@@ -12,6 +12,7 @@ use std::fmt;
 use std::io::{self, IsTerminal, Write, stderr, stdout};
 
 use comfy_table::{ContentArrangement, Table, presets};
+use leaseward_state::Code;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -57,7 +58,7 @@ impl Output {
             other => match other.strip_prefix("field=") {
                 Some(path) => Self::Field(path.split('.').filter(|part| !part.is_empty()).map(str::to_owned).collect()),
                 None => {
-                    return Err(Diagnostic::new("LW0104", format!("unknown output format `{other}`"))
+                    return Err(Diagnostic::new(Code::BadValue, format!("unknown output format `{other}`"))
                         .hint("use table, wide, json, jsonl, yaml, name or field=.path"));
                 }
             },
@@ -252,7 +253,7 @@ fn write(bytes: &[u8]) -> io::Result<()> {
 /// Returns what it is that standard output cannot be written to.
 pub(crate) fn unwritten(error: &io::Error) -> Diagnostic {
     let full = error.kind() == io::ErrorKind::StorageFull;
-    Diagnostic::new(if full { "LW0605" } else { "LW0600" }, format!("standard output: {error}"))
+    Diagnostic::new(if full { Code::DiskFull } else { Code::Io }, format!("standard output: {error}"))
 }
 
 /// Ends us where nobody hears what is asked for: quietly if a reader has gone away.

@@ -8,9 +8,9 @@ use leaseward_state::access::{Access, AccessToken, Need};
 use leaseward_state::config::rollout::Pin;
 use leaseward_state::lease::Lease;
 use leaseward_state::session::Owner;
-use leaseward_state::{Command, SessionId, State as ClusterState};
+use leaseward_state::{Code, Command, SessionId, State as ClusterState};
 
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::Fault;
 
 /// An identified caller.
@@ -37,7 +37,7 @@ impl Caller {
             return Ok(());
         }
         if let Some(origin) = &self.origin {
-            return Err(problem::of(Code::MayNot, origin.refusal()).into());
+            return Err(problem::of(Code::PermissionDenied, origin.refusal()).into());
         }
         let roles: Vec<String> = self.token.roles.iter().map(ToString::to_string).collect();
         let what = match need {
@@ -49,7 +49,8 @@ impl Caller {
             Need::Operate => "this request needs operator or admin".to_owned(),
             Need::Administer => "this request needs admin".to_owned(),
         };
-        Err(problem::of(Code::MayNot, format!("{what}; token {} has only {}", self.name, roles.join(", "))).into())
+        Err(problem::of(Code::PermissionDenied, format!("{what}; token {} has only {}", self.name, roles.join(", ")))
+            .into())
     }
 
     /// Refuses a command that the caller may not ask for.

@@ -4,9 +4,10 @@ use std::net::IpAddr;
 
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, header};
+use leaseward_state::Code;
 
 use crate::api::Api;
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::Fault;
 
 /// Accepts an IP address, `localhost`, this node's name and its advertised host. A browser always sends the header.
@@ -25,7 +26,7 @@ pub(super) fn check(api: &Api, headers: &HeaderMap) -> Result<(), Fault> {
     let detail = format!(
         "the Host header {given:?} does not name this node: use localhost or an IP address, or create an access token"
     );
-    Err(problem::of(Code::MayNot, detail).into())
+    Err(problem::of(Code::PermissionDenied, detail).into())
 }
 
 fn host_of(authority: &[u8]) -> Option<String> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::body::Bytes;
 use leaseward::{MachineName, QuorumContent, SetName};
 use leaseward_raft::BoxedFuture;
+use leaseward_state::Code;
 use leaseward_state::config::Digest;
 use leaseward_sync::EncodedManifest;
 
@@ -21,7 +22,7 @@ fn failed(error: &leaseward::Error) -> ContentError {
 fn found<T>(read: Result<T, leaseward::Error>) -> Result<Option<T>, ContentError> {
     match read {
         Ok(found) => Ok(Some(found)),
-        Err(error) if error.code() == "LW0801" => Ok(None),
+        Err(error) if error.code() == Code::ContentMissing => Ok(None),
         Err(error) => Err(failed(&error)),
     }
 }

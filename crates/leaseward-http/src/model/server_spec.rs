@@ -4,15 +4,13 @@
 
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::{Failback, FenceLevel, HealthCheck, ManagerKind, Probe, RestartPolicy, ServerSpec};
-use leaseward_state::{MachineName, ServerName};
+use leaseward_state::{Code, MachineName, ServerName};
 
-use super::resources;
 use super::{
     CheckFile, CheckKind, Duration, Fence, LimitsFile, ManagerFile, MountFile, Problem, RestartFile, ServerFile,
-    VipFile,
+    VipFile, resources,
 };
-use crate::problem::{self, Code};
-use crate::suggest;
+use crate::{problem, suggest};
 
 const START_TIMEOUT: Duration = Duration::from_millis(START_TIMEOUT_MS);
 const STOP_GRACE: Duration = Duration::from_millis(STOP_GRACE_MS);

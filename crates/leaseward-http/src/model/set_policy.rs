@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_state::Code;
 use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Duration, Problem, Time};
-use crate::problem::Code;
 use crate::suggest;
 
 /// A config set's policy: how versions are distributed and applied.

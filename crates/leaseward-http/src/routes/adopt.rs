@@ -5,7 +5,7 @@
 
 use axum::extract::{Path, State};
 use axum::response::Response;
-use leaseward_state::{MachineName, Refusal, SetName};
+use leaseward_state::{Code, MachineName, Refusal, SetName};
 use leaseward_sync::patterns::Patterns;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -13,7 +13,7 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Body, NoParams, Params, Write, name};
 use crate::model::{AdoptFiles, ConfigVersion};
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::publish::{again, commit, content, manifest};
 

@@ -7,7 +7,7 @@ use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use leaseward_state::SetName;
+use leaseward_state::{Code, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::format::frame;
 use utoipa_axum::router::OpenApiRouter;
@@ -17,7 +17,7 @@ use crate::api::Api;
 use crate::extract::{Body, NoParams, Params, Write, bytes, not_found};
 use crate::limits::{BLOB_BYTES_MAX, FRAMES_BYTES_MAX, NAMES_BYTES_MAX};
 use crate::model::MissingBlobs;
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::Fault;
 use crate::routes::publish::{content, digest};
 
@@ -65,7 +65,7 @@ async fn put(
     let plain = bytes(body)?;
     if digest_of(&plain) != digest {
         let detail = format!("the {} bytes received do not match the digest {digest}", plain.len());
-        return Err(problem::of(Code::BlobCorrupt, detail).into());
+        return Err(problem::of(Code::DigestMismatch, detail).into());
     }
     let frame = frame::pack(&plain).map_err(|error| problem::with_code(error.code(), error.to_string()))?;
     api.content.keep(vec![(digest, frame.into())]).await.map_err(content)?;
@@ -90,9 +90,8 @@ async fn put_many(
 ) -> Result<StatusCode, Fault> {
     write.without_condition()?;
     let joined = bytes(body)?;
-    let frames = frame::split(&joined).ok_or_else(|| {
-        problem::of(Code::Unreadable, "malformed body: expected a sequence of digest, length and blob")
-    })?;
+    let frames = frame::split(&joined)
+        .ok_or_else(|| problem::of(Code::BadValue, "malformed body: expected a sequence of digest, length and blob"))?;
     let digests: Vec<_> = frames.iter().map(|(digest, _)| *digest).collect();
     let frames = frames.into_iter().map(|(digest, frame)| (digest, joined.slice_ref(frame))).collect();
     api.content.keep(frames).await.map_err(content)?;

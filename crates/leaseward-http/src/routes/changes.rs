@@ -9,11 +9,10 @@ use axum::Json;
 use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::response::Response;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use leaseward_state::SetName;
 use leaseward_state::config::{Chunk, Manifest, ManifestEntry, ManifestNode, check_path};
-use leaseward_sync::format::frame;
-use leaseward_sync::format::manifest as codec;
+use leaseward_state::{Code, SetName};
 use leaseward_sync::format::secret::is_sealed;
+use leaseward_sync::format::{frame, manifest as codec};
 use leaseward_sync::{digest_of, pieces};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -24,7 +23,7 @@ use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::limits::BLOB_BYTES_MAX;
 use crate::model::{ChangeFiles, ConfigDiff, ConfigVersion, FileChange, FileDiff, FileDiffKind, entry};
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::configs::find;
 use crate::routes::publish::{again, commit, content, digest, manifest, plain};
@@ -133,7 +132,7 @@ fn apply(
     blobs: &mut Vec<Vec<u8>>,
 ) -> Result<(), Fault> {
     let path = change.path;
-    check_path(&path).map_err(|bad| problem::of(Code::Path, bad.to_string()))?;
+    check_path(&path).map_err(|bad| problem::of(Code::PathEscapes, bad.to_string()))?;
     let before = files.get(&path).cloned();
     let below = format!("{path}/");
     if change.remove {

@@ -8,7 +8,7 @@ use axum::{Extension, Json};
 use leaseward_state::config::{MemberSync, SyncState};
 use leaseward_state::server::FenceLevel;
 use leaseward_state::state::ConfigSet;
-use leaseward_state::{MachineName, SetName, State as ClusterState};
+use leaseward_state::{Code, MachineName, SetName, State as ClusterState};
 use serde_json::Value;
 use tokio::time::timeout;
 use utoipa_axum::router::OpenApiRouter;
@@ -18,10 +18,9 @@ use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params};
 use crate::limits::STATUS_READ_WITHIN;
 use crate::model::{ClusterStatus, Count, Duration, Health, Node, NodeRole, ServerPhase};
-use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::nodes::nodes;
-use crate::view;
+use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(status)).routes(routes!(openapi))
@@ -68,7 +67,7 @@ async fn status(
 /// Refuses to speak of a cluster that this node knows as it was, unless that is asked for: others know better.
 pub(crate) fn takes_part(api: &Api, stale: bool) -> Result<(), Fault> {
     match api.replica.status().quarantined {
-        Some(why) if !stale => Err(problem::with_code("LW0603", why).into()),
+        Some(why) if !stale => Err(problem::of(Code::Quarantined, why).into()),
         _ => Ok(()),
     }
 }

@@ -8,7 +8,7 @@ use leaseward_state::command::Condition;
 use leaseward_state::config::rollout::{Pin, Steer};
 use leaseward_state::config::spec::{Layout, SetHook, SetSpec};
 use leaseward_state::state::ConfigSet as StoredSet;
-use leaseward_state::{Command, MachineName, Revision, SetName};
+use leaseward_state::{Code, Command, MachineName, Revision, SetName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -16,11 +16,10 @@ use crate::api::Api;
 use crate::extract::{Body, Consistency, Freshness, NoParams, Params, Write, name, not_found};
 use crate::limits::PUBLISH_TRIES;
 use crate::model::{ConfigSet, MemberSync, PinView, Resync, SetPolicy, SteerRollout, SteerWord, SyncPhase, Unpin};
-use crate::problem::{self, Code};
 use crate::response::{At, Fault, tagged};
 use crate::routes::cluster::takes_part;
 use crate::routes::publish::{content, is_encrypted};
-use crate::view;
+use crate::{problem, view};
 
 /// Digits by which a key is called.
 const FINGERPRINT: usize = 16;
@@ -126,13 +125,13 @@ async fn keep_so(api: &Api, write: &Write, set: &SetName, spec: SetSpec) -> Resu
             Ok((revision, _)) => return Ok(revision),
             // Another policy or version came in between; what the caller asked for himself is his.
             Err(Fault::Problem(problem))
-                if problem.code == "LW0412"
+                if problem.code == Code::VersionConflict
                     && write.version().is_none_or(|asked| asked == known)
                     && step < PUBLISH_TRIES => {}
             Err(fault) => return Err(fault),
         }
     }
-    Err(problem::with_code("LW0607", "failed to update the config policy").into())
+    Err(problem::of(Code::Internal, "failed to update the config policy").into())
 }
 
 /// Refuses to take away a key as long as a version is kept that needs it: a pin or a rollout that fails may bring it back.

@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
 use leaseward_state::command::Condition;
 use leaseward_state::config::{Chunk, ManifestNode, Version, check_path};
-use leaseward_state::{Command, SetName, State as ClusterState};
+use leaseward_state::{Code, Command, SetName, State as ClusterState};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -21,11 +21,10 @@ use crate::api::Api;
 use crate::extract::{Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{ConfigSet, ConfigSetList, ConfigVersionList, ManifestListing, MemberSyncList, entries};
 use crate::page::{Page, number_key};
-use crate::problem::{self, Code};
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 use crate::routes::publish::manifest;
-use crate::view;
+use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -169,7 +168,7 @@ async fn file(
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let (set, n): (SetName, u64) = (name(&set)?, number(&n)?);
-    check_path(&path).map_err(|bad| problem::of(Code::Path, bad.to_string()))?;
+    check_path(&path).map_err(|bad| problem::of(Code::PathEscapes, bad.to_string()))?;
     let state = api.read(&fresh).await?;
     let manifest = manifest(&api, find(&state, &set, n)?.manifest).await?;
     let found = manifest.entry(&path).map(|entry| &entry.node);
@@ -181,7 +180,7 @@ async fn file(
         Some(chunk) => Some(
             chunk_of(&api, *chunk)
                 .await
-                .map_err(|error| Fault::from(problem::of(Code::BlobMissing, error.to_string())))?,
+                .map_err(|error| Fault::from(problem::of(Code::ContentMissing, error.to_string())))?,
         ),
         None => None,
     };

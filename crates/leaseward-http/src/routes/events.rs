@@ -21,7 +21,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt as _, stream};
 use leaseward_raft::Published;
 use leaseward_state::event::Recorded;
-use leaseward_state::{Revision, State as ClusterState, UnixMillis};
+use leaseward_state::{Code, Revision, State as ClusterState, UnixMillis};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -36,10 +36,9 @@ use crate::limits::{
     STREAM_LOOK_EACH,
 };
 use crate::model::{Compacted, Duration, EventList, Snapshot, Time, Wide};
-use crate::problem::{self, Code};
 use crate::response::{At, Fault};
-use crate::suggest;
 use crate::view::describe::describe;
+use crate::{problem, suggest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(events))

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use leaseward_state::config::SyncState;
 use leaseward_state::propose::Propose;
 use leaseward_state::state::ConfigSet;
-use leaseward_state::{MachineName, ServerName, SetName, State as ClusterState};
+use leaseward_state::{Code, MachineName, ServerName, SetName, State as ClusterState};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -19,10 +19,9 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params, name, not_found};
 use crate::model::{self, ServerHealth, ServerPhase};
-use crate::problem::{self, Code};
 use crate::response::{At, Fault};
 use crate::routes::cluster::{count, takes_part};
-use crate::view;
+use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(livez)).routes(routes!(readyz)).routes(routes!(server)).routes(routes!(metrics))
@@ -38,11 +37,11 @@ async fn livez() -> &'static str {
 #[utoipa::path(get, path = "/readyz", responses((status = 200, body = String, content_type = "text/plain")))]
 async fn readyz(State(api): State<Api>) -> Result<String, Fault> {
     if let Some(why) = api.replica.status().quarantined {
-        return Err(problem::with_code("LW0603", why).into());
+        return Err(problem::of(Code::Quarantined, why).into());
     }
     match api.leader_heard() {
         Some(leader) => Ok(format!("ok, {leader} leads\n")),
-        None => Err(problem::of(Code::NoLeader, "this node has no contact with a leader").into()),
+        None => Err(problem::of(Code::Unavailable, "this node has no contact with a leader").into()),
     }
 }
 
@@ -87,7 +86,7 @@ async fn server(
             let said = age
                 .map_or_else(|| "an unknown time ago".to_owned(), |age| format!("{} ago", model::Duration::from(age)));
             let why = format!("this node last saw {server} running {said}; its lease may have expired since");
-            let mut late = problem::of(Code::Stale, why);
+            let mut late = problem::of(Code::TooStale, why);
             "try another node: this one has no contact with a leader".clone_into(&mut late.hint);
             return Err(late.into());
         }

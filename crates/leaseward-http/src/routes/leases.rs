@@ -12,7 +12,7 @@ use leaseward_raft::net::wire::Renewal;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::command::Acquire;
 use leaseward_state::propose::{NotCommitted, Propose};
-use leaseward_state::{Command, LeaseName, Refusal, Reply, Revision, SessionId};
+use leaseward_state::{Code, Command, LeaseName, Refusal, Reply, Revision, SessionId};
 use serde::Deserialize;
 use tokio::time::{Duration, Instant, sleep, sleep_until};
 use utoipa::IntoParams;
@@ -24,10 +24,9 @@ use crate::extract::{Body, Freshness, NoParams, Params, Write, is_here, name, no
 use crate::limits::TTL_MS_USUAL;
 use crate::model::{self, AcquireLease, Lease, LeaseList, Revoke, Wide};
 use crate::page::Page;
-use crate::problem::{self, Code};
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
-use crate::view;
+use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(get, acquire, release)).routes(routes!(revoke))
@@ -88,7 +87,7 @@ async fn acquire(
     let begun = Instant::now();
     // In a task of its own: whoever hangs up meanwhile leaves a claim behind that gives itself up.
     let claim = Claim::make(api.clone(), write, lease, body, ttl_ms, patience.is_some());
-    let mut claim = tokio::spawn(claim).await.map_err(|error| problem::with_code("LW0607", error.to_string()))??;
+    let mut claim = tokio::spawn(claim).await.map_err(|error| problem::of(Code::Internal, error.to_string()))??;
     let outcome = match claim.queued {
         true => claim.wait(begun + patience.unwrap_or_default(), ttl_ms).await,
         false => Ok(()),
@@ -111,7 +110,7 @@ async fn acquire(
             // Whoever reads the answer finds the queue without this caller.
             claim.open = false;
             // What was granted, and cannot be told from here, is asked for again under the same key.
-            if !matches!(&fault, Fault::Problem(problem) if problem.code == "LW0502") {
+            if !matches!(&fault, Fault::Problem(problem) if problem.code == Code::OutcomeUnknown) {
                 claim.give_up().await;
             }
             Err(fault)
@@ -135,7 +134,7 @@ async fn open_and_acquire(
         },
         Ok((_, other)) => Err(unexpected(&other)),
         // Until every node can read the entry that does both, there are two.
-        Err(Fault::Problem(problem)) if problem.code == "LW0612" => {
+        Err(Fault::Problem(problem)) if problem.code == Code::FeatureLevelTooLow => {
             open_then_acquire(api, write, ttl_ms, acquire).await
         }
         Err(fault) => Err(fault),
@@ -164,7 +163,7 @@ async fn open_then_acquire(
 }
 
 fn unexpected(reply: &Reply) -> Fault {
-    problem::with_code("LW0607", format!("unexpected reply while acquiring the lease: {reply:?}")).into()
+    problem::of(Code::Internal, format!("unexpected reply while acquiring the lease: {reply:?}")).into()
 }
 
 /// Where there is too much to do, whoever gives up waiting tries for so long to leave the queue, and so often.
@@ -284,7 +283,7 @@ impl Claim {
                     "{} timed out, but may still be queued and granted later: check the lease, or retry",
                     self.what()
                 );
-                Err(problem::with_code("LW0502", detail).into())
+                Err(problem::of(Code::OutcomeUnknown, detail).into())
             }
         }
     }
@@ -318,7 +317,7 @@ impl Claim {
             }),
             None => {
                 let detail = format!("lease/{} was not granted in time", self.lease);
-                problem::of(Code::Held, detail).into()
+                problem::of(Code::LeaseHeld, detail).into()
             }
         }
     }

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use leaseward_raft::limits::PRINTED_WITHIN;
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
-use leaseward_state::{MachineName, ServerName};
+use leaseward_state::{Code, MachineName, ServerName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -14,7 +14,7 @@ use crate::api::Api;
 use crate::extract::{Freshness, Params, name, not_found};
 use crate::limits::LINES_USUAL;
 use crate::model::ServerOutput;
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::{At, Fault};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -57,8 +57,9 @@ async fn printed(
         }
     };
     let at = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
-    let unheard =
-        |why: String| problem::of(Code::Unheard, format!("cannot read the logs of {server} from {machine}: {why}"));
+    let unheard = |why: String| {
+        problem::of(Code::AgentUnreachable, format!("cannot read the logs of {server} from {machine}: {why}"))
+    };
     if at.session.is_none() {
         return Err(unheard("its agent is not connected".into()).into());
     }

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_state::command::Condition;
 use leaseward_state::machine::Cordon;
-use leaseward_state::{Command, MachineName, Revision};
+use leaseward_state::{Code, Command, MachineName, Revision};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -14,12 +14,11 @@ use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{self, ConfirmDead, Machine, MachineList, Operation};
 use crate::page::Page;
-use crate::problem::{self, Code};
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;
-use crate::view;
+use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()

@@ -10,7 +10,7 @@ use leaseward_raft::net::wire::{MemberChange, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::{NodeId, VotingEligibility};
 use leaseward_state::feature::NODES_SAY_FULL;
-use leaseward_state::{Revision, State as ClusterState};
+use leaseward_state::{Code, Revision, State as ClusterState};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
@@ -21,7 +21,7 @@ use crate::extract::{Body, Consistency, Freshness, NoParams, OptionalBody, Param
 use crate::limits::{CONTENT_LATE_AFTER, STATUS_WITHIN};
 use crate::model::{Duration, Node, NodeList, NodeRole, ReplaceNode, Transfer};
 use crate::page::{Page, number_key};
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::ListParams;
 use crate::routes::cluster::takes_part;
@@ -71,7 +71,7 @@ pub(crate) async fn nodes(api: &Api) -> Vec<Node> {
                         );
                     (id, Ok((*status, took, is_full)))
                 }
-                Err(CallError::Refused { code, why }) if code == "LW0602" => (id, Err(Some(why))),
+                Err(CallError::Refused { code, why }) if code == Code::WrongCluster => (id, Err(Some(why))),
                 _ => (id, Err(None)),
             }
         });
@@ -214,7 +214,7 @@ async fn change(api: &Api, write: &Write, change: MemberChange) -> Result<Status
         RpcResponse::Done => Ok(StatusCode::NO_CONTENT),
         RpcResponse::Failed { code, why } => Err(problem::with_code(&code, why).into()),
         other => {
-            Err(problem::with_code("LW0607", format!("unexpected response to the membership change: {other:?}")).into())
+            Err(problem::of(Code::Internal, format!("unexpected response to the membership change: {other:?}")).into())
         }
     }
 }

@@ -7,6 +7,7 @@ use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::StatusCode;
+use leaseward_state::Code;
 use leaseward_state::config::Digest;
 use leaseward_sync::format::delta::only_in;
 use leaseward_sync::format::frame;
@@ -21,7 +22,7 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{NoParams, Params, Write, bytes};
 use crate::limits::{BLOB_BYTES_MAX, FRAMES_BYTES_MAX, PATCHED_PLAIN_BYTES_MAX};
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::Fault;
 use crate::routes::publish::{content, digest};
 
@@ -132,13 +133,13 @@ impl PatchPermit {
         work: impl FnOnce() -> leaseward_sync::Result<T> + Send + 'static,
     ) -> Result<(T, Self), Fault> {
         let done = tokio::task::spawn_blocking(move || Ok((work()?, self))).await;
-        done.map_err(|error| problem::with_code("LW0604", error.to_string()))?.map_err(refused)
+        done.map_err(|error| problem::of(Code::CorruptData, error.to_string()))?.map_err(refused)
     }
 }
 
 async fn blob(api: &Api, digest: Digest) -> Result<Vec<u8>, Fault> {
     let found = api.content.get(digest).await.map_err(content)?;
-    found.ok_or_else(|| problem::of(Code::BlobMissing, format!("blob {digest} is missing")).into())
+    found.ok_or_else(|| problem::of(Code::ContentMissing, format!("blob {digest} is missing")).into())
 }
 
 async fn joined(api: &Api, digests: &[Digest]) -> Result<Vec<u8>, Fault> {

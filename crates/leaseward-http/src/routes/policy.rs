@@ -3,17 +3,16 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use leaseward_state::policy::Pause;
-use leaseward_state::{Command, MachineName, UnixMillis, policy};
+use leaseward_state::policy::{self, Pause};
+use leaseward_state::{Code, Command, MachineName, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name};
 use crate::model::{BeginPause, Duration, Policy};
-use crate::problem::{self, Code};
 use crate::response::{At, Fault, tagged};
-use crate::view;
+use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(get, put)).routes(routes!(begin, end))

@@ -14,7 +14,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::{Digest, ManifestNode, Version};
-use leaseward_state::{Command, Reply, Revision, SetName, State as ClusterState};
+use leaseward_state::{Code, Command, Reply, Revision, SetName, State as ClusterState};
 use leaseward_sync::EncodedManifest;
 use leaseward_sync::format::secret::is_sealed;
 use leaseward_sync::publication::{check_encrypted, not_encrypted};
@@ -26,10 +26,9 @@ use crate::content::{Base, ContentError, Ready};
 use crate::extract::{Body, NoParams, Params, Write, is_here, name};
 use crate::limits::{DELTAS_KEPT_BYTES_MAX, PUBLISH_TRIES};
 use crate::model::{ConfigVersion, Publish, PublishSize, Rollback};
-use crate::problem::{self, Code};
 use crate::response::{At, Fault, tagged};
 use crate::routes::configs::find;
-use crate::view;
+use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(publish)).routes(routes!(rollback))
@@ -78,7 +77,7 @@ async fn tried(
     let command = Command::Publish { sets: vec![publish], author: String::new(), message: String::new() };
     match api.commit(write, 0, Vec::new(), command).await {
         Err(fault) => fault,
-        Ok(_) => problem::with_code("LW0607", "a dry run was committed").into(),
+        Ok(_) => problem::of(Code::Internal, "a dry run was committed").into(),
     }
 }
 
@@ -158,17 +157,18 @@ pub(crate) async fn commit(
         match api.commit(write, step, Vec::new(), command).await {
             Ok((revision, reply)) => {
                 let Reply::Versions(versions) = reply else {
-                    return Err(problem::with_code("LW0607", "no version was published").into());
+                    return Err(problem::of(Code::Internal, "no version was published").into());
                 };
                 return made(&api.here(), set, versions.first().map_or(0, |(_, number)| *number), revision);
             }
             // Somebody published between the reading and the entry.
             Err(Fault::Problem(problem))
-                if problem.code == "LW0412" && upon_newest && parent.is_none() && step < PUBLISH_TRIES => {}
+                if problem.code == Code::VersionConflict && upon_newest && parent.is_none() && step < PUBLISH_TRIES => {
+            }
             Err(fault) => return Err(fault),
         }
     }
-    Err(problem::with_code("LW0607", "no version was published").into())
+    Err(problem::of(Code::Internal, "no version was published").into())
 }
 
 /// Returns a version that was committed at this revision.
@@ -270,7 +270,7 @@ pub(crate) fn plain(state: &ClusterState, set: &SetName, path: &str) -> Fault {
 /// Returns a manifest.
 pub(crate) async fn manifest(api: &Api, digest: Digest) -> Result<Arc<EncodedManifest>, Fault> {
     let found = api.content.manifest(digest).await.map_err(content)?;
-    found.ok_or_else(|| problem::of(Code::BlobMissing, format!("manifest {digest} is missing")).into())
+    found.ok_or_else(|| problem::of(Code::ContentMissing, format!("manifest {digest} is missing")).into())
 }
 
 /// Returns the fault for what the content store says.

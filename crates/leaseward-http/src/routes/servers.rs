@@ -9,7 +9,7 @@ use leaseward_failover::validate::{Misfit, misfit};
 use leaseward_state::command::Condition;
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{Server as StoredServer, ServerSpec, Wanted};
-use leaseward_state::{Command, MachineName, Refusal, Reply, Revision, ServerName};
+use leaseward_state::{Code, Command, MachineName, Refusal, Reply, Revision, ServerName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -19,13 +19,12 @@ use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{BeginPause, History, Operation, Server, ServerFile, ServerList};
 use crate::page::Page;
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;
-use crate::view;
-use crate::view::history;
+use crate::view::{self, history};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -124,8 +123,8 @@ async fn put(
 fn can_work(state: &leaseward_state::State, server: &ServerName, spec: &ServerSpec) -> Result<(), Fault> {
     match misfit(state, server, spec) {
         None => Ok(()),
-        Some(why @ Misfit::Nowhere(_)) => Err(problem::of(Code::Nowhere, why.to_string()).into()),
-        Some(why @ Misfit::NoSpare { .. }) => Err(problem::of(Code::NoSpare, why.to_string()).into()),
+        Some(why @ Misfit::Nowhere(_)) => Err(problem::of(Code::NoEligibleMachine, why.to_string()).into()),
+        Some(why @ Misfit::NoSpare { .. }) => Err(problem::of(Code::NoSpareCapacity, why.to_string()).into()),
     }
 }
 

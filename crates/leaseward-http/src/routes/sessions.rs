@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_raft::net::wire::{self, Renewal};
 use leaseward_state::session::Owner;
-use leaseward_state::{Command, FencingToken, LeaseName, Refusal, Reply, Revision, SessionId};
+use leaseward_state::{Code, Command, FencingToken, LeaseName, Refusal, Reply, Revision, SessionId};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -15,10 +15,9 @@ use crate::extract::{Body, Freshness, NoParams, Params, Write, name};
 use crate::limits::{RENEWALS_MAX, TTL_MS_USUAL};
 use crate::model::{self, KeepAlive, Lease, OpenSession, Renew, Renewed, RenewedOne, Session, SessionList};
 use crate::page::{Page, number_key};
-use crate::problem::{self, Code};
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
-use crate::view;
+use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -74,7 +73,7 @@ async fn open(
     let ttl_ms = body.ttl.map_or(TTL_MS_USUAL, model::Duration::millis);
     let command = Command::OpenSession { name: body.name, ttl_ms };
     let (revision, reply) = api.commit(&write, 0, Vec::new(), command).await?;
-    let Reply::Session(id) = reply else { return Err(problem::with_code("LW0607", "no session was opened").into()) };
+    let Reply::Session(id) = reply else { return Err(problem::of(Code::Internal, "no session was opened").into()) };
     let state = api.after(revision, "the session")?;
     let found = state.session(id).ok_or_else(|| api.refused(&Refusal::NoSession { session: id }))?;
     let object = view::session(&state, &api.remaining(), found);
@@ -177,8 +176,8 @@ async fn keep_alive(
 
 async fn confirmed(api: &Api, renewals: Vec<Renewal>) -> Result<Vec<wire::Renewed>, Fault> {
     api.replica.renew(renewals).await.ok_or_else(|| match api.replica.status().quarantined {
-        Some(why) => problem::with_code("LW0603", why).into(),
-        None => problem::of(Code::NoLeader, "no leader could confirm the renewal; nothing was renewed").into(),
+        Some(why) => problem::of(Code::Quarantined, why).into(),
+        None => problem::of(Code::Unavailable, "no leader could confirm the renewal; nothing was renewed").into(),
     })
 }
 

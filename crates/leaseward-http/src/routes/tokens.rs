@@ -5,7 +5,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::access::{AccessToken, Role};
-use leaseward_state::{Command, TokenName, UnixMillis};
+use leaseward_state::{Code, Command, TokenName, UnixMillis};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -13,7 +13,7 @@ use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, OptionalBody, Params, Write, name};
 use crate::model::{CreateToken, RevokeToken, Token, TokenList};
 use crate::page::Page;
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::ListParams;
 use crate::routes::publish::digest;
@@ -81,7 +81,7 @@ async fn create(
     let found = state.access().tokens.get(&name);
     let found = found.ok_or_else(|| {
         problem::of(
-            Code::Unknown,
+            Code::OutcomeUnknown,
             "the token was created, but this node has not applied that yet, or the token is already revoked",
         )
     })?;

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use leaseward_state::command::{self, Acquire};
-use leaseward_state::{Command, Reply, server};
+use leaseward_state::{Code, Command, Reply, server};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -11,7 +11,7 @@ use crate::api::Api;
 use crate::content::Base;
 use crate::extract::{Body, NoParams, Params, Write, name};
 use crate::model::{Change, Condition, Duration, Outcome, Transaction, TransactionResult, Wanted};
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::publish::{checked, digest};
 
@@ -41,7 +41,7 @@ async fn transaction(
     let command = Command::Atomic { conditions, commands };
     let (revision, reply) = api.commit(&write, 0, Vec::new(), command).await?;
     let Reply::Atomic(replies) = reply else {
-        return Err(problem::with_code("LW0607", "unexpected reply to the transaction").into());
+        return Err(problem::of(Code::Internal, "unexpected reply to the transaction").into());
     };
     let outcomes = replies.into_iter().map(outcome).collect();
     Ok(At(revision, Json(TransactionResult { revision: revision.into(), outcomes })))

@@ -8,6 +8,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use leaseward_state::Code;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
@@ -15,7 +16,7 @@ use crate::api::Api;
 use crate::extract::{AsOf, AsOfSlot};
 use crate::limits::{REFUSAL_BYTES_MAX, REQUEST_WITHIN};
 use crate::model::Problem;
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::response::{Fault, PendingProblem, ResponseRevision};
 
 const REVISION: HeaderName = HeaderName::from_static("leaseward-revision");
@@ -31,12 +32,15 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("leaseward-request-id");
 const TIMEOUT: &str = "leaseward-timeout-ms";
 
 pub(crate) async fn no_route(request: Request) -> Fault {
-    problem::of(Code::Route, format!("there is no route {}", request.uri().path())).into()
+    problem::of(Code::NoSuchRoute, format!("there is no route {}", request.uri().path())).into()
 }
 
 pub(crate) async fn no_method(request: Request) -> Fault {
-    problem::of(Code::Method, format!("{} does not support the method {}", request.uri().path(), request.method()))
-        .into()
+    problem::of(
+        Code::MethodNotAllowed,
+        format!("{} does not support the method {}", request.uri().path(), request.method()),
+    )
+    .into()
 }
 
 /// Runs a request within its deadline and puts on its answer what every answer carries.
@@ -88,10 +92,10 @@ async fn as_problem(response: &mut Response) {
     if !is_plain || status.as_u16() < 400 || response.extensions().get::<PendingProblem>().is_some() {
         return;
     }
-    let code = if status.is_server_error() { "LW0607" } else { Code::Unreadable.as_str() };
+    let code = if status.is_server_error() { Code::Internal } else { Code::BadValue };
     let body = std::mem::take(response.body_mut());
     let words = axum::body::to_bytes(body, REFUSAL_BYTES_MAX).await.unwrap_or_default();
-    let mut problem = problem::with_code(code, String::from_utf8_lossy(&words).into_owned());
+    let mut problem = problem::of(code, String::from_utf8_lossy(&words).into_owned());
     problem.status = status.as_u16();
     response.extensions_mut().insert(PendingProblem(Box::new(problem)));
 }
@@ -140,7 +144,7 @@ fn deadline(request: &Request) -> Result<Duration, Fault> {
 fn out_of_time(method: &axum::http::Method, within: Duration) -> Fault {
     let ms = within.as_millis();
     if method.is_safe() {
-        return problem::of(Code::NoLeader, format!("request timed out after {ms} ms")).into();
+        return problem::of(Code::Unavailable, format!("request timed out after {ms} ms")).into();
     }
-    problem::of(Code::Unknown, format!("request timed out after {ms} ms; the outcome is unknown")).into()
+    problem::of(Code::OutcomeUnknown, format!("request timed out after {ms} ms; the outcome is unknown")).into()
 }

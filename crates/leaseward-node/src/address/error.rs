@@ -3,6 +3,8 @@
 use std::io;
 use std::net::IpAddr;
 
+use leaseward_state::Code;
+
 use super::frame::Mac;
 
 /// Why a floating address was not claimed, extended or released.
@@ -78,14 +80,14 @@ impl AddressError {
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
-            Self::Conflict { .. } => "LW0350",
-            Self::NoInterface { .. } => "LW0351",
-            Self::NotAllowed { .. } => "LW0352",
-            Self::Io { .. } => "LW0353",
-            Self::NoNft => "LW0354",
-            Self::Nft { .. } => "LW0355",
-            Self::Late { .. } => "LW0356",
-            Self::NotAnAddress { .. } => "LW0357",
+            Self::Conflict { .. } => Code::AddressInUse.as_str(),
+            Self::NoInterface { .. } => Code::NoInterface.as_str(),
+            Self::NotAllowed { .. } => Code::AddressPrivileges.as_str(),
+            Self::Io { .. } => Code::AddressChangeFailed.as_str(),
+            Self::NoNft => Code::NftMissing.as_str(),
+            Self::Nft { .. } => Code::NftFailed.as_str(),
+            Self::Late { .. } => Code::AddressDeadline.as_str(),
+            Self::NotAnAddress { .. } => Code::BadAddress.as_str(),
         }
     }
 }

@@ -17,7 +17,7 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use leaseward_state::SessionId;
+use leaseward_state::{Code, SessionId};
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{
     AnyError, ErrorSubject, ErrorVerb, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,
@@ -442,7 +442,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let mut index = self.lock();
             // `divergence.rs` stops the node before this. openraft itself checks only in debug builds.
             if index.committed.is_some_and(|committed| log_id.index <= committed.index) && !broken(Rule::Committed) {
-                let error = io::Error::other(format!("LW0617: refused to truncate committed entry {}", log_id.index));
+                let error = io::Error::other(format!(
+                    "{}: refused to truncate committed entry {}",
+                    Code::Diverged,
+                    log_id.index
+                ));
                 return Err(failure(ErrorSubject::Logs, ErrorVerb::Delete, &error));
             }
             let removed = index.slots.split_off(&log_id.index);

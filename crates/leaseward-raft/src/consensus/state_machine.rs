@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leaseward_state::{Entry, Revision, State, Term};
+use leaseward_state::{Code, Entry, Revision, State, Term};
 use openraft::storage::RaftStateMachine;
 use openraft::{
     AnyError, EntryPayload, ErrorSubject, ErrorVerb, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
@@ -370,7 +370,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 // The core would end over it. It is no worse off without: the log stays, and goes once there is room.
                 Ok(Err(error)) if error.is_for_room() => {
                     if !std::mem::replace(&mut said, true) {
-                        warn!(%error, "LW0605: not enough disk space for a snapshot; retrying until space is freed");
+                        warn!(%error, "{}: not enough disk space for a snapshot; retrying until space is freed", Code::DiskFull);
                     }
                     sleep(SNAPSHOT_RETRY).await;
                 }

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use leaseward_state::Code;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -44,10 +45,10 @@ impl FrameError {
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
-            Self::Io(_) => "LW0501",
-            Self::Codec(CodecError::TooLarge { .. }) => "LW0702",
-            Self::Codec(CodecError::Newer { .. }) => "LW0703",
-            Self::Codec(_) | Self::Http => "LW0701",
+            Self::Io(_) => Code::Unavailable.as_str(),
+            Self::Codec(CodecError::TooLarge { .. }) => Code::OversizedMessage.as_str(),
+            Self::Codec(CodecError::Newer { .. }) => Code::ProtocolVersion.as_str(),
+            Self::Codec(_) | Self::Http => Code::MalformedMessage.as_str(),
         }
     }
 }

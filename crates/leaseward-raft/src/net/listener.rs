@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::sync::Arc;
 
+use leaseward_state::Code;
 use tokio::io::{AsyncWriteExt, BufReader, split};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
@@ -97,7 +98,7 @@ async fn connection<S: Serve>(
     }
     let welcome = serve
         .forbids(origin, &hello, None)
-        .map_or_else(|| serve.welcome(&hello), |why| Welcome::Refused { code: "LW0403".into(), why });
+        .map_or_else(|| serve.welcome(&hello), |why| Welcome::Refused { code: Code::PermissionDenied.into(), why });
     let hello = Arc::new(hello);
     // Before anything can fail: it was counted when it was welcome.
     let _guest =
@@ -170,11 +171,11 @@ async fn exchange<S: Serve>(
                 None => None,
             };
             let answer = match forbidden {
-                Some(why) => RpcResponse::Failed { code: "LW0403".into(), why },
+                Some(why) => RpcResponse::Failed { code: Code::PermissionDenied.into(), why },
                 None => serve.answer(hello, ask).await,
             };
             let bytes = frame::bytes(kind, &(id, answer)).unwrap_or_else(|error| {
-                let failed = RpcResponse::Failed { code: "LW0702".into(), why: error.to_string() };
+                let failed = RpcResponse::Failed { code: Code::OversizedMessage.into(), why: error.to_string() };
                 frame::bytes(kind, &(id, failed)).expect("an error response fits in a frame")
             });
             answers.send(bytes).await.ok();

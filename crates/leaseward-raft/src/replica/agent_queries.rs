@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use leaseward_state::MachineName;
+use leaseward_state::{Code, MachineName};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -22,7 +22,7 @@ use crate::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult};
 use crate::runtime::random;
 
 /// What a node says that has no room for a question.
-pub(crate) const FULL: &str = "LW0503";
+const FULL: Code = Code::Overloaded;
 
 /// The agent queries that are pending at this node.
 pub(crate) struct AgentQueries {
@@ -120,7 +120,7 @@ pub(crate) async fn first(mut asked: JoinSet<Option<AgentQueryResult>>) -> Optio
 
 /// Returns whether a node said this itself, as it has no room for a question.
 fn is_of_node(told: &AgentQueryResult) -> bool {
-    matches!(told, AgentQueryResult::Failed { code, .. } if code == FULL)
+    matches!(told, AgentQueryResult::Failed { code, .. } if *code == FULL)
 }
 
 #[cfg(test)]
@@ -189,9 +189,9 @@ mod tests {
             asked
         };
         let begun = Instant::now();
-        assert_eq!(first(asked(vec![failed(FULL), failed("LW0804")])).await, failed("LW0804"));
+        assert_eq!(first(asked(vec![failed(FULL.as_str()), failed("LW0804")])).await, failed("LW0804"));
         assert_eq!(begun.elapsed(), Duration::from_secs(1), "nobody else is waited for");
-        assert_eq!(first(asked(vec![failed(FULL), None])).await, failed(FULL));
+        assert_eq!(first(asked(vec![failed(FULL.as_str()), None])).await, failed(FULL.as_str()));
         assert_eq!(first(asked(vec![None])).await, None);
     }
 

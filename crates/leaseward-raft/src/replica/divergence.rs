@@ -3,11 +3,13 @@
 //! Invariants: a node that a quorum contradicts stops for good. It neither votes nor serves, also after a restart. When
 //! voters differ and no quorum says which is right, they refuse clients but keep replicating, until a quorum agrees.
 
+pub(super) mod marker;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Weak;
 
 use futures_util::future::join_all;
+use leaseward_state::Code;
 use leaseward_state::feature::STATE_DIGESTS;
 use tokio::time::sleep;
 use tracing::{error, info};
@@ -15,7 +17,7 @@ use tracing::{error, info};
 use crate::consensus::confirm::is_quorum;
 use crate::limits::{COMPARE_DIGESTS_EACH, DISPUTES_MAX};
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
-use crate::replica::Replica;
+use crate::replica::divergence::marker::{Divergence, MARKER};
 use crate::replica::membership::autopilot::SAY_WITHIN;
 use crate::replica::shared::{Core, Shared};
 use crate::rules::{Rule, broken};
@@ -23,29 +25,6 @@ use crate::runtime::background;
 use crate::storage::identity::write_durably;
 use crate::stored::{LogPosition, Membership, Vote};
 use crate::types::NodeId;
-
-/// The file in the data directory that says why the node stopped.
-const MARKER: &str = "diverged";
-
-/// Why the state of this node must not be served.
-#[derive(Debug, Clone)]
-pub(crate) struct Divergence {
-    pub(crate) why: String,
-    /// Whether the node has stopped for good.
-    is_final: bool,
-}
-
-impl Divergence {
-    /// Returns what an earlier run recorded in this data directory.
-    pub(crate) fn recorded(data: &Path) -> Option<Self> {
-        let why = match std::fs::read_to_string(data.join(MARKER)) {
-            Ok(why) => why,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
-            Err(error) => format!("cannot read the file `{MARKER}`: {error} (LW0617)"),
-        };
-        Some(Self { why, is_final: true })
-    }
-}
 
 fn is_final(divergence: &Option<Divergence>) -> bool {
     divergence.as_ref().is_some_and(|divergence| divergence.is_final)
@@ -106,14 +85,6 @@ pub(crate) async fn run(weak: Weak<Shared>) {
     }
 }
 
-impl Replica {
-    /// Returns why the state of this node must not be served, not even as a stale read.
-    #[must_use]
-    pub fn divergence(&self) -> Option<String> {
-        self.shared.divergence()
-    }
-}
-
 impl Shared {
     pub(crate) fn divergence(&self) -> Option<String> {
         self.divergence.borrow().as_ref().map(|divergence| divergence.why.clone())
@@ -170,7 +141,7 @@ impl Shared {
             vote.node, at.index
         );
         self.halt(&why).await;
-        Err(RpcResponse::Failed { code: "LW0617".into(), why })
+        Err(RpcResponse::Failed { code: Code::Diverged.into(), why })
     }
 
     async fn halt(&self, why: &str) {

@@ -1,5 +1,7 @@
 //! Why a node cannot start.
 
+use leaseward_state::Code;
+
 use crate::storage::identity::IdentityError;
 use crate::storage::wal::WalError;
 
@@ -39,17 +41,17 @@ impl StartError {
     pub fn code(&self) -> &str {
         match self {
             Self::Identity(error) => error.code(),
-            Self::Log(WalError::Newer(_)) => "LW0601",
-            Self::Log(WalError::Foreign { .. }) => "LW0603",
+            Self::Log(WalError::Newer(_)) => Code::NewerFormat.as_str(),
+            Self::Log(WalError::Foreign { .. }) => Code::Quarantined.as_str(),
             Self::Log(WalError::Io(error)) | Self::Io { error, .. }
                 if error.kind() == std::io::ErrorKind::StorageFull =>
             {
-                "LW0605"
+                Code::DiskFull.as_str()
             }
-            Self::Log(WalError::Rotten { .. } | WalError::Hole(_)) => "LW0604",
-            Self::Log(WalError::Io(_)) | Self::Io { .. } => "LW0600",
+            Self::Log(WalError::Rotten { .. } | WalError::Hole(_)) => Code::CorruptData.as_str(),
+            Self::Log(WalError::Io(_)) | Self::Io { .. } => Code::Io.as_str(),
             Self::Refused { code, .. } => code,
-            Self::Core(_) => "LW0607",
+            Self::Core(_) => Code::Internal.as_str(),
         }
     }
 }

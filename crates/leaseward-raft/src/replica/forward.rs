@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
-use leaseward_state::{Request, RequestKey, Term};
+use leaseward_state::{Code, Request, RequestKey, Term};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::consensus::state_machine::Published;
@@ -108,7 +108,7 @@ impl Shared {
     /// Refuses at once on a node that is kept out: it will know no leader, however long somebody waits.
     fn takes_part(&self) -> Result<(), NotCommitted> {
         match self.quarantined() {
-            Some(why) => Err(NotCommitted::Overloaded(format!("LW0603: {why}"))),
+            Some(why) => Err(NotCommitted::Overloaded(format!("{}: {why}", Code::Quarantined))),
             None => Ok(()),
         }
     }
@@ -124,7 +124,7 @@ impl Shared {
             return Err(NotCommitted::NoLeader);
         }
         if self.disk_full.load(Ordering::Relaxed) {
-            return Err(NotCommitted::Overloaded("LW0605: the leader's disk is nearly full".into()));
+            return Err(NotCommitted::Overloaded(Code::DiskFull.message("the leader's disk is nearly full")));
         }
         let needs = request.command.feature_level();
         let submit = async {
@@ -168,11 +168,14 @@ impl Shared {
     pub(crate) async fn propose(&self, mut request: Request, may_forward: bool) -> Result<Committed, NotCommitted> {
         if crate::codec::encoded_len(&request) > COMMAND_BYTES_MAX {
             return Err(NotCommitted::Overloaded(format!(
-                "LW0105: the command exceeds the limit of {COMMAND_BYTES_MAX} bytes"
+                "{}: the command exceeds the limit of {COMMAND_BYTES_MAX} bytes",
+                Code::LimitReached
             )));
         }
         if request.command.is_internal() {
-            return Err(NotCommitted::Overloaded("LW0206: only the leader can propose an internal command".into()));
+            return Err(NotCommitted::Overloaded(
+                Code::OutdatedView.message("only the leader can propose an internal command"),
+            ));
         }
         // A forwarded request was checked by the node that received it.
         if may_forward {
@@ -204,7 +207,8 @@ impl Shared {
                     match self.may_forward_level(needs).await {
                         true => self.propose_there(id, &info, request.clone()).await,
                         false => Err(NotCommitted::Overloaded(format!(
-                            "LW0612: this command needs feature level {needs}, but the cluster is at a lower level"
+                            "{}: this command needs feature level {needs}, but the cluster is at a lower level",
+                            Code::FeatureLevelTooLow
                         ))),
                     }
                 }
@@ -233,10 +237,10 @@ impl Shared {
             let Err((code, why)) = check.upgrade().ok_or(NotCommitted::NoLeader)?.check(publish).await else {
                 continue;
             };
-            return match code.as_str() {
+            return match Code::parse(&code) {
                 // A retry gets the stored reply, and is not applied again.
                 _ if key.is_some_and(|key| self.published().borrow().state.answer(key).is_some()) => Ok(()),
-                "LW0501" => Err(NotCommitted::NoLeader),
+                Some(Code::Unavailable) => Err(NotCommitted::NoLeader),
                 _ => Err(NotCommitted::Overloaded(format!("{code}: {why}"))),
             };
         }

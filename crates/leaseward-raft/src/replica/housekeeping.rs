@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use leaseward_state::Code;
 use rustix::fs::StatVfs;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval};
@@ -147,7 +148,7 @@ impl Shared {
         let full = free < self.settings.free_bytes_min;
         if self.disk_full.swap(full, Ordering::Relaxed) != full {
             if full {
-                error!(dir = %self.settings.data.display(), "LW0605: the disk is nearly full; refusing proposals");
+                error!(dir = %self.settings.data.display(), "{}: the disk is nearly full; refusing proposals", Code::DiskFull);
             } else {
                 info!("the disk has enough free space again");
             }

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use leaseward_state::{Generation, State};
+use leaseward_state::{Code, Generation, State};
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -96,7 +96,7 @@ pub(crate) async fn stores(
             .map_err(|error| StartError::Core(error.to_string()))?;
         if state.feature_level() > feature_level {
             return Err(StartError::Refused {
-                code: "LW0601".into(),
+                code: Code::NewerFormat.into(),
                 why: format!(
                     "the data directory is at feature level {}, but this node supports only level {feature_level}",
                     state.feature_level()

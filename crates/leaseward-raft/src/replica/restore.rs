@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use leaseward_state::State;
+use leaseward_state::{Code, State};
 
 use crate::replica::error::StartError;
 use crate::storage::cluster_id::ClusterId;
@@ -42,7 +42,7 @@ pub fn claimable(dir: &Path) -> Result<(), StartError> {
 }
 
 fn occupied(dir: &Path) -> StartError {
-    StartError::Refused { code: "LW0616".into(), why: format!("{} is not empty", dir.display()) }
+    StartError::Refused { code: Code::TargetExists.into(), why: format!("{} is not empty", dir.display()) }
 }
 
 /// Makes `dir` the data directory of the first voter of this life, with this state. Durable when it returns.

@@ -17,6 +17,7 @@ mod snapshot;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use leaseward_state::Code;
 use leaseward_state::propose::NotCommitted;
 use tokio::time::Instant;
 
@@ -35,7 +36,7 @@ const VIEW_WITHIN: Duration = Duration::from_secs(10);
 /// Answers for a node.
 pub(crate) struct Server(pub(crate) Weak<Shared>);
 
-fn failed(code: &str, why: impl Into<String>) -> RpcResponse {
+fn failed(code: Code, why: impl Into<String>) -> RpcResponse {
     RpcResponse::Failed { code: code.into(), why: why.into() }
 }
 
@@ -49,41 +50,55 @@ pub(crate) fn cluster_in(why: &str) -> Option<u128> {
     u128::from_str_radix(why.rsplit(' ').next()?, 16).ok()
 }
 
-fn refused(code: &str, why: String) -> Welcome {
+fn refused(code: Code, why: String) -> Welcome {
     Welcome::Refused { code: code.into(), why }
 }
 
 impl Serve for Server {
     fn welcome(&self, hello: &Hello) -> Welcome {
-        let Some(shared) = self.0.upgrade() else { return refused("LW0501", "the node is shutting down".into()) };
+        let Some(shared) = self.0.upgrade() else {
+            return refused(Code::Unavailable, "the node is shutting down".into());
+        };
         if hello.protocol != PROTOCOL {
-            return refused("LW0703", format!("this node uses protocol version {PROTOCOL}, not {}", hello.protocol));
+            return refused(
+                Code::ProtocolVersion,
+                format!("this node uses protocol version {PROTOCOL}, not {}", hello.protocol),
+            );
         }
         let identity = &shared.identity;
         if hello.cluster.is_some_and(|cluster| cluster != identity.cluster) {
-            return refused("LW0602", foreign(identity.cluster));
+            return refused(Code::WrongCluster, foreign(identity.cluster));
         }
         match hello.node {
             None if hello.purpose != Purpose::Client => {
-                return refused("LW0701", "only cluster nodes may open control or bulk connections".into());
+                return refused(
+                    Code::MalformedMessage,
+                    "only cluster nodes may open control or bulk connections".into(),
+                );
             }
             None => {}
             // Our own words: a node that we replaced, and that is still a voter, had our address.
             Some(node) if node == identity.node && hello.instance == shared.instance => {
-                return refused("LW0501", format!("node {node} connected to itself"));
+                return refused(Code::Unavailable, format!("node {node} connected to itself"));
             }
             Some(node) if node == identity.node => {
-                return refused("LW0603", format!("two processes claim to be node {node}"));
+                return refused(Code::Quarantined, format!("two processes claim to be node {node}"));
             }
             Some(node) => match shared.memory.arrive(node, hello.instance, Instant::now()) {
                 Arrival::Welcome { after: None } => {}
                 Arrival::Welcome { after: Some(old) } => shared.links.retire(node, old),
                 Arrival::Unclear => {
-                    return refused("LW0613", format!("another process was recently connected as node {node}; retry"));
+                    return refused(
+                        Code::NodeInstanceUnclear,
+                        format!("another process was recently connected as node {node}; retry"),
+                    );
                 }
                 Arrival::Clone => {
                     let why = "one of the two runs on a copied data directory";
-                    return refused("LW0603", format!("another process is already running as node {node}: {why}"));
+                    return refused(
+                        Code::Quarantined,
+                        format!("another process is already running as node {node}: {why}"),
+                    );
                 }
             },
         }
@@ -91,17 +106,17 @@ impl Serve for Server {
     }
 
     async fn answer(self: Arc<Self>, from: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-        let Some(shared) = self.0.upgrade() else { return failed("LW0501", "the node is shutting down") };
+        let Some(shared) = self.0.upgrade() else { return failed(Code::Unavailable, "the node is shutting down") };
         if ask.is_for_peers() && from.node.is_none() {
-            return failed("LW0701", "only cluster nodes may send this request");
+            return failed(Code::MalformedMessage, "only cluster nodes may send this request");
         }
         if from.node.is_none() && shared.asks_too_much(&ask) {
             let why = "access control is enabled: send this request to the HTTP API with an access token";
             return match ask {
-                RpcRequest::Propose(_) => {
-                    RpcResponse::Proposed(Err(NotCommitted::Overloaded(format!("LW0403: {why}"))).into())
-                }
-                _ => failed("LW0403", why),
+                RpcRequest::Propose(_) => RpcResponse::Proposed(
+                    Err(NotCommitted::Overloaded(format!("{}: {why}", Code::PermissionDenied))).into(),
+                ),
+                _ => failed(Code::PermissionDenied, why),
             };
         }
         shared.answer(&from, ask).await

@@ -25,7 +25,7 @@ use crate::net::links::Links;
 use crate::net::wire::NodeStatus;
 use crate::replica::agent_queries::AgentQueries;
 use crate::replica::blobs::{Blobs, PublishCheck};
-use crate::replica::divergence::Divergence;
+use crate::replica::divergence::marker::Divergence;
 use crate::settings::Settings;
 use crate::storage::identity::{DataDir, Identity};
 use crate::storage::snapshot::Snapshots;

@@ -29,13 +29,13 @@ use crate::limits::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, DISK_WAIT_MIN, FRAME_B
 use crate::net::links::Links;
 use crate::net::listener;
 use crate::replica::agent_queries::AgentQueries;
-use crate::replica::divergence::{self, Divergence};
+use crate::replica::divergence::marker::Divergence;
 use crate::replica::error::StartError;
 use crate::replica::membership::{autopilot, join, removal};
 use crate::replica::open::{self, Opened};
 use crate::replica::rpc::Server;
 use crate::replica::shared::{Core, Shared};
-use crate::replica::{Replica, housekeeping};
+use crate::replica::{Replica, Start, divergence, housekeeping};
 use crate::runtime::clock::{GrantClock, KernelClock};
 use crate::runtime::random;
 use crate::settings::Settings;
@@ -43,20 +43,6 @@ use crate::storage::cluster_id::ClusterId;
 use crate::storage::identity::DataDir;
 use crate::storage::snapshot::Snapshots;
 use crate::types::Raft;
-
-/// How a data directory without an identity gets one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Start {
-    /// It begins a new cluster.
-    Bootstrap,
-    /// It joins the cluster that one of these addresses belongs to.
-    Join {
-        /// Peer addresses, `host:port`.
-        addresses: Vec<String>,
-        /// Whether it takes the place of the node of its name, whose disk is gone.
-        replace: bool,
-    },
-}
 
 impl Replica {
     /// Starts a node. Returns once it listens; it takes part when its peers have said that it may

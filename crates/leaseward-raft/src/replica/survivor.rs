@@ -7,13 +7,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
-use leaseward_state::{State, Term};
+use leaseward_state::{Code, State, Term};
 use openraft::EntryPayload;
 
 use crate::consensus::leader_contact::LastLeaderAck;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::state_machine::{Published, apply_batch};
-use crate::replica::divergence::Divergence;
+use crate::replica::divergence::marker::Divergence;
 use crate::replica::error::StartError;
 use crate::replica::{Replica, open};
 use crate::runtime::background;
@@ -43,7 +43,7 @@ impl Survivor {
     pub async fn open(dir: &Path) -> Result<Self, StartError> {
         let io = |error| StartError::Io { what: format!("cannot read {}", dir.display()), error };
         let not_a_node = || StartError::Refused {
-            code: "LW0404".into(),
+            code: Code::NotFound.into(),
             why: format!("{} holds no Raft log: name the `node.data` of a voter, standby or witness", dir.display()),
         };
         if !dir.join("identity").try_exists().map_err(io)? {
@@ -84,14 +84,14 @@ impl Replica {
 }
 
 async fn replay(from: Published, log: LogStore) -> Result<State, StartError> {
-    let unreadable = |why: String| StartError::Refused { code: "LW0604".into(), why };
+    let unreadable = |why: String| StartError::Refused { code: Code::CorruptData.into(), why };
     let work = move || {
         let mut state = Arc::unwrap_or_clone(from.state);
         let first = from.applied.position.map_or(0, |at| at.index + 1);
         let entries = log.entries_from(first).map_err(|error| unreadable(error.to_string()))?;
         if first == 0 && entries.is_empty() {
             return Err(StartError::Refused {
-                code: "LW0404".into(),
+                code: Code::NotFound.into(),
                 why: "this node has not received any state: use another one".into(),
             });
         }

@@ -11,6 +11,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use leaseward_state::Code;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
@@ -79,11 +80,11 @@ impl IdentityError {
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
-            Self::Io { error, .. } if error.kind() == io::ErrorKind::StorageFull => "LW0605",
-            Self::Io { .. } => "LW0600",
-            Self::Newer { .. } => "LW0601",
-            Self::Locked(_) => "LW0606",
-            Self::Damaged { .. } => "LW0604",
+            Self::Io { error, .. } if error.kind() == io::ErrorKind::StorageFull => Code::DiskFull.as_str(),
+            Self::Io { .. } => Code::Io.as_str(),
+            Self::Newer { .. } => Code::NewerFormat.as_str(),
+            Self::Locked(_) => Code::DataDirLocked.as_str(),
+            Self::Damaged { .. } => Code::CorruptData.as_str(),
         }
     }
 }

@@ -10,7 +10,6 @@ use leaseward_state::{MachineName, SetName};
 use leaseward_sync::format::secret::Keys;
 use leaseward_sync::member::template::Filler;
 
-use crate::agent::RENEWED_WHILE_STOPPING;
 use crate::agent::readiness::Readiness;
 use crate::content::Arrivals;
 use crate::limits::TTL;
@@ -108,3 +107,6 @@ pub(super) fn start_slots() -> u32 {
     let processors = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
     u32::try_from(processors).unwrap_or(u32::MAX).max(2)
 }
+
+/// The usual [`AgentConfig::renewed_while_stopping`]: the command line waits 5 s for an agent.
+const RENEWED_WHILE_STOPPING: Duration = Duration::from_secs(4);

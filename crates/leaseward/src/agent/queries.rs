@@ -13,7 +13,7 @@ use leaseward_raft::limits::{ASKED_ABOUT_WITHIN, PRINTED_BYTES_MAX};
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
-use leaseward_state::{MachineName, ServerName, SetName};
+use leaseward_state::{Code, MachineName, ServerName, SetName};
 use leaseward_sync::format::frame;
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use leaseward_sync::member::MemberConfig;
@@ -80,7 +80,7 @@ impl QueryHandler {
             let why = "are decrypted and would be readable on every voter: publish them from a directory";
             let note = note.display();
             return failed(
-                "LW0101",
+                Code::Invalid,
                 format!("the files of config/{set} {why}, or remove {note} on the machine if no secret is left"),
             );
         }
@@ -124,8 +124,8 @@ impl QueryHandler {
     }
 }
 
-fn failed(code: &str, why: String) -> AgentQueryResult {
-    AgentQueryResult::Failed { code: code.to_owned(), why }
+fn failed(code: impl Into<String>, why: String) -> AgentQueryResult {
+    AgentQueryResult::Failed { code: code.into(), why }
 }
 
 fn printed(log_dir: &Path, server: &ServerName, lines: u32) -> AgentQueryResult {

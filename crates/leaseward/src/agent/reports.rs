@@ -4,8 +4,8 @@
 //! - A report is retried until it gets a response. Reports of the same kind stay in order.
 //! - A node of an earlier release gets a form that it can decode.
 
-use leaseward_state::Command;
 use leaseward_state::feature::REPORTS_NAME_TERMS;
+use leaseward_state::{Code, Command};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::{debug, warn};
@@ -59,7 +59,7 @@ impl ReportSender {
                     return;
                 }
                 // Nobody rescues a server whose end was never told: its machine lives. LW0603: until somebody replaces that node.
-                Err(error) if error.is_retryable() || error.code() == "LW0603" => {
+                Err(error) if error.is_retryable() || error.code() == Code::Quarantined => {
                     warn!(%error, "failed to deliver a report; retrying");
                     sleep(REPORTED_AGAIN_AFTER).await;
                 }
@@ -80,7 +80,7 @@ impl ReportSender {
         if self.takes_terms || self.client.status().await?.feature_level >= REPORTS_NAME_TERMS {
             let written = self.client.write(command.clone()).await;
             self.takes_terms = written.is_ok();
-            if !written.as_ref().is_err_and(|error| error.code() == "LW0612") {
+            if !written.as_ref().is_err_and(|error| error.code() == Code::FeatureLevelTooLow) {
                 return written.map(drop);
             }
         }

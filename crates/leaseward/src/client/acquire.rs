@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use leaseward_raft::runtime::random;
 use leaseward_state::command::Acquire;
-use leaseward_state::{Command, FencingToken, LeaseName, Reply, SessionId};
+use leaseward_state::{Code, Command, FencingToken, LeaseName, Reply, SessionId};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -196,8 +196,10 @@ impl LeaseRequest {
         // Rule R1 holds for the opening too: the clock is read before it is sent.
         let sent = Moment::now();
         let command = Command::AcquireOpening { name: self.owner.clone(), ttl_ms, acquire };
-        let strange =
-            || Error::Failed { code: "LW0701".into(), why: "unexpected response while acquiring a lease".into() };
+        let strange = || Error::Failed {
+            code: Code::MalformedMessage.into(),
+            why: "unexpected response while acquiring a lease".into(),
+        };
         // Whoever waits for so long only does not wait for an outage, either.
         let patience = match deadline {
             Some(deadline) if deadline > Instant::now() => (deadline - Instant::now()).clamp(ATTEMPT, WRITE_WITHIN),

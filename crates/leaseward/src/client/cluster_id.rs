@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::storage::cluster_id::{ClusterId, ClusterRelation};
+use leaseward_state::Code;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -95,9 +96,9 @@ impl ClusterPin {
         };
         if inner.told.is_none_or(|told| told.elapsed() >= TOLD_EACH) {
             inner.told = Some(Instant::now());
-            warn!(cluster = format!("{cluster:032x}"), "LW0614: {why}");
+            warn!(cluster = format!("{cluster:032x}"), "{}: {why}", Code::ForeignCluster);
         }
-        Err(CallError::Broken(format!("LW0614: {why}")))
+        Err(CallError::Broken(format!("{}: {why}", Code::ForeignCluster)))
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

@@ -14,10 +14,9 @@ use std::time::Duration;
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse, SetView};
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
-use leaseward_state::{Revision, SetName};
+use leaseward_state::{Code, Revision, SetName};
 use leaseward_sync::digest_of;
-use leaseward_sync::format::frame;
-use leaseward_sync::format::manifest;
+use leaseward_sync::format::{frame, manifest};
 use leaseward_sync::limits::{BLOB_BYTES_MAX, CORRUPT_TRIES, FRAMES_ASKED_MAX};
 use leaseward_sync::member::{Blob, GivenBy, Source};
 use tokio::time::{interval, sleep};
@@ -81,7 +80,10 @@ impl FileFollower {
         let ask = RpcRequest::Set { set: self.set.clone(), known: None };
         match self.client.ask(&ask, WRITE_WITHIN).await? {
             RpcResponse::Set(view) => Ok(view),
-            other => Err(Error::Failed { code: "LW0701".into(), why: format!("unexpected response: {other:?}") }),
+            other => Err(Error::Failed {
+                code: Code::MalformedMessage.into(),
+                why: format!("unexpected response: {other:?}"),
+            }),
         }
     }
 
@@ -112,7 +114,9 @@ impl FileFollower {
                     self.client.rotate(turn).await;
                 }
                 // It speaks another protocol, and will tomorrow. Other refusals are those of a node that stops.
-                Err(CallError::Refused { code, why }) if code == "LW0703" => return Err(Error::Failed { code, why }),
+                Err(CallError::Refused { code, why }) if code == Code::ProtocolVersion => {
+                    return Err(Error::Failed { code, why });
+                }
                 Ok(other) => {
                     debug!(set = %self.set, ?other, "unexpected response to a poll for config versions");
                     self.client.rotate(turn).await;
@@ -146,7 +150,7 @@ impl FileFollower {
         if view.spec.templates || view.spec.key.is_some() {
             let what = if view.spec.key.is_some() { "is encrypted" } else { "uses templates" };
             let why = format!("config/{} {what}, so programs cannot watch it; move the file to a plain set", self.set);
-            return Ok(FileLookup::Unusable("LW0814", why));
+            return Ok(FileLookup::Unusable(Code::SetNotWatchable.as_str(), why));
         }
         if let Some((digest, found)) = &self.looked_at
             && *digest == version
@@ -172,7 +176,7 @@ impl FileFollower {
         let pieces = self.blobs(file.chunks.iter().map(|chunk| chunk.digest).collect(), CONFIG_FILE_BYTES_MAX).await?;
         let bytes = joined(file, &pieces).map(Arc::new).ok_or_else(|| {
             let why = format!("the chunks of `{}` in config/{} do not match the manifest", self.path, self.set);
-            Error::Failed { code: "LW0802".into(), why }
+            Error::Failed { code: Code::DigestMismatch.into(), why }
         })?;
         self.fetched = Some((file.digest, Arc::clone(&bytes)));
         Ok(bytes)
@@ -185,16 +189,20 @@ impl FileFollower {
 
     /// Fetches blobs and verifies them. All of them together have at most so many bytes.
     async fn blobs(&self, wanted: BTreeSet<Digest>, bytes_max: u64) -> Result<BTreeMap<Digest, Vec<u8>>> {
-        let failed = |code: &str, why: String| Error::Failed { code: code.to_owned(), why };
+        let failed = |code: &str, why: String| Error::Failed { code: code.into(), why };
         let mut left: Vec<Digest> = wanted.into_iter().collect();
         let mut got = BTreeMap::new();
         let (mut turn, mut all) = (0, 0);
         while !left.is_empty() {
             let some = &left[..left.len().min(FRAMES_ASKED_MAX)];
             let asked = self.source.fetch_many(some, turn).await;
-            let GivenBy { who, given } = asked.map_err(|error| failed("LW0801", error.to_string()))?;
+            let GivenBy { who, given } =
+                asked.map_err(|error| failed(Code::ContentMissing.as_str(), error.to_string()))?;
             if given.is_empty() {
-                return Err(failed("LW0801", format!("{who} returned none of the requested blobs")));
+                return Err(failed(
+                    Code::ContentMissing.as_str(),
+                    format!("{who} returned none of the requested blobs"),
+                ));
             }
             for (digest, blob) in given {
                 match opened(digest, blob) {
@@ -202,7 +210,7 @@ impl FileFollower {
                         all += bytes.len() as u64;
                         if all > bytes_max {
                             return Err(failed(
-                                "LW0808",
+                                Code::SetTooLarge.as_str(),
                                 format!("the content exceeds the limit of {bytes_max} bytes"),
                             ));
                         }
@@ -253,17 +261,20 @@ fn opened(digest: Digest, blob: Blob) -> leaseward_sync::Result<Vec<u8>> {
 fn look(tree: &Manifest, path: &str) -> FileLookup {
     match tree.entries.iter().find(|entry| entry.path == path).map(|entry| &entry.node) {
         Some(ManifestNode::File { size, .. }) if *size > CONFIG_FILE_BYTES_MAX => FileLookup::Unusable(
-            "LW0808",
+            Code::SetTooLarge.as_str(),
             format!("`{path}` has {size} bytes; the limit for a watched file is {CONFIG_FILE_BYTES_MAX}"),
         ),
         Some(ManifestNode::File { size, digest, chunks, .. }) => {
             FileLookup::File(FileAt { digest: *digest, size: *size, chunks: chunks.clone() })
         }
-        Some(ManifestNode::Directory { .. }) => FileLookup::Unusable("LW0815", format!("`{path}` is a directory")),
-        Some(ManifestNode::Symlink { target }) => {
-            FileLookup::Unusable("LW0815", format!("`{path}` is a symlink to `{target}`: watch that file instead"))
+        Some(ManifestNode::Directory { .. }) => {
+            FileLookup::Unusable(Code::UnreadableConfig.as_str(), format!("`{path}` is a directory"))
         }
-        None => FileLookup::Unusable("LW0404", format!("the version has no file `{path}`")),
+        Some(ManifestNode::Symlink { target }) => FileLookup::Unusable(
+            Code::UnreadableConfig.as_str(),
+            format!("`{path}` is a symlink to `{target}`: watch that file instead"),
+        ),
+        None => FileLookup::Unusable(Code::NotFound.as_str(), format!("the version has no file `{path}`")),
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a parse error is a single line with the position, so that it fits the config monitor.
 
+use leaseward_state::Code;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Error, Result};
@@ -24,7 +25,7 @@ impl Format {
             Some("toml") => Ok(Self::Toml),
             Some("json") => Ok(Self::Json),
             _ => Err(Error::Config {
-                code: "LW0101",
+                code: Code::Invalid.as_str(),
                 why: format!("cannot parse `{file}`: only .toml and .json files are supported"),
             }),
         }

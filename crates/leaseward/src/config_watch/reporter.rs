@@ -5,7 +5,7 @@
 //! - A session that ends is replaced. A closed watch disappears from the monitor.
 
 use leaseward_state::config::program::ProgramReport;
-use leaseward_state::{Command, Refusal, Reply, SessionId};
+use leaseward_state::{Code, Command, Refusal, Reply, SessionId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -88,7 +88,9 @@ async fn open(client: &Client, name: &str) -> Result<SessionId> {
     let ttl_ms = PROGRAM_TTL.as_millis() as u64;
     match client.write(Command::OpenSession { name: name.to_owned(), ttl_ms }).await? {
         Reply::Session(session) => Ok(session),
-        other => Err(Error::Failed { code: "LW0701".into(), why: format!("unexpected response: {other:?}") }),
+        other => {
+            Err(Error::Failed { code: Code::MalformedMessage.into(), why: format!("unexpected response: {other:?}") })
+        }
     }
 }
 

@@ -16,10 +16,9 @@ use leaseward_raft::{Blobs as _, NodeId};
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Digest, Version};
 use leaseward_state::state::ConfigSet;
-use leaseward_state::{SetName, State};
+use leaseward_state::{Code, SetName, State};
 use leaseward_sync::BlobStore;
-use leaseward_sync::format::delta;
-use leaseward_sync::format::manifest;
+use leaseward_sync::format::{delta, manifest};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
@@ -155,7 +154,7 @@ impl QuorumContent {
                         }
                         Err(error) => {
                             complete = false;
-                            if error.code() == "LW0605"
+                            if error.code() == Code::DiskFull
                                 && let Ok(spare) = self.with(BlobStore::spare).await
                             {
                                 self.room.lacks(version.manifest, spare);

@@ -14,6 +14,7 @@ use std::time::Duration;
 use leaseward_raft::NodeId;
 use leaseward_raft::consensus::confirm::is_quorum;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
+use leaseward_state::Code;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::limits::DELTA_BYTES_MAX;
@@ -190,7 +191,7 @@ impl QuorumContent {
             let sent = self.send(id, &mut left).await?;
             if let Some(first) = self.missing_at(id, sent).await?.first() {
                 let why = format!("node {id} does not hold blob {first}");
-                return Err(Error::Failed { code: "LW0801".into(), why });
+                return Err(Error::Failed { code: Code::ContentMissing.into(), why });
             }
         }
         Ok(())
@@ -242,7 +243,7 @@ impl QuorumContent {
 fn joined(done: Option<Result<Result<()>, tokio::task::JoinError>>) -> Result<()> {
     match done {
         Some(Ok(done)) => done,
-        Some(Err(error)) => Err(Error::Failed { code: "LW0604".into(), why: error.to_string() }),
+        Some(Err(error)) => Err(Error::Failed { code: Code::CorruptData.into(), why: error.to_string() }),
         None => Ok(()),
     }
 }
@@ -250,7 +251,7 @@ fn joined(done: Option<Result<Result<()>, tokio::task::JoinError>>) -> Result<()
 fn refused(answer: RpcResponse) -> Error {
     match answer {
         RpcResponse::Failed { code, why } => Error::Failed { code, why },
-        other => Error::Failed { code: "LW0701".into(), why: format!("unexpected response: {other:?}") },
+        other => Error::Failed { code: Code::MalformedMessage.into(), why: format!("unexpected response: {other:?}") },
     }
 }
 

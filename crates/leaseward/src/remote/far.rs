@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use leaseward_raft::net::transport::{Duplex, Transport};
-use leaseward_state::MachineName;
+use leaseward_state::{Code, MachineName};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -59,9 +59,9 @@ where
     /// [`Error::Start`] with `LW0371` if the stream closes or times out, or `LW0372` if the handshake is malformed.
     /// [`Error::Name`] if the machine name is invalid.
     pub async fn greet(read: R, mut write: W) -> Result<Self> {
-        let failed = |why: String| match why.split_once(": ") {
-            Some((code, why)) if code.starts_with("LW") => Error::Start { code: code.into(), why: why.into() },
-            _ => Error::Start { code: "LW0371".into(), why },
+        let failed = |why: String| match Code::split(&why) {
+            Some((code, why)) => Error::Start { code: code.into(), why: why.into() },
+            _ => Error::Start { code: Code::SshStreamClosed.into(), why },
         };
         let sentinel = async {
             write.write_all(STREAM).await?;
@@ -73,7 +73,7 @@ where
         let hello = serde_json::to_vec(&hello).unwrap_or_default();
         let near = stream.greet(hello, SENTINEL_WITHIN).await.map_err(|over| failed(over.to_string()))?;
         let near: NearHello = serde_json::from_slice(&near)
-            .map_err(|error| failed(format!("LW0372: invalid ssh tunnel handshake: {error}")))?;
+            .map_err(|error| failed(format!("{}: invalid ssh tunnel handshake: {error}", Code::SshProtocol)))?;
         Ok(Self { stream, machine: MachineName::new(near.machine)? })
     }
 
@@ -91,7 +91,7 @@ where
     /// [`Error::Start`] with `LW0600` if this process cannot listen on loopback.
     pub async fn client(self, silence: Duration) -> Result<(Client, impl Future<Output = String>)> {
         let failed = |error: io::Error| Error::Start {
-            code: "LW0600".into(),
+            code: Code::Io.into(),
             why: format!("cannot listen on loopback: {error}"),
         };
         let (accept, accepted) = mpsc::channel(usize::from(VOTERS));

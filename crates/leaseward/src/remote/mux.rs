@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use leaseward_state::Code;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
@@ -25,11 +26,11 @@ use crate::remote::frame::{Broken, Decoder, Frame};
 /// Why a tunnel closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CloseReason {
-    #[error("LW0371: the peer closed the ssh tunnel")]
+    #[error("{code}: the peer closed the ssh tunnel", code = Code::SshStreamClosed)]
     Ended,
-    #[error("LW0371: ssh tunnel timed out after {0:?} without data")]
+    #[error("{code}: ssh tunnel timed out after {0:?} without data", code = Code::SshStreamClosed)]
     Silent(Duration),
-    #[error("LW0371: ssh tunnel failed: {0}")]
+    #[error("{code}: ssh tunnel failed: {0}", code = Code::SshStreamClosed)]
     Lost(String),
     #[error(transparent)]
     Broken(#[from] Broken),

@@ -10,7 +10,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use leaseward_raft::net::transport::{Duplex, Transport};
-use leaseward_state::MachineName;
+use leaseward_state::{Code, MachineName};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, DuplexStream};
 use tokio::process::Child;
@@ -106,12 +106,12 @@ impl SshTunnel {
     async fn once(&self, client: &Client, transport: Transport) -> String {
         let mut child = match self.ssh.command(&self.command).spawn() {
             Ok(child) => child,
-            Err(error) => return format!("LW0373: cannot start ssh: {error}"),
+            Err(error) => return format!("{}: cannot start ssh: {error}", Code::SshSpawn),
         };
         let (Some(write), Some(mut read), Some(errors)) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {
-            return "LW0373: cannot open pipes to ssh".to_owned();
+            return Code::SshSpawn.message("cannot open pipes to ssh");
         };
         let words = tokio::spawn(follow_errors(errors, self.machine.clone()));
         let decoder = match timeout(SENTINEL_WITHIN, skip_noise(&mut read)).await {
@@ -138,9 +138,11 @@ impl SshTunnel {
             Err(over) => over,
         };
         match over {
-            CloseReason::Ended => {
-                failed("the remote agent closed the tunnel", child, words).await.replacen("LW0370", "LW0371", 1)
-            }
+            CloseReason::Ended => failed("the remote agent closed the tunnel", child, words).await.replacen(
+                Code::SshHandshake.as_str(),
+                Code::SshStreamClosed.as_str(),
+                1,
+            ),
             over => over.to_string(),
         }
     }
@@ -185,7 +187,7 @@ async fn failed(why: &str, mut child: Child, words: tokio::task::JoinHandle<Stri
     };
     let said = timeout(Duration::from_millis(500), words).await.ok().and_then(Result::ok).unwrap_or_default();
     let said = if said.is_empty() { said } else { format!("; ssh stderr: {said}") };
-    format!("LW0370: {why}{exit}{said}")
+    format!("{}: {why}{exit}{said}", Code::SshHandshake)
 }
 
 /// ssh itself failed with 255; any other code is the far program's.

@@ -17,10 +17,9 @@ use leaseward_state::config::spec::{DriftRule, Layout};
 use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode, SyncState};
 use leaseward_state::propose::Propose;
 use leaseward_state::state::ConfigSet;
-use leaseward_state::{Command, MachineName, Revision, SetName, State, Term};
+use leaseward_state::{Code, Command, MachineName, Revision, SetName, State, Term};
 use leaseward_sync::digest_of;
-use leaseward_sync::format::frame;
-use leaseward_sync::format::manifest;
+use leaseward_sync::format::{frame, manifest};
 use leaseward_sync::member::backoff::Pace;
 use leaseward_sync::patterns::Patterns;
 use tokio::sync::watch;
@@ -54,8 +53,8 @@ impl QuorumContent {
     /// - `LW0346` if the agent does not supply the files.
     /// - The agent's or the store's own code otherwise.
     pub async fn adopt(&self, set: &SetName, machine: &MachineName) -> Result<Digest> {
-        let failed = |code: &str, why: String| Error::Failed { code: code.to_owned(), why };
-        let missing = |what: String| failed("LW0404", format!("{what} does not exist"));
+        let failed = |code: &str, why: String| Error::Failed { code: code.into(), why };
+        let missing = |what: String| failed(Code::NotFound.as_str(), format!("{what} does not exist"));
         let state = Arc::clone(&self.replica().published().borrow().state);
         let found = state.set(set).ok_or_else(|| missing(format!("config/{set}")))?;
         let at = state.machine(machine).ok_or_else(|| missing(format!("machine/{machine}")))?;
@@ -64,9 +63,11 @@ impl QuorumContent {
                 "cannot adopt config/{set}: members render its files (overlays, templates or a key); publish \
                  its sources instead"
             );
-            return Err(failed("LW0101", why));
+            return Err(failed(Code::Invalid.as_str(), why));
         }
-        let unheard = |why: &str| failed("LW0346", format!("cannot adopt config/{set} from {machine}: {why}"));
+        let unheard = |why: &str| {
+            failed(Code::AgentUnreachable.as_str(), format!("cannot adopt config/{set} from {machine}: {why}"))
+        };
         if at.session.is_none() {
             return Err(unheard("its agent is not connected"));
         }
@@ -247,7 +248,7 @@ async fn take(
     if ignore.other_files(&*content.manifest(named).await?).next().is_none() {
         // A disk that was not mounted, or a slip of somebody's hand: everybody's files would go.
         let why = format!("the member has no files of config/{set}; if that is intended, publish manually");
-        return Err(Error::Failed { code: "LW0101".to_owned(), why });
+        return Err(Error::Failed { code: Code::Invalid.into(), why });
     }
     let ready = content.ready(Some(base), named).await?;
     let publish = PublishSet {

@@ -12,6 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 
+use leaseward_state::Code;
 use leaseward_state::config::Xattrs;
 use leaseward_sync::limits::DEPTH_MAX;
 use leaseward_sync::write_xattrs;
@@ -133,7 +134,7 @@ fn damaged(tar: &Path, error: io::Error) -> Diagnostic {
     let packed = PACKED.iter().find(|(begin, _)| first.starts_with(begin));
     if packed.is_none() && first.len() == BLOCK_BYTES && is_label(tar::Header::from_byte_slice(&first)) {
         let why = format!("{} begins with a volume label, which is not supported", tar.display());
-        return Diagnostic::new("LW0804", why).hint("recreate the archive without --label");
+        return Diagnostic::new(Code::UnusableEntry, why).hint("recreate the archive without --label");
     }
     let (why, hint) = match packed {
         Some((_, by)) => {
@@ -143,7 +144,7 @@ fn damaged(tar: &Path, error: io::Error) -> Diagnostic {
             (error.to_string(), "recreate the archive: a full disk or a broken pipe may have truncated it".to_owned())
         }
     };
-    Diagnostic::new("LW0804", format!("{} is not a valid tar file: {why}", tar.display())).hint(hint)
+    Diagnostic::new(Code::UnusableEntry, format!("{} is not a valid tar file: {why}", tar.display())).hint(hint)
 }
 
 /// Returns whether it is what GNU tar writes for `--label`: it has no size, so the crate gets no further.
@@ -158,7 +159,7 @@ fn with_cause(error: io::Error) -> io::Error {
 }
 
 fn cannot_be(path: &[u8], why: &str) -> Diagnostic {
-    Diagnostic::new("LW0804", format!("{} cannot be in a config set: {why}", String::from_utf8_lossy(path)))
+    Diagnostic::new(Code::UnusableEntry, format!("{} cannot be in a config set: {why}", String::from_utf8_lossy(path)))
 }
 
 /// Returns the refusal of a file of whose extended header the crate would make something else than was meant: it takes that for lines of text,
@@ -294,7 +295,7 @@ fn ends(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
     for byte in io::BufReader::new(tar).bytes() {
         if byte? != 0 {
             let why = "tar file has data after a zero block: it is corrupt, or several archives were concatenated";
-            return Ok(Err(Diagnostic::new("LW0804", why).hint("recreate it as a single archive")));
+            return Ok(Err(Diagnostic::new(Code::UnusableEntry, why).hint("recreate it as a single archive")));
         }
         zeros += 1;
     }
@@ -302,9 +303,8 @@ fn ends(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
         return Ok(Ok(()));
     }
     let why = "tar file is truncated: the end-of-archive marker (two zero blocks) is missing";
-    Ok(Err(
-        Diagnostic::new("LW0804", why).hint("recreate the archive: a full disk or a broken pipe may have truncated it")
-    ))
+    Ok(Err(Diagnostic::new(Code::UnusableEntry, why)
+        .hint("recreate the archive: a full disk or a broken pipe may have truncated it")))
 }
 
 /// Returns the extended attributes that any program may set, of all files of a tar file.

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use futures_util::stream::{self, LocalBoxStream, StreamExt};
 use leaseward_http::model::{FileEntry, FileKind, ManifestListing};
+use leaseward_state::Code;
 use leaseward_state::config::Digest;
 use leaseward_sync::digest_of;
 use leaseward_sync::format::secret::{self, Key, is_sealed};
@@ -52,7 +53,7 @@ fn is_listed(set: &str, version: u64, entry: &FileEntry, came: Digest) -> Result
         return Ok(());
     }
     Err(Diagnostic::new(
-        "LW0802",
+        Code::DigestMismatch,
         format!("{}: downloaded content does not match its digest in {set} v{version}", entry.path),
     )
     .hint("--addr host:port      try another node"))
@@ -70,7 +71,7 @@ pub(super) async fn show(
     let (mut first, mut is_begun) = (Vec::new(), false);
     let look = |first: &[u8]| match key {
         None if is_sealed(first) => {
-            let why = Diagnostic::new("LW0804", format!("{path} is encrypted"));
+            let why = Diagnostic::new(Code::UnusableEntry, format!("{path} is encrypted"));
             Err(why.hint("--key FILE      decrypt with the set's key"))
         }
         _ => Ok(()),
@@ -138,7 +139,8 @@ impl<'a> Contents<'a> {
             return self.stream(entry, out, place).await;
         }
         let bytes = if is_ahead(entry) {
-            let none = || Diagnostic::new("LW0701", format!("{}: file content was not received", entry.path));
+            let none =
+                || Diagnostic::new(Code::MalformedMessage, format!("{}: file content was not received", entry.path));
             self.small.next().await.ok_or_else(none)??
         } else {
             let mut bytes = Vec::new();

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_http::model::{ChangeFiles, ConfigSet, ConfigVersion, FileKind};
+use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, is_sealed};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -71,7 +72,7 @@ pub(super) async fn edit(
             renew.abort();
             done
         }
-        Err(error) if error.code == "LW0202" => {
+        Err(error) if error.code == Code::LeaseHeld => {
             Err(error.hint(format!("leaseward lease get {lease}      show who is editing this set")))
         }
         Err(error) => Err(error),
@@ -92,7 +93,7 @@ pub(super) async fn edit(
 async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Diagnostic>>) -> Result<T, Diagnostic> {
     tokio::select! {
         done = work => done,
-        Ok(()) = ctrl_c() => Err(Diagnostic::new("LW0104", "interrupted; the edit may already be published").exit(130)),
+        Ok(()) = ctrl_c() => Err(Diagnostic::new(Code::BadValue, "interrupted; the edit may already be published").exit(130)),
     }
 }
 
@@ -118,7 +119,7 @@ async fn now(session: &Session, set: &str, version: u64, path: &str) -> Result<O
         Some(entry) if entry.kind == FileKind::File => {
             Ok(OriginalFile { bytes: file(session, set, version, entry).await?, is_private })
         }
-        Some(_) => Err(Diagnostic::new("LW0104", format!("{path} in {set} v{version} is not a regular file"))
+        Some(_) => Err(Diagnostic::new(Code::BadValue, format!("{path} in {set} v{version} is not a regular file"))
             .hint(format!("leaseward config get {set}      list the set's files"))),
     }
 }
@@ -135,13 +136,14 @@ async fn edit_held(
     let read: ConfigSet = session.api.get(Route::set(set)?).await?;
     let mut before = now(session, set, read.version, path).await?;
     if is_sealed(&before.bytes) {
-        let none = || Diagnostic::new("LW0804", format!("{path} is encrypted, but the policy of {set} has no key"));
+        let none =
+            || Diagnostic::new(Code::UnusableEntry, format!("{path} is encrypted, but the policy of {set} has no key"));
         before.bytes = contents::opened(Some(key.ok_or_else(none)?), path, before.bytes)?;
     }
     // It outlives a terminal that is closed: what was written there is nowhere else.
     let dir = private_dir()?;
     let draft = dir.join(Path::new(path).file_name().unwrap_or_default());
-    let done = match export::write_new(&draft, &before.bytes, 0o600) {
+    let done = match super::local_files::write_new(&draft, &before.bytes, 0o600) {
         Ok(()) => edit_draft(session, &read, (path, key), message, editor, (&draft, &before), fence).await,
         Err(error) => {
             std::fs::remove_dir_all(&dir).ok();
@@ -178,8 +180,10 @@ async fn edit_draft(
     let status = tokio::process::Command::new("sh").args(["-c", &script, "sh"]).arg(draft).status().await;
     match status {
         Ok(status) if status.success() => {}
-        Ok(status) => return Err(Diagnostic::new("LW0104", format!("{editor}: {status}; nothing was published"))),
-        Err(error) => return Err(Diagnostic::new("LW0104", format!("{editor}: {error}; nothing was published"))),
+        Ok(status) => {
+            return Err(Diagnostic::new(Code::BadValue, format!("{editor}: {status}; nothing was published")));
+        }
+        Err(error) => return Err(Diagnostic::new(Code::BadValue, format!("{editor}: {error}; nothing was published"))),
     }
     let after = std::fs::read(draft).map_err(failed(draft))?;
     if after == before.bytes {
@@ -209,7 +213,7 @@ async fn edit_draft(
     let set = &read.name;
     // The numbers of a set that is made anew may begin alike, so its parent tells nothing.
     if unless_interrupted(session.api.get::<ConfigSet>(Route::set(set)?)).await?.created != read.created {
-        return Err(Diagnostic::new("LW0404", format!("{set} was deleted and recreated; nothing was published")));
+        return Err(Diagnostic::new(Code::NotFound, format!("{set} was deleted and recreated; nothing was published")));
     }
     let fence = [("Leaseward-Fence", format!("{lease};{token}"))];
     let made = session.api.send(Method::POST, Route::set(set)?.then("changes"), Some(&ask), &fence);

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_http::model::{FileEntry, FileKind, ManifestListing};
+use leaseward_state::Code;
 use leaseward_state::config::{BadPath, Manifest, ManifestEntry, ManifestNode, Xattrs};
 use leaseward_sync::patterns::Patterns;
 use leaseward_sync::{digest_of, scan_some, write_xattrs};
@@ -32,7 +33,9 @@ use crate::unfinished::TempPath;
 fn xattrs(entry: &FileEntry) -> Result<Xattrs, Diagnostic> {
     let decode = |(name, value): (&String, &String)| match BASE64_STANDARD.decode(value) {
         Ok(value) => Ok((name.clone(), value)),
-        Err(error) => Err(Diagnostic::new("LW0701", format!("{}: attribute {name}: {error}", entry.path))),
+        Err(error) => {
+            Err(Diagnostic::new(Code::MalformedMessage, format!("{}: attribute {name}: {error}", entry.path)))
+        }
     };
     entry.xattrs.iter().flatten().map(decode).collect()
 }
@@ -59,7 +62,7 @@ pub(super) async fn pull(
             note!("✓ {set} v{version} written to {}", tar.display());
         }
         (None, None) => {
-            return Err(Diagnostic::new("LW0104", "no destination specified").hint("--to DIR or --tar FILE"));
+            return Err(Diagnostic::new(Code::BadValue, "no destination specified").hint("--to DIR or --tar FILE"));
         }
     }
     Ok(())
@@ -75,14 +78,16 @@ fn is_legal(listing: &ManifestListing) -> Result<(), Diagnostic> {
     };
     let listed = |entry: &FileEntry| ManifestEntry { path: entry.path.clone(), node: node(entry) };
     let tree = Manifest { entries: listing.entries.iter().map(listed).collect(), ..Manifest::default() };
-    let bad = |bad: BadPath| Diagnostic::new("LW0804", bad.to_string()).hint("--addr host:port      try another node");
+    let bad = |bad: BadPath| {
+        Diagnostic::new(Code::UnusableEntry, bad.to_string()).hint("--addr host:port      try another node")
+    };
     tree.check().map_err(bad)
 }
 
 /// Writes a version into a directory that is empty or not there.
 async fn into_directory(listing: &ManifestListing, to: &Path, contents: Contents<'_>) -> Result<(), Diagnostic> {
     match std::fs::read_dir(to).map(|mut there| there.next().is_none()) {
-        Ok(false) => Err(Diagnostic::new("LW0104", format!("{} is not empty", to.display()))),
+        Ok(false) => Err(Diagnostic::new(Code::BadValue, format!("{} is not empty", to.display()))),
         Ok(true) => {
             let unfinished = TempPath::within(to);
             fill(listing, unfinished.path(), contents).await?;
@@ -217,7 +222,7 @@ pub(super) async fn verify(
     listing.entries.retain(|entry| !ignored.ignores(&entry.path));
     let scanned = tokio::task::spawn_blocking(move || scan_some(&place, xattrs, &|path| !ignored.ignores(path)))
         .await
-        .map_err(|error| Diagnostic::new("LW0600", error.to_string()))?
+        .map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?
         .map_err(refused)?;
     let as_published = |mut entry: FileEntry| {
         if let Some(key) = key.as_ref().filter(|_| entry.kind == FileKind::File) {

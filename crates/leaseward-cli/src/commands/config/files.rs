@@ -9,6 +9,7 @@ use leaseward_http::limits::BLOB_BYTES_MAX;
 use leaseward_http::model::{
     ChangeFiles, ConfigDiff, ConfigSet, ConfigVersion, FileChange, FileDiffKind, FileEntry, FileKind, RolloutView,
 };
+use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, is_sealed};
 use reqwest::Method;
 use serde_json::json;
@@ -20,7 +21,6 @@ use super::{version_columns, wait};
 use crate::api::route::Route;
 use crate::args::PutArguments;
 use crate::commands::config::local_files::failed;
-use crate::commands::config::prepare::{files, replaced};
 use crate::commands::config::query::{listing, newest, policy};
 use crate::commands::wait::absent;
 use crate::output::diagnostic::Diagnostic;
@@ -104,12 +104,12 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
                 (None, text) => text.map(String::into_bytes),
             };
             if bytes.is_none() && !remove && mode.is_none() {
-                return Err(Diagnostic::new("LW0104", format!("no change specified for {path}"))
+                return Err(Diagnostic::new(Code::BadValue, format!("no change specified for {path}"))
                     .hint("--from FILE, --text TEXT, --mode MODE or --remove"));
             }
             vec![change_of(path, bytes, mode, remove)]
         }
-        (None, None) => return Err(Diagnostic::new("LW0104", "specify a file path or --batch")),
+        (None, None) => return Err(Diagnostic::new(Code::BadValue, "specify a file path or --batch")),
     };
     if let Some(key) = key_of(key)? {
         fits(&set, &policy(session, &set).await?, Some(&key))?;
@@ -133,7 +133,7 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
     let version: ConfigVersion = loop {
         match session.api.call(Method::POST, Route::set(&set)?.then("changes"), Some(&ask)).await {
             // Somebody else was faster with other files. Whoever names no version changes the newest one, whichever that is.
-            Err(error) if error.code == "LW0412" && if_version.is_none() && tries > 0 => tries -= 1,
+            Err(error) if error.code == Code::VersionConflict && if_version.is_none() && tries > 0 => tries -= 1,
             done => break done?,
         }
     };
@@ -154,7 +154,7 @@ pub(super) fn small_enough(ask: &ChangeFiles) -> Result<(), Diagnostic> {
         return Ok(());
     }
     let what = format!("request too large: the encoded changes are {bytes} bytes; the limit is {BLOB_BYTES_MAX}");
-    Err(Diagnostic::new("LW0110", what)
+    Err(Diagnostic::new(Code::BodyTooLarge, what)
         .why("binary content is sent as base64, which adds a third to its size")
         .hint("leaseward config publish SET --from DIR      upload large files in chunks"))
 }
@@ -178,7 +178,7 @@ fn read_batch(path: &Path) -> Result<Vec<FileChange>, Diagnostic> {
     lines
         .map(|(number, line)| {
             serde_json::from_str(line)
-                .map_err(|error| Diagnostic::new("LW0104", format!("{}:{}: {error}", path.display(), number + 1)))
+                .map_err(|error| Diagnostic::new(Code::BadValue, format!("{}:{}: {error}", path.display(), number + 1)))
         })
         .collect()
 }

@@ -4,11 +4,12 @@ use std::io::Write;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
-use crate::commands::config::export::mode;
+use leaseward_state::Code;
+
 use crate::output::diagnostic::Diagnostic;
 
 pub(super) fn failed(what: &Path) -> impl FnOnce(std::io::Error) -> Diagnostic + '_ {
-    move |error| Diagnostic::new("LW0104", format!("{}: {error}", what.display()))
+    move |error| Diagnostic::new(Code::BadValue, format!("{}: {error}", what.display()))
 }
 
 pub(super) fn refused(error: leaseward_sync::Error) -> Diagnostic {

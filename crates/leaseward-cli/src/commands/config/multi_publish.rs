@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 
 use leaseward_http::model::{Change, Transaction, TransactionResult};
+use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::json;
 
@@ -26,7 +27,7 @@ pub(super) struct Part {
 
 /// Reads `SET=DIR` or `SET@VERSION=DIR`.
 fn part(text: &str) -> Result<Part, Diagnostic> {
-    let bad = || Diagnostic::new("LW0104", format!("invalid --also {text}: expected SET=DIR or SET@VERSION=DIR"));
+    let bad = || Diagnostic::new(Code::BadValue, format!("invalid --also {text}: expected SET=DIR or SET@VERSION=DIR"));
     let (set, from) = text.split_once('=').filter(|(set, from)| !set.is_empty() && !from.is_empty()).ok_or_else(bad)?;
     let (set, if_version) = match set.split_once('@') {
         Some((set, version)) => (set, Some(version.parse().map_err(|_| bad())?)),
@@ -43,13 +44,13 @@ pub(super) async fn publish(
     message: String,
 ) -> Result<(), Diagnostic> {
     if session.api.is_dry_run() {
-        return Err(Diagnostic::new("LW0104", "--dry-run supports only one set at a time").hint("omit --also"));
+        return Err(Diagnostic::new(Code::BadValue, "--dry-run supports only one set at a time").hint("omit --also"));
     }
     let mut parts = vec![first];
     for text in also {
         let part = part(text)?;
         if parts.iter().any(|other| other.set == part.set) {
-            return Err(Diagnostic::new("LW0104", format!("--also {text}: set {} is specified twice", part.set))
+            return Err(Diagnostic::new(Code::BadValue, format!("--also {text}: set {} is specified twice", part.set))
                 .hint("name each set once"));
         }
         parts.push(part);
@@ -74,7 +75,7 @@ pub(super) async fn publish(
     let mut tries = 1;
     let done: TransactionResult = loop {
         match session.api.call_again(&key, Method::POST, "/v1/transaction", Some(&ask)).await {
-            Err(diagnostic) if diagnostic.code == "LW0801" && tries < TRIES => {
+            Err(diagnostic) if diagnostic.code == Code::ContentMissing && tries < TRIES => {
                 for (prepared, _) in &mut ready {
                     prepared.send_again(&session.api).await?;
                 }

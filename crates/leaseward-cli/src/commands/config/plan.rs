@@ -9,6 +9,7 @@ use std::io::{IsTerminal as _, stdin};
 use leaseward_http::model::{
     ConfigSet, FileEntry, FileKind, MemberSync, MemberSyncList, SetHookFile, SetPolicy, SyncPhase,
 };
+use leaseward_state::Code;
 use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
 
 use super::query::listing;
@@ -34,7 +35,7 @@ pub(super) async fn confirm(
     }
     let version = match session.api.get::<ConfigSet>(Route::set(set)?).await {
         Ok(found) => found.version,
-        Err(error) if error.code == "LW0404" => 0,
+        Err(error) if error.code == Code::NotFound => 0,
         Err(error) => return Err(error),
     };
     let now = if version == 0 { Vec::new() } else { listing(session, set, version).await?.entries };

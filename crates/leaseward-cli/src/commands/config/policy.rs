@@ -4,6 +4,7 @@ use std::io::{IsTerminal as _, stdin};
 use std::path::{Path, PathBuf};
 
 use leaseward_http::model::{ConfigSet, PinView, Problem, Resync, SetPolicy, SteerRollout, SteerWord, Unpin};
+use leaseward_state::Code;
 use leaseward_sync::format::secret::Key;
 use reqwest::Method;
 use toml::Value;
@@ -16,7 +17,7 @@ use crate::output::printer::{self, Output, column, field, line, note};
 use crate::session::{Session, person};
 
 fn refused(what: impl Into<String>) -> Diagnostic {
-    Diagnostic::new("LW0104", what).hint("leaseward config policy SET      list the keys")
+    Diagnostic::new(Code::BadValue, what).hint("leaseward config policy SET      list the keys")
 }
 
 fn told(problem: Box<Problem>) -> Diagnostic {
@@ -47,14 +48,14 @@ pub(super) async fn policy(
     }
     let known: Option<ConfigSet> = match session.api.get(Route::set(set)?).await {
         Ok(found) => Some(found),
-        Err(error) if error.code == "LW0404" => None,
+        Err(error) if error.code == Code::NotFound => None,
         Err(error) => return Err(error),
     };
     let version = known.as_ref().map_or(0, |set| set.policy_version);
     let live = known.as_ref().filter(|set| set.version > 0).map(|set| set.policy.clone());
     let text = match file {
         Some(file) => std::fs::read_to_string(&file)
-            .map_err(|error| Diagnostic::new("LW0104", format!("{}: {error}", file.display())))?,
+            .map_err(|error| Diagnostic::new(Code::BadValue, format!("{}: {error}", file.display())))?,
         None => {
             let policy = known.map(|set| set.policy).unwrap_or_default();
             let text = policy.to_toml().map_err(told)?;
@@ -150,13 +151,17 @@ pub(super) async fn rollout(session: &Session, set: &str, action: RolloutAction)
         session.confirm(&format!("This aborts the rollout and rolls back {set} on every member."))?;
     }
     let ask = SteerRollout { action, by: person() };
-    let found: ConfigSet =
-        session.api.call(Method::POST, route, Some(&ask)).await.map_err(|error| match error.code == "LW0206" {
-            true => Diagnostic::new("LW0206", format!("{set} has no rollout in progress, or a newer one has started"))
-                .hint(format!("leaseward config rollout {set}      show the current rollout"))
-                .hint(format!("leaseward config history {set}      list versions for `config rollback`")),
+    let found: ConfigSet = session.api.call(Method::POST, route, Some(&ask)).await.map_err(|error| {
+        match error.code == Code::OutdatedView {
+            true => Diagnostic::new(
+                Code::OutdatedView,
+                format!("{set} has no rollout in progress, or a newer one has started"),
+            )
+            .hint(format!("leaseward config rollout {set}      show the current rollout"))
+            .hint(format!("leaseward config history {set}      list versions for `config rollback`")),
             false => error,
-        })?;
+        }
+    })?;
     match &found.rollout {
         Some(rollout) => note!("✓ {}", rollout_line(rollout)),
         None if ask.action == SteerWord::Abort => {

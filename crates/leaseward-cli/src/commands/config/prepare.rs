@@ -4,14 +4,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use leaseward_http::model::{ConfigSet, ConfigVersion, FileKind};
+use leaseward_state::Code;
 use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_sync::patterns::Patterns;
 
 use crate::api::route::Route;
-use crate::commands::config::contents::{file, key_of};
+use crate::commands::config::contents::key_of;
 use crate::commands::config::plan;
-use crate::commands::config::publish::publish;
-use crate::commands::config::query::{listing, newest, policy};
+use crate::commands::config::query::{listing, policy};
 use crate::commands::config::secrets::{TreeEncryptor, fits, refuse_sealed};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::note;
@@ -101,7 +101,7 @@ async fn say_if_laid_open(session: &Session, set: &str, from: &Path, tree: &Mani
 /// Returns the version that the next one takes the place of.
 pub(super) async fn replaced(session: &Session, set: &str) -> Result<Option<ConfigVersion>, Diagnostic> {
     match session.api.get::<ConfigSet>(Route::set(set)?).await {
-        Err(error) if error.code == "LW0404" => Ok(None),
+        Err(error) if error.code == Code::NotFound => Ok(None),
         found => Ok(found?.newest),
     }
 }

@@ -1,9 +1,9 @@
 //! `leaseward config publish`.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use leaseward_http::model::{AdoptFiles, ConfigVersion};
+use leaseward_state::Code;
 use reqwest::Method;
 
 use crate::api::route::Route;
@@ -11,7 +11,7 @@ use crate::args::PublishArguments;
 use crate::commands::config::archive;
 use crate::commands::config::files::published;
 use crate::commands::config::multi_publish::{self, Part};
-use crate::commands::config::prepare::{confirm_empty, files, prepared};
+use crate::commands::config::prepare::{confirm_empty, prepared};
 use crate::commands::config::query::policy;
 use crate::output::diagnostic::Diagnostic;
 use crate::session::{Session, person};
@@ -34,7 +34,7 @@ pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> R
             let ask = AdoptFiles { machine, parent: if_version, author: person(), message, may_be_empty: false };
             adopt(session, &set, ask).await?
         }
-        (None, None, None) => return Err(Diagnostic::new("LW0104", "specify --from, --tar or --from-member")),
+        (None, None, None) => return Err(Diagnostic::new(Code::BadValue, "specify --from, --tar or --from-member")),
     };
     published(session, &set, &version).await
 }
@@ -48,7 +48,7 @@ async fn adopt(session: &Session, set: &str, mut ask: AdoptFiles) -> Result<Conf
         adopted = session.api.call(Method::POST, route()?, Some(&ask)).await;
     }
     let hint = format!("leaseward config publish {set} --from-member {} --if-version N", ask.machine);
-    adopted.map_err(|error| match error.code == "LW0412" {
+    adopted.map_err(|error| match error.code == Code::VersionConflict {
         true => error.hint(format!("{hint}      replace vN with the member's files")),
         false => error,
     })

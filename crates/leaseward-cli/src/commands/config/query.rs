@@ -1,8 +1,7 @@
 //! Reads a set's newest version, file listing and policy from the API.
 
-use std::os::unix::fs::MetadataExt as _;
-
 use leaseward_http::model::{ConfigSet, ManifestListing, SetPolicy};
+use leaseward_state::Code;
 
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
@@ -21,7 +20,7 @@ pub(super) async fn listing(session: &Session, set: &str, version: u64) -> Resul
 
 pub(super) async fn policy(session: &Session, set: &str) -> Result<SetPolicy, Diagnostic> {
     match session.api.get(Route::set(set)?.then("policy")).await {
-        Err(error) if error.code == "LW0404" => Ok(SetPolicy::default()),
+        Err(error) if error.code == Code::NotFound => Ok(SetPolicy::default()),
         found => found,
     }
 }

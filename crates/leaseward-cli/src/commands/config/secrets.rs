@@ -11,6 +11,7 @@ use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::Path;
 
 use leaseward_http::model::{ConfigSet, FileChange, FileEntry, FileKind, SetPolicy};
+use leaseward_state::Code;
 use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_sync::format::secret::{Key, MORE_BYTES, is_sealed};
 use leaseward_sync::limits::RENDERED_BYTES_MAX;
@@ -27,7 +28,7 @@ const PULL_PLAIN: &str = "leaseward config pull SET --key FILE      download the
 
 /// Refuses what would stand readable on every voter, or what no member could open, before anything is sent.
 pub(super) fn fits(set: &str, policy: &SetPolicy, key: Option<&Key>) -> Result<(), Diagnostic> {
-    let refuse = |why: String, hint: &str| Err(Diagnostic::new("LW0101", why).hint(hint.to_owned()));
+    let refuse = |why: String, hint: &str| Err(Diagnostic::new(Code::Invalid, why).hint(hint.to_owned()));
     match (&policy.key, key.map(Key::fingerprint)) {
         (Some(wanted), None) => {
             refuse(format!("config/{set} is encrypted with the key {wanted}"), "--key FILE      publish with that key")
@@ -61,7 +62,7 @@ pub(super) async fn stays_whole(session: &Session, set: &str, key: &Key, changed
     if !is_sealed(&bytes) || key.open(&entry.path, bytes).is_ok() {
         return Ok(());
     }
-    Err(Diagnostic::new("LW0101", format!("{} of {set} v{version} is encrypted with another key", entry.path))
+    Err(Diagnostic::new(Code::Invalid, format!("{} of {set} v{version} is encrypted with another key", entry.path))
         .hint(format!("leaseward config pull {set} --to DIR --key OLD           then re-encrypt all files:"))
         .hint(format!("leaseward config publish {set} --from DIR --key NEW")))
 }
@@ -77,9 +78,11 @@ pub(super) async fn opens(
     let Some(entry) = files.min_by_key(|entry| entry.size) else { return Ok(()) };
     let bytes = file(session, set, version, entry).await?;
     if !is_sealed(&bytes) {
-        return Err(Diagnostic::new("LW0101", format!("{set} v{version} is not encrypted")).hint("leave out --key"));
+        return Err(
+            Diagnostic::new(Code::Invalid, format!("{set} v{version} is not encrypted")).hint("leave out --key")
+        );
     }
-    let other = |_| Diagnostic::new("LW0101", format!("{set} v{version} is encrypted with another key"));
+    let other = |_| Diagnostic::new(Code::Invalid, format!("{set} v{version} is encrypted with another key"));
     key.open(&entry.path, bytes).map(drop).map_err(other)
 }
 
@@ -94,7 +97,7 @@ pub(super) fn refuse_sealed(set: &str, from: &Path, tree: &Manifest) -> Result<(
         return Ok(());
     }
     let why = format!("config/{set} has no key, but these files are encrypted: its members would not decrypt them");
-    Err(Diagnostic::new("LW0101", why).hint(PULL_PLAIN))
+    Err(Diagnostic::new(Code::Invalid, why).hint(PULL_PLAIN))
 }
 
 /// Encrypts a directory tree and enforces the size limit for secrets.
@@ -117,7 +120,7 @@ impl<'a> TreeEncryptor<'a> {
         for entry in std::fs::read_dir(from).map_err(failed(from))? {
             let entry = entry.map_err(failed(from))?;
             let name = entry.file_name().into_string().map_err(|name| {
-                Diagnostic::new("LW0804", format!("{}: file name is not UTF-8", name.to_string_lossy()))
+                Diagnostic::new(Code::UnusableEntry, format!("{}: file name is not UTF-8", name.to_string_lossy()))
             })?;
             let path = if above.is_empty() { name.clone() } else { format!("{above}/{name}") };
             let (here, there) = (entry.path(), to.join(&name));
@@ -129,7 +132,7 @@ impl<'a> TreeEncryptor<'a> {
             } else if !kind.is_file() {
                 // To read a pipe would be to wait for somebody who writes.
                 let why = format!("{path} cannot be in a config set: it is not a regular file, directory or link");
-                return Err(Diagnostic::new("LW0804", why));
+                return Err(Diagnostic::new(Code::UnusableEntry, why));
             } else {
                 let found = entry.metadata().map_err(failed(&here))?;
                 self.count(found.len())?;
@@ -150,7 +153,7 @@ impl<'a> TreeEncryptor<'a> {
             return Ok(());
         }
         let what = format!("encrypted files exceed the limit of {RENDERED_BYTES_MAX} bytes per set");
-        Err(Diagnostic::new("LW0808", what)
+        Err(Diagnostic::new(Code::SetTooLarge, what)
             .why("members decrypt the files in memory")
             .hint("publish the files that are not secret as a separate set, without a key"))
     }
@@ -172,7 +175,7 @@ pub(super) fn seal_change(key: &Key, change: &mut FileChange) -> Result<(), Diag
         (Some(text), _) => text.into_bytes(),
         (None, Some(text)) => base64
             .decode(text)
-            .map_err(|error| Diagnostic::new("LW0104", format!("`base64` of {}: {error}", change.path)))?,
+            .map_err(|error| Diagnostic::new(Code::BadValue, format!("`base64` of {}: {error}", change.path)))?,
         (None, None) => return Ok(()),
     };
     let sealed = sealed_once(key, &change.path, plain)?;

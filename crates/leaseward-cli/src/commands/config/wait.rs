@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_http::model::{ConfigSet, MemberSync, MemberSyncList, RolloutView, SyncPhase};
+use leaseward_state::Code;
 use tokio::time::{Instant, sleep_until};
 
 use crate::api::route::Route;
@@ -80,10 +81,10 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
     let mut left = patience.get();
     loop {
         match session.until_within(left, &what, look).await {
-            Err(late) if late.code == "LW0504" && moved.get().elapsed() < patience.get() => {
+            Err(late) if late.code == Code::TimedOut && moved.get().elapsed() < patience.get() => {
                 left = patience.get().saturating_sub(moved.get().elapsed());
             }
-            Err(mut late) if late.code == "LW0504" => {
+            Err(mut late) if late.code == Code::TimedOut => {
                 let found = session.api.get::<ConfigSet>(Route::set(set)?).await.ok();
                 if let Some(rollout) = found.and_then(|found| found.rollout).filter(|going| !going.lost.is_empty()) {
                     late = late
@@ -193,11 +194,13 @@ fn end(set: &str, version: u64, spread: RolloutState) -> Result<(), Diagnostic> 
             note!("✓ {set} v{version}: {members}{others}");
             Ok(())
         }
-        RolloutState::TakenBack(why) => Err(Diagnostic::new("LW0816", format!("{set} v{version} was rolled back"))
-            .why(why)
-            .hint(format!("leaseward config history {set}      show the current version and its reason"))),
+        RolloutState::TakenBack(why) => {
+            Err(Diagnostic::new(Code::RolledBack, format!("{set} v{version} was rolled back"))
+                .why(why)
+                .hint(format!("leaseward config history {set}      show the current version and its reason")))
+        }
         RolloutState::Halted { why, can_go_back } => {
-            let halted = Diagnostic::new("LW0817", format!("rollout of {set} v{version} is halted"))
+            let halted = Diagnostic::new(Code::NotLiveEverywhere, format!("rollout of {set} v{version} is halted"))
                 .why(why)
                 .hint(format!("leaseward config monitor {set}             show each member's status"))
                 .hint(format!("leaseward config rollout {set} resume      continue, skipping failed members"));
@@ -213,7 +216,7 @@ fn end(set: &str, version: u64, spread: RolloutState) -> Result<(), Diagnostic> 
             }
             let members =
                 if count == 1 { "1 member rejected it".into() } else { format!("{count} members rejected it") };
-            Err(Diagnostic::new("LW0817", format!("{set} v{version} is published, but {members}"))
+            Err(Diagnostic::new(Code::NotLiveEverywhere, format!("{set} v{version} is published, but {members}"))
                 .why(whys.join("; "))
                 .hint(format!("leaseward config monitor {set}      show each member's status"))
                 .hint(format!("leaseward config sync {set}         retry after fixing the cause"))

@@ -7,6 +7,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use leaseward_http::model::{ClusterStatus, MachineList, ServerList};
+use leaseward_state::Code;
 use reqwest::Method;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -41,7 +42,7 @@ pub(super) struct DevCluster {
 }
 
 fn failed(what: impl std::fmt::Display, error: impl std::fmt::Display) -> Diagnostic {
-    Diagnostic::new("LW0600", format!("{what}: {error}"))
+    Diagnostic::new(Code::Io, format!("{what}: {error}"))
 }
 
 /// Returns ports that nobody listens on now: from the first one on, or any.
@@ -71,7 +72,7 @@ impl DevCluster {
     /// Writes the settings of every process.
     pub(super) fn new(dir: PathBuf, count: usize, first_port: u16) -> Result<Self, Diagnostic> {
         if count == 0 || count > 9 {
-            return Err(Diagnostic::new("LW0104", "--nodes must be between 1 and 9"));
+            return Err(Diagnostic::new(Code::BadValue, "--nodes must be between 1 and 9"));
         }
         let ports = ports(first_port, count as u16 * 2 + 1)?;
         fs::create_dir_all(dir.join("log")).map_err(|error| failed(dir.display(), error))?;
@@ -170,13 +171,13 @@ impl DevCluster {
         let log = self.dir.join("log").join(format!("{name}.log"));
         let said = fs::read_to_string(&log).unwrap_or_default();
         let last = said.lines().last().unwrap_or("its log is empty");
-        Err(Diagnostic::new("LW0501", format!("{name} exited during startup ({how})"))
+        Err(Diagnostic::new(Code::Unavailable, format!("{name} exited during startup ({how})"))
             .why(last)
             .hint(format!("see {}", log.display())))
     }
 
     fn not_up(&self) -> Diagnostic {
-        Diagnostic::new("LW0501", format!("timed out after {UP_WITHIN:?} waiting for the cluster to start"))
+        Diagnostic::new(Code::Unavailable, format!("timed out after {UP_WITHIN:?} waiting for the cluster to start"))
             .hint(format!("see {}", self.dir.join("log").display()))
     }
 
@@ -220,7 +221,8 @@ impl DevCluster {
     pub(super) fn kill_machine(&mut self, machine: &str) -> Result<(), Diagnostic> {
         let shims = leaseward_node::live_shims(&self.run_dir(machine));
         let process = self.machines.iter_mut().find(|process| process.name == machine);
-        let process = process.ok_or_else(|| Diagnostic::new("LW0404", format!("there is no machine {machine}")))?;
+        let process =
+            process.ok_or_else(|| Diagnostic::new(Code::NotFound, format!("there is no machine {machine}")))?;
         process.kill();
         for shim in shims {
             if let Some(pid) = i32::try_from(shim).ok().and_then(Pid::from_raw) {
@@ -235,7 +237,7 @@ impl DevCluster {
         let dir = self.dir.clone();
         match self.machines.iter_mut().find(|process| process.name == machine) {
             Some(process) => process.start(&dir),
-            None => Err(Diagnostic::new("LW0404", format!("there is no machine {machine}"))),
+            None => Err(Diagnostic::new(Code::NotFound, format!("there is no machine {machine}"))),
         }
     }
 

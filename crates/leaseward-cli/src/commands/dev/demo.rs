@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use leaseward_http::model::{MemberSyncList, Server, ServerFile, ServerPhase, SyncPhase};
+use leaseward_state::Code;
 use reqwest::Method;
 use tokio::time::{Instant, sleep};
 
@@ -109,7 +110,7 @@ async fn define_server(cluster: &DevCluster, api: &Api) -> Result<(), Diagnostic
 
 /// Publishes a greeting as the next version of the set.
 async fn publish(api: &Api, source: &Path, greeting: &str) -> Result<u64, Diagnostic> {
-    let failed = |error: std::io::Error| Diagnostic::new("LW0600", error.to_string());
+    let failed = |error: std::io::Error| Diagnostic::new(Code::Io, error.to_string());
     fs::create_dir_all(source).map_err(failed)?;
     fs::write(source.join("greeting.txt"), format!("{greeting}\n")).map_err(failed)?;
     let mut prepared = PreparedPublish::of(api, "demo", Tree::of(source, false).await?).await?;
@@ -126,7 +127,7 @@ async fn until(api: &Api, what: &str, holds: impl Fn(&Server) -> bool) -> Result
             return Ok(server);
         }
         if Instant::now() > deadline {
-            return Err(Diagnostic::new("LW0504", format!("timed out after {STEP_WITHIN:?} waiting for {what}")));
+            return Err(Diagnostic::new(Code::TimedOut, format!("timed out after {STEP_WITHIN:?} waiting for {what}")));
         }
         sleep(Duration::from_millis(10)).await;
     }
@@ -147,7 +148,7 @@ async fn synced(
         }
         if Instant::now() > deadline {
             return Err(Diagnostic::new(
-                "LW0504",
+                Code::TimedOut,
                 format!("timed out after {STEP_WITHIN:?} waiting for members to apply version {version}"),
             ));
         }
@@ -185,7 +186,7 @@ fn token(server: &Server) -> String {
 }
 
 async fn get(address: std::net::SocketAddr) -> Result<String, Diagnostic> {
-    let failed = |error: reqwest::Error| Diagnostic::new("LW0501", format!("http://{address}: {error}"));
+    let failed = |error: reqwest::Error| Diagnostic::new(Code::Unavailable, format!("http://{address}: {error}"));
     let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(5)).build().map_err(failed)?;
     http.get(format!("http://{address}/")).send().await.map_err(failed)?.text().await.map_err(failed)
 }

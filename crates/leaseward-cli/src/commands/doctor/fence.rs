@@ -15,6 +15,7 @@ use leaseward_node::doctor::attack::{
 use leaseward_node::doctor::checkup;
 use leaseward_node::limits::ATTACK_SERVERS_MAX;
 use leaseward_node::os::watchdog;
+use leaseward_state::Code;
 use leaseward_state::server::FenceLevel;
 use serde::Serialize;
 use serde_json::json;
@@ -206,7 +207,7 @@ async fn attacks(data: &Path, rows: Vec<Row>, budget: Option<Duration>) -> Resul
         };
         return attacked.map_err(|error| broken(error.to_string()))?.map_err(|fault| match fault {
             Fault::Abandoned => {
-                Diagnostic::new("LW0341", "interrupted; all test processes were stopped").exit(INTERRUPTED)
+                Diagnostic::new(Code::Interrupted, "interrupted; all test processes were stopped").exit(INTERRUPTED)
             }
             fault => broken(fault.to_string()),
         });

@@ -10,6 +10,7 @@ use std::time::Duration;
 use leaseward::agent::Agent;
 use leaseward::remote::MANAGER_LABEL;
 use leaseward::remote::far::Far;
+use leaseward_state::Code;
 use tokio::fs::File;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -34,7 +35,8 @@ pub(super) async fn run(arguments: RemoteAgent) -> Result<(), Diagnostic> {
         return Ok(());
     }
     telemetry::init(&settings.log);
-    let lost = |error: std::io::Error| Diagnostic::new("LW0371", format!("standard input or output: {error}"));
+    let lost =
+        |error: std::io::Error| Diagnostic::new(Code::SshStreamClosed, format!("standard input or output: {error}"));
     let input = std::io::stdin().as_fd().try_clone_to_owned().map_err(lost)?;
     let output = std::io::stdout().as_fd().try_clone_to_owned().map_err(lost)?;
     let far = Far::greet(File::from_std(input.into()), File::from_std(output.into())).await?;

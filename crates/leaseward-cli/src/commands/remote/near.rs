@@ -40,7 +40,7 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
     for machine in machines {
         let stop = stop.clone();
         match machine {
-            ManagedMachine::Carried(carried) => {
+            ManagedMachine::SshTunnel(carried) => {
                 info!(machine = %carried.machine, destination = carried.ssh.destination, "managing over SSH");
                 // The same client, so that voters that are learned are used; nothing else is asked through it.
                 tasks.spawn(carried.run(client.clone(), transport, stop));

@@ -10,6 +10,7 @@ use leaseward::MachineName;
 use leaseward::remote::control::ControlConfig;
 use leaseward::remote::near::SshTunnel;
 use leaseward::remote::ssh::Ssh;
+use leaseward_state::Code;
 use serde::Deserialize;
 
 use crate::args::RemoteRun;
@@ -97,12 +98,13 @@ impl RemoteSettings {
     /// Returns what the arguments say.
     pub(super) fn of(arguments: &RemoteRun) -> Result<Self, Diagnostic> {
         if let Some(path) = &arguments.config {
-            let text = std::fs::read_to_string(path)
-                .map_err(|error| Diagnostic::new("LW0100", format!("cannot read {}: {error}", path.display())))?;
+            let text = std::fs::read_to_string(path).map_err(|error| {
+                Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display()))
+            })?;
             return Self::parse(&text, path);
         }
         let (Some(machine), Some(destination)) = (&arguments.machine, &arguments.to) else {
-            return Err(Diagnostic::new("LW0104", "no machine specified")
+            return Err(Diagnostic::new(Code::BadValue, "no machine specified")
                 .hint("use --machine and --to, or a settings file with --config"));
         };
         let remote = Remote {
@@ -128,7 +130,7 @@ impl RemoteSettings {
 
     fn parse(text: &str, path: &Path) -> Result<Self, Diagnostic> {
         toml::from_str(text).map_err(|error: toml::de::Error| {
-            let code = if error.message().starts_with("unknown field") { "LW0103" } else { "LW0104" };
+            let code = if error.message().starts_with("unknown field") { Code::UnknownKey } else { Code::BadValue };
             Diagnostic::new(code, format!("{}: {}", path.display(), error.message()))
                 .hint("see docs/how-to/ssh.md for the file format")
         })
@@ -136,7 +138,7 @@ impl RemoteSettings {
 
     /// Returns the machines, if all of it makes sense.
     pub(super) fn machines(&self) -> Result<Vec<ManagedMachine>, Diagnostic> {
-        let bad = |key: &str, why: String| Err(Diagnostic::new("LW0104", format!("{key}: {why}")));
+        let bad = |key: &str, why: String| Err(Diagnostic::new(Code::BadValue, format!("{key}: {why}")));
         if self.join.is_empty() {
             return bad("join", "at least one voter address is required".into());
         }
@@ -144,7 +146,7 @@ impl RemoteSettings {
         let mut machines = Vec::new();
         for remote in &self.remote {
             let machine = MachineName::new(remote.machine.clone())
-                .map_err(|error| Diagnostic::new("LW0101", format!("remote.machine: {error}")))?;
+                .map_err(|error| Diagnostic::new(Code::Invalid, format!("remote.machine: {error}")))?;
             if !names.insert(machine.clone()) {
                 return bad("remote.machine", format!("{machine} is listed twice"));
             }
@@ -154,12 +156,12 @@ impl RemoteSettings {
             let ttl = remote.lease_ttl.0;
             if ttl < Duration::from_millis(leaseward_state::limits::TTL_MS_MIN * 2) {
                 let why = format!("remote.lease_ttl: {ttl:?} is below the minimum of 400 ms");
-                return Err(Diagnostic::new("LW0102", why));
+                return Err(Diagnostic::new(Code::TtlOutOfRange, why));
             }
             let mut ssh = Ssh::new(remote.destination.clone());
             ssh.options.clone_from(&remote.options);
             machines.push(match &remote.control {
-                None => ManagedMachine::Carried(SshTunnel { machine, ssh, command: remote.command.clone() }),
+                None => ManagedMachine::SshTunnel(SshTunnel { machine, ssh, command: remote.command.clone() }),
                 Some(control) => ManagedMachine::Control(Box::new(ControlConfig {
                     data: self.data.join(machine.as_str()),
                     machine,

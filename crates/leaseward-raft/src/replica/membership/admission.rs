@@ -12,6 +12,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use leaseward_state::Code;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
 
@@ -142,11 +143,11 @@ impl Shared {
                         hearing.answered.insert(id);
                         unclear.remove(&id);
                     }
-                    Err(CallError::Refused { code, why }) if code == "LW0603" || this.is_over(&code, &why) => {
+                    Err(CallError::Refused { code, why }) if code == Code::Quarantined || this.is_over(&code, &why) => {
                         this.quarantine(why);
                         return false;
                     }
-                    Err(CallError::Refused { code, .. }) if code == "LW0613" => {
+                    Err(CallError::Refused { code, .. }) if code == Code::NodeInstanceUnclear => {
                         unclear.insert(id, Instant::now());
                     }
                     Ok(_) | Err(_) => {}
@@ -192,15 +193,16 @@ impl Shared {
     /// Returns whether a node said that this cluster was restored meanwhile, and lives on as another one. Who only has the address of a
     /// node of ours says nothing of the others: its disk may be gone, and it began a cluster of its own.
     fn is_over(&self, code: &str, why: &str) -> bool {
-        let other = cluster_in(why).filter(|_| code == "LW0602").map(ClusterId::of);
+        let other = cluster_in(why).filter(|_| code == Code::WrongCluster).map(ClusterId::of);
         other.is_some_and(|other| ClusterId::of(self.identity.cluster).meets(other) == ClusterRelation::Later)
     }
 
     fn quarantine(&self, why: String) {
         error!(
             why,
-            "LW0603: this node is quarantined. Move its data directory away and restart it with `cluster.replace = \
-             true`: it joins under a new ID and copies all data from its peers"
+            "{}: this node is quarantined. Move its data directory away and restart it with `cluster.replace = \
+             true`: it joins under a new ID and copies all data from its peers",
+            Code::Quarantined
         );
         self.keep_out(Some(why));
         // Whoever waits for the core learns that there will be none.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leaseward_state::{ClusterMillis, UnixMillis};
+use leaseward_state::{ClusterMillis, Code, UnixMillis};
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, ServerState};
 use tokio::time::{Instant, sleep, timeout};
@@ -28,12 +28,12 @@ const CHANGE_WITHIN: Duration = Duration::from_secs(10);
 /// A leader hears within this how far the nodes are that answer.
 const KNOWN_WITHIN: Duration = Duration::from_secs(3);
 
-fn failed(code: &str, why: impl Into<String>) -> RpcResponse {
+fn failed(code: Code, why: impl Into<String>) -> RpcResponse {
     RpcResponse::Failed { code: code.into(), why: why.into() }
 }
 
 fn not_now() -> RpcResponse {
-    failed("LW0501", "the cluster has no reachable leader")
+    failed(Code::Unavailable, "the cluster has no reachable leader")
 }
 
 /// Returns who votes once this one does not. Where a change was cut short, those whom it was to take the vote from lose it, too.
@@ -66,7 +66,7 @@ impl Shared {
                      true",
                     info.name
                 );
-                return failed("LW0608", why);
+                return failed(Code::NodeNameTaken, why);
             }
             if self.is_well(namesake).await {
                 let why = format!(
@@ -74,7 +74,7 @@ impl Shared {
                      another name",
                     info.name
                 );
-                return failed("LW0608", why);
+                return failed(Code::NodeNameTaken, why);
             }
             if votes {
                 info.replaces = Some(namesake);
@@ -114,13 +114,15 @@ impl Shared {
         match timeout(CHANGE_WITHIN, core.raft.change_membership(change, true)).await {
             Ok(Ok(_)) => Ok(()),
             // Its entry may be in the log already, and the next leader may commit it.
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
-                Err(failed("LW0502", "the leader changed during the membership change; the outcome is unknown"))
-            }
-            Ok(Err(error)) => Err(failed("LW0609", format!("cannot change the membership now: {error}"))),
-            Err(_) => {
-                Err(failed("LW0502", "timed out waiting for the membership change to commit; the outcome is unknown"))
-            }
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => Err(failed(
+                Code::OutcomeUnknown,
+                "the leader changed during the membership change; the outcome is unknown",
+            )),
+            Ok(Err(error)) => Err(failed(Code::MembershipBusy, format!("cannot change the membership now: {error}"))),
+            Err(_) => Err(failed(
+                Code::OutcomeUnknown,
+                "timed out waiting for the membership change to commit; the outcome is unknown",
+            )),
         }
     }
 
@@ -133,17 +135,20 @@ impl Shared {
         let known = |id: &NodeId| membership.nodes.contains_key(id);
         let outcome = match change {
             MemberChange::Promote(id) | MemberChange::Demote(id) | MemberChange::Remove(id) if !known(&id) => {
-                return failed("LW0404", format!("there is no node {id}"));
+                return failed(Code::NotFound, format!("there is no node {id}"));
             }
             MemberChange::Replace { old, by } => {
                 if let Some(unknown) = [old, by].iter().find(|id| !known(id)) {
-                    return failed("LW0404", format!("there is no node {unknown}"));
+                    return failed(Code::NotFound, format!("there is no node {unknown}"));
                 }
                 if voters.contains(&by) {
-                    return failed("LW0101", format!("node {by} is already a voter and cannot replace another node"));
+                    return failed(
+                        Code::Invalid,
+                        format!("node {by} is already a voter and cannot replace another node"),
+                    );
                 }
                 if old == by {
-                    return failed("LW0101", format!("node {by} cannot replace itself"));
+                    return failed(Code::Invalid, format!("node {by} cannot replace itself"));
                 }
                 let mut info = membership.nodes.get(&by).cloned().unwrap_or_default();
                 if info.standing == VotingEligibility::Learner {
@@ -160,7 +165,7 @@ impl Shared {
                     }
                     if !voters_without(&membership, id).contains(&self.identity.node) {
                         return failed(
-                            "LW0609",
+                            Code::MembershipBusy,
                             "this change would remove the leader's vote: retry once another node is the leader",
                         );
                     }
@@ -206,7 +211,7 @@ impl Shared {
         let Some(core) = self.core.get() else { return Err(not_now()) };
         let (membership, caught_up) = (self.status().membership, self.caught_up(core));
         let others = membership.voters.iter().flatten().copied().filter(|id| *id != self.identity.node);
-        let mut refused = failed("LW0611", "cannot transfer leadership: no other voter has caught up");
+        let mut refused = failed(Code::TransferFailed, "cannot transfer leadership: no other voter has caught up");
         for id in others.filter(|id| caught_up.contains(id)).collect::<BTreeSet<_>>() {
             if !goes_on() {
                 break;
@@ -233,7 +238,7 @@ impl Shared {
     async fn keeps_quorum(&self, core: &Core, membership: &Membership, removed: NodeId) -> Result<(), RpcResponse> {
         let left = voters_without(membership, removed);
         if left.is_empty() {
-            return Err(failed("LW0610", "the last voter cannot be removed"));
+            return Err(failed(Code::WouldLoseQuorum, "the last voter cannot be removed"));
         }
         let answers = async |id: NodeId| {
             let Some(node) = membership.nodes.get(&id) else { return false };
@@ -258,7 +263,7 @@ impl Shared {
             sleep(Duration::from_millis(5)).await;
         };
         Err(failed(
-            "LW0610",
+            Code::WouldLoseQuorum,
             format!(
                 "without node {removed}, only {healthy} of {} voters would be healthy: the cluster would lose its \
                  quorum",
@@ -275,16 +280,16 @@ impl Shared {
             voters.iter().copied().filter(|id| *id != self.identity.node).max_by_key(|id| positions(id).unwrap_or(0))
         });
         let Some(target) = target else {
-            return failed("LW0611", "cannot transfer leadership: there is no other voter");
+            return failed(Code::TransferFailed, "cannot transfer leadership: there is no other voter");
         };
         if target == self.identity.node {
             return RpcResponse::Done;
         }
         let Some(address) = membership.nodes.get(&target).map(|node| node.peer_address.clone()) else {
-            return failed("LW0404", format!("there is no node {target}"));
+            return failed(Code::NotFound, format!("there is no node {target}"));
         };
         if !voters.contains(&target) {
-            return failed("LW0611", format!("cannot transfer leadership: node {target} is not a voter"));
+            return failed(Code::TransferFailed, format!("cannot transfer leadership: node {target} is not a voter"));
         }
         let until = async |is_so: &(dyn Fn() -> bool + Sync)| {
             while !is_so() {
@@ -300,7 +305,7 @@ impl Shared {
         });
         let Ok(paused) = caught_up.await else {
             return failed(
-                "LW0611",
+                Code::TransferFailed,
                 format!("cannot transfer leadership: timed out waiting for node {target} to catch up"),
             );
         };
@@ -314,7 +319,7 @@ impl Shared {
         // Whoever does not answer need not be waited for with all that is to be written.
         let _paused = asked.is_ok().then_some(paused);
         if let Ok(RpcResponse::Failed { code, why }) = asked {
-            return failed(&code, format!("cannot transfer leadership to node {target}: {why}"));
+            return RpcResponse::Failed { code, why: format!("cannot transfer leadership to node {target}: {why}") };
         }
         let mut metrics = core.raft.metrics();
         let handed_over = timeout(
@@ -326,10 +331,13 @@ impl Shared {
         drop(silence);
         match (handed_over, asked) {
             (true, _) => RpcResponse::Done,
-            (false, Err(error)) => {
-                failed("LW0611", format!("cannot transfer leadership: node {target} is unreachable: {error}"))
+            (false, Err(error)) => failed(
+                Code::TransferFailed,
+                format!("cannot transfer leadership: node {target} is unreachable: {error}"),
+            ),
+            (false, Ok(_)) => {
+                failed(Code::TransferFailed, format!("timed out waiting for node {target} to be elected leader"))
             }
-            (false, Ok(_)) => failed("LW0611", format!("timed out waiting for node {target} to be elected leader")),
         }
     }
 }

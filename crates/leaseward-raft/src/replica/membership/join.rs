@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use leaseward_state::Code;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
@@ -45,10 +46,10 @@ pub(crate) async fn ask(
                 Ok(RpcResponse::Failed { code, why }) | Err(CallError::Refused { code, why }) => {
                     debug!(address, code, why, "join request refused");
                     last = format!("{address}: {code}: {why}");
-                    match code.as_str() {
+                    match Code::parse(&code) {
                         // That node takes no part itself; the next one may.
-                        "LW0603" => kept_out.push(why),
-                        code if passes(code) => {}
+                        Some(Code::Quarantined) => kept_out.push(why),
+                        _ if passes(&code) => {}
                         _ => return Err(StartError::Refused { code, why }),
                     }
                 }
@@ -59,7 +60,7 @@ pub(crate) async fn ask(
         if kept_out.len() == addresses.len()
             && let Some(why) = kept_out.pop()
         {
-            return Err(StartError::Refused { code: "LW0603".into(), why });
+            return Err(StartError::Refused { code: Code::Quarantined.into(), why });
         }
         if !told {
             told = true;
@@ -72,7 +73,7 @@ pub(crate) async fn ask(
 /// Whether it is worth asking again: nobody led, a leader was lost over it, or another change of members was under way. Whoever
 /// was let in without hearing of it is a learner nobody ever heard of, and makes room for its namesake.
 fn passes(code: &str) -> bool {
-    matches!(code, "LW0501" | "LW0502" | "LW0609")
+    matches!(Code::parse(code), Some(Code::Unavailable | Code::OutcomeUnknown | Code::MembershipBusy))
 }
 
 /// Asks one question on a connection of its own.

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Weak;
 
+use leaseward_state::Code;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -30,7 +31,11 @@ pub(crate) async fn run(weak: Weak<Shared>) {
         let node = shared.identity.node;
         let why = is_removed.then(|| format!("node {node} was removed from the cluster"));
         match &why {
-            Some(why) => warn!(why, "LW0603: this node is no longer a cluster member and refuses clients; stop it"),
+            Some(why) => warn!(
+                why,
+                "{}: this node is no longer a cluster member and refuses clients; stop it",
+                Code::Quarantined
+            ),
             None => info!(node, "this node is a cluster member again"),
         }
         shared.keep_out(why);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_state::propose::NotCommitted;
-use leaseward_state::{Command, Reply};
+use leaseward_state::{Code, Command, Reply};
 use tracing::info;
 
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
@@ -20,7 +20,7 @@ use crate::rules::{Rule, broken};
 const SAY_WITHIN: Duration = Duration::from_secs(2);
 
 fn failed(why: String) -> RpcResponse {
-    RpcResponse::Failed { code: "LW0612".into(), why }
+    RpcResponse::Failed { code: Code::FeatureLevelTooLow.into(), why }
 }
 
 impl Shared {
@@ -41,8 +41,9 @@ impl Shared {
             return Ok(());
         }
         Err(NotCommitted::Overloaded(format!(
-            "LW0612: the cluster is at feature level {level}, but this command needs {needs}: some node may run an \
-             older release"
+            "{}: the cluster is at feature level {level}, but this command needs {needs}: some node may run an \
+             older release",
+            Code::FeatureLevelTooLow
         )))
     }
 
@@ -69,7 +70,10 @@ impl Shared {
     /// Raises the feature level to what every node can read. The caller holds back other changes of members.
     pub(crate) async fn finish_upgrade(&self) -> RpcResponse {
         let Some(term) = self.leading() else {
-            return RpcResponse::Failed { code: "LW0501".into(), why: "the cluster has no reachable leader".into() };
+            return RpcResponse::Failed {
+                code: Code::Unavailable.into(),
+                why: "the cluster has no reachable leader".into(),
+            };
         };
         let nodes = self.status().membership.nodes;
         let mut readable = BTreeMap::from([(self.settings.name.clone(), self.settings.feature_level)]);
@@ -97,7 +101,7 @@ impl Shared {
             }
             Ok(Reply::Refused(why)) => RpcResponse::Failed { code: why.code().into(), why: why.to_string() },
             Ok(_) | Err(_) => RpcResponse::Failed {
-                code: "LW0502".into(),
+                code: Code::OutcomeUnknown.into(),
                 why: "cannot confirm that the feature level was raised; the outcome is unknown".into(),
             },
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use leaseward_state::config::Version;
 use leaseward_state::config::rollout::WantedSet;
-use leaseward_state::{MachineName, Revision, State};
+use leaseward_state::{Code, MachineName, Revision, State};
 use tokio::time::timeout;
 
 use crate::consensus::state_machine::Published;
@@ -41,7 +41,7 @@ impl Shared {
             && !broken(Rule::View)
             && let Err(error) = self.read(self.settings.propose_within).await
         {
-            return failed("LW0501", error.to_string());
+            return failed(Code::Unavailable, error.to_string());
         }
         let mut published = self.published();
         let changed = async {
@@ -74,7 +74,7 @@ impl Shared {
         // off would keep from everybody that it is drained.
         match self.read(self.settings.propose_within).await {
             Ok(now) => RpcResponse::Yes(is_drained(&now)),
-            Err(error) => failed("LW0501", error.to_string()),
+            Err(error) => failed(Code::Unavailable, error.to_string()),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_state::propose::NotCommitted;
-use leaseward_state::{Request, Revision, SetName, State};
+use leaseward_state::{Code, Request, Revision, SetName, State};
 use tokio::time::timeout;
 
 use crate::net::wire::{MemberChange, Purpose, RpcRequest, RpcResponse, SetView, VersionOrder};
@@ -25,7 +25,8 @@ fn set_view(state: &State, name: &SetName) -> SetView {
 impl Shared {
     pub(super) async fn handle_proposal(self: &Arc<Self>, request: Request, may_forward: bool) -> RpcResponse {
         if request.command.is_internal() {
-            let refusal = NotCommitted::Overloaded("LW0206: only the leader can propose an internal command".into());
+            let refusal =
+                NotCommitted::Overloaded(Code::OutdatedView.message("only the leader can propose an internal command"));
             return RpcResponse::Proposed(Err(refusal).into());
         }
         RpcResponse::Proposed(self.propose(request, may_forward).await.into())
@@ -81,9 +82,9 @@ impl Shared {
                 self.links
                     .call(id, &info.peer_address, Purpose::Control, ask, within)
                     .await
-                    .unwrap_or_else(|error| failed("LW0501", error.to_string()))
+                    .unwrap_or_else(|error| failed(Code::Unavailable, error.to_string()))
             }
-            _ => failed("LW0501", "the cluster has no reachable leader"),
+            _ => failed(Code::Unavailable, "the cluster has no reachable leader"),
         }
     }
 
@@ -97,14 +98,14 @@ impl Shared {
             };
             match timeout(VIEW_WITHIN, published.wait_for(|published| is_news(&published.state))).await {
                 Ok(Ok(published)) => return RpcResponse::Set(set_view(&published.state, set)),
-                Ok(Err(_)) => return failed("LW0501", "the node is shutting down"),
+                Ok(Err(_)) => return failed(Code::Unavailable, "the node is shutting down"),
                 // That nothing is new is said only if it is so: a node whose disk stands still passes renewals on, and would be asked for ever.
                 Err(_) => {}
             }
         }
         match self.read(self.settings.propose_within).await {
             Ok(published) => RpcResponse::Set(set_view(&published.state, set)),
-            Err(error) => failed("LW0501", error.to_string()),
+            Err(error) => failed(Code::Unavailable, error.to_string()),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use leaseward_state::SessionId;
+use leaseward_state::{Code, SessionId};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
 use tokio::time::{Instant, sleep};
 
@@ -23,22 +23,22 @@ pub(super) async fn vote_answer(core: &Core, vote: Vote, last: Option<LogPositio
             // Rule R4: read after the vote is promised, so no older leader has this node's word later.
             heard_ago: core.log.word().ago(),
         },
-        Err(error) => failed("LW0607", error.to_string()),
+        Err(error) => failed(Code::Internal, error.to_string()),
     }
 }
 
 /// The leader wants this node to lead: campaign as soon as the others no longer protect the old leader.
 pub(super) async fn take_over(shared: &Shared, core: &Core, term: u64) -> RpcResponse {
     if core.raft.metrics().borrow().current_term != term {
-        return failed("LW0611", "the term has changed");
+        return failed(Code::TransferFailed, "the term has changed");
     }
     if shared.disk_full.load(Ordering::Relaxed) {
-        return failed("LW0605", "the node's disk is nearly full");
+        return failed(Code::DiskFull, "the node's disk is nearly full");
     }
     sleep(shared.settings.timing.heartbeat + Duration::from_millis(10)).await;
     match core.raft.trigger().elect().await {
         Ok(()) => RpcResponse::Done,
-        Err(error) => failed("LW0607", error.to_string()),
+        Err(error) => failed(Code::Internal, error.to_string()),
     }
 }
 
@@ -85,11 +85,11 @@ impl Shared {
         }
         // openraft looks at this in debug builds only, and a deposed leader of an earlier release may send it.
         if entries.first().is_some_and(|first| first.position.index != previous.map_or(0, |at| at.index + 1)) {
-            return failed("LW0607", "append rejected: the entries do not follow the given previous entry");
+            return failed(Code::Internal, "append rejected: the entries do not follow the given previous entry");
         }
         // Or what its successor wrote into its log, behind an entry that is no longer there.
         if entries.iter().any(|entry| (entry.position.term, entry.position.node) > (vote.term, vote.node)) {
-            return failed("LW0607", "append rejected: the entries are from a later leader than the sender");
+            return failed(Code::Internal, "append rejected: the entries are from a later leader than the sender");
         }
         let positions: Vec<_> = previous.into_iter().chain(entries.iter().map(|entry| entry.position)).collect();
         if let Err(halted) = self.check_leaders_log(core, &vote, positions.into_iter()).await {
@@ -115,7 +115,7 @@ impl Shared {
                 AppendEntriesResponse::Conflict => self.heard_leader(Appended::Conflict),
                 AppendEntriesResponse::HigherVote(vote) => Appended::HigherVote(vote.into()),
             }),
-            Err(error) => failed("LW0607", error.to_string()),
+            Err(error) => failed(Code::Internal, error.to_string()),
         }
     }
 

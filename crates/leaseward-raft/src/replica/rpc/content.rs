@@ -1,7 +1,7 @@
 //! Handles requests for config content, which travels outside the log.
 
-use leaseward_state::SetName;
 use leaseward_state::config::Digest;
+use leaseward_state::{Code, SetName};
 
 use crate::net::wire::RpcResponse;
 use crate::replica::blobs::{BlobSender, Blobs};
@@ -52,5 +52,5 @@ impl<'a> ContentHandler<'a> {
 }
 
 fn no_store() -> RpcResponse {
-    failed("LW0801", "this node has no content store")
+    failed(Code::ContentMissing, "this node has no content store")
 }

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use leaseward_state::Code;
+
 use crate::net::wire::{Hello, RpcRequest, RpcResponse};
 use crate::replica::rpc::consensus::{take_over, vote_answer};
 use crate::replica::rpc::content::ContentHandler;
@@ -10,13 +12,13 @@ use crate::replica::shared::{Core, Shared};
 
 impl Shared {
     /// Returns the consensus core, if this node may use it on behalf of the caller.
-    fn core_for(&self, from: &Hello) -> Result<&Core, (&'static str, String)> {
+    fn core_for(&self, from: &Hello) -> Result<&Core, (Code, String)> {
         match (self.core.get(), self.quarantined()) {
             (Some(core), None) => Ok(core),
             // Peers may add a removed node again.
             (Some(core), _) if from.node.is_some() && !self.is_halted() => Ok(core),
-            (_, Some(why)) => Err(("LW0603", why)),
-            (None, None) => Err(("LW0501", "this node is still starting".to_owned())),
+            (_, Some(why)) => Err((Code::Quarantined, why)),
+            (None, None) => Err((Code::Unavailable, "this node is still starting".to_owned())),
         }
     }
 
@@ -24,7 +26,7 @@ impl Shared {
         self: &Arc<Self>,
         from: &Hello,
         request: RpcRequest,
-    ) -> Result<RpcResponse, (&'static str, String)> {
+    ) -> Result<RpcResponse, (Code, String)> {
         // Both fail on a node that is starting or quarantined. A request that uses neither is served in any state.
         let core = || self.core_for(from);
         let active = || core().map(|_| self);

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use leaseward_state::Code;
 use openraft::{Snapshot, SnapshotMeta};
 use tracing::warn;
 
@@ -22,7 +23,7 @@ fn is_plain(name: &str) -> bool {
 impl Shared {
     pub(super) fn snapshot_begin(&self, transfer: &str, size: u64) -> RpcResponse {
         if !is_plain(transfer) {
-            return failed("LW0701", "invalid snapshot transfer ID");
+            return failed(Code::MalformedMessage, "invalid snapshot transfer ID");
         }
         self.snapshots.forget_incoming(transfer).ok();
         let have = std::fs::metadata(self.snapshots.incoming(transfer)).map_or(0, |meta| meta.len());
@@ -31,7 +32,7 @@ impl Shared {
 
     pub(super) async fn snapshot_piece(&self, transfer: String, offset: u64, bytes: Vec<u8>) -> RpcResponse {
         if !is_plain(&transfer) || bytes.len() > SNAPSHOT_PIECE_BYTES {
-            return failed("LW0701", "the snapshot chunk is too large or has an invalid transfer ID");
+            return failed(Code::MalformedMessage, "the snapshot chunk is too large or has an invalid transfer ID");
         }
         let path = self.snapshots.incoming(&transfer);
         let write = move || -> io::Result<()> {
@@ -43,8 +44,8 @@ impl Shared {
         };
         match background::blocking(write).await {
             Ok(Ok(())) => RpcResponse::Done,
-            Ok(Err(error)) => failed("LW0605", error.to_string()),
-            Err(error) => failed("LW0605", error.to_string()),
+            Ok(Err(error)) => failed(Code::DiskFull, error.to_string()),
+            Err(error) => failed(Code::DiskFull, error.to_string()),
         }
     }
 
@@ -57,7 +58,7 @@ impl Shared {
         membership: StoredMembership,
     ) -> RpcResponse {
         if !is_plain(transfer) {
-            return failed("LW0701", "invalid snapshot transfer ID");
+            return failed(Code::MalformedMessage, "invalid snapshot transfer ID");
         }
         if let Err(halted) = self.check_leaders_log(core, &vote, last.into_iter()).await {
             return halted;
@@ -72,11 +73,11 @@ impl Shared {
         let read = read.await;
         let head = match read {
             Ok(Ok(head)) => head,
-            Err(error) => return failed("LW0605", error.to_string()),
+            Err(error) => return failed(Code::DiskFull, error.to_string()),
             Ok(Err(error)) => {
                 warn!(%error, "cannot read the snapshot received from the leader; it will be transferred again");
                 std::fs::remove_file(&path).ok();
-                return failed("LW0604", error.to_string());
+                return failed(Code::CorruptData, error.to_string());
             }
         };
         // The core purges the log while the state machine still installs: the snapshot has its final name before, or
@@ -88,7 +89,7 @@ impl Shared {
         });
         let snapshot = match adopted {
             Ok(snapshot) => snapshot,
-            Err(error) => return failed("LW0605", error.to_string()),
+            Err(error) => return failed(Code::DiskFull, error.to_string()),
         };
         let meta = SnapshotMeta {
             last_log_id: last.map(Into::into),
@@ -99,7 +100,7 @@ impl Shared {
         core.log.word().give_to_all();
         match core.raft.install_full_snapshot(vote.into(), snapshot).await {
             Ok(response) => RpcResponse::SnapshotInstalled { vote: response.vote.into() },
-            Err(error) => failed("LW0607", error.to_string()),
+            Err(error) => failed(Code::Internal, error.to_string()),
         }
     }
 }

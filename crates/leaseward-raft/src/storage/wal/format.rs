@@ -11,6 +11,8 @@
 use std::io;
 use std::ops::Range;
 
+use leaseward_state::Code;
+
 use crate::limits::RECORD_BYTES_MAX;
 use crate::rules::{Rule, broken};
 use crate::runtime::disk::DiskFile;
@@ -169,7 +171,7 @@ pub(crate) fn read_entry(file: &dyn DiskFile, offset: u64, length: usize) -> io:
     if !is_intact && !broken(Rule::Checksum) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("LW0604: the entry at byte {offset} fails its checksum"),
+            format!("{}: the entry at byte {offset} fails its checksum", Code::CorruptData),
         ));
     }
     record.drain(..HEAD_BYTES);

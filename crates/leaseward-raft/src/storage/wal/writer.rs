@@ -8,6 +8,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
+use leaseward_state::Code;
 use tokio::time::Instant;
 use tracing::{error, warn};
 
@@ -294,9 +295,9 @@ impl Thread {
     /// After a failed sync the kernel may have thrown pages and names away: what is durable is unknown, and the next sync may say that
     /// all is well.
     fn fail(&mut self, error: &io::Error) {
-        let code = if error.kind() == io::ErrorKind::StorageFull { "LW0605" } else { "LW0600" };
+        let code = if error.kind() == io::ErrorKind::StorageFull { Code::DiskFull } else { Code::Io };
         let why = format!("{code}: the log cannot be written: {error}");
-        error!(code, %error, "the log cannot be written; no further entries will be acknowledged");
+        error!(code = code.as_str(), %error, "the log cannot be written; no further entries will be acknowledged");
         self.failed = Some(why.clone());
         (self.fatal)(&why);
     }

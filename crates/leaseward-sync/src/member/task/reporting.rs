@@ -5,6 +5,7 @@
 //! - Hooks that finish quickly are not reported.
 //! - A member that cannot reach the voters does not reject the version.
 
+use leaseward_state::Code;
 use leaseward_state::config::SyncState;
 use tokio::time::{Instant, interval_at, sleep};
 
@@ -82,7 +83,7 @@ impl SetTask {
                     return;
                 }
                 // Whoever rolls it out must not wait for this member for ever.
-                format!("LW0801: cannot fetch the version's content from any voter: {why}")
+                format!("{}: cannot fetch the version's content from any voter: {why}", Code::ContentMissing)
             }
         };
         self.refused(version, why).await;

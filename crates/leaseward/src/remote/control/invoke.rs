@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_raft::runtime::random;
+use leaseward_state::Code;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -103,19 +104,21 @@ impl ScriptClient {
                 Ok(answer)
             }
             Ok(Err(why)) => Err(ScriptError::Unreachable(why)),
-            Err(_) => {
-                Err(ScriptError::Unreachable(format!("LW0375: ssh request timed out after {} ms", within.as_millis())))
-            }
+            Err(_) => Err(ScriptError::Unreachable(format!(
+                "{}: ssh request timed out after {} ms",
+                Code::ControlScriptTimeout,
+                within.as_millis()
+            ))),
         }
     }
 
     async fn exchange(&self, script: &str, nonce: &str) -> Result<ScriptResponse, String> {
-        let broken = |error: std::io::Error| format!("LW0373: ssh: {error}");
+        let broken = |error: std::io::Error| format!("{}: ssh: {error}", Code::SshSpawn);
         let mut child = self.ssh.command(SHELL).spawn().map_err(broken)?;
         let (Some(mut write), Some(mut read), Some(mut errors)) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {
-            return Err("LW0373: cannot open pipes to ssh".to_owned());
+            return Err(Code::SshSpawn.message("cannot open pipes to ssh"));
         };
         let mut complaints = Vec::new();
         let mut reading = ResponseParser::new(nonce);
@@ -155,6 +158,9 @@ impl ScriptClient {
         let exit = timeout(Duration::from_millis(200), child.wait()).await;
         let exit = exit.ok().and_then(Result::ok).map_or_else(String::new, exit_words);
         let (noise, said) = (reading.noise(), last_words(&complaints));
-        Err(format!("LW0375: no response over ssh{exit}; ssh stderr: {said:?}; login output: {noise:?}"))
+        Err(format!(
+            "{}: no response over ssh{exit}; ssh stderr: {said:?}; login output: {noise:?}",
+            Code::ControlScriptTimeout
+        ))
     }
 }

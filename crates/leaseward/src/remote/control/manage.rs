@@ -14,7 +14,7 @@ use leaseward_state::machine::MachineProfile;
 use leaseward_state::order::Action;
 use leaseward_state::server::FenceLevel;
 use leaseward_state::session::Incarnation;
-use leaseward_state::{Command, FencingToken, Reply, Revision, ServerName};
+use leaseward_state::{Code, Command, FencingToken, Reply, Revision, ServerName};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -47,7 +47,7 @@ const AGAIN: Duration = Duration::from_millis(250);
 /// Not cancel safe: dropping the future leaves background tasks running.
 pub async fn run(config: ControlConfig, client: Client, stop: CancellationToken) -> Result<()> {
     let memory = StartedServers::open(&config.data)
-        .map_err(|error| Error::Start { code: "LW0600".into(), why: format!("{}: {error}", config.data.display()) })?;
+        .map_err(|error| Error::Start { code: Code::Io.into(), why: format!("{}: {error}", config.data.display()) })?;
     let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
     let reporter = tokio::spawn(crate::agent::reports::send(client.clone(), queue));
     let asker = ScriptClient::new(config.ssh.clone(), config.control.clone());

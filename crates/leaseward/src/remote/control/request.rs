@@ -9,6 +9,8 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_state::Code;
+
 use crate::limits::{CONTROL_ANSWER_BYTES_MAX, NOISE_BYTES_MAX};
 use crate::remote::sentinel::find;
 
@@ -50,7 +52,7 @@ pub(crate) struct ScriptRequest<'a> {
 
 /// Where an environment variable cannot be passed on.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("LW0376: environment variable name {0:?} is not valid in a shell; rename it")]
+#[error("{code}: environment variable name {0:?} is not valid in a shell; rename it", code = Code::BadVariableName)]
 pub(crate) struct BadVariable(String);
 
 impl ScriptRequest<'_> {
@@ -142,7 +144,10 @@ impl ResponseParser {
             None => (self.seen.len(), NOISE_BYTES_MAX),
         };
         if size > most {
-            return Err(format!("LW0375: ssh output exceeded {most} bytes without a complete response"));
+            return Err(format!(
+                "{}: ssh output exceeded {most} bytes without a complete response",
+                Code::ControlScriptTimeout
+            ));
         }
         Ok(None)
     }
@@ -188,7 +193,11 @@ pub(crate) fn state(answer: &ScriptResponse) -> Result<State, String> {
     let first = answer.text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
     let word = first.split(':').next().unwrap_or_default().trim().to_ascii_uppercase();
     if answer.exit != 0 {
-        return Err(format!("LW0374: control script `status` exited with {}: {first}", answer.exit));
+        return Err(format!(
+            "{}: control script `status` exited with {}: {first}",
+            Code::ControlScriptOutput,
+            answer.exit
+        ));
     }
     match word.as_str() {
         "STARTING" | "STANDBY" | "ADMIN" | "RESUMING" => Ok(State::Starting),
@@ -197,7 +206,7 @@ pub(crate) fn state(answer: &ScriptResponse) -> Result<State, String> {
         // WebLogic's word for a server that ended and is not to be started again.
         "STOPPED" | "SHUTDOWN" | "FAILED_NOT_RESTARTABLE" => Ok(State::Stopped),
         "FAILED" | "UNHEALTHY" => Ok(State::Unwell(first.to_owned())),
-        _ => Err(format!("LW0374: control script `status` printed the unknown state {first:?}")),
+        _ => Err(format!("{}: control script `status` printed the unknown state {first:?}", Code::ControlScriptOutput)),
     }
 }
 

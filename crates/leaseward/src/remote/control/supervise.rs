@@ -11,7 +11,7 @@ use std::time::Duration;
 use leaseward_node::BootInstant;
 use leaseward_state::command::ServerReport;
 use leaseward_state::server::{RestartPolicy, ServerSpec, ServerStatus};
-use leaseward_state::{Command, FencingToken, MachineName, ServerName};
+use leaseward_state::{Code, Command, FencingToken, MachineName, ServerName};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -152,7 +152,7 @@ impl ServerController {
             return Some(false);
         }
         if let Err(error) = self.memory.add(&self.server, self.token) {
-            return Some(self.gone(ServerReport::NotStarted { why: format!("LW0600: {error}") }).await);
+            return Some(self.gone(ServerReport::NotStarted { why: format!("{}: {error}", Code::Io) }).await);
         }
         let words: Vec<&str> =
             std::iter::once(self.server.as_str()).chain(spec.command.iter().map(String::as_str)).collect();

@@ -14,7 +14,7 @@ use leaseward_raft::codec::{self, CodecError, ENVELOPE_BYTES, Kind};
 use leaseward_raft::limits::STATE_RECORD_BYTES_MAX;
 use leaseward_state::config::Digest;
 use leaseward_state::record::{Record, RecordKey};
-use leaseward_state::{Generation, Revision, UnixMillis};
+use leaseward_state::{Code, Generation, Revision, UnixMillis};
 use leaseward_sync::format::frame::FRAME_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -82,11 +82,11 @@ impl BackupError {
     #[must_use]
     pub fn code(&self) -> &str {
         match self {
-            Self::Io(error) if error.kind() == io::ErrorKind::StorageFull => "LW0605",
-            Self::Io(_) => "LW0600",
-            Self::NotWhole(_) => "LW0615",
-            Self::Newer(_) => "LW0601",
-            Self::Unfit(_) => "LW0104",
+            Self::Io(error) if error.kind() == io::ErrorKind::StorageFull => Code::DiskFull.as_str(),
+            Self::Io(_) => Code::Io.as_str(),
+            Self::NotWhole(_) => Code::CorruptBackup.as_str(),
+            Self::Newer(_) => Code::NewerFormat.as_str(),
+            Self::Unfit(_) => Code::BadValue.as_str(),
             Self::Directory { code, .. } => code,
         }
     }

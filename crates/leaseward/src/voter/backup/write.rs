@@ -9,10 +9,9 @@ use std::path::Path;
 
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::config::{Digest, Version};
-use leaseward_state::{State, UnixMillis};
+use leaseward_state::{Code, State, UnixMillis};
 use leaseward_sync::DigestSet;
-use leaseward_sync::format::frame;
-use leaseward_sync::format::manifest;
+use leaseward_sync::format::{frame, manifest};
 use tracing::warn;
 
 use super::format::{Head, Writer};
@@ -42,7 +41,11 @@ pub(super) enum Completion {
 impl Completion {
     /// Returns what an error with this code means.
     pub(super) fn after(code: &str) -> Self {
-        if matches!(code, "LW0600" | "LW0605" | "LW0803") { Self::DiskFailed } else { Self::Unverified }
+        if matches!(Code::parse(code), Some(Code::Io | Code::DiskFull | Code::NoSpaceForVersion)) {
+            Self::DiskFailed
+        } else {
+            Self::Unverified
+        }
     }
 }
 
@@ -64,7 +67,7 @@ fn restorable(state: &State, source: &impl Source) -> io::Result<State> {
             Err(ReadError::Lost(why)) => {
                 warn!(
                     version = version.number, manifest = %version.manifest, why,
-                    "LW0801: the backup omits a config version"
+                    "{}: the backup omits a config version", Code::ContentMissing
                 );
                 lost.insert(version.manifest);
             }
