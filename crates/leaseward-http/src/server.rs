@@ -24,6 +24,7 @@ use hyper_util::service::TowerToHyperService;
 use leaseward_raft::limits::IDLE_TIMEOUT;
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::net::slots::{Slot, Slots};
+use leaseward_raft::runtime::BoxedFuture;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tracing::debug;
@@ -35,14 +36,16 @@ use crate::limits::CONNECTIONS_MAX;
 ///
 /// # Errors
 /// Those of the listener; none in practice, as failed connections are skipped.
-pub async fn serve(mut listener: TcpListener, api: Api) -> io::Result<()> {
-    let (router, slots) = (router(api), Slots::new(CONNECTIONS_MAX));
-    loop {
-        let (stream, _) = Listener::accept(&mut listener).await;
-        if let Some(slot) = slots.admit().await {
-            tokio::spawn(connection(stream, slot, router.clone()));
+pub fn serve(mut listener: TcpListener, api: Api) -> BoxedFuture<'static, io::Result<()>> {
+    Box::pin(async move {
+        let (router, slots) = (router(api), Slots::new(CONNECTIONS_MAX));
+        loop {
+            let (stream, _) = Listener::accept(&mut listener).await;
+            if let Some(slot) = slots.admit().await {
+                tokio::spawn(connection(stream, slot, router.clone()));
+            }
         }
-    }
+    })
 }
 
 async fn connection(stream: TcpStream, slot: Slot, router: Router) {

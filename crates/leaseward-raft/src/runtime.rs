@@ -12,5 +12,8 @@ pub mod simulation;
 use std::future::Future;
 use std::pin::Pin;
 
-/// A boxed future, which lets a trait with async methods be used as a trait object.
+/// A boxed future.
+///
+/// The entry points of large subsystems return one, because the body of an `async fn`, and everything generic that it
+/// uses, is compiled again in each crate that awaits it.
 pub type BoxedFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

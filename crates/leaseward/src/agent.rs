@@ -24,6 +24,7 @@ use std::{fs, io};
 
 use leaseward_node::{Adopted, NodeConfig, NodeEvent, Supervisor, Watchdog, boot_id, fence};
 use leaseward_raft::net::wire::Renewed;
+use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{Certificate, FenceLevel};
@@ -116,48 +117,53 @@ impl Agent {
     /// # Errors
     /// [`Error::Start`]: `LW0600` for an unusable file or directory, `LW0343` for an unusable watchdog, or the code of
     /// a supervisor or network fence failure.
-    pub async fn open(config: AgentConfig, client: Client) -> Result<(Self, Vec<Adopted>)> {
-        for dir in [&config.data, &config.run_dir, &config.log_dir, &config.config_dir] {
-            fs::create_dir_all(dir)
-                .map_err(|error| failed(Code::Io, format!("cannot create {}: {error}", dir.display())))?;
-        }
-        client.known().remember_in(config.data.join("cluster")).map_err(|error| failed(Code::Io, error.to_string()))?;
-        let boot_id = boot_id().map_err(|error| failed(Code::Io, error.to_string()))?;
-        let node = NodeConfig {
-            run_dir: config.run_dir.clone(),
-            log_dir: config.log_dir.clone(),
-            shim_exe: config.shim_exe.clone(),
-            shim_arguments: config.shim_arguments.clone(),
-            machine: config.machine.clone(),
-            real_time: config.real_time,
-            interfaces: config.interfaces.clone(),
-        };
-        let (supervisor, adopted, events) =
-            Supervisor::open(node).await.map_err(|error| failed(error.code(), error.to_string()))?;
-        let watchdog_ms = match &config.watchdog {
-            None => None,
-            Some((path, timeout)) => guard(&supervisor, path, *timeout).await?,
-        };
-        let run_mark = resume::mark(&config.run_dir).map_err(|error| failed(Code::Io, error.to_string()))?;
-        let (real_time, network_fence) = (config.real_time, config.network_fence);
-        let level = tokio::task::spawn_blocking(move || fence::level(real_time)).await.unwrap_or_default();
-        if network_fence {
-            leaseward_node::address::check_network_fence()
-                .await
-                .map_err(|error| failed(error.code(), error.to_string()))?;
-        }
-        let level = with_more(level, network_fence, watchdog_ms.is_some());
-        let profile = MachineProfile {
-            labels: config.labels.clone(),
-            fence: level,
-            address: config.address.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            capacity: config.capacity,
-            start_slots: config.start_slots,
-            watchdog_ms,
-        };
-        info!(machine = %config.machine, fence = %profile.fence, adopted = adopted.len(), "agent started");
-        Ok((Self { config, client, boot_id, run_mark, supervisor, events, profile }, adopted))
+    pub fn open(config: AgentConfig, client: Client) -> BoxedFuture<'static, Result<(Self, Vec<Adopted>)>> {
+        Box::pin(async move {
+            for dir in [&config.data, &config.run_dir, &config.log_dir, &config.config_dir] {
+                fs::create_dir_all(dir)
+                    .map_err(|error| failed(Code::Io, format!("cannot create {}: {error}", dir.display())))?;
+            }
+            client
+                .known()
+                .remember_in(config.data.join("cluster"))
+                .map_err(|error| failed(Code::Io, error.to_string()))?;
+            let boot_id = boot_id().map_err(|error| failed(Code::Io, error.to_string()))?;
+            let node = NodeConfig {
+                run_dir: config.run_dir.clone(),
+                log_dir: config.log_dir.clone(),
+                shim_exe: config.shim_exe.clone(),
+                shim_arguments: config.shim_arguments.clone(),
+                machine: config.machine.clone(),
+                real_time: config.real_time,
+                interfaces: config.interfaces.clone(),
+            };
+            let (supervisor, adopted, events) =
+                Supervisor::open(node).await.map_err(|error| failed(error.code(), error.to_string()))?;
+            let watchdog_ms = match &config.watchdog {
+                None => None,
+                Some((path, timeout)) => guard(&supervisor, path, *timeout).await?,
+            };
+            let run_mark = resume::mark(&config.run_dir).map_err(|error| failed(Code::Io, error.to_string()))?;
+            let (real_time, network_fence) = (config.real_time, config.network_fence);
+            let level = tokio::task::spawn_blocking(move || fence::level(real_time)).await.unwrap_or_default();
+            if network_fence {
+                leaseward_node::address::check_network_fence()
+                    .await
+                    .map_err(|error| failed(error.code(), error.to_string()))?;
+            }
+            let level = with_more(level, network_fence, watchdog_ms.is_some());
+            let profile = MachineProfile {
+                labels: config.labels.clone(),
+                fence: level,
+                address: config.address.clone(),
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+                capacity: config.capacity,
+                start_slots: config.start_slots,
+                watchdog_ms,
+            };
+            info!(machine = %config.machine, fence = %profile.fence, adopted = adopted.len(), "agent started");
+            Ok((Self { config, client, boot_id, run_mark, supervisor, events, profile }, adopted))
+        })
     }
 
     /// Runs the agent until `stop` is cancelled. Servers then keep running until their deadlines, so that the next
@@ -166,70 +172,72 @@ impl Agent {
     /// # Cancel safety
     /// Not cancel safe: dropping the future leaves background tasks running. Cancel `stop` and await the future
     /// instead.
-    pub async fn run(mut self, mut adopted: Vec<Adopted>, stop: CancellationToken) {
-        let (reports, report_queue) = mpsc::channel(REPORTS_WAITING_MAX);
-        let reporter = tokio::spawn(crate::agent::reports::send(self.client.clone(), report_queue));
-        let (wanted, wanted_sets) = watch::channel(Wanted::new());
-        let (sync_reports, mut synced) = mpsc::channel(64);
-        let mut sync_config = MemberConfig::new(&self.config.config_dir, self.config.data.join("sync"));
-        sync_config.targets = self.config.targets.clone();
-        let (machine, log_dir) = (self.config.machine.clone(), self.config.log_dir.clone());
-        let readiness = Arc::clone(&self.config.readiness);
-        let drained = tokio::spawn(Arc::clone(&readiness).follow(self.client.another(), machine.clone()));
-        let gate = Arc::new(DrainSlots::new(self.client.another(), machine.clone(), readiness));
-        let answering = tokio::spawn(queries::answer(self.client.another(), machine, log_dir, sync_config.clone()));
-        let source = Arc::new(FromVoters::of(&self.client).beside(self.config.blobs.clone()));
-        sync_config.facts = Facts { machine: self.config.machine.to_string(), labels: self.config.labels.clone() };
-        sync_config.keys = self.config.keys.clone();
-        sync_config.filler = self.config.filler.clone();
-        let member = Member::spawn(sync_config, wanted_sets, source, gate, sync_reports);
-        // A reload may take longer than the session lives: servers are renewed until it is over.
-        let (told, stop, renewed) = (stop, CancellationToken::new(), self.config.renewed_while_stopping);
-        let put_away = tokio::spawn({
-            let stop = stop.clone();
-            async move {
-                told.cancelled().await;
-                let mut stopping = pin!(member.stop());
-                let in_time = timeout(renewed, &mut stopping).await.is_ok();
-                stop.cancel();
-                if !in_time {
-                    stopping.await;
+    pub fn run(mut self, mut adopted: Vec<Adopted>, stop: CancellationToken) -> BoxedFuture<'static, ()> {
+        Box::pin(async move {
+            let (reports, report_queue) = mpsc::channel(REPORTS_WAITING_MAX);
+            let reporter = tokio::spawn(crate::agent::reports::send(self.client.clone(), report_queue));
+            let (wanted, wanted_sets) = watch::channel(Wanted::new());
+            let (sync_reports, mut synced) = mpsc::channel(64);
+            let mut sync_config = MemberConfig::new(&self.config.config_dir, self.config.data.join("sync"));
+            sync_config.targets = self.config.targets.clone();
+            let (machine, log_dir) = (self.config.machine.clone(), self.config.log_dir.clone());
+            let readiness = Arc::clone(&self.config.readiness);
+            let drained = tokio::spawn(Arc::clone(&readiness).follow(self.client.another(), machine.clone()));
+            let gate = Arc::new(DrainSlots::new(self.client.another(), machine.clone(), readiness));
+            let answering = tokio::spawn(queries::answer(self.client.another(), machine, log_dir, sync_config.clone()));
+            let source = Arc::new(FromVoters::of(&self.client).beside(self.config.blobs.clone()));
+            sync_config.facts = Facts { machine: self.config.machine.to_string(), labels: self.config.labels.clone() };
+            sync_config.keys = self.config.keys.clone();
+            sync_config.filler = self.config.filler.clone();
+            let member = Member::spawn(sync_config, wanted_sets, source, gate, sync_reports);
+            // A reload may take longer than the session lives: servers are renewed until it is over.
+            let (told, stop, renewed) = (stop, CancellationToken::new(), self.config.renewed_while_stopping);
+            let put_away = tokio::spawn({
+                let stop = stop.clone();
+                async move {
+                    told.cancelled().await;
+                    let mut stopping = pin!(member.stop());
+                    let in_time = timeout(renewed, &mut stopping).await.is_ok();
+                    stop.cancel();
+                    if !in_time {
+                        stopping.await;
+                    }
+                }
+            });
+            let mut told = BTreeMap::new();
+            loop {
+                let session = tokio::select! {
+                    session = self.session(&mut adopted, &reports) => session,
+                    () = stop.cancelled() => break,
+                };
+                let serving = Serving {
+                    config: &self.config,
+                    client: &self.client,
+                    supervisor: &self.supervisor,
+                    events: &mut self.events,
+                    reports: &reports,
+                    wanted: &wanted,
+                    synced: &mut synced,
+                    told: &mut told,
+                    keeper: session,
+                };
+                match serving.run(&adopted, &stop).await {
+                    Ended::Stopped => break,
+                    Ended::SessionOver => {
+                        warn!(machine = %self.config.machine, "session ended; stopping all servers on this machine");
+                        adopted = Vec::new();
+                    }
                 }
             }
-        });
-        let mut told = BTreeMap::new();
-        loop {
-            let session = tokio::select! {
-                session = self.session(&mut adopted, &reports) => session,
-                () = stop.cancelled() => break,
-            };
-            let serving = Serving {
-                config: &self.config,
-                client: &self.client,
-                supervisor: &self.supervisor,
-                events: &mut self.events,
-                reports: &reports,
-                wanted: &wanted,
-                synced: &mut synced,
-                told: &mut told,
-                keeper: session,
-            };
-            match serving.run(&adopted, &stop).await {
-                Ended::Stopped => break,
-                Ended::SessionOver => {
-                    warn!(machine = %self.config.machine, "session ended; stopping all servers on this machine");
-                    adopted = Vec::new();
-                }
-            }
-        }
-        // Its events end after it: then a watchdog that nobody needs any more is asleep.
-        let Self { supervisor, mut events, .. } = self;
-        drop(supervisor);
-        while events.recv().await.is_some() {}
-        put_away.await.ok();
-        reporter.abort();
-        answering.abort();
-        drained.abort();
+            // Its events end after it: then a watchdog that nobody needs any more is asleep.
+            let Self { supervisor, mut events, .. } = self;
+            drop(supervisor);
+            while events.recv().await.is_some() {}
+            put_away.await.ok();
+            reporter.abort();
+            answering.abort();
+            drained.abort();
+        })
     }
 
     fn memory_path(&self) -> PathBuf {

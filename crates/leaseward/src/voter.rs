@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{self, ReignClock};
+use leaseward_raft::runtime::BoxedFuture;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_raft::{Replica, Settings, Start};
 use leaseward_state::order::Order;
@@ -48,25 +49,31 @@ impl Voter {
     ///
     /// # Errors
     /// As [`Voter::start`].
-    pub async fn start_keeping(settings: Settings, start: Start, content_kept: Duration) -> Result<Self> {
-        let store = open_store(&settings.data.join("blobs"))?;
-        let settings_data = settings.data.clone();
-        let replica = Replica::start(settings, start)
-            .await
-            .map_err(|error| Error::Start { code: error.code().to_owned(), why: error.to_string() })?;
-        let fences = settings_data.join("fence");
-        std::fs::create_dir_all(&fences).map_err(|error| Error::Start {
-            code: Code::Io.into(),
-            why: format!("cannot create {}: {error}", fences.display()),
-        })?;
-        let content = QuorumContent::new(replica.clone(), store).keeping(content_kept);
-        let shared = Arc::new(content.clone());
-        replica.check_publications(Arc::<QuorumContent>::downgrade(&shared));
-        replica.serve_blobs(Arc::new(content.local()));
-        let mut tasks = JoinSet::new();
-        tasks.spawn(content.clone().catch_up());
-        tasks.spawn(run_master(replica.clone(), content, fences));
-        Ok(Self { replica, content: shared, _tasks: tasks })
+    pub fn start_keeping(
+        settings: Settings,
+        start: Start,
+        content_kept: Duration,
+    ) -> BoxedFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let store = open_store(&settings.data.join("blobs"))?;
+            let settings_data = settings.data.clone();
+            let replica = Replica::start(settings, start)
+                .await
+                .map_err(|error| Error::Start { code: error.code().to_owned(), why: error.to_string() })?;
+            let fences = settings_data.join("fence");
+            std::fs::create_dir_all(&fences).map_err(|error| Error::Start {
+                code: Code::Io.into(),
+                why: format!("cannot create {}: {error}", fences.display()),
+            })?;
+            let content = QuorumContent::new(replica.clone(), store).keeping(content_kept);
+            let shared = Arc::new(content.clone());
+            replica.check_publications(Arc::<QuorumContent>::downgrade(&shared));
+            replica.serve_blobs(Arc::new(content.local()));
+            let mut tasks = JoinSet::new();
+            tasks.spawn(content.clone().catch_up());
+            tasks.spawn(run_master(replica.clone(), content, fences));
+            Ok(Self { replica, content: shared, _tasks: tasks })
+        })
     }
 
     /// Returns the Raft replica.

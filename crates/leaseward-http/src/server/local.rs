@@ -5,6 +5,7 @@
 use std::io;
 
 use axum::serve::Listener;
+use leaseward_raft::runtime::BoxedFuture;
 use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
 use tracing::{debug, warn};
@@ -17,10 +18,12 @@ use crate::server::router;
 ///
 /// # Errors
 /// Those of the listener; none in practice, as failed connections are skipped.
-pub async fn serve_local(listener: UnixListener, api: Api, own: u32) -> io::Result<()> {
-    // The kernel says who they are: no token could say more.
-    let router = router(api).layer(axum::Extension(LocalCaller));
-    axum::serve(RestrictedListener { listener, own }, router.into_make_service()).await
+pub fn serve_local(listener: UnixListener, api: Api, own: u32) -> BoxedFuture<'static, io::Result<()>> {
+    Box::pin(async move {
+        // The kernel says who they are: no token could say more.
+        let router = router(api).layer(axum::Extension(LocalCaller));
+        axum::serve(RestrictedListener { listener, own }, router.into_make_service()).await
+    })
 }
 
 /// A listener that accepts connections only from root and one other user.

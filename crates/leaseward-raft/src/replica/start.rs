@@ -37,7 +37,7 @@ use crate::replica::rpc::Server;
 use crate::replica::shared::{Core, Shared};
 use crate::replica::{Replica, Start, divergence, housekeeping};
 use crate::runtime::clock::{GrantClock, KernelClock};
-use crate::runtime::random;
+use crate::runtime::{BoxedFuture, random};
 use crate::settings::Settings;
 use crate::storage::cluster_id::ClusterId;
 use crate::storage::identity::DataDir;
@@ -58,89 +58,91 @@ impl Replica {
     ///
     /// # Errors
     /// [`StartError`], with a stable code.
-    pub async fn start_with_clock(
+    pub fn start_with_clock(
         settings: Settings,
         start: Start,
         clock: Box<dyn GrantClock>,
-    ) -> Result<Self, StartError> {
-        let mut data = DataDir::open(&settings.data)?;
-        let instance = random::unique();
-        let is_new = data.identity().is_none();
-        let identity = match data.identity() {
-            Some(identity) => identity.clone(),
-            None => match &start {
-                Start::Bootstrap => data.begin(ClusterId::first(random::unique()).id(), 1)?,
-                Start::Join { addresses, replace } => {
-                    let joined = join::ask(&settings, addresses, *replace, instance).await?;
-                    data.claim(joined.cluster, joined.node, ClusterId::of(joined.cluster).generation().0)?
-                }
-            },
-        };
-        let bootstrap = data.is_beginning();
-        if !data.is_in_place() {
-            warn!(dir = %settings.data.display(), "this data directory was copied or moved; checking with the peers that it is current");
-        }
-        let listener = settings
-            .transport
-            .listen(settings.listen)
-            .await
-            .map_err(|error| StartError::Io { what: format!("cannot listen on {}", settings.listen), error })?;
-        let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster)
-            .map_err(|error| StartError::Io { what: "cannot open the snapshots".into(), error })?;
-        let clock: Arc<dyn GrantClock> = Arc::from(clock);
-        let word = LastLeaderAck::on(Arc::clone(&clock));
-        let (opened, published, keeper) = open::stores(&settings, &data, &identity, &snapshots, word).await?;
-
-        let memory = PeerTracker::open(data.path(), identity.cluster);
-        let links = Links::new(settings.transport, identity.cluster, identity.node, instance);
-        let (core_started, _) = watch::channel(false);
-        let shared = Arc::new(Shared {
-            settings,
-            identity,
-            instance,
-            links,
-            memory: Arc::new(memory),
-            heard: Arc::default(),
-            fresh: Freshness::default(),
-            snapshots,
-            outgoing: Outgoing::default(),
-            blobs: OnceLock::new(),
-            content_complete: std::sync::atomic::AtomicU64::new(0),
-            core: OnceLock::new(),
-            quarantined: Mutex::new(None),
-            divergence: watch::Sender::new(Divergence::recorded(data.path())),
-            digests: opened.machine.digests(),
-            log: opened.log.clone(),
-            trusts_local_users: OnceLock::new(),
-            publish_check: OnceLock::new(),
-            disk_full: AtomicBool::new(false),
-            bulk_heard: Mutex::default(),
-            sequence: std::sync::atomic::AtomicU64::new(1),
-            questions: AgentQueries::default(),
-            published,
-            core_started,
-            tasks: Mutex::new(JoinSet::new()),
-            keeper: Mutex::new(keeper),
-            data: Mutex::new(Some(data)),
-        });
-        let server = Arc::new(Server(Arc::downgrade(&shared)));
-        shared.spawn(listener::run(listener, server));
-        let replica = Self { shared: Arc::clone(&shared) };
-        let weak = Arc::downgrade(&shared);
-        shared.spawn(async move {
-            let join = if let Start::Join { addresses, .. } = &start { addresses.as_slice() } else { &[] };
-            // Nobody remembers anything of a node that has never been.
-            let has_no_past = is_new || bootstrap && opened.membership.voters.is_empty();
-            let takes_part = has_no_past || Shared::recall(&weak, &opened, join).await;
-            let Some(shared) = weak.upgrade() else { return };
-            if takes_part {
-                shared.start_core(opened, clock, bootstrap).await;
-            } else {
-                // Where it came first, its peers would take it for the node, and not the one that it is a copy of.
-                shared.links.close().await;
+    ) -> BoxedFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let mut data = DataDir::open(&settings.data)?;
+            let instance = random::unique();
+            let is_new = data.identity().is_none();
+            let identity = match data.identity() {
+                Some(identity) => identity.clone(),
+                None => match &start {
+                    Start::Bootstrap => data.begin(ClusterId::first(random::unique()).id(), 1)?,
+                    Start::Join { addresses, replace } => {
+                        let joined = join::ask(&settings, addresses, *replace, instance).await?;
+                        data.claim(joined.cluster, joined.node, ClusterId::of(joined.cluster).generation().0)?
+                    }
+                },
+            };
+            let bootstrap = data.is_beginning();
+            if !data.is_in_place() {
+                warn!(dir = %settings.data.display(), "this data directory was copied or moved; checking with the peers that it is current");
             }
-        });
-        Ok(replica)
+            let listener = settings
+                .transport
+                .listen(settings.listen)
+                .await
+                .map_err(|error| StartError::Io { what: format!("cannot listen on {}", settings.listen), error })?;
+            let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster)
+                .map_err(|error| StartError::Io { what: "cannot open the snapshots".into(), error })?;
+            let clock: Arc<dyn GrantClock> = Arc::from(clock);
+            let word = LastLeaderAck::on(Arc::clone(&clock));
+            let (opened, published, keeper) = open::stores(&settings, &data, &identity, &snapshots, word).await?;
+
+            let memory = PeerTracker::open(data.path(), identity.cluster);
+            let links = Links::new(settings.transport, identity.cluster, identity.node, instance);
+            let (core_started, _) = watch::channel(false);
+            let shared = Arc::new(Shared {
+                settings,
+                identity,
+                instance,
+                links,
+                memory: Arc::new(memory),
+                heard: Arc::default(),
+                fresh: Freshness::default(),
+                snapshots,
+                outgoing: Outgoing::default(),
+                blobs: OnceLock::new(),
+                content_complete: std::sync::atomic::AtomicU64::new(0),
+                core: OnceLock::new(),
+                quarantined: Mutex::new(None),
+                divergence: watch::Sender::new(Divergence::recorded(data.path())),
+                digests: opened.machine.digests(),
+                log: opened.log.clone(),
+                trusts_local_users: OnceLock::new(),
+                publish_check: OnceLock::new(),
+                disk_full: AtomicBool::new(false),
+                bulk_heard: Mutex::default(),
+                sequence: std::sync::atomic::AtomicU64::new(1),
+                questions: AgentQueries::default(),
+                published,
+                core_started,
+                tasks: Mutex::new(JoinSet::new()),
+                keeper: Mutex::new(keeper),
+                data: Mutex::new(Some(data)),
+            });
+            let server = Arc::new(Server(Arc::downgrade(&shared)));
+            shared.spawn(listener::run(listener, server));
+            let replica = Self { shared: Arc::clone(&shared) };
+            let weak = Arc::downgrade(&shared);
+            shared.spawn(async move {
+                let join = if let Start::Join { addresses, .. } = &start { addresses.as_slice() } else { &[] };
+                // Nobody remembers anything of a node that has never been.
+                let has_no_past = is_new || bootstrap && opened.membership.voters.is_empty();
+                let takes_part = has_no_past || Shared::recall(&weak, &opened, join).await;
+                let Some(shared) = weak.upgrade() else { return };
+                if takes_part {
+                    shared.start_core(opened, clock, bootstrap).await;
+                } else {
+                    // Where it came first, its peers would take it for the node, and not the one that it is a copy of.
+                    shared.links.close().await;
+                }
+            });
+            Ok(replica)
+        })
     }
 }
 

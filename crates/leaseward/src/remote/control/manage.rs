@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_raft::net::wire::{MachineView, Renewal, Renewed};
+use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::command::OpenMachine;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::order::Action;
@@ -45,17 +46,21 @@ const AGAIN: Duration = Duration::from_millis(250);
 ///
 /// # Cancel safety
 /// Not cancel safe: dropping the future leaves background tasks running.
-pub async fn run(config: ControlConfig, client: Client, stop: CancellationToken) -> Result<()> {
-    let memory = StartedServers::open(&config.data)
-        .map_err(|error| Error::Start { code: Code::Io.into(), why: format!("{}: {error}", config.data.display()) })?;
-    let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
-    let reporter = tokio::spawn(crate::agent::reports::send(client.clone(), queue));
-    let asker = ScriptClient::new(config.ssh.clone(), config.control.clone());
-    let mut manager =
-        Manager { asker, memory, reports, tended: BTreeMap::new(), ended: BTreeMap::new(), client, config };
-    manager.serve_while_alone(&stop).await;
-    reporter.abort();
-    Ok(())
+pub fn run(config: ControlConfig, client: Client, stop: CancellationToken) -> BoxedFuture<'static, Result<()>> {
+    Box::pin(async move {
+        let memory = StartedServers::open(&config.data).map_err(|error| Error::Start {
+            code: Code::Io.into(),
+            why: format!("{}: {error}", config.data.display()),
+        })?;
+        let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
+        let reporter = tokio::spawn(crate::agent::reports::send(client.clone(), queue));
+        let asker = ScriptClient::new(config.ssh.clone(), config.control.clone());
+        let mut manager =
+            Manager { asker, memory, reports, tended: BTreeMap::new(), ended: BTreeMap::new(), client, config };
+        manager.serve_while_alone(&stop).await;
+        reporter.abort();
+        Ok(())
+    })
 }
 
 struct Manager {
