@@ -448,24 +448,8 @@ impl Profile {
 fn suggestion(message: &str) -> Option<String> {
     let mut quoted = message.split('`').skip(1).step_by(2);
     let unknown = quoted.next()?;
-    let nearest = quoted.min_by_key(|known| distance(unknown, known))?;
-    (distance(unknown, nearest) <= 3).then(|| nearest.to_owned())
-}
-
-/// Returns how many letters must change to make one word of the other.
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, left) in a.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, right) in b.iter().enumerate() {
-            let change = diagonal + usize::from(left != *right);
-            diagonal = row[j + 1];
-            row[j + 1] = change.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[b.len()]
+    let nearest = quoted.min_by_key(|known| strsim::levenshtein(unknown, known))?;
+    (strsim::levenshtein(unknown, nearest) <= 3).then(|| nearest.to_owned())
 }
 
 fn host_name() -> String {
