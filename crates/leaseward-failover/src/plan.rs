@@ -169,7 +169,7 @@ fn fenced(
     if let Some(proof) = &expired.fence {
         return Fenced::Yes(proof.clone());
     }
-    let Some(grace_ms) = server.spec.grace_ms.or(expired.earned.grace_ms(server.spec.requires_fence)) else {
+    let Some(grace_ms) = server.spec.effective_grace_ms(expired.earned) else {
         return Fenced::Never;
     };
     // First the copy's own deadline, then the grace for the fence to have worked.

@@ -155,7 +155,7 @@ impl DryRun {
                 .machine(&expired.machine)
                 .and_then(|machine| before.session(machine.session?))
                 .map_or(0, |session| session.ttl_ms + session.ttl_ms.div_ceil(500));
-            let grace = spec.grace_ms.or(expired.earned.grace_ms(spec.requires_fence));
+            let grace = spec.effective_grace_ms(expired.earned);
             let wait = if expired.fence.is_some() { Some(0) } else { grace.map(|grace| ttl + grace) };
             self.waits.entry(name).or_insert(wait);
         }

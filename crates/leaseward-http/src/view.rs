@@ -243,7 +243,7 @@ fn worst_case(state: &State, server: &Server, machine: &MachineName) -> Option<D
     let machine = state.machine(machine)?;
     let ttl = state.session(machine.session?)?.ttl_ms;
     let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
-    let grace = server.spec.grace_ms.or(earned.grace_ms(server.spec.requires_fence))?;
+    let grace = server.spec.effective_grace_ms(earned)?;
     Some(Duration::from_millis((ttl + ttl.div_ceil(500)).saturating_add(grace)))
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use expect_test::{Expect, expect};
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{FenceLevel, RestartPolicy, Wanted};
+use leaseward_state::server::{FenceLevel, Hook, HookStep, Mount, RestartPolicy, Wanted};
 use leaseward_state::{Term, UnixMillis};
 
 use crate::world::{Dice, World, machines, ms};
@@ -372,4 +372,25 @@ fn the_grace_is_the_shortest_of_the_levels_that_a_server_is_content_with() {
             assign b to m2 (MachineLost) proof Grace(11000)
         "]],
     );
+}
+
+#[test]
+fn disk_that_relies_on_a_fence_hook_waits_for_proof() {
+    let mut world = World::default();
+    world.machine("m1", FenceLevel::F2);
+    world.machine("m2", FenceLevel::F2);
+    world.server("a", |spec| {
+        spec.mounts =
+            vec![Mount { device: "/dev/x".into(), at: "/srv".into(), fs_type: "ext4".into(), options: vec![] }];
+        spec.hooks.insert(HookStep::Fence, Hook { command: vec!["/bin/fence".into()], timeout_ms: 1_000 });
+    });
+    world.carry_out();
+    world.close("m1");
+    for now in [0, 3_600_000] {
+        world.now = ms(now);
+        let plan = world.plan_text();
+        assert!(plan.contains("a waits") && !plan.contains("assign"), "{plan}");
+    }
+    world.dead("a", None);
+    assert!(world.plan_text().starts_with("assign a to m2"));
 }

@@ -203,13 +203,13 @@ fn ended(says: &mut Explanation, server: &Server, expired: &Expired, leader: Opt
     if let Some(how) = &expired.fence {
         return says.because(format!("proof that the instance is dead: {}", proof(how)));
     }
-    match server.spec.grace_ms.or(expired.earned.grace_ms(server.spec.requires_fence)) {
+    match server.spec.effective_grace_ms(expired.earned) {
         Some(grace) => says.because(format!(
             "without proof, the leader considers the instance dead {} after it saw the session end",
             Duration::from_millis(expired.wait_ms + grace)
         )),
         None => says.because(format!(
-            "{} has fence level {}, which has no default grace period, and `grace` is not set: its agent must \
+            "{} has fence level {}, which gives this server no default grace period, and `grace` is not set: its agent must \
              reconnect and prove that the instance is dead",
             expired.machine, expired.earned.level
         )),

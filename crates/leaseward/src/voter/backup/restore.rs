@@ -171,14 +171,15 @@ fn copies_end_within(state: &State) -> Duration {
 fn grace(state: &State, server: &Server) -> Duration {
     let of_machine = |(_, machine): (_, &Machine)| {
         let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
-        earned.grace_ms(server.spec.requires_fence)
+        server.spec.effective_grace_ms(earned).or(earned.grace_ms(server.spec.requires_fence))
     };
     let of_copy = match &server.placement {
         Placement::Assigned(assignment) => Some(assignment.fence),
         Placement::Expired(expired) => Some(expired.earned),
         Placement::Unplaced { .. } | Placement::Failed { .. } => None,
     };
-    let of_copy = of_copy.and_then(|earned| earned.grace_ms(server.spec.requires_fence));
+    let of_copy = of_copy
+        .and_then(|earned| server.spec.effective_grace_ms(earned).or(earned.grace_ms(server.spec.requires_fence)));
     let earned = state.machines().filter_map(of_machine).chain(of_copy).max();
     Duration::from_millis(server.spec.grace_ms.or(earned).unwrap_or(0))
 }
