@@ -2,21 +2,32 @@
 //!
 //! Invariants:
 //! - A server is recorded before its start is requested, and removed only after the script reports it stopped.
+//! - The environment of its start is recorded with it, because the script may need that to find the server.
 //! - One process uses the record at a time.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use leaseward_state::{FencingToken, ServerName};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::remote::control::request::is_variable;
+
+type Environment = BTreeMap<String, String>;
+
+const ENVIRONMENTS: &str = "environments.json";
 
 /// The servers that may be running. Clones share state.
 #[derive(Debug, Clone)]
 pub(crate) struct StartedServers {
     path: PathBuf,
     known: Arc<Mutex<BTreeMap<ServerName, FencingToken>>>,
+    environments: Arc<Mutex<BTreeMap<ServerName, Environment>>>,
     _lock: Arc<File>,
 }
 
@@ -30,12 +41,9 @@ impl StartedServers {
         let lock = File::create(dir.join("lock"))?;
         lock.try_lock().map_err(|_| io::Error::other(format!("another process has locked {}", dir.display())))?;
         let path = dir.join("may-live.json");
-        let known = match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
-            Err(error) => return Err(error),
-        };
-        Ok(Self { path, known: Arc::new(Mutex::new(known)), _lock: Arc::new(lock) })
+        let known = Arc::new(Mutex::new(load(&path)?));
+        let environments = Arc::new(Mutex::new(load(&dir.join(ENVIRONMENTS))?));
+        Ok(Self { path, known, environments, _lock: Arc::new(lock) })
     }
 
     pub(crate) fn all(&self) -> BTreeMap<ServerName, FencingToken> {
@@ -53,28 +61,53 @@ impl StartedServers {
     pub(crate) fn add(&self, server: &ServerName, token: FencingToken) -> io::Result<()> {
         let mut known = self.known.lock().expect("the lock is not poisoned");
         known.insert(server.clone(), token);
-        self.save(&known)
+        save(&self.path, &*known)
     }
 
     /// Forgets a server of which nothing runs.
     pub(crate) fn remove(&self, server: &ServerName) {
         let mut known = self.known.lock().expect("the lock is not poisoned");
         if known.remove(server).is_some()
-            && let Err(error) = self.save(&known)
+            && let Err(error) = save(&self.path, &*known)
         {
             // A name too many costs a question after the next start.
             tracing::warn!(%server, %error, "failed to remove the record of a stopped server");
         }
     }
 
-    fn save(&self, known: &BTreeMap<ServerName, FencingToken>) -> io::Result<()> {
-        let temporary = self.path.with_extension("tmp");
-        let mut file = File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec(known)?)?;
-        file.sync_all()?;
-        fs::rename(temporary, &self.path)?;
-        self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    /// Returns the environment with which a recorded server was started.
+    pub(crate) fn environment(&self, server: &ServerName) -> Option<Environment> {
+        self.token(server)?;
+        self.environments.lock().expect("the lock is not poisoned").get(server).cloned()
     }
+
+    /// Durably records a server's environment, and drops those of stopped servers.
+    pub(crate) fn record_environment(&self, server: &ServerName, mut environment: Environment) -> io::Result<()> {
+        // A name that no shell accepts fails the start. It must not fail every later call too.
+        environment.retain(|name, _| is_variable(name));
+        let mut all = self.environments.lock().expect("the lock is not poisoned");
+        all.retain(|server, _| self.token(server).is_some());
+        all.insert(server.clone(), environment);
+        save(&self.path.with_file_name(ENVIRONMENTS), &*all)
+    }
+}
+
+fn load<T: DeserializeOwned + Default>(path: &Path) -> io::Result<T> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        Err(error) => Err(error),
+    }
+}
+
+fn save(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    // Environments may hold secrets.
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    file.write_all(&serde_json::to_vec(value)?)?;
+    file.sync_all()?;
+    fs::rename(temporary, path)?;
+    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
 #[cfg(test)]

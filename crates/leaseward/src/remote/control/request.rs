@@ -93,7 +93,7 @@ fn end(nonce: &str) -> String {
     format!("-----LEASEWARD END {nonce} ")
 }
 
-fn is_variable(name: &str) -> bool {
+pub(super) fn is_variable(name: &str) -> bool {
     !name.starts_with(|c: char| c.is_ascii_digit())
         && !name.is_empty()
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')

@@ -121,7 +121,7 @@ impl ServerController {
                 // Nothing was started under this token here, as far as we know: its script has the last word.
                 return None;
             };
-            match self.status(&spec.environment).await {
+            match self.status().await {
                 Ok(State::Stopped) => return self.launch(&spec, told).await,
                 Ok(state) => {
                     warn!(server = %self.server, ?state, "an earlier instance is still running; killing it first");
@@ -151,7 +151,10 @@ impl ServerController {
         if !granted {
             return Some(false);
         }
-        if let Err(error) = self.memory.add(&self.server, self.token) {
+        let recorded = self.memory.add(&self.server, self.token);
+        if let Err(error) =
+            recorded.and_then(|()| self.memory.record_environment(&self.server, spec.environment.clone()))
+        {
             return Some(self.gone(ServerReport::NotStarted { why: format!("{}: {error}", Code::Io) }).await);
         }
         let words: Vec<&str> =
@@ -177,13 +180,19 @@ impl ServerController {
 
     /// One look at a server that should run. What it returns ends [`ServerController::run`].
     async fn keep(&mut self, spec: &ServerSpec, told: &mut RunHistory) -> Option<bool> {
+        // Release 6acb461 recorded no environments.
+        if self.memory.environment(&self.server).is_none()
+            && let Err(error) = self.memory.record_environment(&self.server, spec.environment.clone())
+        {
+            warn!(server = %self.server, %error, "failed to record the server's environment");
+        }
         let late = Duration::from_millis(spec.start_timeout_ms);
         if told.spec.as_ref().is_some_and(|started| !started.runs_alike(spec)) {
             info!(server = %self.server, "server spec changed; restarting in place");
             let stopped = self.end(Verb::Stop, Duration::from_millis(spec.stop_grace_ms)).await;
             return if stopped { self.launch(spec, told).await } else { None };
         }
-        match self.status(&spec.environment).await {
+        match self.status().await {
             Ok(State::Running) => {
                 told.up_since = None;
                 self.tell(ServerStatus::Running { pid: 0 }, told).await;
@@ -230,14 +239,14 @@ impl ServerController {
     /// Asks it to end, and waits. Returns whether nothing of it runs.
     async fn end(&mut self, verb: Verb, grace: Duration) -> bool {
         let words = [self.server.as_str()];
-        let environment = self.environment(&BTreeMap::new());
+        let environment = self.instance_environment();
         let deadline = Instant::now() + grace;
         if verb == Verb::Stop {
             if let Err(why) = self.asker.control(verb, &environment, &words, grace + QUICKLY).await {
                 warn!(server = %self.server, %why, "stop request failed; the server may still be running");
             }
             while Instant::now() < deadline && *self.wish.borrow() != DesiredState::Kill {
-                if self.status(&BTreeMap::new()).await == Ok(State::Stopped) {
+                if self.status().await == Ok(State::Stopped) {
                     return true;
                 }
                 sleep(self.poll.min(deadline.saturating_duration_since(Instant::now()))).await;
@@ -246,11 +255,17 @@ impl ServerController {
         if let Err(why) = self.asker.control(Verb::Kill, &environment, &words, QUICKLY).await {
             warn!(server = %self.server, %why, "kill request failed; the server may still be running");
         }
-        self.status(&BTreeMap::new()).await == Ok(State::Stopped)
+        self.status().await == Ok(State::Stopped)
     }
 
-    async fn status(&self, environment: &BTreeMap<String, String>) -> Result<State, ScriptError> {
-        self.asker.status(&self.environment(environment), self.server.as_str(), QUICKLY).await
+    /// Returns the environment for a call about the instance that may be running: the one that it was started with.
+    fn instance_environment(&self) -> BTreeMap<String, String> {
+        let started_with = self.memory.environment(&self.server);
+        self.environment(&started_with.or_else(|| Some(self.wants_to_run()?.environment)).unwrap_or_default())
+    }
+
+    async fn status(&self) -> Result<State, ScriptError> {
+        self.asker.status(&self.instance_environment(), self.server.as_str(), QUICKLY).await
     }
 
     fn environment(&self, more: &BTreeMap<String, String>) -> BTreeMap<String, String> {
