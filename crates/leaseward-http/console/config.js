@@ -71,7 +71,7 @@ export async function one(name, chosen) {
   return [
     h("h1", {}, `config/${name} `, h("span", { class: "dim" }, set.version ? `v${set.version}` : "no version yet")),
     set.rollout && rolling(name, set.rollout),
-    set.pins?.length > 0 && h("p", { class: "notice" }, "Pinned: ", set.pins.map((/** @type {any} */ pin) => `${pin.machine ?? "all members"} at v${pin.version}`).join(", ")),
+    set.pins?.length > 0 && h("p", { class: "notice" }, "Pinned: ", set.pins.map((/** @type {any} */ pin) => `${pin.machine ?? "all members"} ${pin.version ? `at v${pin.version}` : "as is"}`).join(", ")),
     monitor(name, members, chosen),
     programs(members.programs ?? []),
     happened(name, events.items),

@@ -97,7 +97,7 @@ fn haproxy_is_drained_until_no_session_is_left() {
         "bin/socat",
         "read -r line; echo asked $line >> $(dirname $state)/calls
          case $line in 'show stat') if [ -e $state ]; then now=0; else now=3; touch $state; fi
-             echo pay,FRONTEND,,,9,; echo pay,pay-1,0,0,$now,7 ;; esac",
+             echo pay,FRONTEND,,,9,; echo pay,pay-1,0,0,$now,7; echo pay,BACKEND,0,0,9,9; echo ;; esac",
     );
     let run = |step: &str| bench.run("haproxy-drain", &["/run/admin.sock", "pay/pay-1", step], &[]);
     let (code, calls) = run("pre_stop");
