@@ -1,7 +1,5 @@
 //! Tests output handling: closed pipes, full disks, and control characters in untrusted text.
 
-mod fake;
-
 use std::fs::{self, File};
 use std::process::Stdio;
 

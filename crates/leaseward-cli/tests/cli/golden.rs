@@ -1,9 +1,6 @@
 //! Compares each command's output, in every format, with golden files after redacting values that vary between runs.
 //! `UPDATE_EXPECT=1` regenerates the files.
 
-mod redact;
-mod stage;
-
 use std::fmt::Write;
 
 use expect_test::expect_file;

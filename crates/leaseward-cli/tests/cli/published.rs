@@ -1,7 +1,5 @@
 //! Tests the safeguards of `config publish`: confirmation, input validation and waiting for members.
 
-mod fake;
-
 use std::fs;
 use std::io::Write as _;
 use std::process::{Command, Stdio};

@@ -100,12 +100,12 @@ fn an_agent_that_is_told_to_stop_beside_no_server_lets_the_watchdog_sleep() {
 /// Whoever takes it as it is has an agent that starts, and servers that outlive it.
 #[test]
 fn the_unit_for_systemd_starts_an_agent_and_leaves_its_servers_alone() {
-    let unit = include_str!("../../../config/leaseward.service");
+    let unit = include_str!("../../../../config/leaseward.service");
     let line = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).expect("it says so");
     assert_eq!(line("KillMode="), "process");
     let home = tempfile::tempdir().expect("a directory");
     let settings = home.path().join("leaseward.toml");
-    fs::write(&settings, include_str!("../../../config/leaseward.toml")).expect("written");
+    fs::write(&settings, include_str!("../../../../config/leaseward.toml")).expect("written");
     let words = line("ExecStart=").split(' ').skip(1).map(|word| match word.ends_with(".toml") {
         true => settings.to_str().expect("text").to_owned(),
         false => word.to_owned(),

@@ -1,7 +1,5 @@
 //! Tests paginated lists and compacted event history.
 
-mod fake;
-
 use serde_json::{Value, json};
 
 use crate::fake::{Answer, Fake, ok, refusal, stderr};

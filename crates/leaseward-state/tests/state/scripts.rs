@@ -3,9 +3,7 @@
 //! Each file in `scripts/` is one scenario, and every step checks the invariants. After an intended change, run
 //! `UPDATE_GOLDENFILES=1 cargo test -p leaseward-state` and review the diff.
 
-mod script;
-
-use script::Story;
+use crate::script::Story;
 
 fn run(name: &str) {
     let path = format!("{}/tests/scripts/{name}", env!("CARGO_MANIFEST_DIR"));

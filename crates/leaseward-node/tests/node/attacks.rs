@@ -5,8 +5,6 @@
 //! runs, also as an unprivileged user.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-mod support;
-
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
@@ -14,7 +12,8 @@ use leaseward_node::BootInstant;
 use leaseward_node::doctor::attack::{Arena, Cell, Fault, MATRIX, PACKETS, PACKETS_UNFENCED, verdict};
 use leaseward_state::server::FenceLevel;
 use rustix::process::Signal;
-use support::{NOBODY, PATIENCE, Stage, alone, is_root, open, signal, wait_for_end};
+
+use crate::support::{NOBODY, PATIENCE, Stage, alone, is_root, open, signal, wait_for_end};
 
 /// Makes a shim that only its own loop ends.
 const MUTANT: &str = "--mutant-without-kernel-timer";

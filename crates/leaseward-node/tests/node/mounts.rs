@@ -1,8 +1,6 @@
 //! Tests that a server's mounts are proven released before its exit is reported, whichever process dies meanwhile.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-mod support;
-
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -10,11 +8,12 @@ use leaseward_node::{BootInstant, Error, HookOutcome, NodeEvent, NodeEventKind, 
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Exit, HookStep, Mount, ServerSpec};
 use rustix::process::Signal;
-use support::around::{Ground, at_steps, hook, lines, mounted, run, tmpfs};
-use support::node::{TOKEN, next, order, pay, shell, supervise, words};
-use support::{PATIENCE, Stage, alone_async, is_root, lives, open, signal, wait_for, wait_for_end};
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
+
+use crate::support::around::{Ground, at_steps, hook, lines, mounted, run, tmpfs};
+use crate::support::node::{TOKEN, next, order, pay, shell, supervise, words};
+use crate::support::{PATIENCE, Stage, alone_async, is_root, lives, open, signal, wait_for, wait_for_end};
 
 /// A process that stands in a directory; gone when dropped.
 struct Squatter(Child);

@@ -1,13 +1,10 @@
 //! Tests the supervisor with real servers: start, stop, adoption and rejected requests.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-mod support;
-
 use std::path::Path;
 use std::time::Duration;
 
-use leaseward_node::limits::LOG_BYTES_MAX;
-use leaseward_node::limits::SPARE_SHIMS;
+use leaseward_node::limits::{LOG_BYTES_MAX, SPARE_SHIMS};
 use leaseward_node::os::file_limit;
 use leaseward_node::supervisor::Started;
 use leaseward_node::{BootInstant, Error, NodeEventKind, StartOrder, StopMode, Supervisor, boot_id};
@@ -16,10 +13,13 @@ use leaseward_state::server::{Exit, HealthCheck, HookStep, Probe, ServerSpec};
 use leaseward_state::token::FencingToken;
 use rustix::fs::Mode;
 use rustix::process::{Resource, Signal, getrlimit, umask};
-use support::around::hook;
-use support::node::{TOKEN, config, later, log_line, order, pay, shell, spec, supervise, words};
-use support::{NOBODY, PATIENCE, Stage, alone, alone_async, is_root, lives, open, signal, wait_for, wait_for_end};
 use tokio::time::timeout;
+
+use crate::support::around::hook;
+use crate::support::node::{TOKEN, config, later, log_line, order, pay, shell, spec, supervise, words};
+use crate::support::{
+    NOBODY, PATIENCE, Stage, alone, alone_async, is_root, lives, open, signal, wait_for, wait_for_end,
+};
 
 #[tokio::test]
 async fn a_stopped_server_leaves_a_certificate_and_no_process() {

@@ -1,7 +1,5 @@
 //! Tests how commands handle errors, slow responses and malicious responses from the cluster.
 
-mod fake;
-
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Stdio;

@@ -1,15 +1,5 @@
 //! Tests that every command either changes nothing under `--dry-run` or rejects the flag.
 
-#[path = "../src/args.rs"]
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is looked at")]
-mod args;
-#[path = "../src/duration.rs"]
-#[allow(dead_code, reason = "as above")]
-mod duration;
-mod fake;
-#[path = "../src/timestamp.rs"]
-mod timestamp;
-
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -108,7 +98,7 @@ fn what_cannot_say_what_it_would_do_refuses_and_nothing_does_anything() {
     fs::write(home.join("leaseward.toml"), "[node]\nname = \"n1\"\n").expect("written");
     let before = tree(home);
     let mut lines: Vec<String> = MORE.iter().map(|line| (*line).to_owned()).collect();
-    examples(&args::Arguments::command(), &mut lines);
+    examples(&crate::args::Arguments::command(), &mut lines);
     assert!(lines.len() > 100, "{} lines", lines.len());
     for line in lines.iter().map(|line| words(line)) {
         let text = line.join(" ");

@@ -1,15 +1,14 @@
 //! Tests that a guarded command keeps its caller's terminal and dies with its lease, whatever happens to the caller.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-mod support;
-
 use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use leaseward_node::BootInstant;
 use rustix::process::Signal;
-use support::{PATIENCE, Player, Stage, alone, is_root, open, signal, wait_for, wait_for_end};
+
+use crate::support::{PATIENCE, Player, Stage, alone, is_root, open, signal, wait_for, wait_for_end};
 
 /// The victim's main process, found by its parents: caller, shim, init, victim.
 fn init_of(player: &Player) -> u32 {

@@ -1,15 +1,5 @@
 //! Tests that every command's help ends with two examples, and that each example works.
 
-#[path = "../src/args.rs"]
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is looked at")]
-mod args;
-#[path = "../src/duration.rs"]
-#[allow(dead_code, reason = "as above")]
-mod duration;
-mod stage;
-#[path = "../src/timestamp.rs"]
-mod timestamp;
-
 use clap::{Command, CommandFactory};
 
 use crate::stage::Stage;
@@ -95,7 +85,7 @@ fn walk(command: &Command, path: &str, visit: &mut impl FnMut(&str, &Command)) {
 #[test]
 fn every_help_ends_with_two_examples_of_its_command() {
     let mut seen = 0;
-    walk(&args::Arguments::command(), "leaseward", &mut |path, command| {
+    walk(&crate::args::Arguments::command(), "leaseward", &mut |path, command| {
         let examples = examples(command);
         assert_eq!(examples.len(), 2, "{path}: {examples:?}");
         assert!(examples.iter().all(|line| line.starts_with(path)), "{path}: {examples:?}");
@@ -120,7 +110,7 @@ fn every_command_that_the_page_of_an_error_names_is_one() {
         let page = page.expect("readable").path();
         for command in named(&std::fs::read_to_string(&page).expect("readable")) {
             looked_at += 1;
-            let read = args::Arguments::command().try_get_matches_from(command.split(' '));
+            let read = crate::args::Arguments::command().try_get_matches_from(command.split(' '));
             // Words in capitals stand for something else, also for numbers.
             let unknown = [ErrorKind::UnknownArgument, ErrorKind::InvalidSubcommand];
             if let Err(error) = read.map_err(|error| error.kind())
@@ -136,7 +126,7 @@ fn every_command_that_the_page_of_an_error_names_is_one() {
 #[test]
 fn every_example_does_what_its_help_says() {
     let mut all: Vec<String> = Vec::new();
-    walk(&args::Arguments::command(), "leaseward", &mut |_, command| {
+    walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
         for line in examples(command) {
             if !all.contains(&line) && !LAST.contains(&line.as_str()) {
                 all.push(line);

@@ -1,16 +1,15 @@
 //! Tests resource setup and teardown: step order, failure handling, and killing a hook's process tree.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-mod support;
-
 use std::time::Duration;
 
 use leaseward_node::{BootInstant, Error, HookOutcome, NodeEventKind, StartOrder, StopMode};
 use leaseward_state::server::{Announce, Exit, FloatingAddress, HookStep, RestartPolicy};
-use support::around::{Ground, at_steps, hook, lines, mounted, tmpfs};
-use support::node::{TOKEN, log_line, next, order, pay, shell, supervise, words};
-use support::{PATIENCE, Stage, alone_async, is_root, lives, wait_for};
 use tokio::time::timeout;
+
+use crate::support::around::{Ground, at_steps, hook, lines, mounted, tmpfs};
+use crate::support::node::{TOKEN, log_line, next, order, pay, shell, supervise, words};
+use crate::support::{PATIENCE, Stage, alone_async, is_root, lives, wait_for};
 
 const GRACEFUL: StopMode = StopMode::Graceful { grace: PATIENCE };
 
@@ -229,7 +228,7 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
     let (extender, name) = (supervisor.clone(), pay());
     let extend = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        extender.extend(&name, TOKEN, support::node::later()).await
+        extender.extend(&name, TOKEN, crate::support::node::later()).await
     };
     let (started, extended) = tokio::join!(starting, extend);
     assert!(started.is_ok() && extended.is_ok(), "{started:?} {extended:?}");
@@ -379,7 +378,7 @@ async fn unlisted_exit_code_of_a_stop_hook_keeps_the_server_stuck() {
 async fn unreadable_record_does_not_prove_that_a_server_is_gone() {
     for record in ["db.around", "db.live"] {
         let stage = Stage::new(None);
-        let config = support::node::config(&stage);
+        let config = crate::support::node::config(&stage);
         std::fs::create_dir_all(&config.run_dir).unwrap();
         std::fs::write(config.run_dir.join("boot"), leaseward_node::boot_id().unwrap()).unwrap();
         std::fs::write(config.run_dir.join(record), "{").unwrap();

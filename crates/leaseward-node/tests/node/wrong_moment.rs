@@ -1,8 +1,6 @@
 //! Tests recovery from badly timed power loss, agent death and full disks.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-mod support;
-
 use std::fs;
 use std::io::Write;
 use std::os::fd::OwnedFd;
@@ -14,10 +12,11 @@ use leaseward_node::{BootInstant, StopMode};
 use leaseward_state::server::HookStep;
 use nix::sys::prctl::set_child_subreaper;
 use rustix::process::Signal;
-use support::around::{at_steps, lines};
-use support::node::{TOKEN, later, order, pay, shell, supervise, words};
-use support::{PATIENCE, Stage, alone_async, lives, signal, wait_for};
 use tokio::time::timeout;
+
+use crate::support::around::{at_steps, lines};
+use crate::support::node::{TOKEN, later, order, pay, shell, supervise, words};
+use crate::support::{PATIENCE, Stage, alone_async, lives, signal, wait_for};
 
 #[tokio::test]
 async fn records_that_a_power_cut_left_unreadable_are_in_nobodys_way() {

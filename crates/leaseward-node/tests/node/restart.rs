@@ -1,19 +1,18 @@
 //! Tests the supervisor's response to crashes, hangs and expired deadlines.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-mod support;
-
 use std::time::Duration;
 
 use leaseward_node::supervisor::Phase;
 use leaseward_node::{BootInstant, Error, NodeEvent, NodeEventKind, StartOrder, StopMode, Supervisor};
 use leaseward_state::server::{Exit, HealthCheck, Probe, ServerSpec};
 use leaseward_state::token::FencingToken;
-use support::node::{TOKEN, log_line, next, order, pay, shell, spec, supervise, words};
-use support::{PATIENCE, Stage, alone_async, lives, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::watch::Sender;
+
+use crate::support::node::{TOKEN, log_line, next, order, pay, shell, spec, supervise, words};
+use crate::support::{PATIENCE, Stage, alone_async, lives, wait_for};
 
 #[tokio::test]
 async fn a_crashing_server_is_restarted_within_its_budget_and_then_given_up() {

@@ -1,7 +1,5 @@
 //! Applies thousands of random entries to a few objects, and checks the invariants after each.
 
-mod walk_commands;
-
 use std::collections::BTreeMap;
 
 use leaseward_state::record::{Record, RecordKey};
@@ -9,7 +7,8 @@ use leaseward_state::{
     Applied, ClusterMillis, Entry, Event, FencingToken, LeaseName, Reply, Request, RequestKey, ServerName, State, Term,
     UnixMillis,
 };
-use walk_commands::{Dice, command};
+
+use crate::walk_commands::{Dice, command};
 
 const SEEDS: u64 = 24;
 const STEPS: u64 = 1_500;

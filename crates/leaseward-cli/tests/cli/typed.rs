@@ -1,7 +1,5 @@
 //! Tests that names and paths with special characters address the right object, and that downloads are verified.
 
-mod fake;
-
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -1,0 +1,24 @@
+//! Tests that run the binary against fake and real clusters.
+
+#[path = "../../src/args.rs"]
+#[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is looked at")]
+mod args;
+#[path = "../../src/duration.rs"]
+#[allow(dead_code, reason = "as above")]
+mod duration;
+mod fake;
+mod redact;
+mod stage;
+#[path = "../../src/timestamp.rs"]
+mod timestamp;
+
+mod dry_run;
+mod examples;
+mod golden;
+mod long;
+mod offline;
+mod published;
+mod responses;
+mod socket;
+mod terminal;
+mod typed;
