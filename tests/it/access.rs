@@ -96,7 +96,7 @@ async fn who_may_change_config_is_a_matter_of_roles_and_not_of_machines() {
     let (code, synced) = with(&lab, &eye, &["wait", "config/app=synced"]);
     assert_eq!(code, Some(0), "their reports are heard: {synced}");
     let (_, events) = with(&lab, &eye, &["events", "--for", "token/ci"]);
-    assert!(events.contains("ci may do as publisher:app from now on"), "{events}");
+    assert!(events.contains("access token ci created by ") && events.contains("with roles: publisher:app"), "{events}");
 
     // What is revoked is over; without any token everybody may again.
     assert_eq!(with(&lab, &root, &["token", "revoke", "ci"]).0, Some(0));

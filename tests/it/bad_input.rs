@@ -262,7 +262,7 @@ async fn a_hangup_has_the_settings_read_again_and_ends_nobody() {
     let logs = lab.dir().join("log");
     let said = || {
         let texts = fs::read_dir(&logs).expect("a directory").map(|log| fs::read_to_string(log.expect("a log").path()));
-        texts.filter(|text| text.as_ref().is_ok_and(|text| text.contains("the settings were read again"))).count()
+        texts.filter(|text| text.as_ref().is_ok_and(|text| text.contains("settings reloaded"))).count()
     };
     eventually("it says so", async || said() == 1).await;
     assert!(lab.voter_lives(0));

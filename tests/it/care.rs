@@ -134,7 +134,7 @@ async fn in_maintenance_a_lost_machine_waits_and_the_end_comes_by_itself() {
     story.lab.kill_machine(0);
     let waiting = async |_: &_| {
         let explained: Value = story.lab.get(&format!("/v1/explain/server/{NAME}")).await?;
-        explained["because"].to_string().contains("it is paused until").then_some(())
+        explained["because"].to_string().contains("the server is paused until").then_some(())
     };
     story.lab.until_some("it says why it waits", waiting).await;
     let new = story.next_life(old.token).await;
@@ -205,7 +205,7 @@ async fn a_paused_server_is_left_as_it_is() {
     let pid = story.server().await["pid"].as_u64().expect("it runs");
     let knows = async |_: &_| {
         let log = std::fs::read_to_string(story.path("log/m1.log")).ok()?;
-        (log.contains("paused servers are left as they are") && story.server().await["paused"]["reason"] == "surgery")
+        (log.contains("leaving paused servers unchanged") && story.server().await["paused"]["reason"] == "surgery")
             .then_some(())
     };
     story.lab.until_some("it is paused", knows).await;
@@ -214,7 +214,7 @@ async fn a_paused_server_is_left_as_it_is() {
     story.phase("unplaced").await;
     let explained: Value =
         story.lab.until_some("it is explained", async |lab| lab.get(&format!("/v1/explain/server/{NAME}")).await).await;
-    assert!(explained["because"].to_string().contains("it is paused"), "{explained}");
+    assert!(explained["because"].to_string().contains("the server is paused"), "{explained}");
     assert_eq!(story.newest().await.first, old.first, "it was restarted");
     assert_eq!(story.operate(&["server", "resume", NAME]), 0);
     let new = story.next_life(old.token).await;

@@ -58,10 +58,10 @@ async fn a_staged_first_version_that_one_member_refuses_is_live_nowhere() {
     let check = check.replace("ONE", lab.set_dir(1, "app").to_str().expect("text"));
     lab.works(&["config", "policy", "app", &check, "rollout.staged=true", "rollout.roll_back=true"]);
     let (_, _, why) = lab.run(&["config", "put", "app", "app.conf", "--text", "bad"]);
-    assert!(why.contains("v1 stands still") && !why.contains("abort"), "{why}");
+    assert!(why.contains("v1 is halted") && !why.contains("abort"), "{why}");
     assert!(!lab.set_dir(0, "app").exists() && !lab.set_dir(1, "app").exists());
     let (_, _, why) = lab.run(&["config", "rollout", "app", "abort"]);
-    assert!(why.contains("no version to go back to"), "{why}");
+    assert!(why.contains("no version to roll back to"), "{why}");
     lab.works(&["config", "put", "app", "app.conf", "--text", "good"]);
     assert_eq!([here(&lab, 0, "app", "app.conf"), here(&lab, 1, "app", "app.conf")], ["good"; 2]);
 
@@ -71,7 +71,7 @@ async fn a_staged_first_version_that_one_member_refuses_is_live_nowhere() {
     lab.until("it is seen", phase, "drifted".into()).await;
     let from = lab.set_dir(0, "app");
     let (_, _, said) = lab.run(&["config", "publish", "app", "--from", from.to_str().expect("text"), "--dry-run"]);
-    assert!(said.contains("It replaces what was changed by hand on m2"), "{said}");
+    assert!(said.contains("This overwrites local changes on m2"), "{said}");
 }
 
 #[tokio::test]
@@ -129,7 +129,7 @@ async fn a_bad_version_stops_at_its_canary_and_everybody_goes_back_by_himself() 
     for condition in ["config/app=synced", "config/app=synced@3"] {
         let (code, _, why) = lab.run(&["wait", condition, "--timeout", "30s"]);
         assert_eq!(code, Some(1), "{condition}: {why}");
-        assert!(why.contains("LW0816") && why.contains("v3 was taken back") && why.contains("m1 (LW0811"), "{why}");
+        assert!(why.contains("LW0816") && why.contains("v3 was rolled back") && why.contains("m1 (LW0811"), "{why}");
     }
     lab.works(&["wait", "config/app=synced@4", "--timeout", "30s"]);
     assert_eq!(published(&lab, "app", &[("app.conf", "good 5")]), 5);
@@ -137,7 +137,7 @@ async fn a_bad_version_stops_at_its_canary_and_everybody_goes_back_by_himself() 
     lab.works(&["config", "rollback", "app", "--to", "2"]);
     lab.works(&["wait", "config/app=synced", "--timeout", "30s"]);
     let (code, _, why) = lab.run(&["wait", "config/app=synced@5", "--timeout", "30s"]);
-    assert!(code == Some(1) && why.contains("published v6, which is what was there before"), "{code:?}: {why}");
+    assert!(code == Some(1) && why.contains("published v6, which restores earlier content"), "{code:?}: {why}");
 }
 
 #[tokio::test]
@@ -152,15 +152,12 @@ async fn an_operator_halts_resumes_and_pins() {
     lab.until("the canary has the second", canary, ("applied".into(), 2)).await;
     lab.works(&["config", "rollout", "app", "halt"]);
     let (_, explained, _) = lab.run(&["explain", "config/app"]);
-    assert!(
-        explained.contains("it stands still: halted by") && explained.contains("rollout app resume"),
-        "{explained}"
-    );
+    assert!(explained.contains("halted: halted by") && explained.contains("rollout app resume"), "{explained}");
     let (_, shown, _) = lab.run(&["config", "rollout", "app"]);
-    assert!(shown.contains("v2 goes round: the turn of 1 of 3"), "{shown}");
+    assert!(shown.contains("rollout of v2: released to 1 of 3"), "{shown}");
     lab.works(&["config", "rollout", "app", "finish"]);
     let (_, _, why) = lab.run(&["config", "rollout", "app", "abort"]);
-    assert!(why.contains("no rollout of app is under way"), "{why}");
+    assert!(why.contains("app has no rollout in progress"), "{why}");
     let (_, _, why) = lab.run(&["wait", "config/typo=synced", "--timeout", "1s"]);
     assert!(why.contains("the set does not exist"), "{why}");
     let second = async |lab: &Lab| Some(members(lab, "app").await?["m2"].clone());
@@ -388,7 +385,7 @@ async fn a_secret_is_read_by_its_members_alone() {
     let mut edited = lab.command(&["config", "edit", "vault", "db.conf", "--yes", "--key", key]);
     let edited = edited.env("VISUAL", "").env("EDITOR", "sed -i s/password/word/").output().expect("it runs");
     let said = [edited.stdout, edited.stderr].map(|said| String::from_utf8_lossy(&said).into_owned()).concat();
-    assert!(said.contains("db.conf is encrypted, and changes") && !said.contains("hunter"), "{said}");
+    assert!(said.contains("db.conf is encrypted: changed") && !said.contains("hunter"), "{said}");
     lab.until("it is edited", async |lab| Some(here(lab, 0, "vault", "db.conf")), "word = hunter2\n".into()).await;
     // Without the key it comes out encrypted, and is not encrypted once more.
     lab.works(&["config", "pull", "vault", "--to", &format!("{copy}.sealed")]);

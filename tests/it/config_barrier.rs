@@ -44,11 +44,11 @@ async fn a_barrier_waits_for_other_files_of_the_same_version() {
     lab.works(&SYNCED);
     assert_eq!(fs::read_to_string(&file).expect("it is live"), "plain");
 
-    changed_unheard(&lab, &["config", "policy", "app", "overlays=true"], "its policy or its labels");
+    changed_unheard(&lab, &["config", "policy", "app", "overlays=true"], "the policy or the machine's labels");
     assert_eq!(fs::read_to_string(&file).expect("it is live"), "zone a");
     // Nothing comes of these but a new word.
-    changed_unheard(&lab, &["config", "policy", "app", "templates=true"], "its policy or its labels");
-    changed_unheard(&lab, &["config", "sync", "app", "--no-wait"], "asked to look");
+    changed_unheard(&lab, &["config", "policy", "app", "templates=true"], "the policy or the machine's labels");
+    changed_unheard(&lab, &["config", "sync", "app", "--no-wait"], "a resync was requested");
 }
 
 #[tokio::test]
@@ -108,7 +108,8 @@ async fn a_cluster_is_not_healthy_while_a_voter_lacks_content() {
     lab.kill_voter(0);
     fs::remove_dir_all(lab.voter_data(0).join("blobs")).expect("it was there");
     lab.start_voter(0);
-    let sentence = async |lab: &Lab| Some(lab.status().await?["sentence"].as_str()?.contains("not known to hold all"));
+    let sentence =
+        async |lab: &Lab| Some(lab.status().await?["sentence"].as_str()?.contains("may be missing config content"));
     lab.until("it says so", sentence, true).await;
     assert_eq!(lab.run(&["wait", "cluster=healthy", "--timeout", "300ms"]).0, Some(7));
     lab.works(&publish);
@@ -122,7 +123,7 @@ async fn a_set_that_is_made_anew_does_not_pass_for_the_forgotten_one() {
     lab.works(&["config", "rm", "app"]);
     assert_eq!(published(&lab, "app", &[("a", "new")]), 2);
     let (_, _, why) = lab.run(&["wait", "config/app=synced@1"]);
-    assert!(why.contains("LW0816") && why.contains("made anew"), "{why}");
+    assert!(why.contains("LW0816") && why.contains("recreated"), "{why}");
     let (_, _, why) = lab.run(&["config", "put", "app", "a", "--text", "upon the old one", "--if-version", "1"]);
     assert!(why.contains("LW0412"), "{why}");
     lab.works(&["wait", "config/app=synced@2"]);

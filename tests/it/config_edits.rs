@@ -147,18 +147,18 @@ async fn whoever_would_be_surprised_by_a_policy_is_told() {
     let told = |words: &[&str]| lab.run(&[&["config"], words].concat()).2;
     lab.works(&["config", "put", "app", "app.conf", "--text", "1"]);
     let why = told(&["policy", "app", "rollout.canary_labels.env=test"]);
-    assert!(why.contains("set `rollout.canaries`, too"), "{why}");
+    assert!(why.contains("also set `rollout.canaries`"), "{why}");
     lab.works(&["config", "policy", "app", "rollout.canaries=1", "rollout.bake=1h", "ignore=[\"*.db\"]"]);
     let put = |path| told(&["put", "app", path, "--text", "2", "--no-wait"]);
-    assert!(!put("app.conf").contains("stands still"));
+    assert!(!put("app.conf").contains("is halted"));
     lab.works(&["config", "rollout", "app", "halt"]);
     let why = put("other");
-    assert!(why.contains("v2 stands still"), "{why}");
-    assert!(!told(&["policy", "app", "drift=repair"]).contains("has no rollout"));
+    assert!(why.contains("v2 is halted"), "{why}");
+    assert!(!told(&["policy", "app", "drift=repair"]).contains("have no rollout"));
     let why = told(&["policy", "app", "overlays=true"]);
-    assert!(why.contains("a policy has no rollout"), "{why}");
+    assert!(why.contains("Policy changes have no rollout"), "{why}");
     let why = told(&["rm", "app"]);
-    assert!(why.contains("`ignore` (*.db)"), "{why}");
+    assert!(why.contains("`ignore` patterns (*.db)"), "{why}");
 }
 
 #[tokio::test]
@@ -172,9 +172,9 @@ async fn an_edit_of_a_set_that_was_forgotten_meanwhile_overwrites_nothing_of_the
     editor.close();
     let why = String::from_utf8_lossy(&child.wait_with_output().expect("it ends").stderr).into_owned();
     assert_eq!(lab.works(&["config", "get", "app", "app.conf"]), "new");
-    let (_, draft) = why.split_once("what you wrote is kept in ").expect("it says where");
+    let (_, draft) = why.split_once("your edits are saved in ").expect("it says where");
     fs::remove_dir_all(Path::new(draft.trim()).parent().expect("a directory of its own")).expect("it was kept");
-    assert!(why.contains("made anew"), "{why}");
+    assert!(why.contains("recreated"), "{why}");
 }
 
 #[tokio::test]
@@ -223,7 +223,7 @@ async fn what_was_changed_by_hand_is_adopted_once_though_the_leader_dies() {
     versions.sort_unstable();
     let numbers: Vec<u64> = versions.iter().map(|(number, _)| *number).collect();
     assert_eq!(numbers, [1, 2, 3, 4, 5, 6], "{versions:?}");
-    assert!(versions[1..5].iter().all(|(_, message)| message.starts_with("changed by hand on m")), "{versions:?}");
+    assert!(versions[1..5].iter().all(|(_, message)| message.starts_with("adopted drift from m")), "{versions:?}");
 }
 
 #[tokio::test]
@@ -259,9 +259,9 @@ async fn a_directory_that_was_emptied_empties_nobody_elses_unless_that_is_meant(
         eventually(why, async || lab.run(&["config", "monitor", "app", "-o", "json"]).1.contains(why)).await;
     };
     fs::write(lab.set_dir(0, "app").join("app.conf"), [b'x'; 500]).expect("written");
-    says("not adopted: it has 507 bytes, and its quota is 100").await;
+    says("not adopted: the set would have 507 bytes, and its quota is 100").await;
     fs::remove_file(lab.set_dir(0, "app").join("app.conf")).expect("removed");
-    says("not adopted: nothing is left").await;
+    says("not adopted: no files are left").await;
     let publish = ["config", "publish", "app", "--from-member", "m1", "--if-version", "2"];
     let why = String::from_utf8_lossy(&lab.cli(&publish).stderr).into_owned();
     assert!(why.contains("--yes"), "{why}");
@@ -419,7 +419,7 @@ async fn extended_attributes_go_to_every_member_and_are_drift_when_changed() {
         // Whose file it is and when it changed stand there, too.
         // Only root hears who it was.
         let by = if is_root() { " with it-" } else { "" };
-        ["app.conf (xattr", by, ", of user ", ") at 20"].iter().all(|part| drifted.contains(part)).then_some(())
+        ["app.conf (xattr", by, ", owned by user ", ") at 20"].iter().all(|part| drifted.contains(part)).then_some(())
     };
     let again = async |lab: &Lab| {
         if xattr(&on(0)).as_deref() == Some(b"two") {

@@ -110,7 +110,7 @@ async fn no_member_gives_away_what_it_opened_though_its_set_was_forgotten() {
     let adopt = ["config", "publish", "vault", "--from-member", "m1"];
     let answer = async |lab: &Lab| Some(lab.run(&adopt).2).filter(|why| !why.contains("LW0346"));
     let why = lab.until_some("it answers", answer).await;
-    assert!(why.contains("were opened with a key"), "{why}");
+    assert!(why.contains("are decrypted and would be readable"), "{why}");
 
     // What is ignored stays there.
     let put = |text| lab.works(&["config", "put", "vault", "open", "--text", text, "--timeout", "60s"]);
@@ -120,7 +120,7 @@ async fn no_member_gives_away_what_it_opened_though_its_set_was_forgotten() {
     lab.works(&["config", "policy", "vault", "ignore=[]"]);
     let phase = async |lab: &Lab| Some(members(lab, "vault").await?["m1"].0.clone());
     lab.until("it is a change by hand now", phase, "drifted".to_owned()).await;
-    assert!(lab.run(&adopt).2.contains("were opened with a key"));
+    assert!(lab.run(&adopt).2.contains("are decrypted and would be readable"));
 
     put("3");
     lab.until("a plain version can be adopted", async |lab| Some(lab.run(&adopt).0), Some(0)).await;
@@ -141,7 +141,7 @@ async fn no_member_gives_away_what_it_opened_as_a_set_of_another_name() {
     let adopt = ["config", "publish", "renamed", "--from-member", "m1"];
     let answer = async |lab: &Lab| Some(lab.run(&adopt).2).filter(|why| !why.contains("LW0346"));
     let why = lab.until_some("it answers", answer).await;
-    assert!(why.contains("were opened with a key"), "{why}");
+    assert!(why.contains("are decrypted and would be readable"), "{why}");
 }
 
 #[tokio::test]
@@ -160,6 +160,6 @@ async fn a_first_publish_says_that_a_private_directory_will_not_be_one() {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("it is ours");
         }
         let (code, _, said) = lab.run(&["config", "publish", set, "--from", from.path().to_str().expect("text")]);
-        assert_eq!((code, said.contains("files like db.conf may be read by everybody")), (Some(0), is_said), "{said}");
+        assert_eq!((code, said.contains("files such as db.conf may be world-readable")), (Some(0), is_said), "{said}");
     }
 }

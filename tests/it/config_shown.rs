@@ -48,9 +48,9 @@ async fn a_check_that_hangs_is_shown_with_its_time_and_ends_by_itself() {
     let what = async |lab: &Lab| Some(member(lab, "app").await?["running"]["what"].as_str()?.to_owned());
     lab.until("it is said what runs", what, "check".into()).await;
     let (_, monitor, _) = lab.run(&["config", "monitor", "app"]);
-    assert!(monitor.contains("checking v1 for ") && monitor.contains("(50m at most): sh -c test"), "{monitor}");
+    assert!(monitor.contains("checking v1 for ") && monitor.contains("(timeout 50m): sh -c test"), "{monitor}");
     let (_, explained, _) = lab.run(&["explain", "config/app"]);
-    assert!(explained.contains("runs the check of v1 for ") && explained.contains("50m at most"), "{explained}");
+    assert!(explained.contains("running the check of v1 for ") && explained.contains("timeout 50m"), "{explained}");
     // It is watched as it goes on, though nothing happens of which anybody is told: a question for that waits half a minute.
     let seen = lab.dir().join("seen");
     let mut watching = lab.command(&["config", "monitor", "app", "-w", "--timeout", "60s"]);
@@ -78,7 +78,7 @@ async fn a_check_that_hangs_is_shown_with_its_time_and_ends_by_itself() {
     lab.until("it is said what runs", what, "reload".into()).await;
     lab.until("it is taken back", async |lab| stands(lab, "app").await, ("rejected".into(), 1)).await;
     let refused = member(&lab, "app").await.expect("it is there");
-    assert!(refused["why"].as_str().is_some_and(|why| why.contains("longer than 4000 ms")), "{refused}");
+    assert!(refused["why"].as_str().is_some_and(|why| why.contains("timed out after 4000 ms")), "{refused}");
 }
 
 #[tokio::test]
@@ -143,12 +143,12 @@ async fn who_is_kept_at_a_version_is_shown_with_who_and_why() {
     let pin = member(&lab, "app").await.expect("it is there")["pin"].clone();
     assert_eq!((&pin["version"], &pin["machine"]), (&json!(1), &json!("m1")));
     let (_, monitor, _) = lab.run(&["config", "monitor", "app"]);
-    assert!(monitor.contains("● applied") && monitor.contains("kept at v1 by "), "{monitor}");
+    assert!(monitor.contains("● applied") && monitor.contains("pinned at v1 by "), "{monitor}");
     assert!(monitor.contains(": holds the old licence"), "{monitor}");
     // Of all members, and as they are.
     lab.works(&["config", "unpin", "app", "--machine", "m1"]);
     lab.call(Method::POST, "/v1/configs/app/pin", Some(&json!({ "by": "ann" }))).await.expect("answered");
     lab.until("it is left alone", async |lab| Some(stands(lab, "app").await?.0), "disabled".into()).await;
     let (_, monitor, _) = lab.run(&["config", "monitor", "app"]);
-    assert!(monitor.contains("kept as it is by ann"), "{monitor}");
+    assert!(monitor.contains("pinned as is by ann"), "{monitor}");
 }

@@ -25,7 +25,7 @@ async fn a_publication_ends_when_every_member_has_it_or_says_who_refused_it() {
 
     lab.works(&["config", "policy", "app", "check.command=[\"sh\", \"-c\", \"! grep -q bad {tree}/a\"]"]);
     let (code, said, why) = lab.run(&["config", "put", "app", "a", "--text", "bad", "-o", "json"]);
-    assert!(code == Some(1) && why.contains("LW0817") && why.contains("3 members refused it"), "{why}");
+    assert!(code == Some(1) && why.contains("LW0817") && why.contains("3 members rejected it"), "{why}");
     for machine in ["m1", "m2", "m3"] {
         assert!(why.contains(&format!("{machine}  rejected: ")), "{why}");
         assert!(why.contains(&format!("{machine}: LW0811")), "{why}");
@@ -37,7 +37,7 @@ async fn a_publication_ends_when_every_member_has_it_or_says_who_refused_it() {
     lab.works(&["config", "put", "app", "a", "--text", "good"]);
     lab.works(&["config", "policy", "app", "rollout.canaries=1", "rollout.max_unavailable=1"]);
     let (code, _, why) = lab.run(&["config", "put", "app", "a", "--text", "bad again"]);
-    assert!(code == Some(1) && why.contains("LW0817") && why.contains("stands still"), "{why}");
+    assert!(code == Some(1) && why.contains("LW0817") && why.contains("is halted"), "{why}");
     assert!(why.contains("leaseward config rollout app abort"), "{why}");
     lab.works(&["config", "rollout", "app", "abort"]);
     lab.works(&["wait", "config/app=synced@8", "--timeout", "30s"]);
@@ -69,7 +69,7 @@ async fn a_publication_that_hangs_is_left_when_nothing_moves_any_more() {
     // Who is kept where he is, is not waited for.
     lab.works(&["config", "pin", "app", "--machine", "m1", "--as-is", "-m", "not now"]);
     let (code, _, why) = lab.run(&[&put[..], &["z"]].concat());
-    assert!(code == Some(0) && why.contains("no member has it yet; 1 that cannot be waited for"), "{code:?}: {why}");
+    assert!(code == Some(0) && why.contains("not live on any member yet; did not wait for 1 "), "{code:?}: {why}");
     fs::write(&gate, "").expect("written");
 }
 

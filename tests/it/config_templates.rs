@@ -27,11 +27,14 @@ async fn a_template_without_bounds_is_refused_and_the_agent_goes_on() {
     for (template, expected) in [
         (again(30, "n.x ~ n.x"), "more than 256 MiB"),
         ("{% set n = namespace() %}{% set n.x = n %}{{ n ~ '' }}".to_owned(), "nested too deeply"),
-        (again(50_000, "range(100000) | sum"), "10 s to compute"),
+        (again(50_000, "range(100000) | sum"), "10 s of CPU time"),
         ("{{ labels.rack }}".to_owned(), "labels.rack has no value on m1"),
     ] {
         let (code, _, why) = lab.run(&["config", "put", "app", "c.tmpl", "--text", &template, "--timeout", "5m"]);
-        assert!(code != Some(0) && why.contains("c.tmpl: it cannot be filled in") && why.contains(expected), "{why}");
+        assert!(
+            code != Some(0) && why.contains("c.tmpl: cannot render the template") && why.contains(expected),
+            "{why}"
+        );
     }
     good("after").await;
 }

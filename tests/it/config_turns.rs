@@ -131,7 +131,7 @@ async fn a_first_version_that_fails_takes_out_no_machine_that_served_and_lets_no
         "reload.command=[\"false\"]",
     ]);
     let (_, _, why) = lab.run(&["config", "put", "app", "page", "--text", "v1"]);
-    assert!(why.contains("stands still"), "{why}");
+    assert!(why.contains("halted"), "{why}");
     let second = async |lab: &Lab| Some(members(lab, "app").await?["m2"].clone());
     lab.until("the second one knows what it lacks", second, ("on_disk".into(), 0)).await;
     assert_eq!([checked(checks[0]).await, checked(checks[1]).await], ["ready up\n", "drain\n"]);
@@ -352,7 +352,7 @@ async fn a_set_that_has_no_version_here_is_not_ready_and_a_server_says_that_it_w
     let file = lab.dir().join("needs.toml");
     fs::write(&file, "command = [\"sleep\", \"1000\"]\nconfig = [\"app\"]\n").expect("written");
     lab.works(&["server", "apply", "--no-wait", "-f", file.to_str().expect("text")]);
-    eventually("it says what for", async || lab.run(&["explain", "server/needs"]).1.contains("waits for config/app"))
+    eventually("it says what for", async || lab.run(&["explain", "server/needs"]).1.contains("waiting for config/app"))
         .await;
     lab.works(&["config", "put", "app", "page", "--text", "good"]);
     assert_eq!(of_set().await, 200);

@@ -34,18 +34,18 @@ const WORDS: &str = r#"Promise.all([import("/console/words.js"), import("/consol
     is(far({ phase: "fetching", version: 3, done: 1 << 20, total: 4 << 20, eta: "2s" }), "v3: 1.0 MiB of 4.0 MiB, 2s left"),
     is(far({ phase: "fetching", version: 3, done: 0, total: 0 }), "v3: 0 B"),
     is(far({ phase: "rejected", version: 3, why: "reload exited 1" }), "v3 · reload exited 1"),
-    is(far({ phase: "applied", pinned: true, wanted: 2 }), "kept at v2"),
-    is(far({ phase: "applied", pinned: true, pin: { version: 2, by: "ann", why: "licence" } }), "kept at v2 by ann: licence"),
-    is(far({ phase: "disabled", pinned: true, pin: { by: "", why: "" } }), "kept as it is"),
-    is(far({ phase: "behind", version: 2, running: { what: "check", lasting: "40s", timeout: "1m", command: "nginx -t" } }), "checking for 40s (1m at most): nginx -t"),
+    is(far({ phase: "applied", pinned: true, wanted: 2 }), "pinned to v2"),
+    is(far({ phase: "applied", pinned: true, pin: { version: 2, by: "ann", why: "licence" } }), "pinned to v2 by ann: licence"),
+    is(far({ phase: "disabled", pinned: true, pin: { by: "", why: "" } }), "pinned to its current files"),
+    is(far({ phase: "behind", version: 2, running: { what: "check", lasting: "40s", timeout: "1m", command: "nginx -t" } }), "checking for 40s (timeout 1m): nginx -t"),
     is(counts([{ phase: "applied" }, { phase: "draining" }, { phase: "applied" }]), [["applied", 2], ["draining", 1]]),
     is(brief(lines("a\nb\nc\n", "a\nx\nc\n")), [" a", "-b", "+x", " c"]),
     is(brief(lines("", "a\n")), ["+a"]),
     is(brief(lines(many.join("\n"), other.join("\n"), 1)), [null, " line 19", "+new", " line 20", null]),
-    is(hidden({ mode: "644" }, { key: "abc" }), "encrypted: it is not shown"),
-    is([1, 2, 3].map((up) => first(3, up)), ["no quorum already", "breaks quorum", "safe"]),
-    is([2, 3, 4, 5].map((up) => first(5, up)), ["no quorum already", "breaks quorum", "safe", "safe"]),
-    is([first(1, 1), first(2, 2), first(3, 0)], ["breaks quorum", "breaks quorum", "does not answer now"]),
+    is(hidden({ mode: "644" }, { key: "abc" }), "not shown: encrypted"),
+    is([1, 2, 3].map((up) => first(3, up)), ["quorum already lost", "breaks quorum", "safe"]),
+    is([2, 3, 4, 5].map((up) => first(5, up)), ["quorum already lost", "breaks quorum", "safe", "safe"]),
+    is([first(1, 1), first(2, 2), first(3, 0)], ["breaks quorum", "breaks quorum", "already down"]),
     is(brief2(pairs(lines("a\nb\nc\nd\n", "a\nx\nd\n"))), ["a|a", "b|x", "c|", "d|d"]),
     is(brief2(pairs(lines("", "a\n"))), ["|a"]),
     is(brief2(pairs(lines(many.join("\n"), other.join("\n"), 1))), ["~", "line 19|line 19", "|new", "line 20|line 20", "~"]),
@@ -91,7 +91,7 @@ async fn a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_
 
     let Some(mut browser) = Browser::start(&format!("http://{}/", lab.api(0))) else { return };
     browser.open("#/config/app/diff/1/2");
-    let shown = ["file → link to last", "only the end of its last line", "only the owner of its directory"];
+    let shown = ["file → link to last", "only the final newline", "the directory is readable only by its owner"];
     assert!(!browser.until(&lab, &shown).await.contains(SECRET));
     browser.open("#/config");
     browser.until(&lab, &["Config sets"]).await;
@@ -109,7 +109,7 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     let Some(mut browser) = Browser::start(&format!("http://{}/", lab.api(0))) else { return };
     browser.until(&lab, &["Overview", "● ok"]).await;
     browser.open("#/config");
-    browser.until(&lab, &["Config sets", "There is none yet"]).await;
+    browser.until(&lab, &["Config sets", "No config sets yet"]).await;
 
     let markup = "<img src=x onerror=alert(1)>";
     let first = ("limits.toml", 0o644, "a = 1\nb = 1\nmax_sessions = 500\n");
@@ -119,7 +119,7 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
 
     // A page that is open hears of all that follows by itself.
     browser.open("#/config/app");
-    browser.until(&lab, &["config/app v1", "● applied 3", "m1", "m2", "m3", "all of it"]).await;
+    browser.until(&lab, &["config/app v1", "● applied 3", "m1", "m2", "m3", "all files"]).await;
     lab.works(&["config", "policy", "app", "drift=report"]);
     lab.signal_agent(2, Signal::STOP);
     let second = ("limits.toml", 0o644, "a = 1\nb = 1\nmax_sessions = 800\n");
@@ -137,7 +137,7 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     browser.evaluate("document.querySelector('[data-key=\"parent-2\"]').click()");
 
     let seen = browser.until(&lab, &["v1 → v2", "2 paths differ", "leaseward config rollback app --to 1"]).await;
-    for shown in ["- max_sessions = 500", "+ max_sessions = 800", "only its owner may read it"] {
+    for shown in ["- max_sessions = 500", "+ max_sessions = 800", "not shown: readable only by its owner"] {
         assert!(seen.contains(shown), "{shown} in:\n{seen}");
     }
     assert!(!seen.contains("hunter2"), "{seen}");
@@ -148,11 +148,11 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     lab.works(&["config", "policy", "vault", &format!("key=\"{}\"", fingerprint.trim())]);
     publish(&lab, "vault", &[("db.conf", 0o644, SECRET)], &["--key", key.to_str().expect("text")]);
     browser.open("#/config/vault/diff/0/1");
-    browser.until(&lab, &["db.conf", "encrypted: it is not shown"]).await;
+    browser.until(&lab, &["db.conf", "not shown: encrypted"]).await;
     // Nor does a mode that lets everybody read it give it away.
     lab.works(&["config", "put", "vault", "db.conf", "--mode", "644", "--no-wait"]);
     browser.open("#/config/vault/diff/0/2");
-    let seen = browser.until(&lab, &["db.conf", "encrypted: it is not shown"]).await;
+    let seen = browser.until(&lab, &["db.conf", "not shown: encrypted"]).await;
     assert!(!seen.contains("LWSEC") && !seen.contains("hunter2"), "{seen}");
     assert_eq!(browser.evaluate("document.querySelectorAll('img, iframe').length"), 0, "names are never markup");
     let html = browser.evaluate("document.documentElement.outerHTML").to_string();
@@ -177,14 +177,14 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
 
     // What happened stands with the set; who has no token is asked for one, and the page goes on with it.
     browser.open("#/config/app");
-    browser.until(&lab, &["What happened", "app on m2: ", "leaseward events --for config/app"]).await;
+    browser.until(&lab, &["Recent events", "app on m2: ", "leaseward events --for config/app"]).await;
     let token = |name: &str| lab.dir().join(format!("{name}.token"));
     let (root, eye) = (token("root"), token("eye"));
     let path = |file: &Path| file.to_str().expect("text").to_owned();
     lab.works(&["token", "create", "root", "--role", "admin", "--to", &path(&root)]);
     lab.works(&["--token-file", &path(&root), "token", "create", "eye", "--role", "viewer", "--to", &path(&eye)]);
     browser.open("#/config");
-    browser.until(&lab, &["Who asks?", "leaseward token create NAME --role viewer"]).await;
+    browser.until(&lab, &["Sign in", "leaseward token create NAME --role viewer"]).await;
     let secret = fs::read_to_string(&eye).expect("it is there");
     browser.evaluate(&format!("document.getElementById('token').value = {}", json!(secret.trim())));
     browser.evaluate("document.querySelector('main button').click()");
@@ -204,7 +204,7 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
     let mut lab = Lab::start(Plan { machines: 2, ttl: "5s", ..Plan::default() }).await;
     let Some(mut browser) = Browser::start(&format!("http://{}/", lab.api(0))) else { return };
     let well =
-        ["Overview", "● ok", "all 3 voters up", "● safe 2 of 3 would answer, 2 are needed", "machines: 2 connected"];
+        ["Overview", "● ok", "all 3 voters up", "● safe 2 of 3 would be up, quorum needs 2", "machines: 2 connected"];
     browser.until(&lab, &well).await;
     let said = lab.status().await.expect("it answers");
     browser.until(&lab, &[said["sentence"].as_str().expect("text"), said["leader"].as_str().expect("text")]).await;
@@ -224,7 +224,12 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
     browser
         .until(
             &lab,
-            &["1 of 3 voters down, no further loss allowed", "✖ silent", "✖ breaks quorum", "does not answer now"],
+            &[
+                "1 of 3 voters down, no further failure can be tolerated",
+                "✖ unreachable",
+                "✖ breaks quorum",
+                "already down",
+            ],
         )
         .await;
     browser.picture("overview");
@@ -248,7 +253,7 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
     publish(&lab, "app", &[("a", 0o644, "3")], &["-m", "third"]);
     browser.until(&lab, &["app v3 published"]).await;
     browser.types("x");
-    browser.until(&lab, &["Nothing that is kept is so."]).await;
+    browser.until(&lab, &["No matching events."]).await;
     browser.until_true(&lab, "document.activeElement.value === 'apx'").await;
 
     // A window, and back page by page; the address is all there is to it.
@@ -263,16 +268,16 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
     browser.open("#/events?kinds=session&since=2020-01-01T00:00:00Z");
     browser.until(&lab, &["Events live", "job-59", "← older"]).await;
     browser.evaluate("document.querySelector('[data-key=older]').click()");
-    browser.until(&lab, &["Events of the past", "job-0", "newest →"]).await;
+    browser.until(&lab, &["Events history", "job-0", "newest →"]).await;
     assert!(!browser.text().contains("job-59"));
     browser.ask("Page.reload", &json!({}));
-    browser.until(&lab, &["Events of the past", "job-0"]).await;
+    browser.until(&lab, &["Events history", "job-0"]).await;
     browser.evaluate("document.querySelector('[data-key=newest]').click()");
     browser.until(&lab, &["Events live", "job-59"]).await;
     browser.open("#/events?until=2001-01-01T00:00:00Z");
-    browser.until(&lab, &["Events of the past", "Nothing that is kept is so."]).await;
+    browser.until(&lab, &["Events history", "No matching events."]).await;
     browser.open("#/events?since=yesterday");
-    browser.until(&lab, &["Nothing to show: LW0101"]).await;
+    browser.until(&lab, &["Cannot load this page: LW0101"]).await;
     browser.complaints.retain(|complaint| !complaint.contains("status of 422"));
     assert_eq!(browser.complaints, Vec::<String>::new());
 }
@@ -289,7 +294,7 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
 
     // One member refuses a version: its rollout stands still, below every page.
     publish(&lab, "app", &[("app.conf", 0o644, "one = 1\ntwo = bad\n")], &["-m", "second"]);
-    browser.until(&lab, &["Going on", "✖ halted config/app v2: 1 of 3"]).await;
+    browser.until(&lab, &["In progress", "✖ halted config/app v2: 1 of 3"]).await;
     browser.open("#/overview");
     browser.until(&lab, &["Overview", "✖ halted config/app v2"]).await;
     browser.evaluate("document.querySelector('[data-key=rollout-app]').click()");
@@ -311,20 +316,22 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
     browser.until(&lab, &[&[format!("config/app on {refused}").as_str()], &shown[..]].concat()).await;
     browser.picture("member");
     let why = browser.evaluate("document.querySelector('[data-why]').textContent").to_string();
-    assert!(why.contains("it exited with 3: first line | the second says why"), "{why}");
+    assert!(why.contains("exited with 3: first line | the second says why"), "{why}");
     lab.works(&["config", "pin", "app", "--machine", &refused, "--as-is", "-m", "spare parts"]);
-    browser.until(&lab, &["– disabled", "as it is, this member", "spare parts", "leaseward config unpin app"]).await;
+    browser
+        .until(&lab, &["– disabled", "current files, this member", "spare parts", "leaseward config unpin app"])
+        .await;
     browser.open("#/config/app/m9");
-    browser.until(&lab, &["m9 is no member of this set"]).await;
+    browser.until(&lab, &["m9 is not a member of this set"]).await;
 
     // What somebody asked for and is not so yet stands there too, with its steps.
     let file = lab.dir().join("only.toml");
     fs::write(&file, "command = [\"sleep\", \"100000\"]\ncandidates = [\"m1\"]\n").expect("written");
     lab.works(&["server", "apply", "-f", file.to_str().expect("text")]);
     lab.works(&["machine", "drain", "m1", "-m", "firmware", "--no-wait"]);
-    browser.until(&lab, &["Going on", "◐ drain machine/m1"]).await;
+    browser.until(&lab, &["In progress", "◐ drain machine/m1"]).await;
     browser.evaluate("document.querySelector('[data-key^=operation-]').click()");
-    browser.until(&lab, &["drain machine/m1", "◐ goes on not yet: m1 runs no server", "firmware"]).await;
+    browser.until(&lab, &["drain machine/m1", "◐ running waiting until m1 runs no server", "firmware"]).await;
     browser.picture("operation");
     lab.works(&["machine", "resume", "m1"]);
     browser.until(&lab, &["– superseded"]).await;
@@ -359,7 +366,7 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
     browser.until_true(&lab, "location.hash === '#/config?q=gogo'").await;
     browser.key("Escape");
     browser.key("?");
-    browser.until(&lab, &["Keys", "config sets", "done typing"]).await;
+    browser.until(&lab, &["Keyboard shortcuts", "config sets", "leave the field"]).await;
     assert_eq!(browser.evaluate("document.getElementById('help').open"), true);
     assert_eq!(browser.evaluate(WORDS), json!(true), "words");
     assert_eq!(browser.complaints, Vec::<String>::new());

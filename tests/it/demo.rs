@@ -45,7 +45,7 @@ fn dev_tells_its_story_and_leaves_nothing_behind() {
         "not renewed in time",
         "out of service for",
         "`demo` v2 published",
-        "says: \"config set demo: version two\"",
+        "the page shows: \"config set demo: version two\"",
         "is back and has `demo` v2 (version two)",
     ] {
         assert!(said.contains(part), "it never said {part:?}:\n{said}");
@@ -63,7 +63,7 @@ fn dev_says_at_once_that_a_port_is_taken() {
     let mut dev = Command::new(binary());
     let output = dev.args(["dev", "--port", &port.to_string()]).env("HOME", home.path()).output().expect("it starts");
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains(&format!("port {port} of 127.0.0.1")), "{said}");
+    assert!(!output.status.success() && said.contains(&format!("cannot listen on 127.0.0.1:{port}")), "{said}");
     assert!(began.elapsed() < Duration::from_secs(10), "it waited for a cluster that could not come up");
 }
 

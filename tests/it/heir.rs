@@ -80,7 +80,10 @@ async fn a_machine_that_is_heard_again_keeps_its_server_and_nobody_makes_ready_a
     assert_eq!((&server["heir"]["machine"], &server["heir"]["readiness"]), (&"m2".into(), &"preparing".into()));
     let explained = story.lab.cli(&["explain", &format!("server/{NAME}")]);
     let explained = String::from_utf8_lossy(&explained.stdout).into_owned();
-    assert!(explained.contains("m1 is not heard") && explained.contains("m2 makes ready"), "{explained}");
+    assert!(
+        explained.contains("m1 had missed two renewals") && explained.contains("m2 is preparing to take over"),
+        "{explained}"
+    );
     let machine: Value = story.lab.get("/v1/machines/m1").await.expect("it is known");
     assert!(machine["suspected"].is_string() && machine["connected"] == true, "{machine}");
     let of_the_hook = async |_: &Lab| fs::read_to_string(story.path("prepare.sh.pid")).ok()?.trim().parse::<u32>().ok();
@@ -99,7 +102,7 @@ async fn a_machine_that_is_heard_again_keeps_its_server_and_nobody_makes_ready_a
     assert_eq!(story.stamps.exclusive().len(), 1, "it was moved or restarted");
     let events = story.lab.cli(&["events", "--for", "machine/m1"]);
     let events = String::from_utf8_lossy(&events.stdout).into_owned();
-    assert!(events.contains("m1 was not heard for two renewals") && events.contains("m1 is heard again"), "{events}");
+    assert!(events.contains("m1 missed two renewals") && events.contains("m1 is reachable again"), "{events}");
 }
 
 #[tokio::test]
@@ -114,6 +117,6 @@ async fn a_machine_that_lacks_the_program_is_passed_over() {
     assert_eq!(story.machine().await, 2, "m2 said that it could not");
     let events = story.lab.cli(&["events", "--for", &format!("server/{NAME}")]);
     let events = String::from_utf8_lossy(&events.stdout).into_owned();
-    assert!(events.contains("m2 could not take") && events.contains("no disk here"), "{events}");
+    assert!(events.contains("m2 cannot take over") && events.contains("no disk here"), "{events}");
     assert_eq!(story.stamps.exclusive().len(), 2);
 }

@@ -433,7 +433,7 @@ async fn a_copy_beside_its_original_is_recognised_and_the_original_goes_on() {
         why = timeout(PATIENCE, quarantined(&copy)) => why.expect("it is refused"),
     };
     println!("refused: {why}");
-    assert!(why.contains("another process is node"), "{why}");
+    assert!(why.contains("another process is already running as node"), "{why}");
     // Nobody waits for it.
     let told = Instant::now();
     let code = |error: NotCommitted| error.to_string().contains("LW0603");

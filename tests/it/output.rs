@@ -44,7 +44,7 @@ async fn what_a_server_printed_is_asked_of_any_node() {
         );
     }
     let (nothing, why) = said(&logs(&story.lab, 0, &["--machine", "m1"]));
-    assert!(nothing.is_empty() && why.contains("LW0404") && why.contains("printed nothing on m1"), "{why}");
+    assert!(nothing.is_empty() && why.contains("LW0404") && why.contains("has no logs on m1"), "{why}");
     let (nothing, why) = said(&logs(&story.lab, 0, &["--machine", "m9"]));
     assert!(nothing.is_empty() && why.contains("LW0404") && why.contains("machine/m9"), "{why}");
 
@@ -61,7 +61,7 @@ async fn what_a_server_printed_is_asked_of_any_node() {
     let (nothing, why) = said(&refusal);
     println!("{why}");
     assert!(nothing.is_empty() && !refusal.status.success(), "{why}");
-    assert!(why.contains("LW0346") && why.contains("m2 has what talker printed"), "{why}");
+    assert!(why.contains("LW0346") && why.contains("cannot read the logs of talker from m2"), "{why}");
     let elsewhere = async |lab: &Lab| machine(lab).await.filter(|machine| machine != "m2");
     assert_eq!(story.lab.until_some("it runs elsewhere", elsewhere).await, "m3");
     let (nothing, why) = said(&logs(&story.lab, asked, &["--machine", "m2"]));

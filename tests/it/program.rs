@@ -186,7 +186,7 @@ async fn what_a_program_cannot_have_is_said_at_once() {
     assert_eq!((code.as_str(), why.contains("config/app does not exist")), ("LW0404", true), "{why}");
     works(&lab, &["config", "policy", SET, "rollout.bake=1m"]);
     let (code, why) = refused("no version").await;
-    assert_eq!((code.as_str(), why.contains("no version")), ("LW0404", true), "{why}");
+    assert_eq!((code.as_str(), why.contains("no fully rolled out version")), ("LW0404", true), "{why}");
 
     assert_eq!(published(&lab, "max = 5\nmin = 1\n", ""), 1);
     let (code, why) = refused("a key that nobody knows").await;

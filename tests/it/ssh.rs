@@ -294,9 +294,9 @@ async fn bad_answers_have_codes_and_break_nothing() {
     said("LW0370", "65536 bytes").await;
     let sentinel = "echo -----LEASEWARD STREAM 1-----";
     story.host.login(&format!("{sentinel}\nprintf 'GET / HTTP/1.1\\n\\n'; cat"));
-    said("LW0372", "a frame of").await;
+    said("LW0372", "ssh tunnel frame of").await;
     story.host.login(&format!("{sentinel}\nprintf '\\007\\0\\0\\0\\0\\0\\0\\0\\0{{}}'; exec sleep 60"));
-    said("LW0371", "silent").await;
+    said("LW0371", "ssh tunnel timed out").await;
     // After all that, a machine that works is taken.
     story.host.with_our_program();
     story.connected(2).await;

@@ -218,7 +218,7 @@ fn publishing(lab: &Lab, from: &Path) -> Child {
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
     let mut said = String::new();
     BufReader::new(child.stderr.as_mut().expect("piped")).read_line(&mut said).expect("readable");
-    assert!(said.contains("pieces are new"), "{said}");
+    assert!(said.contains("chunks are new"), "{said}");
     child
 }
 

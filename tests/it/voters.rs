@@ -50,7 +50,7 @@ async fn a_node_that_joined_takes_the_place_of_a_dead_one_with_one_command() {
     lab.works(&["node", "demote", &comes_name]);
     let granted = commit(&lab, "before").await;
     let (code, _, why) = lab.run(&["node", "replace", &goes_name, "--with", &format!("n{}", leader + 1)]);
-    assert!(code == Some(2) && why.contains("votes already"), "{code:?} {why}");
+    assert!(code == Some(2) && why.contains("is already a voter"), "{code:?} {why}");
     lab.kill_voter(goes);
     lab.works(&["node", "replace", &goes_name, "--with", &comes_name, "--timeout", "1m"]);
     assert_eq!(lab.works(&["node", "get", &comes_name, "-o", "field=.role"]).trim(), "voter");
@@ -122,8 +122,8 @@ async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again
     assert_eq!(story.stamps.exclusive().len(), 1, "the server was moved");
     let events = story.lab.cli(&["events", "--for", "cluster"]);
     let events = String::from_utf8_lossy(&events.stdout).into_owned();
-    assert!(events.contains("no word from"), "the ledger says why: {events}");
-    assert!(events.contains("and nobody to replace it"), "{events}");
+    assert!(events.contains("lost contact with"), "the ledger says why: {events}");
+    assert!(events.contains("no replacement is available"), "{events}");
 }
 
 #[tokio::test]
@@ -213,7 +213,7 @@ async fn a_voter_that_was_started_from_the_copy_of_a_disk_beside_the_original_sa
     let _copy = Copy(agent.spawn().expect("it starts"));
     let says = async || {
         let log = std::fs::read_to_string(&log).unwrap_or_default();
-        log.contains("LW0603") && log.contains("another process is node")
+        log.contains("LW0603") && log.contains("another process is already running as node")
     };
     eventually("the copy says why it takes no part", says).await;
 
@@ -222,7 +222,7 @@ async fn a_voter_that_was_started_from_the_copy_of_a_disk_beside_the_original_sa
     lab.kill_voter(leader);
     commit(&lab, "after").await;
     let said = std::fs::read_to_string(&log).expect("it says something");
-    assert!(!said.contains("takes part"), "{said}");
+    assert!(!said.contains("consensus started") && !said.contains("is a cluster member again"), "{said}");
 }
 
 #[tokio::test]
@@ -304,14 +304,14 @@ async fn a_dead_peer_is_one_line_of_the_leaders_log_when_it_goes_and_one_when_it
     };
     let before = said("");
     lab.kill_voter(dead);
-    lab.until("it is missed", async |_| Some(said("a node is not heard")), 1).await;
+    lab.until("it is missed", async |_| Some(said("node is unreachable")), 1).await;
     // The log goes on meanwhile, and each entry is one more to be sent there.
     for round in 0..50 {
         commit(&lab, &format!("meanwhile/{round}")).await;
     }
     lab.start_voter(dead);
-    lab.until("it is heard", async |_| Some(said("a node is heard again")), 1).await;
-    assert_eq!(said("a node is not heard"), 1);
+    lab.until("it is heard", async |_| Some(said("node is reachable again")), 1).await;
+    assert_eq!(said("node is unreachable"), 1);
     let lines = said("") - before;
     assert!(lines <= 6, "{lines} lines");
 }

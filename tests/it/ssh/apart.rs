@@ -60,7 +60,7 @@ async fn two_near_ends_with_a_control_script_make_no_two_copies() {
     let before = story.runs_on("far").await;
     let life = story.life_after(0).await;
     story.manage_by_script_as("second");
-    eventually("the second waits", async || story.host.said_by("second").contains("managed by a control script")).await;
+    eventually("the second waits", async || story.host.said_by("second").contains("managing by control script")).await;
     story.lives_beyond(&life, boot_ns() + 2 * TTL_MS * MS).await;
     assert_eq!(story.runs_on("far").await["token"], before["token"]);
     assert_eq!(story.stamps.exclusive().len(), 1, "the second did something");
@@ -84,7 +84,7 @@ async fn a_near_end_whose_memory_another_one_has_takes_over_when_that_is_gone() 
     let life = story.life_after(0).await;
     std::os::unix::fs::symlink(story.host.path("near"), story.host.path("second")).expect("linked");
     story.manage_by_script_as("second");
-    eventually("the second says so", async || story.host.said_by("second").contains("not managed here")).await;
+    eventually("the second says so", async || story.host.said_by("second").contains("cannot manage the machine")).await;
     story.host.kill_near();
     let killed = boot_ns();
     story.lives_beyond(&life, killed + 3 * TTL_MS * MS).await;
