@@ -1,8 +1,8 @@
-//! Failover, measured on hosts: network namespaces with a cable each, one agent each, and one host for clients.
+//! Measures failover on hosts: network namespaces with one link and one agent each, plus a client host.
 //!
-//! Must stay true: who executed when is told by the servers' own stamps, and in every trial it is looked whether two
-//! copies ever overlapped. Every figure stands beside its goal. It needs root; without, each line says that it is left
-//! out. `LEASEWARD_TRIALS` and `LEASEWARD_TTL` (such as `1s`) change how often and with which time to live.
+//! Execution times come from the servers' own timestamps, and every trial checks that no two instances overlapped. Each
+//! figure is printed beside its target. Requires root; without it, each line reports that it was skipped.
+//! `LEASEWARD_TRIALS` sets the number of trials and `LEASEWARD_TTL` the TTL (such as `1s`).
 
 mod clients;
 mod crash;
@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 
 use leaseward_http::model::{Duration, Machine, Session};
 use leaseward_tests::execs::Watched;
-use leaseward_tests::hosts::outage::{Timing, Told};
+use leaseward_tests::hosts::outage::{TimedResponse, Timing};
 use leaseward_tests::hosts::{HOSTS, Hosts};
 use leaseward_tests::stamps::{Stamps, boot_ns};
 use leaseward_tests::victim;
@@ -223,7 +223,7 @@ impl Renewals {
     }
 
     fn deadline(&self, hosts: &Hosts) -> Option<u64> {
-        let Told { asked, body } = hosts.ask(self.leader, &self.path)?;
+        let TimedResponse { asked, body } = hosts.ask(self.leader, &self.path)?;
         let session: Session = serde_json::from_value(body).ok()?;
         Some(asked + session.remaining?.millis() * 1_000_000)
     }

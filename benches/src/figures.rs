@@ -1,4 +1,4 @@
-//! Percentiles, in the units that people read.
+//! Percentiles in human-readable units.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! What the disks and links under the benches can do at best: a 4 KiB write into a zero-filled file, made durable, and what a version of
-//! a config set must wait for at least.
+//! Hardware baselines for disks and links: a durable 4 KiB write into a zero-filled file, and the minimum latency of a
+//! config version.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

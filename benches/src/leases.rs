@@ -1,4 +1,4 @@
-//! Commits, leases, renewals, expiry.
+//! Measures commits, leases, renewals and expiry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

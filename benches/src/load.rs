@@ -1,11 +1,11 @@
-//! Ten times what anybody should expect, on three real voter processes: sessions that renew, leases, watchers, and clients
-//! that ask and never listen. Then more is asked than the cluster can do; then the leader is killed, then all voters are, and
-//! everybody comes at once.
+//! Runs ten times the expected load on three voter processes: renewing sessions, leases, watchers, and clients that
+//! never read their responses. It then overloads the cluster, kills the leader, and finally kills all voters so that
+//! every client reconnects at once.
 //!
-//! Must stay true: a session is renewed as a program renews it, by one question in each quarter of its time, asked again
-//! when it failed; whoever is told that its session is over counts as a false expiry. It fails (`failed`, `wrong`) if there is
-//! one, if a voter takes more memory than its bound, if overload costs three quarters of what is done otherwise, or if anything
-//! is missing afterwards. Clients, watchers and voters share this machine. `LEASEWARD_SESSIONS` says how many.
+//! Each session renews once per quarter of its TTL and retries on failure, as an application would. A session reported
+//! as ended is a false expiry. The run fails (`failed`, `wrong`) on a false expiry, if a voter exceeds its memory
+//! bound, if overload costs three quarters of the normal throughput, or if data is missing afterwards. Clients,
+//! watchers and voters share one machine. `LEASEWARD_SESSIONS` sets the number of sessions.
 
 mod overload;
 mod program;

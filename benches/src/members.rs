@@ -1,10 +1,10 @@
-//! Thousands of members of one config set, on three real voter processes: from `publish` to everybody's report.
+//! Measures the time from `publish` until thousands of members of one config set have reported, on three voter
+//! processes.
 //!
-//! Must stay true: a member says on the wire what an agent says: it opens its machine's session, renews it, waits at a
-//! voter for its view and looks whether that voter is heard, fetches the delta from a voter on a connection of its own,
-//! and reports fetching, on disk and applied, each once the report before is committed. Only its disk is left out, and
-//! what an agent has waiting for questions. Members are here in one process, so they and the voters share this machine.
-//! `LEASEWARD_MEMBERS` says how many.
+//! Each member follows the agent's wire protocol. It opens and renews a machine session, long-polls a voter for its
+//! view, checks that the voter is reachable, and fetches the delta on a separate connection. It reports fetching, on
+//! disk and applied, each after the previous report is committed. Only the disk and the long poll for agent queries are
+//! omitted. All members run in one process, on the voters' machine. `LEASEWARD_MEMBERS` sets their number.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! How long nobody can write when the leader is killed.
+//! Measures how long writes are unavailable after the leader is killed.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! From `publish` to the version being live on every member.
+//! Measures the time from `publish` until the version is live on every member.
 
 use std::path::Path;
 

@@ -1,14 +1,12 @@
-//! Three real voters under a steady mix of everything, for an hour: does anything grow that should not?
+//! Runs a steady mixed workload on three voter processes to find resource leaks.
 //!
-//! `LEASEWARD_FOR` says how long (`1h`), `LEASEWARD_SEED` what clients do, `LEASEWARD_PACE` how many times as fast. At the
-//! usual pace they work at a modest rate, well below half a processor, so that it may run beside
-//! other work. Snapshots are made and the log is purged several times, leadership is handed over, and the last voter is
-//! killed and started again now and then; the other two live throughout.
+//! `LEASEWARD_FOR` sets the duration (`1h`), `LEASEWARD_SEED` the workload and `LEASEWARD_PACE` a speed multiplier. The
+//! default pace uses well under half a CPU, so the soak can run beside other work. A run includes several snapshots and
+//! log purges, leadership transfers, and occasional kills of the last voter. The other two voters run throughout.
 //!
-//! Must stay true: what is sampled is judged by a pure function ([`judge`]). Memory of the voter that is killed is compared
-//! from life to life, at the same age. It fails on growth, on a session that was renewed and ended, on a voter that ends by
-//! itself, on work that is not done any more in the last quarter, and on every answer that the cluster should not have
-//! given; also if it was too short to judge.
+//! A pure function ([`judge`]) evaluates the samples. The restarted voter's memory is compared across restarts at equal
+//! uptime. The run fails on growth, expiry of a renewed session, an unexpected voter exit, work that stalls in the last
+//! quarter, any invalid response, or a duration too short to evaluate.
 
 mod judge;
 mod sample;

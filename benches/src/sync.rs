@@ -1,17 +1,20 @@
-//! Config sync against rsync, and for small files against etcd with confd, on hosts of their own: three members that
-//! vote, of which one publishes.
+//! Compares config sync with rsync and, for small files, with etcd and confd. Three voting members run on separate
+//! hosts, and one of them publishes.
 //!
-//! Must stay true: both move the same bytes between the same hosts in the same run, in turn; what came is compared with
-//! what was sent after each step; neither pays for what the other one does after it is done. Bytes are those that the
-//! hosts' network cards counted, replication to voters and reports included, until a while after the last byte; less
-//! what the same cards count in such a time when nothing is done. The time ends when every member shows the version.
-//! Each member has a disk of its own, newly made (`LEASEWARD_DISK=shared`: the machine's, where what was removed before slows both
-//! down: ext4 without a journal looks at every inode that was freed within minutes before it gives one).
-//! rsync runs as it is served best: a daemon on each member, all three at once, `-az`; it does not sync its files to the
-//! disk, we do. `LEASEWARD_RSYNC=-az,--fsync` has it keep what it wrote, too. `LEASEWARD_TRIALS` says how often,
-//! `LEASEWARD_FILES` and `LEASEWARD_MB` how much, `LEASEWARD_EDITS` which edits (`one,dbswap`), `LEASEWARD_MBIT` how fast each host may send.
-//! Between two steps it ends if it is asked to: the steps themselves block their thread.
-//! Left out: links with delay.
+//! The tools take turns moving the same bytes between the same hosts. The result is verified after each step, and no
+//! tool is charged for another's background work. Timing ends when every member has the version. Traffic comes from the
+//! hosts' interface counters until shortly after the last byte, minus idle traffic; it includes replication to voters
+//! and reports.
+//!
+//! Each member has a fresh disk. `LEASEWARD_DISK=shared` uses the machine's disk, where earlier deletions slow both
+//! tools: ext4 without a journal scans recently freed inodes before it allocates one.
+//!
+//! rsync gets its most favourable setup: a daemon on each member, all three in parallel, with `-az`. Unlike Leaseward,
+//! it does not sync files to disk unless `LEASEWARD_RSYNC=-az,--fsync` is set.
+//!
+//! `LEASEWARD_TRIALS` sets the number of trials, `LEASEWARD_FILES` and `LEASEWARD_MB` the size, `LEASEWARD_EDITS` the
+//! edits (`one,dbswap`), and `LEASEWARD_MBIT` each host's send rate. Steps block their thread, so the run can be
+//! interrupted only between them. Link latency is not covered.
 
 mod confd;
 mod etcd;

@@ -1,4 +1,4 @@
-//! Who may change config: roles, wherever somebody sits.
+//! Roles control who may change config, wherever the client runs.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

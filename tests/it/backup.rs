@@ -1,4 +1,4 @@
-//! A cluster is lost with all its voters' disks, and goes on from a backup.
+//! Restoring a cluster from a backup after all voters' disks are lost.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! What is wrong is refused with a stable code, and whoever refuses it goes on serving.
+//! Invalid input is rejected with a stable error code, and the node keeps serving.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
-//! A browser without a screen, spoken to over its pipes: what it shows, asks for and complains of.
+//! Drives a headless browser over its pipes and collects page text, requests and errors.
 //!
-//! Left out on purpose: a driver or a protocol's client of its own. The few questions are JSON.
+//! The few commands needed are plain JSON, so no driver or protocol library is used.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};

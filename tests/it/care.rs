@@ -1,6 +1,6 @@
-//! What operators do around servers, with real processes: drain, restart, fail back, maintenance, a vouched death.
+//! Server operations with real processes: drain, restart, failback, maintenance and confirming a machine dead.
 //!
-//! In every story no two lives of the server overlap.
+//! No two instances of the server may overlap in any test.
 
 use std::process::Output;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! A short run of chaos with a seed of its own, and one as an ordinary user, so that what the long ones are made of cannot rot.
-//! `cargo xtask chaos` is the long one.
+//! Short chaos runs, one with its own seed and one as an unprivileged user, that keep the harness working. Use
+//! `cargo xtask chaos` for long runs.
 
 use std::fs;
 use std::hash::{BuildHasher, RandomState};

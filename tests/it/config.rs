@@ -1,6 +1,4 @@
-//! Config sets as operators keep them: rollouts, drift, members that come and go, with real processes.
-//!
-//! The programs that read them are in `config_programs.rs`.
+//! Config set operations with real processes: rollouts, drift, and members that join and leave.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,5 @@
-//! Who waits for a set or for the cluster is let through when files and content are there, not when numbers say so.
+//! Waiting for a set or the cluster succeeds only when files and content are present, not just when version numbers
+//! match.
 
 use std::fs;
 use std::path::PathBuf;

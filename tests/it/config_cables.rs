@@ -1,4 +1,5 @@
-//! What a version costs on the cables, by the counters of the hosts' cards. Its publisher is on a host without an agent. Needs root.
+//! Network cost of a config version, from the hosts' interface counters. The publisher's host has no agent. Requires
+//! root.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! People and hands at one set: who edits has it for himself, what was changed by hand is adopted once, attributes go
-//! along, and all sets together stay within the cluster's bound. With real processes, the real command line, real editors.
+//! Editing a config set with real processes, the CLI and editors: exclusive edits, adopting drift once, extended
+//! attributes, and the cluster-wide size limit.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,6 +1,6 @@
-//! Large files and sets: what a person's machine, a voter and a member need for them does not grow with them.
+//! Memory use of the CLI, voters and members does not grow with the size of files and sets.
 //!
-//! Must stay true: what is counted is anonymous resident memory, its peak over the whole life of a command.
+//! The measure is peak anonymous resident memory over the whole command.
 
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt as _;

@@ -1,4 +1,4 @@
-//! A set with a key over its life: the key is changed, and the set is forgotten.
+//! Lifecycle of an encrypted set: key rotation and deletion.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,4 +1,4 @@
-//! What the monitor shows of members that are not where they should be, and of those that are kept somewhere.
+//! How the monitor displays lagging and pinned members.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Who publishes waits until it is live, and is told what keeps it from being so.
+//! Publishing waits until the version is live, and reports what blocks it.
 
 use std::fs;
 use std::process::Stdio;

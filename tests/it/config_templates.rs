@@ -1,4 +1,4 @@
-//! Templates that would end the agent that fills them in.
+//! Templates that could crash the agent that renders them.
 
 use std::fs;
 

@@ -1,6 +1,6 @@
-//! Which machines say `drain`, and when: turns outside of rollouts, first versions, agents that stand still or die, clones.
+//! When machines report `drain`: drain slots outside rollouts, first versions, stalled or dead agents, and clones.
 //!
-//! A real load balancer under load is in `config_programs.rs`.
+//! `config_programs` tests a real load balancer under load.
 
 use std::fs;
 use std::path::PathBuf;
@@ -131,7 +131,7 @@ async fn a_first_version_that_fails_takes_out_no_machine_that_served_and_lets_no
         "reload.command=[\"false\"]",
     ]);
     let (_, _, why) = lab.run(&["config", "put", "app", "page", "--text", "v1"]);
-    assert!(why.contains("halted"), "{why}");
+    assert!(why.contains("is halted"), "{why}");
     let second = async |lab: &Lab| Some(members(lab, "app").await?["m2"].clone());
     lab.until("the second one knows what it lacks", second, ("on_disk".into(), 0)).await;
     assert_eq!([checked(checks[0]).await, checked(checks[1]).await], ["ready up\n", "drain\n"]);

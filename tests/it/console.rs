@@ -1,4 +1,4 @@
-//! The console in a real browser: it shows what the cluster does while it does it, and nothing that is secret.
+//! The console in a real browser: it updates live and shows no secrets.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;

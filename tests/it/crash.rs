@@ -1,10 +1,11 @@
-//! kill -9 of any voter at any time loses no acknowledged write.
+//! Killing any voter with SIGKILL at any time loses no acknowledged write.
 //!
-//! The slow run: `LEASEWARD_CRASH_KILLS=150 cargo test -p leaseward-tests --test it crash -- --nocapture`, with
-//! `LEASEWARD_SEED=…` to repeat one. The seed decides whom to kill and when; the kernel's scheduler decides the rest.
+//! Long run: `LEASEWARD_CRASH_KILLS=150 cargo test -p leaseward-tests --test it crash -- --nocapture`. Set
+//! `LEASEWARD_SEED` to repeat a run. The seed chooses the victims and times; the rest depends on the kernel's
+//! scheduler.
 //!
-//! Each writer writes one thing after another and notes what it was told. A write whose outcome nobody told may have
-//! happened, once. At the end the cluster must have exactly what the notes allow, on all three voters alike.
+//! Each writer writes sequentially and records the responses. A write with an unknown outcome may have been applied at
+//! most once. The final state must be consistent with the records and equal on all three voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
-//! Servers and the machines that die under them: one copy executes, and soon again after every kind of death.
+//! Server failover: only one instance executes, and the server recovers promptly from every kind of failure.
 //!
-//! The witness is `leaseward-victim`, which stamps the boot clock and its token while it executes. In every story no
-//! two lives of a server overlap, whether under two tokens or under one.
+//! `leaseward-victim` records the boot clock and its token while it executes. No two instances may overlap, whether
+//! their tokens differ or not.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! No test file is forgotten: each one beside this is part of the one test binary.
+//! Checks that every test file in this directory is part of the test binary.
 
 #[test]
 fn every_file_is_a_module() {

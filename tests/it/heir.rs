@@ -1,6 +1,6 @@
-//! A machine is not heard: others make ready for its servers, and go back to sleep when it is heard again.
+//! Failover targets prepare while a machine is unreachable, and stand down when it returns.
 //!
-//! The witnesses are the hook `prepare`, which writes what it is told, and the stamps of the server.
+//! The tests observe the `prepare` hook, which records its input, and the server's timestamps.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

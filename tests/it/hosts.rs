@@ -1,7 +1,7 @@
-//! Servers with floating addresses, on hosts that lose their power, their cable or their agent; seen by clients.
+//! Servers with floating addresses, as clients see them when a host loses power, its link or its agent.
 //!
-//! Two witnesses: the stamps of `leaseward-victim`, whose lives never overlap; and clients, who see no older token
-//! after a newer one, and for how long nobody answered. As root a copy is dead 100 ms after its time at the latest.
+//! The timestamps of `leaseward-victim` show that instances never overlap. Clients measure the outage and must never
+//! see an older token after a newer one. As root, an instance is dead within 100 ms of its deadline.
 
 mod fence;
 mod programs;

@@ -1,4 +1,4 @@
-//! Leases as a host program holds them, through the library.
+//! Leases held by an application through the library.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Links between nodes that break or fall silent, one by one or all of one node.
+//! Links between nodes that break or stall, individually or for a whole node.
 
 mod nodes;
 

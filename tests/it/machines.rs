@@ -1,4 +1,5 @@
-//! What machines bring along: boot clocks of different ages, wall clocks that somebody sets, long lines, disks that lie. Needs root.
+//! Differences between machines: boot clock offsets, wall clock steps, link latency, and disks that lose synced writes.
+//! Requires root.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};

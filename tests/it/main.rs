@@ -1,4 +1,4 @@
-//! Stories with real processes, real disks, real sockets.
+//! Integration tests with real processes, disks and sockets.
 
 mod access;
 mod backup;

@@ -1,10 +1,10 @@
-//! What a voter may have in memory while it has much to do: thousands of sessions that renew, tens of thousands of leases that
-//! are granted as fast as it goes, watchers who listen, and clients who ask and never listen. And a herd: all voters are started
-//! again, and everybody comes at once.
+//! Bounds a voter's memory under load: thousands of renewing sessions, tens of thousands of leases granted at full
+//! speed, watchers, and clients that never read. Also covers all clients reconnecting at once after every voter
+//! restarts.
 //!
-//! Must stay true: what is counted is anonymous resident memory, its peak over the whole story; whoever stopped to
-//! listen is told that it missed something once it listens again. The bound has room for a slow machine, and none for the store's
-//! pages that pile up while a batch is written, nor for answers that nobody reads.
+//! The measure is peak anonymous resident memory over the whole test. A watcher that resumes reading must learn that it
+//! missed events. The bound allows for a slow machine, but not for store pages that pile up during a batch or for
+//! unread responses.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! What a server printed, asked of any node: it lies on the machine where it ran, and only the agent there can say it.
+//! Server logs can be requested from any node, but only the agent on the machine that ran the server can supply them.
 
 use std::fs;
 use std::process::Output;

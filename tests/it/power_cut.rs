@@ -1,9 +1,10 @@
-//! A machine loses its power at any instant: what it acknowledged is on its disk, and its store opens.
+//! After power loss at any instant, acknowledged writes are on disk and the store opens.
 //!
-//! A voter writes to a file system of its own, on a loop device. At a random instant it is stopped, and what the device has
-//! then is copied: that is what the machine finds when it boots again. What the kernel still held in memory is lost.
-//! The slow run: `LEASEWARD_POWER_CUTS=50 cargo test -p leaseward-tests --test it power_cut -- --nocapture`, with
-//! `LEASEWARD_SEED=…` to repeat one. The seed decides when; the kernel decides what it has written by then.
+//! A voter writes to its own file system on a loop device. At a random instant the test stops it and copies the device.
+//! The copy is what a reboot would find: the page cache is lost.
+//!
+//! Long run: `LEASEWARD_POWER_CUTS=50 cargo test -p leaseward-tests --test it power_cut -- --nocapture`. Set
+//! `LEASEWARD_SEED` to repeat a run. The seed chooses the instant; the kernel decides what has been written by then.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

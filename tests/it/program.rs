@@ -1,4 +1,4 @@
-//! Programs that follow a config file in their memory, through the library.
+//! Applications that watch a config file in memory through the library.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The loss of voters: one of three for a long time, and two of three for good.
+//! Recovery from a long outage of one voter in three, and from the permanent loss of two.
 
 use std::fs;
 

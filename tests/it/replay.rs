@@ -1,6 +1,6 @@
-//! Orders that come late, twice or in the wrong order: an order is a hint, and the grant is the authority.
+//! Late, duplicated and reordered orders: an order is only a hint, and the lease grant is authoritative.
 //!
-//! The relays in front of the voters say again what they have heard. The witness is `leaseward-victim`.
+//! Relays in front of the voters replay earlier messages. `leaseward-victim` records what executed.
 
 use std::fs;
 

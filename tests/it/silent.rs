@@ -1,5 +1,5 @@
-//! A voter that is silent and not dead: its process is stopped, or its packets are lost. Nobody is told, no connection
-//! ends, and whoever asks it waits.
+//! A voter that is unresponsive but alive, because its process is stopped or its packets are dropped. Connections stay
+//! open and requests hang without an error.
 
 use std::fs;
 use std::path::{Path, PathBuf};

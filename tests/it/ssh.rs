@@ -1,7 +1,7 @@
-//! Machines that are reached by ssh: a real sshd, the system's ssh, and a login that prints whatever it likes.
+//! Machines managed over SSH, with a real sshd, the system's ssh, and a login that prints arbitrary output.
 //!
-//! The witness is `leaseward-victim`, as in `failover.rs`: with our program on the far machine no two lives overlap,
-//! however ssh is cut. With a control script nothing ends them, and nobody claims so.
+//! `leaseward-victim` records what executed. With Leaseward on the remote machine, instances never overlap, however the
+//! connection fails. With a control script nothing fences them, and the cluster does not claim otherwise.
 
 mod apart;
 mod host;

@@ -1,6 +1,6 @@
-//! A lab with one server that stamps while it executes, and short words for what happens to it.
+//! A test cluster with one server, and helpers for failover scenarios.
 //!
-//! The witness is `leaseward-victim`, which stamps the boot clock and its token.
+//! The server is `leaseward-victim`, which records the boot clock and its token while it executes.
 
 use std::fs;
 use std::path::PathBuf;

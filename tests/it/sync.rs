@@ -1,4 +1,4 @@
-//! Config sets: what is published is on every member's disk, exactly, or the command says why not.
+//! A published config set reaches every member's disk unchanged, or the command reports why not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

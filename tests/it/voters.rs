@@ -1,6 +1,6 @@
-//! Who votes: nodes come, are lost for good, come back, and the number of voters is odd all the while.
+//! Voter membership: the voter count stays odd as nodes join, fail permanently and return.
 //!
-//! The judge is what a client was told is committed, and the stamps of a server that goes on through it all.
+//! The tests check acknowledged commits and the timestamps of a server that runs throughout.
 
 use std::collections::BTreeSet;
 use std::process::{Child, Command, Stdio};

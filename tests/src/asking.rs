@@ -1,6 +1,6 @@
-//! What a test asks a lab's cluster, as a program and as an operator, and how it waits for an answer.
+//! API requests, CLI calls and wait helpers for a test cluster.
 //!
-//! Must stay true: nothing is asked of a process but what its users may ask.
+//! Only interfaces that are available to users are used.
 
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;

@@ -1,13 +1,13 @@
-//! Chaos: the real binary on hosts of its own, broken by a schedule, while clients work and write down what they are told.
+//! Chaos testing: the real binary runs on separate hosts under scheduled faults, while clients record a history.
 //!
-//! To find your way: `nemesis.rs` says what is broken when (pure, from one seed), `faults.rs` breaks and mends it, `net.rs` adds up what
-//! several faults do to one line, `wall.rs` says what happens to a wall clock, `upgrade.rs` restarts and upgrades agents, `well.rs` says whether all has healed, `ends.rs` says why an agent may end by itself; the workloads are `registers.rs`, `publishes.rs`, `lockset.rs`, `servers.rs`; `watchers.rs` hear of everything; `judge` of
-//! [`crate::history`] says whether it can have been so, and `report.rs` says it to people. `peer.rs` does the lock-set to
-//! etcd.
+//! `nemesis` derives the schedule from a seed. `faults` injects and heals the faults, using `net` for links, `wall` for
+//! wall clocks and `upgrade` for restarts. The workloads are `registers`, `publishes`, `lockset`, `servers` and
+//! `watchers`. `well` checks recovery, `ends` checks agent exits, [`crate::history`] checks the history, and `report`
+//! prints the result. `peer` runs the lock-set workload against etcd.
 //!
-//! Must stay true: the schedule depends on the seed alone, what it does to whom is in the history with its times; all faults
-//! end before the cluster has to be well again; nothing is left of a run, however it ended. Root of a user namespace has all of
-//! it but what needs devices ([`left_out`]); without any root it says that it is left out.
+//! The schedule depends only on the seed. The history records each fault's target and times. All faults end before
+//! recovery is required, and a run always cleans up. Root of a user namespace can run everything except faults that
+//! need devices ([`left_out`]). Without any root, the run reports that it was skipped.
 
 mod clients;
 mod ends;

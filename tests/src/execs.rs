@@ -1,7 +1,8 @@
-//! Who was executed when: the kernel says when a program's file is opened, and nobody opens it but to execute it.
+//! Records when a program is executed, from kernel notifications that its file was opened. The file is opened for no
+//! other purpose.
 //!
-//! Must stay true: the clock is read by the thread that the kernel wakes, so a moment is late rather than early. What the
-//! program does first, such as loading its libraries, comes after it.
+//! The notified thread reads the clock, so times can be late but not early. The event precedes program startup, such as
+//! loading libraries.
 
 use std::fs;
 use std::io;

@@ -1,8 +1,8 @@
-//! What clients did and what they were told, and whether it can have been so.
+//! Client operation histories and their consistency checkers.
 //!
-//! Must stay true: every time is one clock's of one machine ([`crate::stamps::boot_ns`]), so that times compare; a record
-//! says what its client knows and nothing more: an outcome that nobody was told is `unknown`, and may have taken effect at
-//! any time since its question, or never. Checkers are pure, and each of them is shown histories that are bad.
+//! All times come from one clock ([`crate::stamps::boot_ns`]), so they are comparable. A record holds only what its
+//! client knows. An operation without a response is `unknown`: it may take effect at any time after its invocation, or
+//! never. Checkers are pure, and each is tested against invalid histories.
 
 pub mod converge;
 pub mod judge;

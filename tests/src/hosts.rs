@@ -1,11 +1,10 @@
-//! A cluster on hosts of its own: each has its addresses, its cable to a switch, its mounts, and one agent that votes
-//! and runs servers; clients are on a host without one.
+//! A test cluster on separate hosts. Each host has its own addresses, mounts, link to a switch, and one agent that
+//! votes and runs servers. Clients run on a host without an agent.
 //!
-//! Must stay true: it starts the `leaseward` binary as an operator would; what happens to a host happens to everything
-//! on it; nothing is left of it when it is dropped, however the story ended. It needs root, and says so without.
+//! The `leaseward` binary is started as an operator would start it. A host fault affects everything on that host.
+//! Dropping the cluster cleans up, however the test ended. Requires root, and reports when it is missing.
 //!
-//! Left out on purpose: what hosts share here. They have one kernel; and one boot clock, one wall clock and one disk, unless they
-//! are given their own.
+//! Hosts share one kernel. They also share the boot clock, wall clock and disk unless given their own.
 
 pub mod clock;
 pub mod delay;

@@ -1,7 +1,7 @@
-//! A cluster of real processes on loopback, for tests and benches.
+//! A cluster of real processes on loopback, for tests and benchmarks.
 //!
-//! Must stay true: it starts the `leaseward` binary as an operator would; everything it started is dead when it is
-//! dropped; it waits for conditions, with a bound, and never for time to pass.
+//! It starts the `leaseward` binary as an operator would, and kills everything that it started when dropped. It waits
+//! for conditions with a timeout, never for a fixed time.
 
 mod asking;
 pub mod chaos;

@@ -1,8 +1,8 @@
-//! A relay in front of one node's peer address: it can break or hold what passes between this node and any other.
+//! A relay in front of a node's peer address that can break or stall traffic to any other node.
 //!
-//! Must stay true: it knows who speaks by the first frame of a connection, and passes every byte on unchanged and in
-//! order; a link that is held loses nothing, as TCP loses nothing that it can send again. Only where a test asks for it
-//! ([`Frames`]) it says again what was said before: what passes between agents and voters it passes frame by frame.
+//! The relay identifies the sender by a connection's first frame, and forwards bytes unchanged and in order. A stalled
+//! link loses nothing, as with TCP retransmission. Only on request ([`Frames`]) does it replay messages; it then
+//! forwards traffic between agents and voters frame by frame.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -93,12 +93,12 @@ struct Shared {
     rules: watch::Sender<Rules>,
     asked: Mutex<BTreeMap<(Who, Purpose), u64>>,
     open: Mutex<BTreeMap<Who, usize>>,
-    heard: Mutex<BTreeMap<MachineName, Heard>>,
+    heard: Mutex<BTreeMap<MachineName, RecordedOrders>>,
 }
 
-/// The orders of a machine that passed, each once, and how often an old one was told.
+/// The distinct orders relayed to a machine, and the number of replays.
 #[derive(Debug, Default)]
-struct Heard {
+struct RecordedOrders {
     views: Vec<MachineView>,
     replayed: usize,
 }
@@ -199,7 +199,7 @@ impl Shared {
         self.open.lock().expect("no holder of this lock panics")
     }
 
-    fn heard(&self) -> std::sync::MutexGuard<'_, BTreeMap<MachineName, Heard>> {
+    fn heard(&self) -> std::sync::MutexGuard<'_, BTreeMap<MachineName, RecordedOrders>> {
         self.heard.lock().expect("no holder of this lock panics")
     }
 

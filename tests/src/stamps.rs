@@ -1,7 +1,7 @@
-//! Who executed when: reads what `leaseward-victim` stamped.
+//! Reads the timestamps of `leaseward-victim` to determine which instance executed when.
 //!
-//! Must stay true: the stamps are the only witness. They know nothing of leases, so they cannot be wrong together with
-//! the cluster.
+//! The timestamps are the only evidence used. They are independent of leases, so they cannot share a bug with the
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -1,6 +1,6 @@
-//! What clients notice of a planned move and of a takeover after power loss.
+//! Measures the outage that clients see during a planned move and during failover after power loss.
 //!
-//! Must stay true: a gap is between two answers that came, from the last of the old copy to the first of the new one.
+//! A gap runs from the old instance's last response to the new instance's first.
 
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;

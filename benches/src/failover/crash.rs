@@ -1,8 +1,8 @@
-//! A server crashes and is started again where it was: from SIGKILL of its main process until its program is executed, and
-//! until that has loaded its libraries and stamps.
+//! Measures an in-place restart: the time from SIGKILL of a server's main process until its program is executed again,
+//! and until the program has loaded its libraries and written a timestamp.
 //!
-//! It has run for a moment, as most servers have: the shims that wait for orders are back. One that crashes within half a
-//! second of another start may have to wait for a new shim, 4 ms more.
+//! The server first runs long enough for the spare shims to be replenished. A server that crashes within half a second
+//! of another start may wait 4 ms longer for a new shim.
 
 use leaseward_node::limits::SPARE_SHIMS;
 use leaseward_tests::hosts::{HOSTS, Hosts};

@@ -1,8 +1,8 @@
-//! Ours beside keepalived, in the same run: how long clients of an address wait after a power loss, and for how long
-//! two hosts have the address when whoever minds it is stopped with SIGSTOP.
+//! Compares Leaseward with keepalived in one run: how long clients of an address wait after power loss, and how long
+//! two hosts hold the address when the process that manages it gets SIGSTOP.
 //!
-//! Must stay true: both are seen by the same client, on networks that are made alike, with times that are alike: three
-//! advertisements of keepalived's are about one time to live of ours.
+//! Both use the same client, equivalent networks and similar timeouts: three keepalived advertisements take about one
+//! Leaseward TTL.
 
 mod vrrp;
 

@@ -1,9 +1,8 @@
-//! Power loss of a machine with servers: how long after the first instant at which the rules allow it they execute
-//! elsewhere.
+//! Measures failover after power loss: the delay from the earliest safe instant until the servers execute elsewhere.
 //!
-//! Must stay true: the last renewal is read from the leader's own clock, the bound from the ledger's timeline, and the
-//! execution from the kernel. Doubts count against us: a question's time belongs to what is measured. When the program has
-//! loaded its libraries and stamps for the first time is told, too.
+//! The last renewal comes from the leader's clock, the bound from the event history, and the execution time from the
+//! kernel. Uncertainty counts against Leaseward: request latency is included. The time of the program's first
+//! timestamp, after it has loaded its libraries, is also reported.
 
 use leaseward_http::model::{History, Incident};
 use leaseward_tests::hosts::{HOSTS, Hosts};

@@ -1,7 +1,7 @@
-//! Writes in their thousands at a time: what is still done in time when more is asked than can be?
+//! Measures useful throughput under thousands of concurrent writes.
 //!
-//! Must stay true: only what is answered while its client still waits counts. A cluster without backpressure works for those who
-//! have given up already, and does less the more is asked.
+//! A response counts only if its client is still waiting. Without backpressure, a cluster works on abandoned requests
+//! and its throughput falls as load rises.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! A program with many sessions: it opens them, takes their leases, and renews until it is told to stop.
+//! A client that opens many sessions, acquires their leases and renews them until stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,11 +1,11 @@
-//! Whether something grew during a soak: a pure function of its samples.
+//! Detects growth during a soak, as a pure function of the samples.
 //!
-//! The rule: the first quarter warms up. In the second and in the last one the tenth, the middle and the ninth of ten are
-//! taken; what grows without end lifts all three of them. It counts as growth if the one that rose least rose by more than
-//! what is allowed: a part of what was there, or an absolute amount, whichever is larger.
+//! The first quarter is warm-up. The 10th, 50th and 90th percentiles of the second quarter are compared with those of
+//! the last; unbounded growth raises all three. Growth is reported if the smallest rise exceeds the allowance, which is
+//! the larger of a relative and an absolute amount.
 //!
-//! Must stay true: noise and teeth of a saw that are shorter than a quarter pass, for they lift only one of the three or
-//! none; a leak fails that is larger than what is allowed in half of the run. So an hour finds what ten minutes cannot.
+//! Noise and sawtooth patterns shorter than a quarter pass, because they raise at most one percentile. A leak fails if
+//! it exceeds the allowance within half the run, so longer runs find smaller leaks.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! What a voter uses at one moment: memory, files, threads, bytes on disk, and what its metrics count.
+//! Samples a voter's memory, files, threads, disk usage and metrics.
 
 use std::collections::BTreeMap;
 use std::fs;

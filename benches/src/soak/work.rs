@@ -1,7 +1,7 @@
-//! What clients do during a soak, a little of everything and at a modest rate.
+//! The soak workload: a mix of client operations at a modest rate.
 //!
-//! Must stay true: a client that is told no where the cluster owes it a yes is written down as unexpected; what may be so
-//! (a lease that others hold, a node that is being started) is not. A client tries again for as long as a program would.
+//! A refusal of a request that should succeed is recorded as unexpected. Legitimate refusals, such as a held lease or a
+//! starting node, are not. Clients retry for as long as an application would.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,6 +1,6 @@
-//! confd beside a node of etcd, set up as its manual has it: a template for each file, and `-watch`.
+//! Runs confd beside an etcd node as its manual describes: one template per file, and `-watch`.
 //!
-//! Must stay true: it has started and written each file once, empty, before anything is measured.
+//! Measurement begins only after confd has started and written an empty version of each file.
 
 use std::fs;
 use std::path::Path;

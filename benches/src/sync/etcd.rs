@@ -1,7 +1,7 @@
-//! etcd, and on each member something that writes what it hears to files: confd, or a watcher that does no more than it must.
+//! Runs etcd, with confd or a minimal watcher writing the files on each member.
 //!
-//! Must stay true: it is served as well as can be. Nobody syncs a file; whoever puts is told which files changed and need not look,
-//! and starts no process. Files that etcd does not take (1.5 MB in a request) are left out, and said to be.
+//! The setup favours etcd: no file is synced, and the publisher knows which files changed and spawns no process. Files
+//! above etcd's request limit (1.5 MB) are skipped and reported.
 
 use std::collections::HashMap;
 use std::fs;

@@ -1,7 +1,7 @@
-//! A directory like a site's configuration, and what people do to it.
+//! Generates a realistic config directory and typical edits to it.
 //!
-//! Must stay true: the same seed makes the same bytes. Texts are of a small vocabulary, so that they compress as such
-//! files do (about one to three).
+//! The same seed produces the same bytes. Text uses a small vocabulary so that it compresses like real config files,
+//! about three to one.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};

@@ -1,7 +1,7 @@
-//! The bodies of requests: each type that the API reads, and one or more to begin with.
+//! Every request body type that the API reads, with seed inputs.
 //!
-//! Must stay true: every body that the API's document names is here, and each text is read as what it stands for. A test
-//! holds both, because the API refuses fields that it does not know: a text that is out of date is no body at all.
+//! A test checks that every body in the API document is listed and that each seed parses as its type. The API rejects
+//! unknown fields, so an outdated seed would be useless.
 
 use leaseward_http::model;
 use serde::Serialize;

@@ -1,9 +1,8 @@
-//! Everything that reads bytes that somebody else wrote, each as a function of bytes: frames, log entries, snapshots,
-//! manifests, deltas, patches, blobs, backups, HTTP bodies, specifications.
+//! Fuzz targets for the parsers of external input: frames, log entries, snapshots, manifests, deltas, patches, blobs,
+//! backups, HTTP bodies and specifications.
 //!
-//! Must stay true: a target panics only if the product is wrong. What is read and written again must be read as the same
-//! thing; what is refused must be refused with an error. Left out on purpose: the log's own files, which need a disk
-//! (`leaseward-raft/tests/storage`). `bodies.rs` has the bodies of requests.
+//! A target panics only on a product bug. Accepted input must round-trip, and invalid input must return an error. Log
+//! files need a disk and are left to the storage tests of `leaseward-raft`.
 
 mod bodies;
 

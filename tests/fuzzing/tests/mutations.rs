@@ -1,6 +1,6 @@
-//! The targets in the gate: all that was ever found (`corpus/`), and seeded changes of what they begin with.
+//! Runs the fuzz targets on all earlier findings (`corpus/`) and on seeded mutations of their seed inputs.
 //!
-//! A fuzzer with coverage finds more: `cargo xtask fuzz`. What it finds goes to `corpus/`, and is looked at here from then on.
+//! `cargo xtask fuzz` runs a coverage-guided fuzzer. Its findings go into `corpus/` and become regression cases here.
 
 use std::collections::BTreeSet;
 use std::fs;

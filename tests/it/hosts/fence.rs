@@ -1,7 +1,7 @@
-//! Servers that require the network fence: which hosts get them, and that a host on which nobody acts falls silent.
+//! Servers that require the network fence: their placement, and that an unattended host stops responding.
 //!
-//! The witness is a program that is no server: it answers at the server's addresses on the old host, and goes on when
-//! the server is dead. So what ends its answers is the fence, and nothing else.
+//! An unmanaged program responds at the server's addresses on the old host and outlives the server, so only the fence
+//! can stop its responses.
 
 use std::fs;
 use std::net::SocketAddr;

@@ -1,6 +1,6 @@
-//! Programs that people run, with what surrounds them: a database, a web server, a file system that follows.
+//! Real programs with their resources: a database, a web server, and a file system that moves with its server.
 //!
-//! Each says what it needs, and is left out where that is missing.
+//! Each test states its prerequisites and is skipped if they are missing.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

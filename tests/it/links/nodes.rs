@@ -1,4 +1,4 @@
-//! Three nodes in one process, each behind a relay that knows who speaks.
+//! Three nodes in one process, each behind a relay that identifies the sender.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

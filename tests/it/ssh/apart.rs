@@ -1,4 +1,4 @@
-//! What lies between: a cable that is cut, two near ends for one machine, and a near end that has lost its memory.
+//! SSH management with a cut link, two managers for one machine, and a manager that has lost its state.
 
 use std::time::Duration;
 

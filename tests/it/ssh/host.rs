@@ -1,8 +1,7 @@
-//! A machine that is reached by ssh: a real sshd of the current user, with a noisy login. It is on loopback, or in a
-//! network namespace of its own with a cable to another one, in which ssh runs.
+//! An SSH test machine: a real sshd run by the current user, with a noisy login. It listens on loopback, or in a
+//! network namespace linked to another in which ssh runs.
 //!
-//! Must stay true: it uses nothing of the user's own (keys, known hosts, configuration), and everything that it started
-//! is dead when it is dropped.
+//! It uses none of the user's keys, known hosts or configuration. Dropping it kills everything that it started.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;

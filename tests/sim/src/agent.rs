@@ -1,9 +1,9 @@
-//! An agent on a simulated host: the real client and keeper, and a model of everything that they fence.
+//! A simulated agent: the real client and session keepalive, with a model of everything that they fence.
 //!
-//! Must stay true: it follows the same rules as the real one (`leaseward/src/serving.rs`): an order is a hint, a copy is
-//! started only under an answered renewal that names its token, its timer is armed before it executes and moved on by
-//! renewals that name it too, its end is told once nothing of it is left, and nothing is started under a token of which
-//! somebody may have heard that nothing of it is here. What it forgets of that is a mutant's. Left out: crashes of servers.
+//! It follows the real agent's rules. An order is only a hint. An instance starts only under an acknowledged renewal
+//! that names its token. Its timer is armed before it executes and is extended by renewals that name the token. Its end
+//! is reported once nothing of it remains. Nothing starts under a token that may already have been reported as gone.
+//! Only mutants break these rules. Server crashes are not modelled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

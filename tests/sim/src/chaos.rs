@@ -1,4 +1,4 @@
-//! Faults as they come: drawn one after the other, each with its end.
+//! Random faults, drawn in sequence, each with its end.
 
 use leaseward::{MachineName, ServerName};
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};

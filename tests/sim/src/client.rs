@@ -1,4 +1,4 @@
-//! A client on a simulated host: the real library, used as a program would, stubbornly.
+//! A simulated client that uses the real library as an application would, and keeps retrying.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,8 +1,7 @@
 //! The clocks of a simulated host, as functions of true time.
 //!
-//! Must stay true: a reading is exact at each true instant, whatever the timers of the host do; the raw and the
-//! disciplined clock have rates of their own; in a suspend those two stand still, and the boot clock goes on;
-//! in a paused virtual machine all of them stand still.
+//! Readings are exact, independent of the host's timers. The raw and disciplined clocks have their own rates. During
+//! suspend both stop while the boot clock runs on. In a paused virtual machine all clocks stop.
 
 use std::time::Duration;
 

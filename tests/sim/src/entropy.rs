@@ -1,8 +1,7 @@
-//! Takes the operating system's randomness away from this process.
+//! Replaces the operating system's randomness with a deterministic source.
 //!
-//! Must stay true: whatever the standard library and tokio draw (the order in which waiters of a channel wake, the arm
-//! that a `select!` looks at first, the order of a hash map) comes from here, so it is the same in each run of the same
-//! process. Tokio counts its runtimes, too: so each simulation has a process of its own.
+//! All randomness in the standard library and tokio comes from here: channel wake order, `select!` branch order and
+//! hash map order. Tokio also counts its runtimes, so each simulation needs its own process.
 
 /// The standard library asks this symbol for the keys of its hash maps, and tokio makes its own randomness of those.
 ///

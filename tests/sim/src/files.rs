@@ -1,8 +1,8 @@
-//! The small files of a host, such as its identity and its snapshots: real ones, whose names are lost with the power
-//! unless their directory was synced.
+//! A host's small files, such as its identity and snapshots. They are real files whose directory entries are lost on
+//! power failure unless the directory was synced.
 //!
-//! Must stay true: a file keeps its inode, since a node knows its own directory by one; what was written into files is
-//! kept, and so are directories.
+//! Files keep their inodes, because a node recognizes its data directory by one. File contents and directories are
+//! preserved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,8 +1,7 @@
-//! A simulated host: its own runtime with its own time, its clocks, its disk; it crashes, sleeps and stands still.
+//! A simulated host with its own runtime, time, clocks and disk. It can crash, suspend and stall.
 //!
-//! Must stay true: a crash drops the runtime, so that every task ends at the await where it is; what a process leaves
-//! behind depends on whether the machine lost its power; a host that stands still is not stepped, and finds its
-//! clocks further on afterwards.
+//! A crash drops the runtime, ending every task at its current await. What survives depends on whether the machine lost
+//! power. A stalled host is not stepped, and its clocks have advanced when it resumes.
 
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -1,8 +1,8 @@
-//! The judge: knows true time, looks at everything after each step, and says what must never be.
+//! Checks the safety invariants after each step, using true time.
 //!
-//! Must stay true: nothing here is seen by what is judged. A lease is believed in at an instant if its holder's own
-//! check says so then, also while the holder stands still; a server executes from its start until it is killed or its
-//! kernel timer has fired, which may be late by as much as the grace of its fence allows.
+//! The system under test cannot observe the checker. A holder considers a lease valid whenever its own check would
+//! pass, even while it is stalled. A server executes from its start until it is killed or its kernel timer fires, which
+//! may be late by up to its fence's grace period.
 
 mod believers;
 mod executions;

@@ -1,10 +1,10 @@
-//! The whole cluster in one thread, on simulated hosts: one seed decides everything.
+//! Deterministic simulation of a whole cluster on one thread, driven by one seed.
 //!
-//! The voters are the real ones: openraft, the log on a disk that loses and tears what was not synced, the wire, the
-//! sessions, the master. Clients are the real library. Agents, their fence and what leases guard are models.
+//! Voters run the real code: openraft, the log, the wire protocol, sessions and the failover controller. Their disks
+//! lose and tear unsynced writes. Clients use the real library. Agents, fences and guarded resources are models.
 //!
-//! To find your way: `host.rs` and `net.rs` are the machines, `world.rs` steps them; `voter.rs`, `client.rs` and `agent.rs`
-//! run on them; `stage.rs` puts a cluster together, `judge.rs` looks on; `scenario.rs` and `chaos.rs` are what is played.
+//! `host` and `net` model the machines, and `world` steps them. `voter`, `client` and `agent` run on the hosts. `stage`
+//! assembles a cluster, `judge` checks it, and `scenario` and `chaos` supply the faults.
 
 pub mod agent;
 pub mod chaos;

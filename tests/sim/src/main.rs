@@ -1,4 +1,4 @@
-//! Plays simulations, each in a process of its own: `leaseward-sim --seeds 100`, `leaseward-sim --seed 7 --trace`.
+//! Runs simulations, one process each: `leaseward-sim --seeds 100`, `leaseward-sim --seed 7 --trace`.
 
 mod many;
 mod one;

@@ -1,4 +1,4 @@
-//! Many seeds, each in a process of its own, as many at a time as there are processors. One JSON line in the end.
+//! Runs many seeds, one process each and one process per CPU, then prints one line of JSON.
 
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};

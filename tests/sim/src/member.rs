@@ -1,9 +1,8 @@
-//! A member's copy of a config set, as a model of its disk: a tree is built beside the live one and takes its place in one
-//! step.
+//! Models a config set on a member's disk: a tree is staged beside the live one and swapped in atomically.
 //!
-//! Must stay true: the steps are those of `leaseward-sync` (`apply/mod.rs`), in their order, and a process may die between
-//! any two; what is made of the disk afterwards is decided by its own code. With the power, names go back to any moment
-//! since their directory was synced, and files that were not synced may be lost.
+//! The steps and their order match `leaseward-sync`, whose real code decides recovery. The process may die between any
+//! two steps. On power loss, directory entries revert to any point since the directory was synced, and unsynced files
+//! may be lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Rules, switched off one at a time, so that it is seen whether anybody notices.
+//! Disables safety rules one at a time to verify that the checks detect it.
 
 use leaseward_raft::rules::{Rule, break_rule};
 use leaseward_state::rules::forget_tokens;

@@ -1,9 +1,9 @@
-//! The simulated network: streams between hosts, with delays and cuts in each direction, and what TCP makes of them.
+//! The simulated network: TCP-like streams between hosts, with delays and partitions in each direction.
 //!
-//! Must stay true: bytes of a stream arrive in order and once, or the stream breaks; bytes that meet a cut wait and are
-//! sent again; a machine that lost its power closes nothing, and whoever speaks to it learns of it after the same time
-//! as from a kernel; a process that ends closes its streams. Loss, duplication and reordering of packets are delays
-//! here, for a stream shows no more of them; all streams that go the same way share what it carries. Left out: windows that fill.
+//! Bytes arrive once and in order, or the stream breaks. Bytes blocked by a partition are retransmitted. A process that
+//! exits closes its streams. A machine that loses power closes nothing, and its peers notice after the same delay as
+//! with a real kernel. Packet loss, duplication and reordering are modelled as delay, which is all that a stream
+//! exposes. Streams on one path share its bandwidth. Full windows are not modelled.
 
 mod stream;
 #[cfg(test)]

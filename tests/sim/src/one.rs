@@ -1,4 +1,4 @@
-//! One seed, in this process. Prints one JSON line, and what went wrong.
+//! Runs one seed in this process, and prints one line of JSON and any failure.
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -1,7 +1,6 @@
-//! Panics of whatever runs on the simulated hosts. tokio keeps those of its tasks to itself: the process goes on without
-//! the task, and nobody would notice.
+//! Records panics on simulated hosts. Tokio catches task panics, so they would otherwise go unnoticed.
 //!
-//! Must stay true: this process plays one run, on one thread, so the first panic that was seen is of that run.
+//! Each process runs one simulation on one thread, so the first panic belongs to that run.
 
 use std::sync::{Mutex, Once, PoisonError};
 

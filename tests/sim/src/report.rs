@@ -1,4 +1,4 @@
-//! What runs came to, for people: whatever fails says last what replays it, and all of them have their sums.
+//! Human-readable results and totals. Each failure ends with the command that replays it.
 
 use std::collections::BTreeMap;
 use std::process::Output;

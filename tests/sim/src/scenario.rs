@@ -1,4 +1,4 @@
-//! What is played: faults as they come, and scripts that aim at the instants where a promise is given.
+//! Scenarios: random faults, and scripts that target the critical instants of a guarantee.
 
 mod aimed;
 mod disks;

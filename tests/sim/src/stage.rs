@@ -1,4 +1,4 @@
-//! A cluster on a stage: who is there, what is done to them, and the judge who looks on after each step.
+//! Assembles a simulated cluster, injects faults and checks the invariants after each step.
 
 mod heal;
 

@@ -1,4 +1,4 @@
-//! What happened, in order: a hash that two runs of one seed share, and the last lines for people.
+//! The event trace: a hash that is equal for runs of the same seed, and the latest lines for debugging.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -1,4 +1,4 @@
-//! A voter on a simulated host: the real replica, and the real master beside it.
+//! A simulated voter that runs the real replica and the real failover controller.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

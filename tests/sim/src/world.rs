@@ -1,7 +1,7 @@
-//! The world: hosts and a network, stepped together in true time.
+//! Steps the hosts and the network together in true time.
 //!
-//! Must stay true: hosts are stepped in the order of their numbers, one millisecond at a time, and nothing that one of
-//! them does reaches another one within the step; so the order of steps decides nothing.
+//! Hosts are stepped in numeric order, one millisecond at a time. No host affects another within a step, so that order
+//! cannot change the outcome.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;

@@ -1,9 +1,8 @@
-//! Chaos by command: see `docs/how-to/chaos.md`. Started by `cargo xtask chaos`, which builds what it needs first.
+//! The chaos test command; see `docs/how-to/chaos.md`. `cargo xtask chaos` builds its prerequisites and runs it.
 //!
-//! Who is not root becomes root of a user namespace first, where that is allowed.
+//! An unprivileged user first becomes root of a user namespace, where that is allowed.
 //!
-//! It exits with 1 if anything was wrong, with 2 if the words were not understood. Stopped by a signal it leaves nothing
-//! behind.
+//! Exits with 1 if a check failed and with 2 on invalid arguments. It cleans up when stopped by a signal.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};

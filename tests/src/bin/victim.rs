@@ -1,11 +1,11 @@
-//! A server that tells on itself: it stamps the time and its token into a shared file, about once a millisecond.
+//! A test server that writes the time and its token to a shared file about once per millisecond.
 //!
-//! Must stay true: a stamp is the clock read by a process that executes at that moment, so the file shows exactly who
-//! executed when, whatever the cluster believed. The machine's boot clock is one for all its hosts.
+//! Only an executing process can take a timestamp, so the file shows which instance ran when, regardless of the
+//! cluster's state. All hosts share the machine's boot clock.
 //!
-//! `stamp FILE [--ignore-term] [--daemon] [--crash-if PATH] [--for MS] [--greet PORT]`, `absent PATH`, `exit CODE`,
-//! `clocks`, which says what the product's clocks say.
-//! With `--greet` it says on every TCP connection which machine it is on and its token, and then says what it hears.
+//! Commands: `stamp FILE [--ignore-term] [--daemon] [--crash-if PATH] [--for MS] [--greet PORT]`, `absent PATH`,
+//! `exit CODE`, and `clocks`, which prints the product's clock readings. With `--greet`, it sends its machine and token
+//! on every TCP connection, then echoes the input.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};

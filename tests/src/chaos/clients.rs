@@ -1,7 +1,7 @@
-//! A client of the HTTP API that knows what an answer says about what was done.
+//! An HTTP API client that classifies the outcome of each request.
 //!
-//! Must stay true: an outcome is called failed only if the answer promises that nothing was done, or if nothing was sent;
-//! whatever is not known is unknown.
+//! A request counts as failed only if it was never sent or the response guarantees that it had no effect. Any uncertain
+//! outcome is unknown.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! Agents that end by themselves: what each said, and whether something that is broken explains it.
+//! Records unprompted agent exits and checks whether a fault explains them.
 //!
-//! Must stay true: an end is expected for a named reason only ([`reason`]); any other one, a panic or a signal of nobody's above all, makes
-//! the run `NOT WELL`, though the agent is started again and all heals. So a fault that begins to explain an end has to be named here, with
-//! why an operator would want that end.
+//! Only the exits listed in [`reason`] are expected. Any other, especially a panic or an unexplained signal, makes the
+//! run `NOT WELL`, even if the agent restarts and the cluster recovers. Each new entry must state why an operator would
+//! want that exit.
 
 use std::collections::BTreeMap;
 use std::fs::File;

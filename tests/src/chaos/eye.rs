@@ -1,7 +1,7 @@
-//! Looks at the cluster from the host of the clients while things are broken.
+//! Observes the cluster from the client host during faults.
 //!
-//! Must stay true: nobody waits for a host that does not answer, neither the fault that looks nor any other: all hosts are asked at
-//! a time, on a thread of its own, and each has a moment.
+//! An unresponsive host must not delay any fault, so all hosts are queried concurrently, on a separate thread and with
+//! a short timeout.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! Breaks what the schedule says, and mends it.
+//! Injects and heals the scheduled faults.
 //!
-//! Must stay true: each fault is in the history from its beginning to the end of its mending; faults may overlap, but what happens
-//! to one host as a whole (its power, its disk, its agent) happens to no host twice at a time, and the end of one fault does not
-//! end another; whoever ends by himself is started again, as a system would, and has to have a reason (`ends.rs`).
+//! The history records each fault from injection until it is fully healed. Faults may overlap, but a host has at most
+//! one host-wide fault (power, disk, agent) at a time, and healing one fault never ends another. An agent that exits is
+//! restarted, as by a service manager, and the exit must have a known reason.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashSet, VecDeque};

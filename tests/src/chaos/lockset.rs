@@ -1,12 +1,12 @@
-//! Jepsen's lock-set: clients add elements to a set that has no transactions, each under a lease: read, work for a while,
-//! write. Two holders at one time lose elements.
+//! Jepsen's lock-set workload: under a lease, clients read a non-transactional set, pause, and write it back with a new
+//! element. Concurrent holders lose elements.
 //!
-//! Two kinds. Unguarded: the resource takes whatever comes, and the client looks at its lease right before it writes. Guarded:
-//! the client never looks, and the resource refuses smaller tokens than it has seen, at reading too: whoever has read under a
-//! token has ended those before it.
+//! In the unguarded variant, the resource accepts every write and the client checks its lease just before writing. In
+//! the guarded variant, the client never checks, and the resource rejects tokens below the highest it has seen. That
+//! includes reads, so a read fences all earlier holders.
 //!
-//! Must stay true: a client believes in its lease when its library says so at that moment, and each such moment is known by
-//! the boot clock, read before it asked. The same workers, set and times for every lock service.
+//! A client considers its lease valid when its library says so. Each check is timed by the boot clock, read before the
+//! check. Every lock service gets the same workers, set and timing.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

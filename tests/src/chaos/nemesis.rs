@@ -1,8 +1,8 @@
-//! What is broken when: a schedule that follows from a seed.
+//! Derives the fault schedule from a seed.
 //!
-//! Must stay true: pure, so that the same seed breaks the same things at the same times; never more things at a time than was
-//! asked for, and no two of one kind. What takes away what others may need to make good for it ([`Nemesis::is_alone`]) meets nothing
-//! else. Who leads is looked up when the fault comes: that is the one thing that a seed cannot know.
+//! The schedule is pure: the same seed gives the same faults at the same times. Concurrent faults never exceed the
+//! requested number and are never of the same kind. A fault that removes redundancy that others may need
+//! ([`Nemesis::is_alone`]) runs alone. Only the leader's identity is resolved at injection time.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! What is wrong with the lines of hosts: each fault says its part, and a host has all of them at a time.
+//! Combines concurrent network faults on each host's link.
 //!
-//! Must stay true: the end of one fault leaves what others have broken.
+//! Healing one fault leaves the others in effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 

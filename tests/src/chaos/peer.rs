@@ -1,9 +1,9 @@
-//! The lock-set beside a peer: three nodes, each with a disk of its own; the leader's disk stands still for longer than a
-//! lease lives. The same workers, times and faults on the same machine, first with etcd, then with us.
+//! Compares etcd and Leaseward on the lock-set workload. Three nodes have separate disks, and the leader's disk stalls
+//! for longer than the lease TTL. Both systems get the same workers, timing, faults and machine; etcd runs first.
 //!
-//! Must stay true: etcd is treated better than its own clients treat it: its holders count from the sending of a keepalive
-//! that was answered, not from its answer; and they keep their own lease alive at the node that they began with, as long as
-//! that one answers. Whoever is to hold when the disk stops is somebody who speaks with the leader, in both.
+//! The etcd holders are more careful than etcd's own clients. They count the TTL from sending an acknowledged
+//! keepalive, not from its response, and renew at their original node for as long as it responds. In both systems, the
+//! holder at the time of the stall is connected to the leader.
 
 mod etcd;
 

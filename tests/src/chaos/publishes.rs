@@ -1,9 +1,9 @@
-//! A tree that is published again and again, each time under a key of its own until it is known to be done; and readers
-//! who open it on each member's disk, as a program would.
+//! Publishes a tree repeatedly, retrying each publish under its own idempotency key until it is confirmed. Readers open
+//! the tree on each member's disk as an application would.
 //!
-//! Must stay true: every file of a version says which version's it is, on its first line, and of how many files, on its second; a reader
-//! opens the tree once and every file from there. Some versions have few files: a member makes them durable one by one, and others
-//! by a sync of the file system.
+//! Every file has its version on the first line and the version's file count on the second. A reader opens the tree
+//! once and every file relative to it. Some versions have few files, because members sync those individually and larger
+//! versions with one file system sync.
 
 use std::fs::{self, File};
 use std::io::Read;

@@ -1,6 +1,6 @@
-//! Config sets as registers: reads, compare-and-set, blind writes and transactions on two of them.
+//! Uses config sets as registers: reads, compare-and-set, blind writes and two-set transactions.
 //!
-//! Must stay true: each write says something that no other one says, in its message.
+//! Each write carries a unique value in its message.
 
 use std::time::Duration;
 

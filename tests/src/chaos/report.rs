@@ -1,4 +1,4 @@
-//! What a run came to, for people and as one line of JSON.
+//! The result of a run, as text and as one line of JSON.
 
 use std::collections::BTreeMap;
 use std::fmt;

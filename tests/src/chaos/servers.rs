@@ -1,4 +1,4 @@
-//! Servers that stamp the time while they execute. The stamps are the witness: one file for all hosts, one clock.
+//! Servers that write timestamps while they execute, using one file and one clock for all hosts.
 
 use std::fs;
 use std::time::Duration;

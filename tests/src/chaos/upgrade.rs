@@ -1,7 +1,7 @@
-//! Agents that end in good order and are started again: all of them, one after the other, as they are or as the newer release.
+//! Graceful rolling restarts of all agents, on the same release or a newer one.
 //!
-//! Must stay true: until its turn a host has the release that it began with, whoever starts its agent, so that old ones are
-//! started among new ones; whoever began an upgrade ends it, and the cluster is at the newest feature level then.
+//! A host keeps its original release until its turn, even across other restarts, so old agents also start among new
+//! ones. An upgrade that begins always completes, and leaves the cluster at the newest feature level.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! What happens to a host's wall clock, and whether its agent has seen it.
+//! Pure logic for wall clock faults, and for checking that the agent observed them.
 //!
-//! Must stay true: pure. A fault whose agent goes on by the old clock breaks nothing, so a run that has such a one is not well.
+//! A fault that the agent does not observe tests nothing, so it fails the run.
 
 use super::nemesis::Fault;
 use crate::hosts::clock::machine_seconds;

@@ -1,6 +1,6 @@
-//! Watchers of config sets and of leases: each asks one node after the other for what came after what it knows.
+//! Watchers of config sets and leases. Each asks the nodes in turn for events after the last one it received.
 //!
-//! A grant is to a lease what a version is to a set: each has a greater number than the one before it, its token.
+//! Lease grants are treated like config versions, with the token as the increasing number.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Whether a cluster is well again, once nothing is broken any more.
+//! Checks that the cluster recovers after all faults are healed.
 
 use std::time::Duration;
 

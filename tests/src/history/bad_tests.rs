@@ -1,11 +1,11 @@
-//! Each checker is shown good histories, which it must let pass, and bad ones, each with one thing wrong.
+//! Each checker must accept valid histories and reject histories with a single defect.
 
 use std::collections::BTreeSet;
 
 use leaseward_state::{FencingToken, Generation, Revision};
 use serde_json::json;
 
-use super::converge::{self, Relapse, Seen};
+use super::converge::{self, Relapse, TreeObservation};
 use super::judge::{Expected, judge};
 use super::lease::{self, Additions, Effect, Hold};
 use super::linear::{Found, Op, by_revision, search};
@@ -280,14 +280,14 @@ fn a_grant_that_no_watcher_heard_of_is_found() {
 #[test]
 fn members_that_tear_fall_back_or_stay_behind_are_found() {
     let ledger = [event(10, 1, "a"), event(11, 2, "b"), event(12, 3, "c")];
-    let seen = |at, values: &[&str]| Seen {
+    let seen = |at, values: &[&str]| TreeObservation {
         member: "m".into(),
         set: "r".into(),
         at,
         values: values.iter().map(ToString::to_string).collect(),
     };
     let members = ["m".to_owned()];
-    let found = |seen: &[Seen]| converge::check(seen, &ledger, &[], &members, Some("r")).len();
+    let found = |seen: &[TreeObservation]| converge::check(seen, &ledger, &[], &members, Some("r")).len();
     assert_eq!(found(&[seen(1, &["a"]), seen(2, &["a"]), seen(3, &["c"])]), 0, "one may be left out");
     assert_eq!(found(&[seen(1, &["a"]), seen(2, &["a", "b"]), seen(3, &["c"])]), 1, "torn");
     assert_eq!(found(&[seen(1, &[]), seen(3, &["c"])]), 1, "nothing at all");

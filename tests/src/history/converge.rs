@@ -1,15 +1,15 @@
-//! Config sync: each member has versions that were published, whole, never an older one after a newer one, and the newest
-//! one in the end.
+//! Checks config convergence: members hold only complete, published versions, never go back to an older one, and end on
+//! the newest.
 //!
-//! Must stay true: the witness reads files on a disk as any program would, and asks nobody.
+//! Observations come from reading files on disk as an application would, not from the cluster.
 
 use std::collections::BTreeMap;
 
 use super::watch::Event;
 
-/// What a reader found who read a member's tree at one moment.
+/// The contents of a member's tree, as read at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
+pub struct TreeObservation {
     /// The member.
     pub member: String,
     /// The set.
@@ -36,7 +36,7 @@ pub struct Relapse {
 /// Returns what cannot be. With `healed`, each of these members must have the newest version in the end.
 #[must_use]
 pub fn check(
-    seen: &[Seen],
+    seen: &[TreeObservation],
     ledger: &[Event],
     relapses: &[Relapse],
     members: &[String],
@@ -45,12 +45,12 @@ pub fn check(
     let mut wrong = Vec::new();
     let published: BTreeMap<(&str, &str), u64> =
         ledger.iter().map(|event| ((event.set.as_str(), event.value.as_str()), event.version)).collect();
-    let mut order: Vec<&Seen> = seen.iter().collect();
+    let mut order: Vec<&TreeObservation> = seen.iter().collect();
     order.sort_by_key(|seen| seen.at);
     let mut has: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     // When each member was seen with each version first, since its disk went back last.
     let mut since: BTreeMap<(&str, &str), Vec<(u64, u64)>> = BTreeMap::new();
-    for Seen { member, set, at, values } in order {
+    for TreeObservation { member, set, at, values } in order {
         let [value] = &values[..] else {
             wrong.push(format!("{member} had a torn tree of {set} at {at}: {values:?}"));
             continue;

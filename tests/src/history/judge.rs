@@ -1,14 +1,14 @@
-//! All checkers over one history.
+//! Runs all checkers on one history.
 //!
-//! Must stay true: what a history has nothing of is not judged, and the counts say so: "no anomaly" among no operations is
-//! no result.
+//! Checks without relevant operations are skipped, and the counts show it: finding no anomaly in zero operations proves
+//! nothing.
 
 use std::collections::BTreeMap;
 
 use leaseward_state::FencingToken;
 use serde_json::Value;
 
-use super::converge::{self, Relapse, Seen};
+use super::converge::{self, Relapse, TreeObservation};
 use super::lease::{self, Additions, Effect, Hold};
 use super::once::{self, Request};
 use super::watch::{self, Committed, Event, Watched};
@@ -218,10 +218,10 @@ fn relapses(records: &[Record]) -> Vec<Relapse> {
     lost.map(relapse).collect()
 }
 
-fn seen(records: &[Record]) -> Vec<Seen> {
+fn seen(records: &[Record]) -> Vec<TreeObservation> {
     let seen = |record: &Record| {
         let values = record.output["values"].as_array()?.iter();
-        Some(Seen {
+        Some(TreeObservation {
             member: record.process.clone(),
             set: record.object.clone(),
             at: record.invoke,

@@ -1,8 +1,8 @@
-//! Leases: nobody believes in one while somebody else does, tokens only grow, and what a lease guards loses nothing.
+//! Checks leases: holders never overlap, tokens only increase, and guarded resources lose no updates.
 //!
-//! Must stay true: a belief is known at the moments at which its holder looked, so the time between the first look and
-//! the last is a part of it, and never more than it. Two beliefs that overlap are two holders, and no tolerance is needed:
-//! the margin for clocks is in the belief itself (rule R1).
+//! The interval between a holder's first and last successful check lies within the time in which it considered the
+//! lease valid. Overlapping intervals therefore prove two holders. No tolerance is needed, because the validity check
+//! includes the clock margin (rule R1).
 
 use std::collections::{BTreeMap, BTreeSet};
 

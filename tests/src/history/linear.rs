@@ -1,11 +1,10 @@
-//! Linearizability: is there one order of all operations, within their times, that explains every answer?
+//! Checks linearizability: one order of all operations must respect real time and explain every response.
 //!
-//! Two ways. [`by_revision`] takes the order from the revisions that the system itself reports, and then only has to look
-//! whether it keeps to the clock and explains the answers: nearly linear in time, and sound whatever the system says, as an
-//! order that passes is a proof. [`search`] knows no revisions and tries orders (Wing and Gong, with Lowe's memory of what
-//! was tried); it takes exponential time where many operations are under way at once, so it has a budget.
+//! [`by_revision`] verifies the order given by the system's revisions. It takes nearly linear time and is sound
+//! whatever the system reports, because an order that passes is a proof. [`search`] tries orders without revisions
+//! (Wing and Gong, with Lowe's memoization). It takes exponential time under high concurrency, so it has a budget.
 //!
-//! Must stay true: an operation without a known outcome may take effect at any time after its question, or never.
+//! An operation with an unknown outcome may take effect at any time after its invocation, or never.
 
 use std::collections::HashSet;
 use std::hash::Hash;

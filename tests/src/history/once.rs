@@ -1,6 +1,6 @@
-//! Exactly once: a request that is sent again and again under one key has one effect.
+//! Checks that a request retried under one idempotency key takes effect exactly once.
 //!
-//! Must stay true: the judge is the ledger, which knows nothing of keys: each request writes a value of its own.
+//! Each request writes a unique value. The check uses the event history, which is independent of the keys.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
-//! Random histories of a cluster that keeps every promise pass; with one promise broken each of them is found, by the
-//! checker whose promise it is.
+//! Random valid histories must pass. When one guarantee is violated, its checker must detect that.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! Config sets as registers: a write publishes versions of some sets, all or none, upon the versions that it names; a read
-//! returns the newest version of one set.
+//! Models config sets as registers. A write atomically publishes versions of several sets, conditional on the versions
+//! that it names. A read returns one set's newest version.
 //!
-//! Must stay true: each write has a value of its own, so a value that is read says which write it was.
+//! Each write has a unique value, so a read identifies the write that it observed.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
-//! Watches: who watches is told of everything, once, in order.
+//! Checks that watchers receive every event once and in order.
 //!
-//! Must stay true: a watcher that was told that it missed something begins anew; only what is missing in silence is wrong.
+//! A watcher that is notified of a gap starts over. Only unreported gaps are errors.
 
 use std::collections::BTreeMap;
 

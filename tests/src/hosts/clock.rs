@@ -1,12 +1,11 @@
-//! Clocks of hosts: each may have a boot clock of its own, and a wall clock.
+//! Optional per-host boot clocks and wall clocks.
 //!
-//! Must stay true: a boot clock is a time namespace's (Linux 6.0, for whoever enters by `exec`), so what a host reads and what
-//! its kernel timers wait for is shifted alike; it is set before anything of the host runs, as a boot does. A wall clock is what the
-//! C library says to all programs of a host (`tests/wall-clock`): the kernel has none of a host's own. It can be stepped at any time,
-//! and survives its host's power; the machine's is never touched.
+//! A boot clock is a time namespace (Linux 6.0, for entry by `exec`), which shifts readings and kernel timers equally.
+//! It is set before anything runs on the host. The kernel has no per-host wall clock, so `tests/wall-clock` overrides
+//! the C library's. That clock can be stepped at any time and survives the host's power loss. The machine's clock is
+//! never changed.
 //!
-//! Left out on purpose: boot clocks that run at other rates (`adjtimex` is the machine's; the simulation has them), and the stamps
-//! of files, which are the machine's.
+//! Clock rates are left to the simulation, because `adjtimex` is machine-wide. File timestamps use the machine's clock.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, PermissionsExt};

@@ -1,12 +1,11 @@
-//! A cable on which everything takes time: frames wait in this process between a host and the switch.
+//! Adds latency to a link by queueing frames in this process, between a host and the switch.
 //!
-//! Must stay true: each frame arrives later than it was sent by the delay or more, in the order of sending, as on one path; what is
-//! beyond a router's memory is dropped. Without traffic it costs nothing but a look each fifth of a second, and with its end the cable is
-//! as it was.
+//! Frames arrive in order, after at least the delay. Frames that overflow a router-sized buffer are dropped. An idle
+//! link costs one poll every 200 ms, and removing the delay restores the link.
 //!
-//! How: `tc` has no `netem` on many kernels. The host's end at the switch and one more cable get a `macvtap` each, whose device nodes
-//! are read and written as files; frames keep their checksums and segmentation that are still to be made. So it needs root
-//! and `macvtap`, and no `ioctl`.
+//! Many kernels lack `netem`. Instead, the host's switch port and an extra link each get a `macvtap` whose device node
+//! is read and written as a file. Frames keep their pending checksum and segmentation offloads. This requires root and
+//! `macvtap`, but no `ioctl`.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};

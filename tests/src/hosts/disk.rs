@@ -1,12 +1,14 @@
-//! A disk of a host's own, which can be full, stand still, and lose what it acknowledged.
+//! A per-host disk that can fill up, stall and lose acknowledged writes.
 //!
-//! Must stay true: it is a file system of its own, so that what happens to it happens to nobody else; in a loop device, and of memory
-//! for whoever is root of a user namespace only: that one can be full, and no more. A disk that stands still is let go whatever
-//! happens: a process that waits for it cannot be killed: a process of its own thaws it once this one is gone, or after two minutes.
-//! A disk that lies goes back to what its device had at one moment, the whole of it: nothing is torn, and every `fsync` since then was for nothing.
-//! An honest one that loses its power has what was synced, and of what was only written some pages and not others ([`Disk::lose_power`]).
+//! Each disk is a separate file system on a loop device, so its faults affect no other host. Root of a user namespace
+//! gets an in-memory file system, which can only fill up.
 //!
-//! Left out on purpose: a device that loses some of what it acknowledged and keeps later writes. The simulation's disk does that.
+//! Processes blocked on a stalled disk cannot be killed, so a separate process thaws the disk when this one exits or
+//! after two minutes.
+//!
+//! A disk that ignores `fsync` reverts as a whole to an earlier image, with nothing torn. A correct disk that loses
+//! power keeps synced data and some unsynced pages ([`Disk::lose_power`]). Losing some acknowledged writes while
+//! keeping later ones is left to the simulation.
 
 use std::fs::{self, File};
 use std::num::NonZeroU64;

@@ -1,6 +1,6 @@
-//! What a host does not hear, and how slowly it speaks.
+//! Per-host packet filters and send rate limits.
 //!
-//! Must stay true: a filter drops what comes in and nothing that goes out, so a cut in one direction is one.
+//! Filters drop only incoming packets, so a partition can be one-way.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

@@ -1,7 +1,7 @@
-//! A client that knocks every two milliseconds, whatever became of the knocks before: when a host is there again it is
-//! noticed at once, and not when some earlier knock is given up.
+//! A client that connects every two milliseconds without waiting for earlier attempts, so that timeouts do not delay
+//! the detection of recovery.
 //!
-//! Must stay true: a refusal is an answer of the host, a greeting is one of the server.
+//! A refused connection is a response from the host; a greeting is a response from the server.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,9 +23,9 @@ const PAUSE: Duration = Duration::from_millis(2);
 /// A knock that is not answered within this is forgotten.
 const WAIT: Duration = Duration::from_millis(100);
 
-/// What was heard so far, by arrival.
+/// The responses so far, in order of arrival.
 #[derive(Debug, Default)]
-struct Heard {
+struct Responses {
     greetings: Vec<Answer>,
     refusals: Vec<u64>,
 }
@@ -33,7 +33,7 @@ struct Heard {
 /// Knocks until it is dropped.
 #[derive(Debug)]
 pub struct Knocks {
-    heard: Arc<Mutex<Heard>>,
+    heard: Arc<Mutex<Responses>>,
     is_over: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -42,7 +42,7 @@ impl Knocks {
     /// Starts to knock, in the network of the thread that calls this.
     #[must_use]
     pub fn start(to: SocketAddr) -> Self {
-        let (heard, is_over) = (Arc::<Mutex<Heard>>::default(), Arc::<AtomicBool>::default());
+        let (heard, is_over) = (Arc::<Mutex<Responses>>::default(), Arc::<AtomicBool>::default());
         let (found, over) = (Arc::clone(&heard), Arc::clone(&is_over));
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -83,7 +83,7 @@ impl Knocks {
         greetings.chain(heard.refusals.iter().copied()).filter(|at| *at > after).min()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Heard> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Responses> {
         self.heard.lock().expect("nobody panics with it")
     }
 }
@@ -97,7 +97,7 @@ impl Drop for Knocks {
     }
 }
 
-async fn knock_until(over: &AtomicBool, to: SocketAddr, heard: &Arc<Mutex<Heard>>) {
+async fn knock_until(over: &AtomicBool, to: SocketAddr, heard: &Arc<Mutex<Responses>>) {
     let mut turns = interval(PAUSE);
     turns.set_missed_tick_behavior(MissedTickBehavior::Skip);
     while !over.load(Ordering::Relaxed) {

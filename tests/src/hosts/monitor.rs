@@ -1,6 +1,6 @@
-//! Hears from a host's kernel when an address is added to it.
+//! Receives kernel notifications when an address is added to a host.
 //!
-//! Must stay true: a moment is read when the kernel's word arrives, so it is never earlier than the address.
+//! The clock is read when the notification arrives, so the recorded time is never early.
 
 use std::io::{BufRead, BufReader};
 use std::net::IpAddr;

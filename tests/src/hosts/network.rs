@@ -1,7 +1,7 @@
-//! A network of its own for one story: hosts in namespaces, each with one cable to one switch.
+//! An isolated network for one test: hosts in namespaces, each linked to one switch.
 //!
-//! Must stay true: nothing of it is left when it is dropped, and nothing outside it can be reached from inside. A host
-//! has its own addresses, ports, mount table and directory, and clocks if it is given some; it shares the kernel with others.
+//! Nothing outside is reachable from it, and dropping it cleans up. Each host has its own addresses, ports, mount
+//! table, directory and optionally clocks. All hosts share the kernel.
 
 use std::fs::{self, File};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,6 +1,6 @@
-//! Hosts that come back, hosts that are stopped, and questions to a host whose answers say when they were true.
+//! Restarting and pausing hosts, and timestamped requests to them.
 //!
-//! Must stay true: a host that has power again has of before what is on its disk, and nothing else.
+//! After a power cycle, a host retains only what is on its disk.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -30,9 +30,9 @@ impl Default for Timing {
     }
 }
 
-/// What a host answered.
+/// A response from a host, with the time of the request.
 #[derive(Debug, Clone)]
-pub struct Told {
+pub struct TimedResponse {
     /// When it was asked, in nanoseconds of the boot clock: what it said was true then, or later.
     pub asked: u64,
     /// What it said.
@@ -155,7 +155,7 @@ impl Hosts {
 
     /// Asks the API of one host, from the host of the clients.
     #[must_use]
-    pub fn ask(&self, host: usize, path: &str) -> Option<Told> {
+    pub fn ask(&self, host: usize, path: &str) -> Option<TimedResponse> {
         let to = SocketAddr::new(self.network.v4(1 + host as u8), API_PORT);
         self.network.within(CLIENT, || {
             let mut stream = TcpStream::connect_timeout(&to, LOOK).ok()?;
@@ -166,7 +166,7 @@ impl Hosts {
             stream.read_to_string(&mut text).ok()?;
             let (head, body) = text.split_once("\r\n\r\n")?;
             let is_ok = head.split(' ').nth(1) == Some("200");
-            is_ok.then(|| serde_json::from_str(body).ok())?.map(|body| Told { asked, body })
+            is_ok.then(|| serde_json::from_str(body).ok())?.map(|body| TimedResponse { asked, body })
         })
     }
 }

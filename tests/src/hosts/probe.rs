@@ -1,6 +1,6 @@
-//! A client that asks again and again, each time on a new connection: what a user of the server would notice.
+//! A client that probes a server repeatedly, each time on a new connection, to measure the outage that users would see.
 //!
-//! Must stay true: only what was answered counts as working, and who answered says so himself.
+//! Only a response counts as success, and each response identifies its sender.
 
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpStream};

@@ -1,8 +1,7 @@
-//! Looks all the time who has an address, in the kernel's own tables.
+//! Polls the kernel's tables to see which hosts hold an address.
 //!
-//! Must stay true: what it calls two owners are two at one moment. It looks at the newest host first: if that one has
-//! the address, the older ones must not have it from here on. So the address may only move from the last host that it
-//! is given to the first.
+//! Two owners are reported only if they were simultaneous. The newest host is checked first: once it has the address,
+//! older hosts must not. The address may therefore move only from the last listed host towards the first.
 
 use std::fs::{self, File};
 use std::net::IpAddr;
@@ -19,12 +18,12 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub struct Watch {
     is_over: Arc<AtomicBool>,
-    thread: JoinHandle<Seen>,
+    thread: JoinHandle<OwnershipReport>,
 }
 
-/// What was seen.
+/// The observed owners of the address.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct OwnershipReport {
     /// How often it looked.
     pub looks: usize,
     /// How often each host had the address, in the order given.
@@ -40,7 +39,7 @@ impl Watch {
         let is_over = Arc::<AtomicBool>::default();
         let over = Arc::clone(&is_over);
         let thread = std::thread::spawn(move || {
-            let mut seen = Seen { owners: vec![0; spaces.len()], ..Seen::default() };
+            let mut seen = OwnershipReport { owners: vec![0; spaces.len()], ..OwnershipReport::default() };
             let mut two_since = None::<Instant>;
             while !over.load(Ordering::Relaxed) {
                 let mut owners = 0;
@@ -68,7 +67,7 @@ impl Watch {
     /// # Panics
     /// If it could not look.
     #[must_use]
-    pub fn stop(self) -> Seen {
+    pub fn stop(self) -> OwnershipReport {
         self.is_over.store(true, Ordering::Relaxed);
         self.thread.join().expect("it could look")
     }

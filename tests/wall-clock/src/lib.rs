@@ -1,12 +1,12 @@
-//! A wall clock for one host: what its programs are told when they ask the C library what time it is. `hosts/clock.rs` of the
-//! tests mounts it where the loader of each program looks, and writes into `CLOCK` how far it is ahead.
+//! A per-host wall clock that overrides the C library's time functions. The test harness mounts it where the dynamic
+//! loader finds it, and writes the offset to `CLOCK`.
 //!
-//! Must stay true: nothing but the wall clock is changed, for what the kernel's timers wait for is measured by the others; without
-//! `CLOCK` nothing is; whoever asks is never kept waiting, also not by somebody who died while writing there. Nobody names this
-//! crate in code: linked with a program, it would take that one's clock.
+//! Only the wall clock changes, because kernel timers use the other clocks. Without `CLOCK`, nothing changes. Readers
+//! never block, even if a writer died during an update. No code may reference this crate: linking it would override
+//! that program's clock.
 //!
-//! Left out on purpose: what does not ask the C library. The kernel stamps files by the machine's clock, and so it ends waits for
-//! an hour of the wall clock.
+//! Time that bypasses the C library is unaffected. The kernel uses the machine's clock for file timestamps and absolute
+//! wall-clock waits.
 
 #![expect(unsafe_code, reason = "symbols of libc are replaced; their signatures are libc's")]
 

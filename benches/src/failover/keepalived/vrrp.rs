@@ -1,6 +1,6 @@
-//! Two hosts with keepalived and a server each, on a network of their own.
+//! Two hosts on a private network, each with keepalived and a server.
 //!
-//! Must stay true: neither host is preferred (`nopreempt`), so the address moves only when its owner is gone or silent.
+//! Neither host is preferred (`nopreempt`), so the address moves only when its owner is down or unresponsive.
 
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! One binary for all targets: `LEASEWARD_FUZZ_TARGET` says which.
+//! One binary for all fuzz targets, selected by `LEASEWARD_FUZZ_TARGET`.
 #![no_main]
 
 use std::sync::LazyLock;

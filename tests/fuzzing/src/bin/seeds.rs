@@ -1,4 +1,4 @@
-//! `seeds TARGET DIRECTORY`: writes what a target begins with, a file each, for a fuzzer that wants files.
+//! `seeds TARGET DIRECTORY` writes a target's seed inputs, one per file, for file-based fuzzers.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

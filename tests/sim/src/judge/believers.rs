@@ -1,4 +1,4 @@
-//! Who believes in a lease, and what reaches the things that leases guard.
+//! Tracks which holders consider a lease valid, and which requests reach guarded resources.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

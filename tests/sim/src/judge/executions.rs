@@ -1,8 +1,7 @@
-//! What executes: a model of shims with their kernel timers, and of what stands around a server: its address and its
-//! file system.
+//! Models executing servers: shims, kernel timers, addresses and file systems.
 //!
-//! Must stay true: an address answers until it is taken down or the kernel's own time for it is over, whoever lives; a
-//! file system is mounted until it is unmounted or the machine is reset. A copy that is stuck dies of its timer only.
+//! An address responds until it is removed or its kernel lifetime expires, whichever processes are alive. A file system
+//! stays mounted until it is unmounted or the machine is reset. Only its timer kills a stuck instance.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

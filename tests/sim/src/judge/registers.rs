@@ -1,8 +1,8 @@
-//! Registers, made of config sets: what was acknowledged stays, and reads are linearizable.
+//! Checks config sets as registers: acknowledged writes persist and reads are linearizable.
 //!
-//! Every answer carries the revision it reflects, so it is enough to look that no answer is older than one that was
-//! complete before its question began, that versions grow with revisions, and that each has one content. A write that
-//! was to count only upon a version became the one after it.
+//! Every response carries its revision. It is therefore enough to check that no response is older than one completed
+//! before its request began, that versions grow with revisions, and that each version has one content. A write
+//! conditional on a version must create the next version.
 
 use std::collections::BTreeMap;
 
@@ -169,10 +169,10 @@ mod tests {
 
     /// When it was asked and there, revision, version (which is its content, too), and for writes the version upon which it was
     /// to count.
-    type Told = (At, At, u64, u64, Option<Option<u64>>);
+    type RecordedResponse = (At, At, u64, u64, Option<Option<u64>>);
 
     /// Plays answers to a judge.
-    fn judged(answers: &[Told]) -> Option<String> {
+    fn judged(answers: &[RecordedResponse]) -> Option<String> {
         let judge = Judge::new(Trace::default());
         let set = SetName::new("r").unwrap();
         for (began, ended, revision, version, write) in answers {

@@ -1,4 +1,4 @@
-//! What the simulated network makes of links: how long bytes are on their way, on programs that only send and receive.
+//! Tests transfer times on simulated links, using programs that only send and receive.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! Scripts: each aims at one promise, and breaks when the rule behind it is switched off.
+//! Scripted scenarios. Each targets one guarantee and fails when the rule behind it is disabled.
 
 use std::time::Duration;
 

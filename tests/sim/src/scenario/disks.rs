@@ -1,4 +1,4 @@
-//! Scripts about what disks hold: voters' logs and states, and members' config.
+//! Scenarios for on-disk data: voters' logs and state, and members' config.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Scripts about changes of voters, in which the dead stay dead: healing starts them again, and would hide that the others need them.
+//! Scenarios for voter changes. Failed nodes stay down, because restarting them would hide that the others depend on
+//! them.
 
 use super::aimed::leader;
 use crate::clocks::{At, MS, SECOND};

@@ -1,4 +1,4 @@
-//! How a play ends: no fault is left, and everything must heal within a bound.
+//! The end of a scenario: all faults are removed, and the cluster must recover within a bound.
 
 use std::sync::Arc;
 
