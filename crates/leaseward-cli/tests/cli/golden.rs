@@ -146,7 +146,7 @@ fn every_command_prints_what_it_printed() {
             writeln!(golden, "\n-o {form}\n{}", said.trim_end()).expect("a text grows");
             stage.run(RELEASE);
         }
-        expect_file![format!("./golden/{name}.txt")].assert_eq(&golden);
+        expect_file![format!("../golden/{name}.txt")].assert_eq(&golden);
     }
     let mut golden = String::new();
     for line in DONE {
@@ -160,5 +160,5 @@ fn every_command_prints_what_it_printed() {
         }
         writeln!(golden, "exit {}\n", output.status.code().unwrap_or(-1)).expect("a text grows");
     }
-    expect_file!["./golden/done.txt"].assert_eq(&golden);
+    expect_file!["../golden/done.txt"].assert_eq(&golden);
 }

@@ -18,6 +18,7 @@ mod golden;
 mod long;
 mod offline;
 mod published;
+mod reference;
 mod responses;
 mod socket;
 mod terminal;

@@ -14,4 +14,5 @@ mod leases;
 mod nodes;
 mod operations;
 mod reads;
+mod reference;
 mod servers;

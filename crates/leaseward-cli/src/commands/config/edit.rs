@@ -20,7 +20,7 @@ use super::files::{change_of, is_private, published, say_if_halted, small_enough
 use super::local_files::failed;
 use super::query::{listing, policy};
 use super::secrets::{fits, seal_change, stays_whole};
-use super::{export, wait};
+use super::wait;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, field, note};
