@@ -19,7 +19,7 @@ use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse, VersionOrder};
 use leaseward_raft::runtime::random;
 use leaseward_state::command::OpenMachine;
-use leaseward_state::config::render_inputs::Terms;
+use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::session::Incarnation;
@@ -110,7 +110,7 @@ impl Member {
             }
             known = view.revision;
             let Some(order) = view.sets.get(&set) else { continue };
-            let terms = Terms::of(order.attempt, &order.spec, &BTreeMap::new());
+            let terms = RenderInputs::of(order.attempt, &order.spec, &BTreeMap::new());
             let Some(wanted) = order.live.filter(|wanted| live.is_none_or(|live| live.number != wanted.number)) else {
                 continue;
             };
@@ -137,7 +137,7 @@ impl Member {
         self.fetches.ask(&RpcRequest::GetFrames(vec![next]), within).await.ok();
     }
 
-    async fn report(&self, set: &SetName, applied: u64, state: SyncState, terms: &Terms) {
+    async fn report(&self, set: &SetName, applied: u64, state: SyncState, terms: &RenderInputs) {
         let (machine, set, terms) = (self.name.clone(), set.clone(), Box::new(terms.clone()));
         let command = Command::ReportSyncUnder { machine, set, applied, state, terms };
         while self.speaks.write(command.clone()).await.is_err() {}

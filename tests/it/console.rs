@@ -238,7 +238,7 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
 
     // Everything that happened, as it comes.
     browser.open("#/events");
-    browser.until(&lab, &["Events live", "app v1 published"]).await;
+    browser.until(&lab, &["Events (live)", "app v1 published"]).await;
     publish(&lab, "app", &[("a", 0o644, "2")], &["-m", "second"]);
     browser.until(&lab, &["app v2 published"]).await;
     browser.evaluate("document.querySelector('[data-key=kind-config]').click()");
@@ -266,16 +266,16 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
         assert_eq!(ended.expect("it answers").0, 204);
     }
     browser.open("#/events?kinds=session&since=2020-01-01T00:00:00Z");
-    browser.until(&lab, &["Events live", "job-59", "← older"]).await;
+    browser.until(&lab, &["Events (live)", "job-59", "← older"]).await;
     browser.evaluate("document.querySelector('[data-key=older]').click()");
-    browser.until(&lab, &["Events history", "job-0", "newest →"]).await;
+    browser.until(&lab, &["Events (history)", "job-0", "newest →"]).await;
     assert!(!browser.text().contains("job-59"));
     browser.ask("Page.reload", &json!({}));
-    browser.until(&lab, &["Events history", "job-0"]).await;
+    browser.until(&lab, &["Events (history)", "job-0"]).await;
     browser.evaluate("document.querySelector('[data-key=newest]').click()");
-    browser.until(&lab, &["Events live", "job-59"]).await;
+    browser.until(&lab, &["Events (live)", "job-59"]).await;
     browser.open("#/events?until=2001-01-01T00:00:00Z");
-    browser.until(&lab, &["Events history", "No matching events."]).await;
+    browser.until(&lab, &["Events (history)", "No matching events."]).await;
     browser.open("#/events?since=yesterday");
     browser.until(&lab, &["Cannot load this page: LW0101"]).await;
     browser.complaints.retain(|complaint| !complaint.contains("status of 422"));

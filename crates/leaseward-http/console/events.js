@@ -36,7 +36,7 @@ export async function events(_, chosen) {
   };
   const past = chosen.has("before") || chosen.has("until");
   return [
-    h("h1", {}, "Events ", h("span", { class: "dim" }, past ? "history" : "live")),
+    h("h1", {}, "Events ", h("span", { class: "dim" }, past ? "(history)" : "(live)")),
     h("div", { class: "counts", role: "group", "aria-label": "Kinds" },
       pressed("kind-all", kinds.length === 0, () => choose({ kinds: null, before: null }), "all"),
       KINDS.map((kind) => pressed(`kind-${kind}`, kinds.includes(kind), () => turn(kind), kind))),

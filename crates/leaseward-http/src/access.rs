@@ -21,7 +21,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 use leaseward_raft::net::origin::Origin;
-use leaseward_state::access::{AccessToken, Need, Role};
+use leaseward_state::access::{AccessToken, Permission, Role};
 use leaseward_state::config::Digest;
 use leaseward_state::{Code, SetName, State as ClusterState, TokenName, UnixMillis};
 use tokio::time::timeout;
@@ -65,7 +65,7 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
     // A stale backup is for when no leader is left to ask.
     let is_stale_backup = request.uri().path() == "/v1/backup"
         && request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == "consistency=stale"));
-    let needs_leader = !request.method().is_safe() || need == Need::Administer && !is_stale_backup;
+    let needs_leader = !request.method().is_safe() || need == Permission::Administer && !is_stale_backup;
     let state = match known(&api, needs_leader, is_stale_backup).await {
         Ok(state) => state,
         Err(fault) => return fault.into_response(),
@@ -93,12 +93,12 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
 }
 
 /// Without tokens, a user other than root and the agent's own may only read and hold leases.
-fn check_tokenless(api: &Api, request: &mut Request, need: &Need) -> Result<(), Fault> {
+fn check_tokenless(api: &Api, request: &mut Request, need: &Permission) -> Result<(), Fault> {
     let Some(origin) = request.extensions().get::<Arc<Origin>>().cloned() else { return Ok(()) };
     if origin.is_loopback() {
         host::check(api, request.headers())?;
     }
-    if *need == Need::Look || api.replica.trusts_local_users() || origin.is_privileged() {
+    if *need == Permission::Look || api.replica.trusts_local_users() || origin.is_privileged() {
         return Ok(());
     }
     let token = AccessToken {
@@ -199,28 +199,30 @@ async fn known(api: &Api, needs_leader: bool, reads_log: bool) -> Result<Arc<Clu
 }
 
 /// Returns what a request needs, as far as its path says it; `None`: nothing.
-fn need(method: &Method, path: &str) -> Option<Need> {
+fn need(method: &Method, path: &str) -> Option<Permission> {
     let mut parts = path.strip_prefix("/v1/").unwrap_or_default().split('/');
     let (noun, name, verb) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default(), parts.next());
     Some(match (method.is_safe(), noun) {
         (true, "") => match path {
-            "/metrics" => Need::Look,
+            "/metrics" => Permission::Look,
             // How this node is, and the console's own files.
             _ => return None,
         },
         (true, "health" | "openapi.json") => return None,
-        (true, "backup") | (_, "tokens") => Need::Administer,
-        (true, _) => Need::Look,
-        (false, "nodes") => Need::Administer,
-        (false, "cluster") if name != "transfer-leader" => Need::Administer,
-        (false, "blobs") => Need::PublishSome,
+        (true, "backup") | (_, "tokens") => Permission::Administer,
+        (true, _) => Permission::Look,
+        (false, "nodes") => Permission::Administer,
+        (false, "cluster") if name != "transfer-leader" => Permission::Administer,
+        (false, "blobs") => Permission::PublishSome,
         // Which leases and sets is known when their commands are.
-        (false, "sessions" | "leases" | "leases:renew" | "leases:keepalive" | "transaction") => Need::HoldSome,
+        (false, "sessions" | "leases" | "leases:renew" | "leases:keepalive" | "transaction") => Permission::HoldSome,
         (false, "configs") => match (SetName::new(name), verb) {
-            (Ok(set), Some("publish" | "rollback" | "changes" | "adopt" | "rollout" | "sync")) => Need::Publish(set),
-            _ => Need::Operate,
+            (Ok(set), Some("publish" | "rollback" | "changes" | "adopt" | "rollout" | "sync")) => {
+                Permission::Publish(set)
+            }
+            _ => Permission::Operate,
         },
-        (false, _) => Need::Operate,
+        (false, _) => Permission::Operate,
     })
 }
 
@@ -251,28 +253,28 @@ mod tests {
 
     #[test]
     fn every_change_needs_something_and_what_nobody_thought_of_needs_an_operator() {
-        let set = Need::Publish(SetName::new("app").unwrap());
+        let set = Permission::Publish(SetName::new("app").unwrap());
         for (method, path, expected) in [
             ("GET", "/livez", None),
             ("GET", "/console/config.js", None),
             ("GET", "/v1/health/server/pay", None),
-            ("GET", "/metrics", Some(Need::Look)),
-            ("GET", "/v1/configs/app/versions/1/files/a", Some(Need::Look)),
-            ("GET", "/v1/backup", Some(Need::Administer)),
-            ("GET", "/v1/tokens", Some(Need::Administer)),
-            ("PUT", "/v1/tokens/ci", Some(Need::Administer)),
+            ("GET", "/metrics", Some(Permission::Look)),
+            ("GET", "/v1/configs/app/versions/1/files/a", Some(Permission::Look)),
+            ("GET", "/v1/backup", Some(Permission::Administer)),
+            ("GET", "/v1/tokens", Some(Permission::Administer)),
+            ("PUT", "/v1/tokens/ci", Some(Permission::Administer)),
             ("POST", "/v1/configs/app/publish", Some(set.clone())),
             ("POST", "/v1/configs/app/rollout", Some(set)),
-            ("POST", "/v1/configs/%61pp/publish", Some(Need::Operate)),
-            ("PUT", "/v1/configs/app/policy", Some(Need::Operate)),
-            ("DELETE", "/v1/configs/app", Some(Need::Operate)),
-            ("POST", "/v1/configs/app/pin", Some(Need::Operate)),
-            ("POST", "/v1/leases:revoke", Some(Need::Operate)),
-            ("DELETE", "/v1/nodes/3", Some(Need::Administer)),
-            ("POST", "/v1/cluster/finish-upgrade", Some(Need::Administer)),
-            ("POST", "/v1/cluster/transfer-leader", Some(Need::Operate)),
-            ("POST", "/v1/something/new", Some(Need::Operate)),
-            ("POST", "/", Some(Need::Operate)),
+            ("POST", "/v1/configs/%61pp/publish", Some(Permission::Operate)),
+            ("PUT", "/v1/configs/app/policy", Some(Permission::Operate)),
+            ("DELETE", "/v1/configs/app", Some(Permission::Operate)),
+            ("POST", "/v1/configs/app/pin", Some(Permission::Operate)),
+            ("POST", "/v1/leases:revoke", Some(Permission::Operate)),
+            ("DELETE", "/v1/nodes/3", Some(Permission::Administer)),
+            ("POST", "/v1/cluster/finish-upgrade", Some(Permission::Administer)),
+            ("POST", "/v1/cluster/transfer-leader", Some(Permission::Operate)),
+            ("POST", "/v1/something/new", Some(Permission::Operate)),
+            ("POST", "/", Some(Permission::Operate)),
         ] {
             assert_eq!(need(&method.parse().unwrap(), path), expected, "{method} {path}");
         }

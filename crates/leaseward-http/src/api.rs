@@ -10,7 +10,7 @@ use leaseward_failover::predict::foresee;
 use leaseward_raft::Replica;
 use leaseward_state::command::Condition;
 use leaseward_state::propose::Propose;
-use leaseward_state::record::Answer;
+use leaseward_state::record::StoredReply;
 use leaseward_state::{Code, Command, Refusal, Reply, Request, Revision, SessionId, State};
 use tokio::sync::Semaphore;
 use tokio::time::{Duration, Instant};
@@ -160,7 +160,7 @@ impl Api {
     }
 
     /// Returns what a step of this very request was answered before, if it was sent under a key and that is still known.
-    pub(crate) fn kept<'a>(&self, write: &Write, step: u64, state: &'a State) -> Option<&'a Answer> {
+    pub(crate) fn kept<'a>(&self, write: &Write, step: u64, state: &'a State) -> Option<&'a StoredReply> {
         state.answer(write.key(step, state.feature_level())?)
     }
 

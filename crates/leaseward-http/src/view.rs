@@ -10,13 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration as Span;
 
 use leaseward_state::config::program::ProgramSync;
-use leaseward_state::config::render_inputs::Stale;
+use leaseward_state::config::render_inputs::StaleReason;
 use leaseward_state::config::rollout::{Pin, Rollout};
 use leaseward_state::config::{DriftedPath, SetStep, SyncState, Version};
 use leaseward_state::lease::{Lease, LeaseState};
 use leaseward_state::machine::Machine;
 use leaseward_state::policy::{Pause, Policy};
-use leaseward_state::server::{FenceEarned, Heir, HookStep, Placement, Readiness, Server, ServerStatus, Wanted};
+use leaseward_state::server::{
+    FailoverTarget, FenceEarned, HookStep, Placement, Readiness, Server, ServerStatus, Wanted,
+};
 use leaseward_state::session::{Owner, Session};
 use leaseward_state::state::ConfigSet;
 use leaseward_state::{LeaseName, MachineName, ServerName, SessionId, SetName, State};
@@ -222,7 +224,7 @@ pub(crate) fn readiness(readiness: &Readiness) -> (&'static str, Option<String>)
     }
 }
 
-fn heir(heir: &Heir) -> model::Heir {
+fn heir(heir: &FailoverTarget) -> model::Heir {
     let (word, lacking) = readiness(&heir.readiness);
     model::Heir { machine: heir.machine.to_string(), readiness: word.to_owned(), lacking }
 }
@@ -399,11 +401,11 @@ pub(crate) fn program(state: &State, set: &ConfigSet, session: SessionId, sync: 
     }
 }
 
-fn unanswered(stale: Stale) -> &'static str {
+fn unanswered(stale: StaleReason) -> &'static str {
     match stale {
-        Stale::Resync => "no report since a resync was requested",
-        Stale::Terms => "no report since the policy or the machine's labels changed",
-        Stale::Session => "no report since the agent was disconnected",
+        StaleReason::Resync => "no report since a resync was requested",
+        StaleReason::Terms => "no report since the policy or the machine's labels changed",
+        StaleReason::Session => "no report since the agent was disconnected",
     }
 }
 

@@ -137,7 +137,7 @@ fn parts_of_commands() {
         SyncState::Running { .. });
     use leaseward_state::config::SetStep::{Check, Reload};
     check_enum!("set_step", vec![Check, Reload], leaseward_state::config::SetStep: Check, Reload);
-    use leaseward_state::config::rollout::{RolloutStep, Steer};
+    use leaseward_state::config::rollout::{RolloutAction, RolloutStep};
     use leaseward_state::config::spec::{DrainRule, DriftRule, Layout};
     use leaseward_state::event::RolloutChange;
     check_enum!("rollout_step", samples::rollout_steps(), RolloutStep:
@@ -145,8 +145,8 @@ fn parts_of_commands() {
     check_enum!("rollout_change", samples::rollout_changes(), RolloutChange:
         RolloutChange::Begun, RolloutChange::Released(_), RolloutChange::Halted(_), RolloutChange::Resumed(_),
         RolloutChange::RolledBack(_), RolloutChange::Finished);
-    check_enum!("steer", vec![Steer::Halt, Steer::Resume, Steer::Abort, Steer::Finish], Steer:
-        Steer::Halt, Steer::Resume, Steer::Abort, Steer::Finish);
+    check_enum!("steer", vec![RolloutAction::Halt, RolloutAction::Resume, RolloutAction::Abort, RolloutAction::Finish], RolloutAction:
+        RolloutAction::Halt, RolloutAction::Resume, RolloutAction::Abort, RolloutAction::Finish);
     check_enum!("layout", vec![Layout::Tree, Layout::Files], Layout: Layout::Tree, Layout::Files);
     check_enum!("drift_rule", vec![DriftRule::Report, DriftRule::Repair, DriftRule::Adopt], DriftRule:
         DriftRule::Report, DriftRule::Repair, DriftRule::Adopt);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::config::program::ProgramSync;
-use crate::config::render_inputs::{Stale, Terms};
+use crate::config::render_inputs::{RenderInputs, StaleReason};
 use crate::config::rollout::{Pin, Rollout, WantedSet};
 use crate::config::{SyncState, Version};
 use crate::feature::{PINS_PROVE_NOTHING, SCRIPTS_KEEP_NO_SETS};
@@ -185,16 +185,16 @@ impl State {
 impl State {
     /// Returns why what a member said last of a set is out of date; `None` if it is not, or if nobody can tell.
     #[must_use]
-    pub fn stale(&self, set_name: &SetName, set: &ConfigSet, name: &MachineName) -> Option<Stale> {
+    pub fn stale(&self, set_name: &SetName, set: &ConfigSet, name: &MachineName) -> Option<StaleReason> {
         let machine = self.machine(name)?;
         let said = self.syncs.get(&(set_name.clone(), name.clone()))?.under.as_ref()?;
-        let now = Terms::of(set.attempt_of(name), &set.spec, &machine.profile.labels);
+        let now = RenderInputs::of(set.attempt_of(name), &set.spec, &machine.profile.labels);
         if said.terms.attempt != now.attempt {
-            Some(Stale::Resync)
+            Some(StaleReason::Resync)
         } else if said.terms != now {
-            Some(Stale::Terms)
+            Some(StaleReason::Terms)
         } else {
-            (machine.session.is_some() && said.session != machine.session).then_some(Stale::Session)
+            (machine.session.is_some() && said.session != machine.session).then_some(StaleReason::Session)
         }
     }
 }

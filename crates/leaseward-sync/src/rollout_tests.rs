@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use leaseward_state::command::{OpenMachine, PublishSet, Reply};
 use leaseward_state::config::Digest;
-use leaseward_state::config::rollout::{Pin, Steer};
+use leaseward_state::config::rollout::{Pin, RolloutAction};
 use leaseward_state::config::spec::{DrainRule, SetSpec};
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::machine::{Cordon, MachineProfile};
@@ -44,7 +44,7 @@ impl Cluster {
     /// `having` have version 1.
     fn draining(machines: &[&str], having: &[&str], rollout: RolloutRule) -> Self {
         let mut this = Self::first(machines, DrainRule::Always, rollout);
-        let steer = Steer::Finish;
+        let steer = RolloutAction::Finish;
         this.done(Command::SteerRollout { set: this.set.clone(), version: 1, steer, by: "ann".into() });
         this.applied(having, 1);
         this.publish();
@@ -251,7 +251,7 @@ fn one_failure_too_many_stops_it_or_takes_everybody_back() {
     cluster.refuses("a");
     assert_eq!(cluster.step(0), "halt: refused by 1 of its members: a (no)");
     assert_eq!(cluster.step(1_000_000), "wait", "nobody else got it");
-    let steer = leaseward_state::config::rollout::Steer::Resume;
+    let steer = leaseward_state::config::rollout::RolloutAction::Resume;
     cluster.done(Command::SteerRollout { set: app(), version: 2, steer, by: "ann".into() });
     assert_eq!(cluster.step(0), "b c", "who failed was passed over");
 

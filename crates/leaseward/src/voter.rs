@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_failover::manager::NodeManager;
-use leaseward_failover::master::{self, ReignClock};
+use leaseward_failover::master::{self, LeaderClock};
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_raft::{Replica, Settings, Start};
@@ -125,7 +125,7 @@ struct MasterClock {
     start: Reading,
 }
 
-impl ReignClock for MasterClock {
+impl LeaderClock for MasterClock {
     fn now(&self) -> Duration {
         KernelClock.now().since(self.start)
     }

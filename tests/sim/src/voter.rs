@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_failover::manager::NodeManager;
-use leaseward_failover::master::{self, ReignClock};
+use leaseward_failover::master::{self, LeaderClock};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_raft::{Replica, Settings, Start, Timing};
@@ -97,7 +97,7 @@ struct MasterClock {
     fast: bool,
 }
 
-impl ReignClock for MasterClock {
+impl LeaderClock for MasterClock {
     fn now(&self) -> Duration {
         KernelClock.now().since(self.start) * if self.fast { 1_000 } else { 1 }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use leaseward_raft::net::origin::Origin;
-use leaseward_state::access::{Access, AccessToken, Need};
+use leaseward_state::access::{Access, AccessToken, Permission};
 use leaseward_state::config::rollout::Pin;
 use leaseward_state::lease::Lease;
 use leaseward_state::session::Owner;
@@ -32,7 +32,7 @@ impl Caller {
         access.tokens.iter().any(|(name, token)| name.as_str() == self.name && *token == *self.token)
     }
 
-    pub(super) fn may(&self, need: &Need) -> Result<(), Fault> {
+    pub(super) fn may(&self, need: &Permission) -> Result<(), Fault> {
         if self.token.may(need) {
             return Ok(());
         }
@@ -41,13 +41,13 @@ impl Caller {
         }
         let roles: Vec<String> = self.token.roles.iter().map(ToString::to_string).collect();
         let what = match need {
-            Need::Look => "reading needs a role".to_owned(),
-            Need::Publish(set) => format!("changing config/{set} needs publisher:{set}, operator or admin"),
-            Need::PublishSome => "uploading content needs publisher:SET, operator or admin".to_owned(),
-            Need::Hold(lease) => format!("lease/{lease} needs holder:PREFIX, operator or admin"),
-            Need::HoldSome => "this request needs holder:PREFIX, publisher:SET, operator or admin".to_owned(),
-            Need::Operate => "this request needs operator or admin".to_owned(),
-            Need::Administer => "this request needs admin".to_owned(),
+            Permission::Look => "reading needs a role".to_owned(),
+            Permission::Publish(set) => format!("changing config/{set} needs publisher:{set}, operator or admin"),
+            Permission::PublishSome => "uploading content needs publisher:SET, operator or admin".to_owned(),
+            Permission::Hold(lease) => format!("lease/{lease} needs holder:PREFIX, operator or admin"),
+            Permission::HoldSome => "this request needs holder:PREFIX, publisher:SET, operator or admin".to_owned(),
+            Permission::Operate => "this request needs operator or admin".to_owned(),
+            Permission::Administer => "this request needs admin".to_owned(),
         };
         Err(problem::of(Code::PermissionDenied, format!("{what}; token {} has only {}", self.name, roles.join(", ")))
             .into())
@@ -89,37 +89,38 @@ impl Caller {
 }
 
 /// Returns what a command needs.
-fn needs(state: &ClusterState, command: &Command) -> Vec<Need> {
+fn needs(state: &ClusterState, command: &Command) -> Vec<Permission> {
     match command {
-        Command::OpenSession { .. } => vec![Need::HoldSome],
-        Command::AcquireOpening { acquire, .. } => vec![Need::Hold(acquire.lease.clone())],
+        Command::OpenSession { .. } => vec![Permission::HoldSome],
+        Command::AcquireOpening { acquire, .. } => vec![Permission::Hold(acquire.lease.clone())],
         // A session's owner renews all of it or nothing: whoever may not do the same must not put anything in.
         Command::Acquire(acquire) => {
             let mut all = to_end(state, acquire.session);
-            all.push(Need::Hold(acquire.lease.clone()));
+            all.push(Permission::Hold(acquire.lease.clone()));
             all
         }
-        Command::Withdraw { lease, .. } | Command::Release { lease, .. } => vec![Need::Hold(lease.clone())],
+        Command::Withdraw { lease, .. } | Command::Release { lease, .. } => vec![Permission::Hold(lease.clone())],
         Command::EndSession { session } => to_end(state, *session),
-        Command::Publish { sets, .. } => sets.iter().map(|publish| Need::Publish(publish.set.clone())).collect(),
-        Command::SteerRollout { set, .. } | Command::Resync { set, .. } => vec![Need::Publish(set.clone())],
-        Command::ChangeToken { .. } => vec![Need::Administer],
+        Command::Publish { sets, .. } => sets.iter().map(|publish| Permission::Publish(publish.set.clone())).collect(),
+        Command::SteerRollout { set, .. } | Command::Resync { set, .. } => vec![Permission::Publish(set.clone())],
+        Command::ChangeToken { .. } => vec![Permission::Administer],
         Command::Atomic { commands, .. } => commands.iter().flat_map(|command| needs(state, command)).collect(),
-        _ => vec![Need::Operate],
+        _ => vec![Permission::Operate],
     }
 }
 
 /// Returns what it needs to end a session.
-fn to_end(state: &ClusterState, session: SessionId) -> Vec<Need> {
+fn to_end(state: &ClusterState, session: SessionId) -> Vec<Permission> {
     match state.session(session) {
-        Some(found) if matches!(found.owner, Owner::Machine(_)) => vec![Need::Operate],
-        Some(found) if !found.leases.is_empty() => found.leases.iter().cloned().map(Need::Hold).collect(),
+        Some(found) if matches!(found.owner, Owner::Machine(_)) => vec![Permission::Operate],
+        Some(found) if !found.leases.is_empty() => found.leases.iter().cloned().map(Permission::Hold).collect(),
         // One that only waits is whose the leases are that it waits for.
         _ => {
             let awaits = |lease: &&Lease| lease.waiters.iter().any(|waiter| waiter.session == session);
-            let awaited = state.leases().filter(|(_, lease)| awaits(lease)).map(|(name, _)| Need::Hold(name.clone()));
-            let needs: Vec<Need> = awaited.collect();
-            if needs.is_empty() { vec![Need::HoldSome] } else { needs }
+            let awaited =
+                state.leases().filter(|(_, lease)| awaits(lease)).map(|(name, _)| Permission::Hold(name.clone()));
+            let needs: Vec<Permission> = awaited.collect();
+            if needs.is_empty() { vec![Permission::HoldSome] } else { needs }
         }
     }
 }

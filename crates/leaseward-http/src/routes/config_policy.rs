@@ -5,7 +5,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use leaseward_state::command::Condition;
-use leaseward_state::config::rollout::{Pin, Steer};
+use leaseward_state::config::rollout::{Pin, RolloutAction};
 use leaseward_state::config::spec::{Layout, SetHook, SetSpec};
 use leaseward_state::state::ConfigSet as StoredSet;
 use leaseward_state::{Code, Command, MachineName, Revision, SetName};
@@ -230,10 +230,10 @@ async fn steer(
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
     let version = found.rollout.as_ref().map_or(found.head, |rollout| rollout.version);
     let steer = match body.action {
-        SteerWord::Halt => Steer::Halt,
-        SteerWord::Resume => Steer::Resume,
-        SteerWord::Abort => Steer::Abort,
-        SteerWord::Finish => Steer::Finish,
+        SteerWord::Halt => RolloutAction::Halt,
+        SteerWord::Resume => RolloutAction::Resume,
+        SteerWord::Abort => RolloutAction::Abort,
+        SteerWord::Finish => RolloutAction::Finish,
     };
     change(&api, &write, &set, Command::SteerRollout { set: set.clone(), version, steer, by: body.by }).await
 }

@@ -20,7 +20,7 @@ use axum::response::sse::{Event as Line, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt as _, stream};
 use leaseward_raft::Published;
-use leaseward_state::event::Recorded;
+use leaseward_state::event::RecordedEvent;
 use leaseward_state::{Code, Revision, State as ClusterState, UnixMillis};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -109,7 +109,7 @@ impl Filter {
         self.kinds.is_empty() && self.prefix.is_empty()
     }
 
-    fn takes(&self, recorded: &Recorded) -> bool {
+    fn takes(&self, recorded: &RecordedEvent) -> bool {
         let kind = recorded.event.kind();
         (self.kinds.is_empty() || self.kinds.iter().any(|wanted| wanted == kind))
             && self.since.is_none_or(|since| recorded.at >= since)
@@ -264,9 +264,9 @@ fn after_revision<'a>(
     filter: &Filter,
     after: Revision,
     limit: usize,
-) -> Result<(Vec<&'a Recorded>, Revision), Fault> {
+) -> Result<(Vec<&'a RecordedEvent>, Revision), Fault> {
     let kept = state.events_after(after).ok_or_else(|| compacted(state, after))?;
-    let mut items: Vec<&Recorded> = Vec::new();
+    let mut items: Vec<&RecordedEvent> = Vec::new();
     for recorded in kept.filter(|recorded| filter.takes(recorded)) {
         let last = items.last().map(|last| last.revision);
         if items.len() >= limit && last != Some(recorded.revision) {
@@ -278,8 +278,13 @@ fn after_revision<'a>(
 }
 
 /// Returns whole entries only, so that the oldest one is a place to go back from.
-fn newest<'a>(state: &'a ClusterState, filter: &Filter, before: Option<Revision>, limit: usize) -> Vec<&'a Recorded> {
-    let mut items: Vec<&Recorded> = Vec::new();
+fn newest<'a>(
+    state: &'a ClusterState,
+    filter: &Filter,
+    before: Option<Revision>,
+    limit: usize,
+) -> Vec<&'a RecordedEvent> {
+    let mut items: Vec<&RecordedEvent> = Vec::new();
     let known = state.ledger().rev().skip_while(|recorded| before.is_some_and(|before| recorded.revision >= before));
     for recorded in known.filter(|recorded| filter.takes(recorded)) {
         if items.len() >= limit && items.last().map(|last| last.revision) != Some(recorded.revision) {

@@ -5,7 +5,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_failover::placement::{Load, Unfit, candidates, choose};
-use leaseward_failover::validate::{Misfit, misfit};
+use leaseward_failover::validate::{UnsatisfiableSpec, misfit};
 use leaseward_state::command::Condition;
 use leaseward_state::policy::Pause;
 use leaseward_state::server::{Server as StoredServer, ServerSpec, Wanted};
@@ -123,8 +123,10 @@ async fn put(
 fn can_work(state: &leaseward_state::State, server: &ServerName, spec: &ServerSpec) -> Result<(), Fault> {
     match misfit(state, server, spec) {
         None => Ok(()),
-        Some(why @ Misfit::Nowhere(_)) => Err(problem::of(Code::NoEligibleMachine, why.to_string()).into()),
-        Some(why @ Misfit::NoSpare { .. }) => Err(problem::of(Code::NoSpareCapacity, why.to_string()).into()),
+        Some(why @ UnsatisfiableSpec::Nowhere(_)) => Err(problem::of(Code::NoEligibleMachine, why.to_string()).into()),
+        Some(why @ UnsatisfiableSpec::NoSpare { .. }) => {
+            Err(problem::of(Code::NoSpareCapacity, why.to_string()).into())
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use leaseward_state::Event;
 use leaseward_state::config::{SetStep, SyncState};
-use leaseward_state::event::{Recorded, RolloutChange};
+use leaseward_state::event::{RecordedEvent, RolloutChange};
 use leaseward_state::lease::GrantEnd;
 use leaseward_state::server::{Cause, FenceProof, Readiness};
 use leaseward_state::session::{Owner, SessionEnd};
@@ -13,7 +13,7 @@ use crate::view;
 
 /// Returns an event as the API shows it.
 #[must_use]
-pub fn describe(recorded: &Recorded) -> EventRecord {
+pub fn describe(recorded: &RecordedEvent) -> EventRecord {
     let (text, data) = match &recorded.event {
         Event::SessionOpened { .. } | Event::SessionEnded { .. } => of_session(&recorded.event),
         Event::LeaseGranted { .. } | Event::LeaseEnded { .. } | Event::LeaseQueued { .. } => of_lease(&recorded.event),

@@ -3,7 +3,7 @@
 //! Invariant: every timestamp comes from a log entry, or is derived from one by a rule that the phase's text states.
 
 use leaseward_failover::plan::was_lost_with_most;
-use leaseward_state::event::Recorded;
+use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{FenceProof, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, ServerName, State, UnixMillis};
 
@@ -16,7 +16,7 @@ pub(crate) fn of(state: &State, name: &ServerName) -> History {
     let (mut items, mut open, mut at) = (Vec::new(), None::<OpenIncident>, None::<MachineName>);
     let mut is_wanted = true;
     // What others did while its machine was not heard, and nothing was lost yet.
-    let mut early: Vec<&Recorded> = Vec::new();
+    let mut early: Vec<&RecordedEvent> = Vec::new();
     for recorded in state.ledger() {
         match &recorded.event {
             Event::MachineSuspected { machine, suspected } if Some(machine) == at.as_ref() => {
@@ -79,7 +79,7 @@ struct OpenIncident {
 
 impl OpenIncident {
     /// Returns the interruption that this event begins, if it begins one.
-    fn begin(recorded: &Recorded, from: Option<&MachineName>) -> Option<Self> {
+    fn begin(recorded: &RecordedEvent, from: Option<&MachineName>) -> Option<Self> {
         let mut began = recorded.at;
         let mut silent = None;
         let cause = match &recorded.event {
@@ -118,7 +118,7 @@ impl OpenIncident {
     }
 
     /// Takes in what came before it was lost, and while it was feared to be.
-    fn take_early(&mut self, early: &[&Recorded]) {
+    fn take_early(&mut self, early: &[&RecordedEvent]) {
         if self.silent_ms.is_none() {
             return;
         }
@@ -137,7 +137,7 @@ impl OpenIncident {
     }
 
     /// Takes in what happened next. Returns whether the interruption is over.
-    fn take(&mut self, recorded: &Recorded) -> bool {
+    fn take(&mut self, recorded: &RecordedEvent) -> bool {
         let (at, text) = (recorded.at, describe(recorded).text);
         match &recorded.event {
             Event::ServerExpired { .. } => self.phase("expired", at, text),

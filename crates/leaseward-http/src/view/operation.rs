@@ -7,7 +7,7 @@
 use std::cell::LazyCell;
 
 use leaseward_failover::plan::waits;
-use leaseward_state::event::Recorded;
+use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{Cause, Placement, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, Revision, ServerName, State, UnixMillis};
 
@@ -169,11 +169,11 @@ struct Progress {
 }
 
 impl Progress {
-    fn ends(&mut self, recorded: &Recorded, end: Completion) {
+    fn ends(&mut self, recorded: &RecordedEvent, end: Completion) {
         (self.end, self.end_at) = (Some(end), Some(recorded.at));
     }
 
-    fn of_server(&mut self, asked: Action<'_>, server: &ServerName, id: Revision, recorded: &Recorded) {
+    fn of_server(&mut self, asked: Action<'_>, server: &ServerName, id: Revision, recorded: &RecordedEvent) {
         let event = &recorded.event;
         if event.kind() != "server" || event.subject() != server.as_str() {
             return;
@@ -195,7 +195,7 @@ impl Progress {
     }
 
     /// The servers that the master moves off the machine, whatever becomes of them.
-    fn of_drain(&mut self, asked: Action<'_>, recorded: &Recorded) {
+    fn of_drain(&mut self, asked: Action<'_>, recorded: &RecordedEvent) {
         let Action::Drain(machine) = asked else { return };
         match &recorded.event {
             Event::MachineCordoned { machine: other, .. }
@@ -292,7 +292,7 @@ fn is_so(state: &State, asked: Action<'_>) -> bool {
     }
 }
 
-fn step(recorded: &Recorded) -> OperationStep {
+fn step(recorded: &RecordedEvent) -> OperationStep {
     let shown = describe(recorded);
     OperationStep { revision: shown.revision, at: shown.at, text: shown.text }
 }

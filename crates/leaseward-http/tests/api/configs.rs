@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_state::command::Command;
 use leaseward_state::config::program::{ProgramReport, RejectedVersion};
-use leaseward_state::config::render_inputs::Terms;
+use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode, SyncState};
 use leaseward_state::propose::Propose;
 use leaseward_state::{MachineName, Reply, SetName};
@@ -343,7 +343,7 @@ async fn a_member_that_is_asked_to_look_is_behind_for_who_waits_and_stays_in_its
     let (machine, set) = (MachineName::new("m1").unwrap(), SetName::new("app").unwrap());
     let state = cluster.nodes[0].read().await.unwrap().state;
     let found = state.set(&set).unwrap();
-    let terms = Box::new(Terms::of(found.attempt_of(&machine), &found.spec, &Default::default()));
+    let terms = Box::new(RenderInputs::of(found.attempt_of(&machine), &found.spec, &Default::default()));
     let says = Command::ReportSyncUnder { machine, set: set.clone(), applied: 1, state: SyncState::Applied, terms };
     for (command, phase) in [(says, "applied"), (Command::Resync { set, machines: Vec::new() }, "behind")] {
         cluster.nodes[0].propose(command.into()).await.unwrap();

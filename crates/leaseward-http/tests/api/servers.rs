@@ -199,7 +199,7 @@ async fn what_cannot_work_is_refused_when_it_is_applied_with_the_key_and_the_fix
     let vip = |name: &str| json!({ "command": [name], "vips": [{ "ip": "10.9.9.9" }] });
     put("one", vip("a")).await.ok(201);
     let twice = put("two", vip("b")).await.problem(409, "LW0413");
-    assert!(twice["detail"].as_str().unwrap().contains("it follows server/one"), "{twice}");
+    assert!(twice["detail"].as_str().unwrap().contains("server/one already uses it"), "{twice}");
     put("one", vip("c")).await.ok(200);
     let both = json!({ "command": ["a"], "vips": [{ "ip": "10.9.9.8" }, { "ip": "10.9.9.8" }] });
     put("two", both).await.problem(422, "LW0101");

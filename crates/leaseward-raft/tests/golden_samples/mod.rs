@@ -18,19 +18,19 @@ use leaseward_raft::{NodeInfo, VotingEligibility};
 use leaseward_state::access::Access;
 use leaseward_state::command::{Acquire, Assign, Condition, OpenMachine, PublishSet, ServerReport};
 use leaseward_state::config::delta::InlineDelta;
-use leaseward_state::config::rollout::{Rollout, RolloutStep, Steer};
+use leaseward_state::config::rollout::{Rollout, RolloutAction, RolloutStep};
 use leaseward_state::config::{
     Chunk, Digest, DriftedPath, Manifest, ManifestEntry, ManifestNode, MemberSync, SetStep, SyncState, Version,
 };
-use leaseward_state::event::{Event, Recorded, RolloutChange};
+use leaseward_state::event::{Event, RecordedEvent, RolloutChange};
 use leaseward_state::lease::{Grant, GrantEnd, Lease, LeaseState, Waiter};
 use leaseward_state::machine::{Cordon, Machine, MachineProfile};
 use leaseward_state::policy::{Pause, Policy};
-use leaseward_state::record::{Answer, Meta, Record, RecordKey, SessionRecord, SetRecord};
+use leaseward_state::record::{Meta, Record, RecordKey, SessionRecord, SetRecord, StoredReply};
 use leaseward_state::server::{
-    Announce, Assignment, Cause, Certificate, Connection, Destination, Exit, Expired, Failback, Failure, FenceEarned,
-    FenceLevel, FenceProof, FloatingAddress, HealthCheck, Heir, Hook, HookStep, ManagerKind, Mount, Placement, Probe,
-    Readiness, ResourceLimits, RestartPolicy, Server, ServerSpec, ServerStatus, Wanted,
+    Announce, Assignment, Cause, Certificate, Connection, Destination, Exit, Expired, Failback, FailoverTarget,
+    Failure, FenceEarned, FenceLevel, FenceProof, FloatingAddress, HealthCheck, Hook, HookStep, ManagerKind, Mount,
+    Placement, Probe, Readiness, ResourceLimits, RestartPolicy, Server, ServerSpec, ServerStatus, Wanted,
 };
 use leaseward_state::session::{Incarnation, Owner, SessionEnd};
 use leaseward_state::{
@@ -192,7 +192,7 @@ pub(crate) fn commands() -> Vec<Command> {
         Command::PutSet { set: set(), spec: Box::new(set_spec()), if_version: Some(1) },
         Command::PinSet { set: set(), machine: Some(machine()), pin: Some(pin()) },
         Command::Resync { set: set(), machines: vec![machine()] },
-        Command::SteerRollout { set: set(), version: 2, steer: Steer::Resume, by: "w".into() },
+        Command::SteerRollout { set: set(), version: 2, steer: RolloutAction::Resume, by: "w".into() },
         Command::StepRollout { set: set(), version: 2, step: RolloutStep::Release(vec![machine()]), term: Term(2) },
         Command::ReportProgram { session: SessionId(3), step: 4, report: program_report() },
         Command::ChangeToken { name: token_name(), token: Some(Box::new(access_token())), by: "b".into() },

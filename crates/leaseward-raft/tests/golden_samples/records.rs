@@ -1,6 +1,6 @@
 //! Samples of state records, their keys, and events.
 
-use leaseward_state::config::render_inputs::SaidUnder;
+use leaseward_state::config::render_inputs::ReportContext;
 use leaseward_state::state::ForgottenSet;
 
 use super::*;
@@ -140,7 +140,7 @@ pub(crate) fn records() -> Vec<Record> {
         Record::Access(Arc::new(Access { tokens: BTreeMap::from([(token_name(), access_token())]) })),
         Record::SyncUnder(
             Arc::new(MemberSync { applied: 1, state: SyncState::Behind, reported: Revision(2), at: UnixMillis(3) }),
-            Arc::new(SaidUnder { terms: terms(), session: Some(SessionId(4)) }),
+            Arc::new(ReportContext { terms: terms(), session: Some(SessionId(4)) }),
         ),
         Record::Forgotten(ForgottenSet { head: 1, removed: Revision(2) }),
         Record::InitialLevel(16),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::config::program::{ProgramReport, ProgramSync, RejectedVersion};
-use leaseward_state::config::render_inputs::Terms;
+use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::rollout::{Pin, RolloutStep};
 use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
 use leaseward_state::event::RolloutChange;
@@ -12,8 +12,8 @@ use leaseward_state::{Revision, UnixMillis};
 
 use super::*;
 
-pub(crate) fn terms() -> Terms {
-    Terms {
+pub(crate) fn terms() -> RenderInputs {
+    RenderInputs {
         attempt: 5,
         layout: Layout::Files,
         overlays: true,

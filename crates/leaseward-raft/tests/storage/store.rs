@@ -9,7 +9,7 @@ use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::storage::store::{AppliedTo, Change, MemoryStore, StateStore};
 use leaseward_raft::stored::LogPosition;
 use leaseward_state::lease::{Lease, LeaseState, Waiter};
-use leaseward_state::record::{Answer, Record, RecordKey};
+use leaseward_state::record::{Record, RecordKey, StoredReply};
 use leaseward_state::{
     ClusterMillis, FencingToken, LeaseName, MachineName, Reply, RequestKey, Revision, SessionId, SetName,
 };
@@ -61,7 +61,7 @@ fn record(random: &mut SmallRng) -> Record {
         return lease(random.gen_range(0..1_500));
     }
     let revision = Revision(random.gen_range(0..1_000));
-    Record::Answer(Arc::new(Answer { reply: Reply::Done, revision, until: ClusterMillis(1) }))
+    Record::Answer(Arc::new(StoredReply { reply: Reply::Done, revision, until: ClusterMillis(1) }))
 }
 
 fn check(store: &mut dyn StateStore, model: &Model, index: u64) {
@@ -172,7 +172,7 @@ fn sled_splits_large_records() {
 /// So many events, from this revision on.
 fn events(from: u64, count: usize) -> Vec<Change> {
     let record =
-        Record::Answer(Arc::new(Answer { reply: Reply::Done, revision: Revision(1), until: ClusterMillis(1) }));
+        Record::Answer(Arc::new(StoredReply { reply: Reply::Done, revision: Revision(1), until: ClusterMillis(1) }));
     (from..).take(count).map(|n| (RecordKey::Ledger(Revision(n), 0), Some(record.clone()))).collect()
 }
 

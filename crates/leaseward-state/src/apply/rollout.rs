@@ -249,7 +249,7 @@ impl State {
                 let why = "cannot abort this rollout: it is already a rollback";
                 return Err(Refusal::Invalid(why.to_owned()));
             }
-            Steer::Abort if self.feature_level >= FIRST_GOES_ROUND && rollout.base == 0 => {
+            RolloutAction::Abort if self.feature_level >= FIRST_GOES_ROUND && rollout.base == 0 => {
                 let why = format!(
                     "config/{name} has no version to roll back to: halt the rollout, or publish a corrected \
                          version"

@@ -33,7 +33,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use leaseward_state::config::delta::SharedBytes;
-use leaseward_state::config::render_inputs::Terms;
+use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
@@ -90,7 +90,7 @@ pub struct Report {
     /// The current sync state.
     pub state: SyncState,
     /// The attempt and render inputs that the state refers to.
-    pub terms: Terms,
+    pub terms: RenderInputs,
 }
 
 /// A blob as a source gives it. It is verified in either form.
@@ -404,7 +404,7 @@ async fn run(
                     facts: Arc::clone(&facts),
                     keys: Arc::clone(&keys),
                     filler: config.filler.clone(),
-                    terms: Terms::of(now[&set].attempt, &now[&set].spec, &facts.labels),
+                    terms: RenderInputs::of(now[&set].attempt, &now[&set].spec, &facts.labels),
                     set,
                     now: TaskState::default(),
                 }

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use leaseward_state::config::render_inputs::Terms;
+use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::{DrainRule, SetHook, SetSpec};
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
@@ -81,7 +81,7 @@ pub(crate) struct SetTask {
     /// What the caches of all sets may hold in memory.
     pub(crate) room: Arc<MemoryBudget>,
     /// Those of the last attempt.
-    pub(crate) terms: Terms,
+    pub(crate) terms: RenderInputs,
     pub(crate) now: TaskState,
 }
 
@@ -89,7 +89,7 @@ pub(crate) struct SetTask {
 struct FailedReload {
     version: WantedVersion,
     /// In which attempt, and made how: other files of it may work.
-    terms: Terms,
+    terms: RenderInputs,
     /// With which command: another one may work.
     reload: Option<SetHook>,
     why: String,
@@ -203,7 +203,7 @@ impl SetTask {
             }
             if let Some(want) = &want {
                 let asked = *answered.get_or_insert(want.attempt) != want.attempt;
-                self.terms = Terms::of(want.attempt, &want.spec, &self.facts.labels);
+                self.terms = RenderInputs::of(want.attempt, &want.spec, &self.facts.labels);
                 let outcome = self.attempt(want).await;
                 if !matches!(outcome, Ok(Outcome::Superseded)) {
                     self.end_turn();

@@ -99,7 +99,7 @@ mod tests {
     use leaseward_raft::net::transport::Transport;
     use leaseward_raft::net::wire::{Hello, NodeStatus, Outcome, RpcRequest, RpcResponse, Welcome};
     use leaseward_state::config::SyncState;
-    use leaseward_state::config::render_inputs::Terms;
+    use leaseward_state::config::render_inputs::RenderInputs;
     use leaseward_state::config::spec::SetSpec;
     use leaseward_state::{MachineName, Reply, Revision, SetName};
     use tokio::net::TcpListener;
@@ -155,7 +155,7 @@ mod tests {
                 set: SetName::new("app").unwrap(),
                 applied: 1,
                 state: SyncState::Applied,
-                terms: Box::new(Terms::of(0, &SetSpec::default(), &BTreeMap::new())),
+                terms: Box::new(RenderInputs::of(0, &SetSpec::default(), &BTreeMap::new())),
             };
             timeout(Duration::from_secs(20), ReportSender::new(client).deliver(&report))
                 .await

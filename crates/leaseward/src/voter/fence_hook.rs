@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_failover::plan::{Observed, brake};
+use leaseward_failover::plan::{LeaderObservations, brake};
 use leaseward_node::hook::run_fence;
 use leaseward_state::propose::Propose;
 use leaseward_state::server::{FenceProof, Hook, HookStep, Placement};
@@ -50,13 +50,13 @@ pub(crate) async fn run(
     // When each may be tried (again); `None` while it runs.
     let mut next: BTreeMap<(ServerName, FencingToken), Option<Instant>> = BTreeMap::new();
     let (mut reigned, begun) = (None, Instant::now());
-    let mut observed = Observed::default();
+    let mut observed = LeaderObservations::default();
     loop {
         let term = *reign.borrow_and_update();
         let state = Arc::clone(&states.borrow_and_update());
         if term != reigned {
             (running, next, reigned) = (JoinSet::new(), BTreeMap::new(), term);
-            observed = Observed::default();
+            observed = LeaderObservations::default();
         }
         let since = begun.elapsed();
         if term.is_some() {

@@ -116,7 +116,7 @@ impl Sets {
 #[cfg(test)]
 mod tests {
     use leaseward_raft::net::wire::{SetOrder, VersionOrder};
-    use leaseward_state::config::render_inputs::Terms;
+    use leaseward_state::config::render_inputs::RenderInputs;
     use leaseward_state::config::spec::SetSpec;
     use leaseward_state::config::{Digest, DriftedPath};
     use leaseward_state::order::Action;
@@ -139,7 +139,7 @@ mod tests {
         let start_timeout_ms = 3 * SETS_WITHIN.as_millis() as u64;
         let spec = ServerSpec { needs_sets: vec!["app".into()], start_timeout_ms, ..ServerSpec::new(["serve"]) };
         let mut sets = Sets::default();
-        let terms = Terms::of(0, &SetSpec::default(), &BTreeMap::new());
+        let terms = RenderInputs::of(0, &SetSpec::default(), &BTreeMap::new());
         sets.heard_of(&Report { set, applied, state, terms });
         let mut said = vec![sets.needed_by(&view, &order, &spec)];
         for wait in [SETS_WITHIN, 2 * SETS_WITHIN] {
