@@ -30,6 +30,7 @@ mod lease_loss;
 mod leases;
 mod links;
 mod local_users;
+mod logs;
 mod machines;
 mod memory;
 mod output;

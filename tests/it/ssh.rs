@@ -226,6 +226,21 @@ async fn a_control_script_starts_stops_and_restarts_through_a_noisy_login() {
 }
 
 #[tokio::test]
+async fn control_script_stops_a_server_that_it_finds_through_the_environment() {
+    let Some(mut story) = Story::with_control_script().await else { return };
+    story.apply(&[], &format!("{FOR_EVER}\n[env]\nCONTROL_DIR = {:?}", story.lab.dir().join("control")));
+    story.runs_on("far").await;
+    let old = story.life_after(0).await;
+    // The next gateway process sees only the order to stop, which carries no spec.
+    story.host.kill_near();
+    story.operate(&["server", "move", "pay", "--to", "m1", "--no-wait"]);
+    story.manage_by_script();
+    let new = story.life_after(old.token).await;
+    story.lives_beyond(&new, new.first + 300 * MS).await;
+    assert_eq!(story.stamps.exclusive().len(), 2);
+}
+
+#[tokio::test]
 async fn a_server_that_ends_too_often_leaves_its_control_script() {
     let Some(story) = Story::with_control_script().await else { return };
     story.apply(&[], &format!("{FOR_EVER}\n[restart]\nin_place = 0"));

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// So many labs at a time: each has up to a dozen processes, and two cores should carry them without being late.
-static LABS: Semaphore = Semaphore::const_new(2);
+static LABS: Semaphore = Semaphore::const_new(4);
 
 /// Where relays listen, on the ports of the voters behind them. All of 127/8 is this machine.
 const RELAYS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 9));

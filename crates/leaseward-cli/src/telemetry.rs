@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, stderr};
 use std::sync::OnceLock;
 
-use leaseward_raft::REPETITIONS;
+use leaseward_raft::{REPETITIONS, STALE_MESSAGES};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
@@ -47,7 +47,8 @@ fn directives(level: &str) -> String {
     let asked_for = ["debug", "trace", "openraft"].iter().any(|word| level.contains(word));
     let replication = if asked_for { "warn" } else { "off" };
     let repetitions: String = REPETITIONS.iter().map(|target| format!("{target}={replication},")).collect();
-    format!("openraft=warn,{repetitions}sled=warn,{level}")
+    let core = if asked_for { String::new() } else { format!("{STALE_MESSAGES}=error,") };
+    format!("openraft=warn,{repetitions}{core}sled=warn,{level}")
 }
 
 #[cfg(test)]

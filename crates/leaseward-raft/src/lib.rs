@@ -37,6 +37,10 @@ pub use self::{BlobSender as Giver, BoxedFuture as Later, VotingEligibility as S
 /// errors of the core are logged under other targets.
 pub const REPETITIONS: [&str; 2] = ["openraft::replication", "openraft::engine::handler::replication_handler"];
 
+/// The log target on which openraft warns that it ignored an outdated message. That happens in every election and
+/// membership change.
+pub const STALE_MESSAGES: &str = "openraft::core::raft_core";
+
 // Released paths of modules that live elsewhere.
 #[doc(hidden)]
 pub use consensus::confirm;

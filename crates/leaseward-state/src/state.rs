@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::command::{Entry, Reply};
 use crate::config::program::ProgramSync;
-use crate::config::render_inputs::SaidUnder;
+use crate::config::render_inputs::ReportContext;
 use crate::config::rollout::{Pin, Rollout};
 use crate::config::spec::SetSpec;
 use crate::config::{MemberSync, Version};

@@ -44,7 +44,7 @@ fn machines_that_leave_their_load_balancers_do_so_in_turn_also_on_the_way_back()
         assert_eq!((cluster.step(500), cluster.step(500)), ((*machine).to_owned(), "wait".to_owned()));
         cluster.applied(&[machine], 2);
     }
-    let steer = Steer::Abort;
+    let steer = RolloutAction::Abort;
     cluster.done(Command::SteerRollout { set: cluster.set.clone(), version: 2, steer, by: "ann".into() });
     assert_eq!(cluster.step(0), "m4", "it has what everybody comes back to");
     // Whoever fails, or takes long with what he has anyway, is in nobody's way.
@@ -92,7 +92,7 @@ fn who_has_what_was_being_taken_back_gets_the_next_version_first() {
         assert_eq!(cluster.step(60_000), machine);
         cluster.applied(&[machine], 2);
     }
-    let steer = Steer::Abort;
+    let steer = RolloutAction::Abort;
     cluster.done(Command::SteerRollout { set: cluster.set.clone(), version: 2, steer, by: "ann".into() });
     cluster.publish();
     assert_eq!((cluster.step(0), cluster.step(0)), ("m1".into(), "wait".into()));
@@ -142,7 +142,7 @@ fn who_was_about_to_take_what_is_taken_back_is_out_and_counts() {
     assert_eq!(cluster.step(0), "m2");
     let (command, elapsed_ms, timeout_ms) = ("reload".to_owned(), 0, 1);
     cluster.report("m2", 1, SyncState::Running { version: 2, step: SetStep::Reload, command, elapsed_ms, timeout_ms });
-    let steer = Steer::Abort;
+    let steer = RolloutAction::Abort;
     cluster.done(Command::SteerRollout { set: cluster.set.clone(), version: 2, steer, by: "ann".into() });
     assert_eq!((cluster.step(0), cluster.step(0)), ("m2 m3".into(), "wait".into()), "m2 is out");
     // Its reload ended after all.

@@ -9,7 +9,7 @@ impl Cluster {
     fn baking() -> Self {
         let rule = RolloutRule { canaries: 1, bake_ms: 1_000, ..RolloutRule::default() };
         let mut this = Self::first(&MACHINES, DrainRule::Never, rule);
-        this.steer(1, Steer::Finish);
+        this.steer(1, RolloutAction::Finish);
         this.applied(&MACHINES, 1);
         this.publish();
         assert_eq!(this.step(0), "m1");
@@ -17,7 +17,7 @@ impl Cluster {
         this
     }
 
-    fn steer(&mut self, version: u64, steer: Steer) {
+    fn steer(&mut self, version: u64, steer: RolloutAction) {
         self.done(Command::SteerRollout { set: app(), version, steer, by: "ann".into() });
     }
 
@@ -54,7 +54,7 @@ fn who_is_let_go_during_a_rollout_stays_where_he_was_kept_until_his_turn() {
     for is_finished in [false, true] {
         let mut cluster = Cluster::baking();
         if is_finished {
-            cluster.steer(2, Steer::Finish);
+            cluster.steer(2, RolloutAction::Finish);
         }
         cluster.pin(None, Some(1));
         cluster.applied(&MACHINES, 1);
@@ -100,7 +100,7 @@ fn a_rollout_whose_canary_is_lost_does_not_end_because_the_others_are_pinned() {
 fn a_machine_that_is_forgotten_leaves_no_pin_to_the_next_one_of_its_name() {
     let mut cluster = Cluster::baking();
     cluster.pin_as_is(Some("m3"));
-    cluster.steer(2, Steer::Finish);
+    cluster.steer(2, RolloutAction::Finish);
     cluster.publish();
     cluster.lose("m3");
     cluster.done(Command::RemoveMachine { machine: name("m3") });
@@ -124,7 +124,7 @@ fn a_set_that_has_no_members_for_a_moment_skips_no_bake() {
 #[test]
 fn a_version_that_is_published_while_its_set_has_no_members_waits_for_its_canary() {
     let mut cluster = Cluster::baking();
-    cluster.steer(2, Steer::Finish);
+    cluster.steer(2, RolloutAction::Finish);
     let spec = SetSpec::clone(&cluster.state.set(&app()).unwrap().spec);
     let mistyped = SetSpec { members: [("role".into(), "typo".into())].into(), ..spec.clone() };
     cluster.done(Command::PutSet { set: app(), spec: Box::new(mistyped), if_version: None });
@@ -137,7 +137,7 @@ fn a_version_that_is_published_while_its_set_has_no_members_waits_for_its_canary
 /// Version 2 is for everybody, and these refuse it. Nobody has it.
 fn refused_by(machines: &[&str]) -> Cluster {
     let mut cluster = Cluster::baking();
-    cluster.steer(2, Steer::Finish);
+    cluster.steer(2, RolloutAction::Finish);
     cluster.applied(&MACHINES, 1);
     for machine in machines {
         cluster.report(machine, 1, SyncState::Rejected { version: 2, why: "its check fails".into() });
@@ -154,7 +154,7 @@ fn a_version_that_everybody_refuses_is_no_way_back_and_is_not_what_a_restore_bri
     assert_eq!((cluster.base(), cluster.wanted()), (1, [2, 2, 2]), "nobody is told of an older one");
     assert_eq!((cluster.step(0), cluster.wanted()), ("m1".into(), [3, 2, 2]));
     cluster.applied(&["m1"], 3);
-    cluster.steer(3, Steer::Abort);
+    cluster.steer(3, RolloutAction::Abort);
     assert_eq!(cluster.state.set(&app()).unwrap().newest().unwrap().message, "back to v1: v3 aborted");
     cluster.state.check_invariants().unwrap();
 }

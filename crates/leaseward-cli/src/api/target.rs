@@ -70,6 +70,11 @@ impl Contexts {
                 Diagnostic::new(Code::BadValue, format!("{}: {}", path.display(), error.message()))
                     .hint("fix or delete the file")
             }),
+            // Falling back to the local agent would send the command to another cluster than the selected one.
+            Err(error) if path.is_file() => {
+                Err(Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display()))
+                    .hint("fix or delete the file, or use --addr"))
+            }
             Err(_) => Ok(Self::default()),
         }
     }

@@ -157,3 +157,16 @@ fn completions_and_manual_pages_are_made_of_the_commands() {
     assert_eq!(leaseward(&["man", "nonsense"]).status.code(), Some(3));
     assert!(text(&leaseward(&["version"])).starts_with("leaseward "));
 }
+
+#[test]
+fn unreadable_contexts_file_is_an_error_and_is_not_overwritten() {
+    let home = tempfile::tempdir().expect("a directory");
+    let file = home.path().join("leaseward/contexts.toml");
+    std::fs::create_dir(home.path().join("leaseward")).expect("created");
+    std::fs::write(&file, b"# caf\xe9\n").expect("written");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_leaseward"));
+    command.args(["context", "add", "a", "127.0.0.1:1"]).env_clear().env("XDG_CONFIG_HOME", home.path());
+    let output = command.output().expect("it starts");
+    assert!(stderr(&output).contains("LW0100"), "{}", stderr(&output));
+    assert_eq!(std::fs::read(file).expect("it exists"), b"# caf\xe9\n");
+}

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
-use leaseward_failover::plan::{Observed, Plan, plan};
+use leaseward_failover::plan::{LeaderObservations, Plan, plan};
 use leaseward_failover::predict::foresee;
 use leaseward_failover::validate::misfit;
 use leaseward_state::command::{OpenMachine, PublishSet, ServerReport};

@@ -86,7 +86,7 @@ pub(crate) fn records() -> Vec<Record> {
             placement: Placement::Unplaced { next: None },
             failures: vec![failure],
             clients: vec![connection()],
-            heir: Some(Heir { machine: machine(), token: TOKEN, readiness: readinesses().remove(2) }),
+            heir: Some(FailoverTarget { machine: machine(), token: TOKEN, readiness: readinesses().remove(2) }),
             last_token: Some(TOKEN),
             last_machine: Some(machine()),
         })),
@@ -128,8 +128,8 @@ pub(crate) fn records() -> Vec<Record> {
             reported: Revision(2),
             at: UnixMillis(3),
         })),
-        Record::Answer(Arc::new(Answer { reply: Reply::Done, revision: Revision(1), until: ClusterMillis(2) })),
-        Record::Ledger(Arc::new(Recorded {
+        Record::Answer(Arc::new(StoredReply { reply: Reply::Done, revision: Revision(1), until: ClusterMillis(2) })),
+        Record::Ledger(Arc::new(RecordedEvent {
             revision: Revision(1),
             part: 2,
             at: UnixMillis(3),

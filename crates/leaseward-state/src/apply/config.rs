@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Outcome;
 use super::machine::not_found as no_machine;
 use crate::command::{PublishSet, Reply};
-use crate::config::render_inputs::{SaidUnder, Terms};
+use crate::config::render_inputs::{RenderInputs, ReportContext};
 use crate::config::{MemberSync, SyncState, Version};
 use crate::event::Event;
 use crate::feature::{NEW_SETS_GO_ON, NUMBERS_OUTLIVE_SETS, REMOVALS_ARE_HEARD};

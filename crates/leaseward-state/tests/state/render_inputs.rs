@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use leaseward_state::command::OpenMachine;
 use leaseward_state::config::SyncState;
-use leaseward_state::config::render_inputs::{Stale, Terms};
+use leaseward_state::config::render_inputs::{RenderInputs, StaleReason};
 use leaseward_state::config::spec::{Layout, SetSpec};
 use leaseward_state::feature::REPORTS_NAME_TERMS;
 use leaseward_state::machine::MachineProfile;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leaseward_state::Code;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use crate::net::connection::{CallError, Connection};
@@ -18,7 +18,10 @@ pub(crate) struct Joined {
     pub(crate) node: NodeId,
 }
 
-/// Asks the addresses in turn until one of them lets us in. Patient: the cluster may be starting too.
+/// Nodes that start together fail to join for a moment, which needs no warning.
+const WARN_AFTER: Duration = Duration::from_secs(10);
+
+/// Tries the addresses in turn until one accepts this node. There is no timeout: the cluster may be starting too.
 pub(crate) async fn ask(
     settings: &Settings,
     addresses: &[String],
@@ -34,7 +37,8 @@ pub(crate) async fn ask(
     };
     let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance, purpose: Purpose::Client };
     let question = RpcRequest::Join { info, replace, feature_level: settings.feature_level };
-    let mut told = false;
+    let (began, mut warned) = (Instant::now(), false);
+    info!(?addresses, "joining the cluster");
     loop {
         let (mut kept_out, mut last) = (Vec::new(), String::new());
         for address in addresses {
@@ -62,8 +66,8 @@ pub(crate) async fn ask(
         {
             return Err(StartError::Refused { code: Code::Quarantined.into(), why });
         }
-        if !told {
-            told = true;
+        if !warned && began.elapsed() >= WARN_AFTER {
+            warned = true;
             warn!(?addresses, why = last, "cannot join the cluster; retrying");
         }
         sleep(Duration::from_millis(100)).await;
