@@ -97,7 +97,7 @@ mod tests {
               m4          failed: exit 1
                           failed: exit 2
               machine-10  could take it
-            Do
+            Next steps
               leaseward server start report          try again
               leaseward events --for server/report   see what happened
         "#]]

@@ -41,22 +41,22 @@ fn many_machines_lost_at_once_are_waited_for_once() {
     }
     check(
         &mut world,
-        &expect![[r"
-            a waits: grace: 100 ms are left
-            b waits: grace: 100 ms are left
-            c waits: grace: 100 ms are left
+        &expect![[r#"
+            a waits: waiting for the grace period: 100 ms left
+            b waits: waiting for the grace period: 100 ms left
+            c waits: waiting for the grace period: 100 ms left
             again in 100 ms
-        "]],
+        "#]],
     );
     world.now = ms(1_000);
     check(
         &mut world,
-        &expect![[r"
-            a waits: 3 of 5 machines were lost at once: 2000 ms for them to come back
-            b waits: 3 of 5 machines were lost at once: 2000 ms for them to come back
-            c waits: 3 of 5 machines were lost at once: 2000 ms for them to come back
+        &expect![[r#"
+            a waits: 3 of 5 machines were lost at once: waiting 2000 ms for them to return
+            b waits: 3 of 5 machines were lost at once: waiting 2000 ms for them to return
+            c waits: 3 of 5 machines were lost at once: waiting 2000 ms for them to return
             again in 2000 ms
-        "]],
+        "#]],
     );
     // One comes back, and the brake is off: two of five may be lost.
     world.machine_again("m1");
@@ -84,7 +84,9 @@ fn a_server_that_takes_machine_after_machine_down_is_poison() {
     world.carry_out();
     check(
         &mut world,
-        &expect!["give up a: poison: m1, m2, m3 were lost one after the other, each soon after it was placed there\n"],
+        &expect![[r#"
+            give up a: poison: machines m1, m2, m3 were lost in a row, each soon after the server was placed on it
+        "#]],
     );
     world.carry_out();
     world.wanted("a", Wanted::Running);

@@ -52,7 +52,10 @@ fn servers_that_must_be_apart_are_apart_whoever_says_so() {
     // Within one plan too.
     check(
         &mut world,
-        &expect!["assign a to m1 (Started)\nb waits: m1: a is there, and must not be on the same machine\n"],
+        &expect![[r#"
+            assign a to m1 (Started)
+            b waits: m1: runs a, which must not share a machine with this server
+        "#]],
     );
     let mut world = of(&["m1", "m2"]);
     world.server("b", |spec| spec.apart_from = vec![ServerName::new("c").unwrap()]);
@@ -92,7 +95,10 @@ fn a_server_that_does_not_migrate_waits_for_its_machine() {
     settle(&mut world, &["a"]);
     world.close("m1");
     world.now = ms(100);
-    check(&mut world, &expect!["a waits: grace: 100 ms are left\nagain in 100 ms\n"]);
+    check(&mut world, &expect![[r#"
+        a waits: waiting for the grace period: 100 ms left
+        again in 100 ms
+    "#]]);
     world.now = ms(200);
     check(
         &mut world,
@@ -114,9 +120,9 @@ fn a_server_that_does_not_migrate_waits_for_the_machine_where_it_is_restarted() 
     world.close("m1");
     check(
         &mut world,
-        &expect![[
-            "a waits: m1: its agent is not connected; m2: the server waits for m1: it does not migrate by itself\n"
-        ]],
+        &expect![[r#"
+            a waits: m1: its agent is not connected; m2: the server is waiting for m1: automatic migration is disabled
+        "#]],
     );
     // New servers are kept away, and this is none.
     world.machine_again("m1");
@@ -168,31 +174,34 @@ fn a_drained_machine_is_left_one_by_one() {
     world.drain("m1", "firmware");
     check(
         &mut world,
-        &expect![[r"
-            a waits: there is no machine for it
-            b waits: there is no machine for it
-            c waits: it does not migrate by itself: move or stop it
-        "]],
+        &expect![[r#"
+            a waits: no machine is available
+            b waits: no machine is available
+            c waits: automatic migration is disabled: move or stop the server
+        "#]],
     );
     world.machine("m2", FenceLevel::F2);
-    let first = expect![[r"
+    let first = expect![[r#"
         relocate a to m2 (Drained)
-        c waits: it does not migrate by itself: move or stop it
-    "]];
+        c waits: automatic migration is disabled: move or stop the server
+    "#]];
     check(&mut world, &first);
     world.carry_out();
     world.dead("a", None);
     world.carry_out();
     check(
         &mut world,
-        &expect![[r"
-            c waits: it does not migrate by itself: move or stop it
-        "]],
+        &expect![[r#"
+            c waits: automatic migration is disabled: move or stop the server
+        "#]],
     );
     world.ready("a");
     check(
         &mut world,
-        &expect!["relocate b to m2 (Drained)\nc waits: it does not migrate by itself: move or stop it\n"],
+        &expect![[r#"
+            relocate b to m2 (Drained)
+            c waits: automatic migration is disabled: move or stop the server
+        "#]],
     );
     world.uncordon("m1");
     check(&mut world, &expect![""]);
@@ -309,7 +318,9 @@ fn an_operators_word_counts_for_a_machine_that_is_gone_only() {
     settle(&mut world, &["a"]);
     assert!(matches!(world.confirm_dead("m1"), Reply::Refused(_)), "its agent is connected");
     world.close("m1");
-    check(&mut world, &expect!["a waits: the death of its copy on m1 is not proven, and no grace is set\n"]);
+    check(&mut world, &expect![[r#"
+        a waits: the instance on m1 is not fenced, and no grace period is set
+    "#]]);
     assert_eq!(world.confirm_dead("m1"), Reply::Done);
     check(
         &mut world,
@@ -357,8 +368,8 @@ fn a_control_script_runs_only_what_is_content_with_it() {
         &mut world,
         &expect![[r#"
             assign a to m2 (Started)
-            b waits: m2: a control script runs it by ssh, and the server does not say manager = "ssh"
-            c waits: m2: its control script brings up no addresses, mounts, hooks or limits, and the server needs some
+            b waits: m2: managed by a control script over SSH, but the server does not set manager = "ssh"
+            c waits: m2: its control script cannot provide the addresses, mounts, hooks or limits that the server needs
         "#]],
     );
     // An agent on the far side of ssh is an agent.
@@ -389,7 +400,10 @@ fn while_a_machine_is_not_heard_the_next_one_makes_ready_and_then_gets_the_serve
     world.carry_out();
     world.prepared("m2", "a", None);
     world.close("m1");
-    check(&mut world, &expect!["a waits: grace: 100 ms are left\nagain in 100 ms\n"]);
+    check(&mut world, &expect![[r#"
+        a waits: waiting for the grace period: 100 ms left
+        again in 100 ms
+    "#]]);
     world.now += ms(100);
     check(&mut world, &expect!["assign a to m2 (MachineLost) proof Grace(100)\n"]);
     // The machine itself is first, if it is back.
@@ -435,11 +449,11 @@ fn nothing_new_goes_to_a_machine_that_is_not_heard_and_nobody_makes_ready_for_wh
     world.suspect("m1", true);
     check(
         &mut world,
-        &expect![[r"
+        &expect![[r#"
             m2 makes ready for a
             assign c to m3 (Started)
-            b waits: m1: its agent was not heard for two renewals; m2: it is not one of the server's candidates; m3: it is not one of the server's candidates
-        "]],
+            b waits: m1: its agent missed two renewals; m2: not one of the server's candidates; m3: not one of the server's candidates
+        "#]],
     );
     settle(&mut world, &["c"]);
     world.pause("a", Some(Pause { why: "work".into(), until: None }));
@@ -448,9 +462,9 @@ fn nothing_new_goes_to_a_machine_that_is_not_heard_and_nobody_makes_ready_for_wh
     world.suspect("m3", true);
     check(
         &mut world,
-        &expect![[r"
-        b waits: m1: its agent was not heard for two renewals; m2: it is not one of the server's candidates; m3: it is not one of the server's candidates
-    "]],
+        &expect![[r#"
+            b waits: m1: its agent missed two renewals; m2: not one of the server's candidates; m3: not one of the server's candidates
+        "#]],
     );
 }
 

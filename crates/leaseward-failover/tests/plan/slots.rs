@@ -19,12 +19,12 @@ fn a_machine_carries_no_more_than_its_capacity() {
     }
     check(
         &mut world,
-        &expect![[r"
+        &expect![[r#"
             assign a to m1 (Started)
             assign b to m2 (Started)
             assign c to m1 (Started)
-            d waits: m1: 1 is needed of its capacity, 0 is free; m2: 1 is needed of its capacity, 0 is free
-        "]],
+            d waits: m1: not enough capacity: 1 needed, 0 free; m2: not enough capacity: 1 needed, 0 free
+        "#]],
     );
 }
 
@@ -46,19 +46,19 @@ fn a_machine_starts_only_so_many_servers_at_a_time() {
     }
     check(
         &mut world,
-        &expect![[r"
+        &expect![[r#"
             assign a to m1 (Started)
             assign b to m1 (Started)
-            c waits: m1: it starts 2 servers already, as many as it may at a time
-        "]],
+            c waits: m1: all start slots are in use (limit 2)
+        "#]],
     );
     world.carry_out();
     check(
         &mut world,
-        &expect![[r"
-        c waits: m1: it starts 2 servers already, as many as it may at a time
-        again in 60000 ms
-    "]],
+        &expect![[r#"
+            c waits: m1: all start slots are in use (limit 2)
+            again in 60000 ms
+        "#]],
     );
     world.ready("a");
     check(&mut world, &expect!["assign c to m1 (Started)\n"]);
@@ -83,10 +83,10 @@ fn a_server_that_failed_waits_for_a_busy_machine_rather_than_fail_again() {
     world.not_started("a");
     check(
         &mut world,
-        &expect![[r"
-        a waits: m1: the server failed there; m2: it starts 1 servers already, as many as it may at a time
-        again in 60000 ms
-    "]],
+        &expect![[r#"
+            a waits: m1: the server failed there; m2: all start slots are in use (limit 1)
+            again in 60000 ms
+        "#]],
     );
     world.ready("slow");
     check(
@@ -115,11 +115,11 @@ fn those_that_are_sent_to_one_machine_together_are_started_there_one_after_the_o
     }
     check(
         &mut world,
-        &expect![[r"
+        &expect![[r#"
             assign a to m2 (Moved)
-            b waits: m2: it starts 1 servers already, as many as it may at a time
-            c waits: m2: it starts 1 servers already, as many as it may at a time
-        "]],
+            b waits: m2: all start slots are in use (limit 1)
+            c waits: m2: all start slots are in use (limit 1)
+        "#]],
     );
     settle(&mut world, &["a"]);
     settle(&mut world, &["b"]);
@@ -139,7 +139,10 @@ fn the_cluster_starts_only_so_many_servers_at_a_time() {
     }
     check(
         &mut world,
-        &expect!["assign b to m1 (Started)\na waits: 1 servers are on their way up, as many as may be at a time\n"],
+        &expect![[r#"
+            assign b to m1 (Started)
+            a waits: the limit of 1 concurrent starts has been reached
+        "#]],
     );
     settle(&mut world, &["b"]);
     check(&mut world, &expect!["assign a to m2 (Started)\n"]);
@@ -155,10 +158,10 @@ fn two_drained_machines_do_not_both_take_the_last_place() {
     world.machine_with("m3", |profile| profile.capacity = Some(1));
     world.drain("m1", "x");
     world.drain("m2", "x");
-    let expected = expect![[r"
+    let expected = expect![[r#"
         relocate a to m3 (Drained)
-        b waits: m1: it is not one of the server's candidates; m3: 1 is needed of its capacity, 0 is free
-    "]];
+        b waits: m1: not one of the server's candidates; m3: not enough capacity: 1 needed, 0 free
+    "#]];
     check(&mut world, &expected);
     world.carry_out();
     // The place is kept for it while it stops, and while it starts.
@@ -181,7 +184,10 @@ fn one_that_does_not_get_up_in_its_time_holds_up_nobody_else() {
     world.clock(4_999);
     check(
         &mut world,
-        &expect![["b waits: m1: it starts 1 servers already, as many as it may at a time\nagain in 1 ms\n"]],
+        &expect![[r#"
+            b waits: m1: all start slots are in use (limit 1)
+            again in 1 ms
+        "#]],
     );
     world.clock(1);
     check(&mut world, &expect!["assign b to m1 (Started)\n"]);

@@ -85,9 +85,15 @@ fn without_a_proof_the_grace_is_waited_for_on_the_masters_own_clock() {
     world.carry_out();
     world.now = ms(50_000);
     world.close("m1");
-    check(&mut world, &expect!["a waits: grace: 2000 ms are left\nagain in 2000 ms\n"]);
+    check(&mut world, &expect![[r#"
+        a waits: waiting for the grace period: 2000 ms left
+        again in 2000 ms
+    "#]]);
     world.now = ms(51_999);
-    check(&mut world, &expect!["a waits: grace: 1 ms are left\nagain in 1 ms\n"]);
+    check(&mut world, &expect![[r#"
+        a waits: waiting for the grace period: 1 ms left
+        again in 1 ms
+    "#]]);
     world.now = ms(52_000);
     check(&mut world, &expect!["assign a to m2 (MachineLost) proof Grace(2000)\n"]);
 }
@@ -102,7 +108,10 @@ fn the_grace_is_that_of_the_level_under_which_the_copy_was_started() {
     world.close("m1");
     // Its agent returns with more privileges; that says nothing of the copy that it cannot prove dead.
     world.machine("m1", FenceLevel::F2);
-    check(&mut world, &expect!["a waits: grace: 2000 ms are left\nagain in 2000 ms\n"]);
+    check(&mut world, &expect![[r#"
+        a waits: waiting for the grace period: 2000 ms left
+        again in 2000 ms
+    "#]]);
 }
 
 #[test]
@@ -113,7 +122,10 @@ fn a_session_that_was_superseded_early_leaves_its_copy_a_whole_time_to_live() {
     world.carry_out();
     // The agent of m1 starts again without its memory: the copy of before may have been extended a moment ago.
     world.machine_back("m1", false);
-    check(&mut world, &expect!["a waits: grace: 3100 ms are left\nagain in 3100 ms\n"]);
+    check(&mut world, &expect![[r#"
+        a waits: waiting for the grace period: 3100 ms left
+        again in 3100 ms
+    "#]]);
     world.now = ms(3_100);
     check(&mut world, &expect!["assign a to m1 (MachineRestarted) proof Grace(100)\n"]);
 }
@@ -126,10 +138,16 @@ fn a_new_master_counts_the_grace_anew() {
     world.server("a", |_| ());
     world.carry_out();
     world.close("m1");
-    check(&mut world, &expect!["a waits: grace: 100 ms are left\nagain in 100 ms\n"]);
+    check(&mut world, &expect![[r#"
+        a waits: waiting for the grace period: 100 ms left
+        again in 100 ms
+    "#]]);
     world.now = ms(99);
     world.new_master();
-    check(&mut world, &expect!["a waits: grace: 100 ms are left\nagain in 100 ms\n"]);
+    check(&mut world, &expect![[r#"
+        a waits: waiting for the grace period: 100 ms left
+        again in 100 ms
+    "#]]);
     world.now = ms(199);
     check(&mut world, &expect!["assign a to m2 (MachineLost) proof Grace(100)\n"]);
 }
@@ -160,19 +178,19 @@ fn where_only_the_operator_knows_the_grace_nothing_happens_without_one() {
     world.close("m1");
     check(
         &mut world,
-        &expect![[r"
-            a waits: the death of its copy on m1 is not proven, and no grace is set
-            b waits: grace: 700 ms are left
+        &expect![[r#"
+            a waits: the instance on m1 is not fenced, and no grace period is set
+            b waits: waiting for the grace period: 700 ms left
             again in 700 ms
-        "]],
+        "#]],
     );
     world.now = ms(3_600_000);
     check(
         &mut world,
-        &expect![[r"
+        &expect![[r#"
             assign b to m2 (MachineLost) proof Grace(700)
-            a waits: the death of its copy on m1 is not proven, and no grace is set
-        "]],
+            a waits: the instance on m1 is not fenced, and no grace period is set
+        "#]],
     );
 }
 
@@ -225,7 +243,9 @@ fn beyond_the_budget_of_the_cluster_it_is_given_up() {
         world.carry_out();
         world.dead("a", Some("exit 3"));
     }
-    check(&mut world, &expect!["give up a: it failed 3 times; last on m1: exit 3\n"]);
+    check(&mut world, &expect![[r#"
+        give up a: failed 3 times, most recently on m1: exit 3
+    "#]]);
     world.carry_out();
     check(&mut world, &expect![""]);
     world.wanted("a", Wanted::Running);
@@ -253,7 +273,10 @@ fn stopped_while_its_machine_was_lost_it_is_settled_after_the_grace() {
     world.carry_out();
     world.close("m1");
     world.wanted("a", Wanted::Stopped);
-    check(&mut world, &expect!["a waits: grace: 100 ms are left\nagain in 100 ms\n"]);
+    check(&mut world, &expect![[r#"
+        a waits: waiting for the grace period: 100 ms left
+        again in 100 ms
+    "#]]);
     world.now = ms(100);
     check(&mut world, &expect!["settle a proof Grace(100)\n"]);
     world.carry_out();
@@ -283,9 +306,9 @@ fn a_stopped_server_and_a_cluster_without_machines_wait() {
     world.server("a", |_| ());
     check(
         &mut world,
-        &expect![[r"
-        a waits: there is no machine for it
-    "]],
+        &expect![[r#"
+            a waits: no machine is available
+        "#]],
     );
     world.wanted("a", Wanted::Stopped);
     world.machine("m1", FenceLevel::F2);
@@ -358,11 +381,11 @@ fn the_grace_is_the_shortest_of_the_levels_that_a_server_is_content_with() {
     world.close("m1");
     check(
         &mut world,
-        &expect![[r"
-            a waits: grace: 100 ms are left
-            b waits: grace: 11000 ms are left
+        &expect![[r#"
+            a waits: waiting for the grace period: 100 ms left
+            b waits: waiting for the grace period: 11000 ms left
             again in 100 ms
-        "]],
+        "#]],
     );
     world.now = ms(11_000);
     check(

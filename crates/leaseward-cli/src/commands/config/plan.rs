@@ -174,9 +174,9 @@ mod tests {
               M c
               D e
               A f
-            Each member checks it first: nginx -t
-            Rollout: canaries first: 1; it stops at failure 1"#]]
+            Check command on each member: nginx -t
+            Rollout: canaries first: 1; stops at failure 1"#]]
         .assert_eq(&told("app", 42, &changes(&now, &next), &policy));
-        expect!["new gets its first version: 0 paths"].assert_eq(&told("new", 0, &[], &SetPolicy::default()));
+        expect!["first version of new: 0 paths"].assert_eq(&told("new", 0, &[], &SetPolicy::default()));
     }
 }
