@@ -383,7 +383,7 @@ async fn a_secret_is_read_by_its_members_alone() {
     let mut edited = lab.command(&["config", "edit", "vault", "db.conf", "--yes", "--key", key]);
     let edited = edited.env("VISUAL", "").env("EDITOR", "sed -i s/password/word/").output().expect("it runs");
     let said = [edited.stdout, edited.stderr].map(|said| String::from_utf8_lossy(&said).into_owned()).concat();
-    assert!(said.contains("db.conf is encrypted: changed") && !said.contains("hunter"), "{said}");
+    assert!(said.contains("db.conf changed (encrypted") && !said.contains("hunter"), "{said}");
     lab.until("it is edited", async |lab| Some(here(lab, 0, "vault", "db.conf")), "word = hunter2\n".into()).await;
     // Without the key it comes out encrypted, and is not encrypted once more.
     lab.works(&["config", "pull", "vault", "--to", &format!("{copy}.sealed")]);

@@ -441,7 +441,7 @@ async fn who_publishes_beyond_what_the_cluster_keeps_is_told_and_nothing_is_publ
     fs::write(from.join("a"), "9876543210").expect("written");
     for dry in [&["--dry-run"][..], &[]] {
         let (code, _, why) = lab.run(&[&["config", "publish", "app", "--from", text(&from)], dry].concat());
-        assert!(code != Some(0) && why.contains("LW0112") && why.contains("would have 30 bytes"), "{dry:?}: {why}");
+        assert!(code != Some(0) && why.contains("LW0112") && why.contains("from 20 to 30 bytes"), "{dry:?}: {why}");
     }
     lab.works(&["config", "rm", "other"]);
     lab.works(&["config", "publish", "app", "--from", text(&from), "--dry-run"]);

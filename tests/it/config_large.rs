@@ -92,6 +92,10 @@ async fn a_large_file_needs_no_memory_of_its_size_where_it_is_published_and_pull
     let pull = ["config", "pull", "vault", "--to", text(&opened), "--key", text(&key)];
     assert!(peak(&lab, &pull, &said).await <= WHOLE_MAX);
     assert!(fs::read(opened.join("large")).expect("opened") == large, "other bytes were opened");
+    // Decrypting the file once more takes long in a debug build.
+    if !leaseward_tests::is_slow_run() {
+        return;
+    }
     let opened = lab.dir().join("opened.tar");
     let pull = ["config", "pull", "vault", "--tar", text(&opened), "--key", text(&key)];
     assert!(peak(&lab, &pull, &said).await <= WHOLE_MAX);
@@ -184,10 +188,10 @@ async fn more_secrets_than_a_member_opens_are_refused_before_they_are_read() {
     let fingerprint = lab.works(&["config", "key", text(&key)]);
     lab.works(&["config", "policy", "vault", &format!("key=\"{}\"", fingerprint.trim())]);
     fs::create_dir(&from).expect("a directory");
-    // Nothing is on the disk, and it would take its time to encrypt it.
-    for name in ["a", "b"] {
+    // Sparse files, which exceed the limit only together.
+    for (name, size) in [("a", 2), ("b", RENDERED_BYTES_MAX - 1)] {
         let file = File::options().write(true).create_new(true).mode(0o600).open(from.join(name)).expect("a file");
-        file.set_len(RENDERED_BYTES_MAX / 2 + 1).expect("it has a length");
+        file.set_len(size).expect("it has a length");
     }
     let (code, _, why) = lab.run(&["config", "publish", "vault", "--from", text(&from), "--key", text(&key)]);
     assert!(code != Some(0) && why.contains("LW0808") && why.contains(&RENDERED_BYTES_MAX.to_string()), "{why}");

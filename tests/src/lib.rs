@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// So many labs at a time: each has up to a dozen processes, and two cores should carry them without being late.
-static LABS: Semaphore = Semaphore::const_new(4);
+static LABS: Semaphore = Semaphore::const_new(2);
 
 /// Where relays listen, on the ports of the voters behind them. All of 127/8 is this machine.
 const RELAYS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 9));
@@ -125,6 +125,12 @@ pub fn victim() -> PathBuf {
     let me = std::env::current_exe().expect("a program knows where it is");
     let found = me.ancestors().skip(1).take(2).map(|dir| dir.join("leaseward-victim")).find(|path| path.is_file());
     found.expect("leaseward-victim is not built: run `cargo build -p leaseward-tests` with the same profile first")
+}
+
+/// Returns whether the tests should run all their repetitions, as `.ci/slow` asks with `LEASEWARD_SLOW=1`.
+#[must_use]
+pub fn is_slow_run() -> bool {
+    std::env::var_os("LEASEWARD_SLOW").is_some()
 }
 
 /// Returns whether this process is root. What needs privileges says clearly that it is left out.

@@ -140,7 +140,10 @@ pub enum Refusal {
 }
 
 fn present(current: &Option<FencingToken>) -> String {
-    current.map_or_else(|| "the lease is not held".to_owned(), |token| format!("the current token is {token}"))
+    current.map_or_else(
+        || "the lease is not held".to_owned(),
+        |token| format!("the lease is now held under token {token}"),
+    )
 }
 
 impl Refusal {

@@ -92,10 +92,13 @@ impl Host {
         fs::copy(path("key.pub"), path("authorized_keys")).expect("copied");
         let text = format!(
             "Port {port}\nListenAddress {address}\nHostKey {}\nAuthorizedKeysFile {}\nForceCommand {}\nPidFile none\n\
-             StrictModes no\nUsePAM no\nPasswordAuthentication no\nPermitRootLogin yes\nMaxStartups 100\n",
+             StrictModes no\nUsePAM no\nPasswordAuthentication no\nPermitRootLogin yes\nMaxStartups 100\n\
+             SetEnv HOME={}\n",
             path("host_key"),
             path("authorized_keys"),
             path("login"),
+            // The start-up files of the real home directory can make each login slow.
+            dir.path().display(),
         );
         fs::write(path("sshd_config"), text).expect("written");
         if is_root() {

@@ -16,6 +16,11 @@ use tokio::time::Instant;
 /// Seeds within which a broken rule must be noticed.
 const NOTICED_WITHIN: u64 = 16;
 
+/// Whether to run every seed, as `.ci/slow` does. The gate covers each scenario, fault and rule at least once.
+fn is_slow_run() -> bool {
+    std::env::var_os("LEASEWARD_SLOW").is_some()
+}
+
 fn sim(seed: u64, scenario: &str, broken: Option<&str>) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_leaseward-sim"));
     command.args(["--seed", &seed.to_string(), "--scenario", scenario]);
@@ -103,9 +108,11 @@ fn say(what: &str) {
 fn one_seed_is_one_trace() {
     let drawn = RandomState::new().hash_one(std::process::id());
     let any = scenario::ALL[drawn as usize % scenario::ALL.len()].name;
-    // In the third a disk says where it is.
-    let known = [(7, "calm"), (7, "chaos"), (493_719_049, "chaos")];
-    for (seed, scenario) in known.into_iter().chain([(drawn % 1_000_000_000, any)]) {
+    // In the first, a disk error names its path.
+    let known = [(493_719_049, "chaos"), (7, "calm"), (7, "chaos")];
+    for (seed, scenario) in
+        known.into_iter().chain([(drawn % 1_000_000_000, any)]).take(if is_slow_run() { 4 } else { 1 })
+    {
         let trace = |seed| figures(&sim(seed, scenario, None))["trace"].clone();
         let first = trace(seed);
         say(&format!("seed {seed} of {scenario}: trace {first}"));
@@ -120,22 +127,26 @@ fn a_run_is_the_same_when_its_hosts_log() {
     let logged = command.args(["--seed", "7", "--scenario", "calm", "--log", "info,openraft=off"]).output();
     let logged = logged.expect("it runs");
     let said = String::from_utf8_lossy(&logged.stdout);
-    assert!(said.lines().any(|line| line.contains("name=n0") && line.contains("takes part")), "{said}");
+    assert!(said.lines().any(|line| line.contains("name=n0") && line.contains("consensus started")), "{said}");
     assert_eq!(figures(&logged)["trace"], figures(&sim(7, "calm", None))["trace"]);
 }
 
 #[test]
 fn these_seeds_hold_and_a_few_new_ones() {
     let new = RandomState::new().hash_one(std::process::id()) % 1_000_000_000;
-    println!("new seeds from {new}");
-    let aimed = scenario::ALL.iter().filter(|scenario| !["chaos", "crowd"].contains(&scenario.name));
-    let mut work: Vec<(u64, &str)> = aimed.flat_map(|scenario| [(1, scenario.name), (new, scenario.name)]).collect();
-    // They failed once.
-    work.extend([3, 4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "nobody-leads")));
-    work.extend([(103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
-    work.extend((2..=4).flat_map(|seed| [(seed, "broken-clocks"), (seed, "upgrade"), (seed, "stalled-leader")]));
-    work.extend((1..=12).chain(new..new + 4).map(|seed| (seed, "chaos")));
-    work.extend((1..=3).chain(new..new + 1).map(|seed| (seed, "crowd")));
+    let mut work: Vec<(u64, &str)> = scenario::ALL.iter().map(|scenario| (1, scenario.name)).collect();
+    // Seeds that found a defect.
+    work.extend([(3, "nobody-leads"), (103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
+    // Together with the first, these inject every kind of fault.
+    work.extend((2..=12).map(|seed| (seed, "chaos")));
+    if is_slow_run() {
+        println!("new seeds from {new}");
+        work.extend(scenario::ALL.iter().map(|scenario| (new, scenario.name)));
+        work.extend([4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "nobody-leads")));
+        work.extend((2..=4).flat_map(|seed| [(seed, "broken-clocks"), (seed, "upgrade"), (seed, "stalled-leader")]));
+        work.extend((new + 1..new + 4).map(|seed| (seed, "chaos")));
+        work.extend([(2, "crowd"), (3, "crowd")]);
+    }
     let (began, all, known) = (Instant::now(), Mutex::default(), Mutex::default());
     let wrong = in_pairs(work, |(seed, scenario)| {
         let sums = [&all, &known];

@@ -536,11 +536,15 @@ mod tests {
         for unheard in &unheard {
             let refused = change(&[unheard]).await.expect_err("it does not answer");
             assert_eq!((refused.code.as_str(), refused.exit_code()), ("LW0502", 7));
-            for code in ["LW0501", "LW0505", "LW0603", "LW0401", "LW0403", "LW0503"] {
-                let refused = change(&[unheard, &nobody, &refusing(code).await]).await.expect_err("nobody did it");
+            let refused_with = async |code| {
+                let refused = change(&[unheard, &nobody, &refusing(code).await]).await.expect_err("no node applied it");
                 assert_eq!(refused.code, "LW0502", "{code}");
                 assert!(refused.to_string().contains(unheard.as_str()), "{refused}");
-            }
+            };
+            futures_util::future::join_all(
+                ["LW0501", "LW0505", "LW0603", "LW0401", "LW0403", "LW0503"].map(refused_with),
+            )
+            .await;
             // It says something of the change.
             let refused = change(&[unheard, &refusing("LW0412").await]).await.expect_err("it is refused");
             assert_eq!(refused.code, "LW0412");

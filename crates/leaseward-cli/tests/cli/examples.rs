@@ -135,12 +135,13 @@ fn every_example_does_what_its_help_says() {
     });
     let stage = Stage::start();
     let mut wrong = Vec::new();
-    let mut is_as_it_was = false;
+    stage.furnish();
+    let mut to_undo = None;
     for line in &all {
-        if !is_as_it_was {
-            stage.furnish();
+        if let Some(previous) = to_undo {
+            stage.undo(previous);
         }
-        is_as_it_was = line.split(' ').any(|word| SHOWING.contains(&word));
+        to_undo = Some(line.as_str()).filter(|line| !line.split(' ').take(3).any(|word| SHOWING.contains(&word)));
         if let Some((_, beginning)) = ENDLESS.iter().find(|(endless, _)| endless == line) {
             if let Err(said) = stage.begin(line, beginning) {
                 wrong.push(format!("{line}\n  ended, or never said {beginning:?}: {said:?}"));

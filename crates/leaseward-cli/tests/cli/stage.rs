@@ -20,13 +20,27 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 const PAY: &str = "candidates = [\"m1\", \"m2\"]\ncommand = [\"sh\", \"-c\", \"echo hello; exec sleep 100000\"]\n";
 
-/// What is there before anything is asked, whatever was done before. What is so already fails quietly.
-const FURNISH: &str = r#"
+/// Scripts that restore the initial state, each with the commands that can disturb its part. A step with nothing to do
+/// may fail.
+const FURNISH: &[(&[&str], &str)] = &[
+    (
+        &["node"],
+        r#"
 leaseward node promote n3
 leaseward node transfer-leader --to n1
+"#,
+    ),
+    (
+        &["maintenance", "machine", "server"],
+        r#"
 leaseward maintenance off
 leaseward machine resume m2
 leaseward server resume pay-1
+"#,
+    ),
+    (
+        &["config"],
+        r#"
 test -e app.key || leaseward config key app.key --create
 leaseward config unpin app
 leaseward config unpin app --machine m3
@@ -36,13 +50,24 @@ test "$(leaseward config history app -o field=.version | wc -l)" = 2 || {
     leaseward config publish app --from ./etc/app -m first
     leaseward config publish app --from ./etc/app -m second
 }
+leaseward wait config/app=synced
+"#,
+    ),
+    (
+        &["lease", "run"],
+        r#"
 leaseward lease acquire batch/nightly --holder ops --ttl 1h
+"#,
+    ),
+    (
+        &["maintenance", "machine", "server"],
+        r#"
 leaseward server apply -f pay-1.toml
 leaseward server start pay-1
 test "$(leaseward server get pay-1 -o field=.machine)" = m1 || leaseward server move pay-1 --to m1
-leaseward wait config/app=synced
-leaseward wait cluster=healthy
-"#;
+"#,
+    ),
+];
 
 /// The cluster, and where somebody sits who uses it.
 pub(crate) struct Stage {
@@ -153,13 +178,27 @@ impl Stage {
     /// Runs a line as somebody would type it.
     pub(crate) fn run(&self, line: &str) -> Output {
         let limited = format!("exec timeout {} sh -c '{}'", PATIENCE.as_secs(), line.replace('\'', "'\\''"));
-        shell(self.home.path(), &limited).output().expect("it starts")
+        let began = Instant::now();
+        let output = shell(self.home.path(), &limited).output().expect("it starts");
+        println!("{:.1} s: {line:?}", began.elapsed().as_secs_f64());
+        output
     }
 
     /// Makes everything as it was in the beginning.
     pub(crate) fn furnish(&self) {
+        self.restore(|_| true);
+    }
+
+    /// Restores the part of the initial state that the command `line` can have changed.
+    pub(crate) fn undo(&self, line: &str) {
+        self.restore(|commands| line.split(' ').any(|word| word == "api" || commands.contains(&word)));
+    }
+
+    fn restore(&self, is_needed: impl Fn(&[&str]) -> bool) {
         fs::write(self.home.path().join(".config/leaseward/contexts.toml"), &self.contexts).expect("written");
-        let done = self.run(FURNISH);
+        let script: String =
+            FURNISH.iter().filter(|(commands, _)| is_needed(commands)).map(|(_, script)| *script).collect();
+        let done = self.run(&format!("{script}leaseward wait cluster=healthy"));
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     }
 

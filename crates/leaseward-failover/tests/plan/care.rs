@@ -38,9 +38,9 @@ fn a_required_label_is_looked_at() {
     world.close("m2");
     check(
         &mut world,
-        &expect![
-            "a waits: m1: label disk=ssd is required, it has disk=hdd; m2: its agent is not connected; m3: label disk=ssd is required, it has none\n"
-        ],
+        &expect![[
+            r#"a waits: m1: label disk=ssd is required, it has disk=hdd; m2: its agent is not connected; m3: label disk=ssd is required, it has none"#
+        ]],
     );
 }
 
@@ -95,16 +95,19 @@ fn a_server_that_does_not_migrate_waits_for_its_machine() {
     settle(&mut world, &["a"]);
     world.close("m1");
     world.now = ms(100);
-    check(&mut world, &expect![[r#"
+    check(
+        &mut world,
+        &expect![[r#"
         a waits: waiting for the grace period: 100 ms left
         again in 100 ms
-    "#]]);
+    "#]],
+    );
     world.now = ms(200);
     check(
         &mut world,
-        &expect![
-            "a waits: m1: its agent is not connected; m2: the server waits for m1: it does not migrate by itself\n"
-        ],
+        &expect![[
+            r#"a waits: m1: its agent is not connected; m2: the server waits for m1: it does not migrate by itself"#
+        ]],
     );
     world.machine_again("m1");
     check(&mut world, &expect!["assign a to m1 (MachineLost) proof Swept\n"]);
@@ -318,9 +321,12 @@ fn an_operators_word_counts_for_a_machine_that_is_gone_only() {
     settle(&mut world, &["a"]);
     assert!(matches!(world.confirm_dead("m1"), Reply::Refused(_)), "its agent is connected");
     world.close("m1");
-    check(&mut world, &expect![[r#"
+    check(
+        &mut world,
+        &expect![[r#"
         a waits: the instance on m1 is not fenced, and no grace period is set
-    "#]]);
+    "#]],
+    );
     assert_eq!(world.confirm_dead("m1"), Reply::Done);
     check(
         &mut world,
@@ -400,10 +406,13 @@ fn while_a_machine_is_not_heard_the_next_one_makes_ready_and_then_gets_the_serve
     world.carry_out();
     world.prepared("m2", "a", None);
     world.close("m1");
-    check(&mut world, &expect![[r#"
+    check(
+        &mut world,
+        &expect![[r#"
         a waits: waiting for the grace period: 100 ms left
         again in 100 ms
-    "#]]);
+    "#]],
+    );
     world.now += ms(100);
     check(&mut world, &expect!["assign a to m2 (MachineLost) proof Grace(100)\n"]);
     // The machine itself is first, if it is back.

@@ -41,9 +41,9 @@ fn candidates_are_taken_in_their_order_and_nobody_else() {
     world.close("m2");
     check(
         &mut world,
-        &expect![
-            "a waits: m1: it is not one of the server's candidates; m2: its agent is not connected; m3: its agent is not connected; m9: the cluster does not know it\n"
-        ],
+        &expect![[
+            r#"a waits: m1: it is not one of the server's candidates; m2: its agent is not connected; m3: its agent is not connected; m9: the cluster does not know it"#
+        ]],
     );
 }
 
@@ -85,15 +85,21 @@ fn without_a_proof_the_grace_is_waited_for_on_the_masters_own_clock() {
     world.carry_out();
     world.now = ms(50_000);
     world.close("m1");
-    check(&mut world, &expect![[r#"
+    check(
+        &mut world,
+        &expect![[r#"
         a waits: waiting for the grace period: 2000 ms left
         again in 2000 ms
-    "#]]);
+    "#]],
+    );
     world.now = ms(51_999);
-    check(&mut world, &expect![[r#"
+    check(
+        &mut world,
+        &expect![[r#"
         a waits: waiting for the grace period: 1 ms left
         again in 1 ms
-    "#]]);
+    "#]],
+    );
     world.now = ms(52_000);
     check(&mut world, &expect!["assign a to m2 (MachineLost) proof Grace(2000)\n"]);
 }
@@ -108,10 +114,13 @@ fn the_grace_is_that_of_the_level_under_which_the_copy_was_started() {
     world.close("m1");
     // Its agent returns with more privileges; that says nothing of the copy that it cannot prove dead.
     world.machine("m1", FenceLevel::F2);
-    check(&mut world, &expect![[r#"
+    check(
+        &mut world,
+        &expect![[r#"
         a waits: waiting for the grace period: 2000 ms left
         again in 2000 ms
-    "#]]);
+    "#]],
+    );
 }
 
 #[test]
@@ -122,10 +131,13 @@ fn a_session_that_was_superseded_early_leaves_its_copy_a_whole_time_to_live() {
     world.carry_out();
     // The agent of m1 starts again without its memory: the copy of before may have been extended a moment ago.
     world.machine_back("m1", false);
-    check(&mut world, &expect![[r#"
+    check(
+        &mut world,
+        &expect![[r#"
         a waits: waiting for the grace period: 3100 ms left
         again in 3100 ms
-    "#]]);
+    "#]],
+    );
     world.now = ms(3_100);
     check(&mut world, &expect!["assign a to m1 (MachineRestarted) proof Grace(100)\n"]);
 }
@@ -138,16 +150,22 @@ fn a_new_master_counts_the_grace_anew() {
     world.server("a", |_| ());
     world.carry_out();
     world.close("m1");
-    check(&mut world, &expect![[r#"
+    check(
+        &mut world,
+        &expect![[r#"
         a waits: waiting for the grace period: 100 ms left
         again in 100 ms
-    "#]]);
+    "#]],
+    );
     world.now = ms(99);
     world.new_master();
-    check(&mut world, &expect![[r#"
+    check(
+        &mut world,
+        &expect![[r#"
         a waits: waiting for the grace period: 100 ms left
         again in 100 ms
-    "#]]);
+    "#]],
+    );
     world.now = ms(199);
     check(&mut world, &expect!["assign a to m2 (MachineLost) proof Grace(100)\n"]);
 }
@@ -243,9 +261,12 @@ fn beyond_the_budget_of_the_cluster_it_is_given_up() {
         world.carry_out();
         world.dead("a", Some("exit 3"));
     }
-    check(&mut world, &expect![[r#"
+    check(
+        &mut world,
+        &expect![[r#"
         give up a: failed 3 times, most recently on m1: exit 3
-    "#]]);
+    "#]],
+    );
     world.carry_out();
     check(&mut world, &expect![""]);
     world.wanted("a", Wanted::Running);
@@ -273,10 +294,13 @@ fn stopped_while_its_machine_was_lost_it_is_settled_after_the_grace() {
     world.carry_out();
     world.close("m1");
     world.wanted("a", Wanted::Stopped);
-    check(&mut world, &expect![[r#"
+    check(
+        &mut world,
+        &expect![[r#"
         a waits: waiting for the grace period: 100 ms left
         again in 100 ms
-    "#]]);
+    "#]],
+    );
     world.now = ms(100);
     check(&mut world, &expect!["settle a proof Grace(100)\n"]);
     world.carry_out();

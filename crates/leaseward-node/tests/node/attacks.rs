@@ -18,15 +18,17 @@ use crate::support::{NOBODY, PATIENCE, Stage, alone, is_root, open, signal, wait
 /// Makes a shim that only its own loop ends.
 const MUTANT: &str = "--mutant-without-kernel-timer";
 
-/// Servers in one cell. `leaseward doctor --fence --trials 100` runs more of them.
-const TRIALS: usize = 20;
+/// Returns the number of servers per attack. `.ci/slow` sets the variable.
+fn trials_per_attack() -> usize {
+    if std::env::var_os("LEASEWARD_SLOW").is_some() { 20 } else { 4 }
+}
 
 fn matrix(level: &str, user: Option<u32>, epsilon_max: Duration) {
     let stage = Stage::new(user);
     let arena = Arena::new(stage.lab(), stage.path().to_owned(), user).unwrap();
     let mut worst = f64::MIN;
     for attack in &MATRIX {
-        let trials = match arena.cell(attack, TRIALS, &AtomicBool::new(false)) {
+        let trials = match arena.cell(attack, trials_per_attack(), &AtomicBool::new(false)) {
             Ok(trials) => trials,
             Err(Fault::LeftOut(why)) => {
                 println!("LEFT OUT: {level}, {}: {why}", attack.name);
@@ -115,7 +117,7 @@ fn no_packet_of_a_fenced_address_crosses_after_its_deadline() {
     let stage = Stage::new(None);
     let arena = Arena::new(stage.lab(), stage.path().to_owned(), None).unwrap();
     let attack = |attack, trials| arena.cell(attack, trials, &AtomicBool::new(false));
-    let trials = match attack(&PACKETS, TRIALS) {
+    let trials = match attack(&PACKETS, trials_per_attack()) {
         Ok(trials) => trials,
         Err(Fault::LeftOut(why)) => {
             println!("LEFT OUT: level F3: {why}");

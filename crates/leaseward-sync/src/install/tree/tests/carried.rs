@@ -360,7 +360,7 @@ fn directories_that_their_owner_may_not_change_go_along_with_what_is_in_them() {
 #[test]
 fn a_version_that_would_leave_a_programs_files_behind_is_refused() {
     let is_root = rustix::process::geteuid().is_root();
-    for (mode, of_another_user, left) in [(0o000, false, "cache/deep is"), (0o755, true, "cache/deep/y is")] {
+    for (mode, of_another_user, left) in [(0o000, false, "cache/deep in"), (0o755, true, "cache/deep/y in")] {
         if of_another_user && !is_root {
             eprintln!("left out: a directory of another user, which only root can make");
             continue;
