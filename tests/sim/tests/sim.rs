@@ -137,14 +137,14 @@ fn these_seeds_hold_and_a_few_new_ones() {
     let mut work: Vec<(u64, &str)> = scenario::ALL.iter().map(|scenario| (1, scenario.name)).collect();
     // Seeds that found a defect.
     work.extend([(3, "nobody-leads"), (103, "stalled-leader"), (955_978_229_691, "broken-clocks")]);
-    // Together with the first, these inject every kind of fault.
-    work.extend((2..=12).map(|seed| (seed, "chaos")));
+    // Together with the seeds above, these inject every kind of fault.
+    work.extend((2..=8).map(|seed| (seed, "chaos")));
     if is_slow_run() {
         println!("new seeds from {new}");
         work.extend(scenario::ALL.iter().map(|scenario| (new, scenario.name)));
         work.extend([4, 15, 25, 32, 38, 645_095_702_901].map(|seed| (seed, "nobody-leads")));
         work.extend((2..=4).flat_map(|seed| [(seed, "broken-clocks"), (seed, "upgrade"), (seed, "stalled-leader")]));
-        work.extend((new + 1..new + 4).map(|seed| (seed, "chaos")));
+        work.extend((9..=12).chain(new + 1..new + 4).map(|seed| (seed, "chaos")));
         work.extend([(2, "crowd"), (3, "crowd")]);
     }
     let (began, all, known) = (Instant::now(), Mutex::default(), Mutex::default());

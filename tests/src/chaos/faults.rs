@@ -354,7 +354,8 @@ impl<'a> Faults<'a> {
             Nemesis::WallClock => {
                 let step = wall::step(fault);
                 self.hosts.borrow_mut().wall_clock(host).set(step.seconds, step.rate);
-                let seen = timeout_at(until, self.clock_of_agent(host)).await.ok().flatten();
+                // An agent that an earlier fault stopped may still be starting when a short fault ends.
+                let seen = timeout_at(until + Duration::from_secs(3), self.clock_of_agent(host)).await.ok().flatten();
                 let ahead = self.hosts.borrow_mut().wall_clock(host).ahead_seconds();
                 match seen {
                     Some(said) if wall::is_seen(said, ahead) => self.clocks_seen.set(self.clocks_seen.get() + 1),
