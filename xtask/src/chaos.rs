@@ -1,4 +1,4 @@
-//! Chaos: builds the binary that is to be broken and the one that breaks it, and starts that one.
+//! `cargo xtask chaos`: builds the product and the chaos harness, then runs the harness.
 
 use std::process::Command;
 

@@ -1,5 +1,5 @@
-//! What the documents claim is held by tests: each test that `docs/explanation` names is there and is one, plays the scenarios that are
-//! named behind it, and no row of the fault matrix or of the guarantees is without one.
+//! Checks the claims in `docs/explanation`: every fault and guarantee names a test, each named test exists, and it runs
+//! the scenarios listed with it.
 
 use std::fs;
 use std::path::Path;

@@ -1,7 +1,7 @@
-//! The walls between crates, and what may come from outside.
+//! Checks the layering of the crates and their external dependencies.
 //!
-//! Must stay true: arrows only point down and siblings never import one another; the pure floor depends on nothing that
-//! knows a clock or a socket; nothing in the default build needs cmake, OpenSSL or a foreign licence.
+//! A crate imports only lower layers. The state machine depends on nothing that uses a clock or a socket. The build
+//! needs no cmake, no OpenSSL and no unlisted licence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -108,7 +108,7 @@ fn judge(metadata: &Value) -> Vec<String> {
             let imported = dependency["name"].as_str().unwrap_or_default();
             let ours = imported.starts_with("leaseward");
             if kind == "normal" && ours && !allowed.contains(&imported) {
-                problems.push(format!("{name} imports {imported}: arrows only point down, and siblings never meet"));
+                problems.push(format!("{name} imports {imported}: a crate may import only lower layers"));
             }
             if kind == "normal" && name == "leaseward-state" && !PURE.contains(&imported) {
                 problems.push(format!("leaseward-state imports {imported}: it is pure"));

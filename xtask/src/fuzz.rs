@@ -1,7 +1,7 @@
-//! `cargo xtask fuzz [--for SECONDS] [TARGET…]`: libFuzzer on each target of `tests/fuzzing`, for so long each.
+//! `cargo xtask fuzz [--for SECONDS] [TARGET…]`: runs libFuzzer on each target of `tests/fuzzing`.
 //!
-//! It needs a nightly compiler and `cargo install cargo-fuzz`, and begins with the gate's seeds. What it finds stands in `tests/fuzzing/corpus/TARGET/`, for
-//! the gate to look at from then on; what it learned on the way is kept out of the repository.
+//! It needs a nightly compiler and cargo-fuzz. Failing inputs go to `tests/fuzzing/corpus/TARGET/`, where the gate
+//! replays them. The working corpus stays out of the repository.
 
 use std::fs;
 use std::path::Path;

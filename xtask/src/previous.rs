@@ -1,7 +1,6 @@
-//! The binary of an earlier commit, for `cargo xtask chaos --from-commit HEAD~1`: agents begin with it and are upgraded.
+//! Builds the binary of an earlier commit, for upgrade tests.
 //!
-//! Must stay true: it is built from that very commit, in a tree of its own below `target/previous`; the tree that one works in is left
-//! alone. What it depends on is built once; a commit that was built is not built again.
+//! The build uses its own tree below `target/previous`, and its result is cached.
 
 use std::fs;
 use std::path::{Path, PathBuf};

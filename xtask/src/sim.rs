@@ -1,6 +1,5 @@
-//! Plays the simulation, optimised, with all assertions: `cargo xtask sim --seeds 100 --minutes 10`, `--seed 7 --scenario chaos --trace`.
-//!
-//! Must stay true: no binary that ships has what the simulation needs. Left out on purpose: what the arguments mean (`tests/sim/src/main.rs`).
+//! `cargo xtask sim`: runs the simulation, optimised and with assertions. Also checks that the shipped binary has none
+//! of the features that the simulation needs.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! Looks at the source tree: what the compiler and clippy do not say.
+//! Source checks that the compiler and clippy do not make.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -146,6 +146,8 @@ mod tests {
     fn each_rule_finds_its_breach() {
         let good = "//! What it is for.\n";
         assert_eq!(count("crates/x/src/a.rs", good), 0);
+        let literal = format!("{good}const C: &str = \"LW0404\";\n");
+        assert_eq!((count("crates/x/src/a.rs", &literal), count("crates/x/tests/a.rs", &literal)), (1, 0));
         assert_eq!(count("crates/x/src/a.rs", "fn f() {}\n"), 1, "no opening");
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}{}", "\n".repeat(LINES_MAX))), 1, "too long");
         assert_eq!(count("crates/x/src/a.rs", &format!("{good}use sled::Db;\n")), 1, "sled elsewhere");

@@ -1,4 +1,4 @@
-//! `.ci/slow` runs for two hours and seldom: what it does with a failure is tried here, with a `cargo` that does nothing.
+//! Tests how `.ci/slow` reports failed and skipped steps, with a fake `cargo`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,13 @@
 //! Read-only queries about config sets: which version each member should have, and what members and programs reported.
+//!
+//! Invariants:
+//! - Only [`State::wanted_version`] decides which version a member should have.
+//! - A member that a rollout has not reached keeps its version.
+//! - Version numbers only grow, so a rollback is a new version with old content.
+//! - While a rollout is halted, a member that rejected the version keeps receiving the order, and so keeps
+//!   reporting why.
+//!
+//! The leader schedules the steps of a rollout, with the rules in `leaseward-sync`.
 
 use std::collections::BTreeMap;
 

@@ -38,9 +38,9 @@ fn a_required_label_is_looked_at() {
     world.close("m2");
     check(
         &mut world,
-        &expect![[
-            r#"a waits: m1: label disk=ssd is required, it has disk=hdd; m2: its agent is not connected; m3: label disk=ssd is required, it has none"#
-        ]],
+        &expect![[r#"
+            a waits: m1: label disk=ssd is required, but the machine has disk=hdd; m2: its agent is not connected; m3: label disk=ssd is required, but missing
+        "#]],
     );
 }
 
@@ -105,9 +105,9 @@ fn a_server_that_does_not_migrate_waits_for_its_machine() {
     world.now = ms(200);
     check(
         &mut world,
-        &expect![[
-            r#"a waits: m1: its agent is not connected; m2: the server waits for m1: it does not migrate by itself"#
-        ]],
+        &expect![[r#"
+            a waits: m1: its agent is not connected; m2: the server is waiting for m1: automatic migration is disabled
+        "#]],
     );
     world.machine_again("m1");
     check(&mut world, &expect!["assign a to m1 (MachineLost) proof Swept\n"]);

@@ -41,9 +41,9 @@ fn candidates_are_taken_in_their_order_and_nobody_else() {
     world.close("m2");
     check(
         &mut world,
-        &expect![[
-            r#"a waits: m1: it is not one of the server's candidates; m2: its agent is not connected; m3: its agent is not connected; m9: the cluster does not know it"#
-        ]],
+        &expect![[r#"
+            a waits: m1: not one of the server's candidates; m2: its agent is not connected; m3: its agent is not connected; m9: unknown machine
+        "#]],
     );
 }
 

@@ -1,6 +1,4 @@
 //! Starts a node: opens its data directory, listens, and spawns its tasks.
-//!
-//! The consensus core starts only after the peers have confirmed that the data directory was not rolled back.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;

@@ -1,13 +1,4 @@
-//! Determines which version of a set each member should have, during and after a rollout.
-//!
-//! Invariants:
-//! - Only [`State::wanted_version`] makes that decision.
-//! - A member that a rollout has not reached keeps its version.
-//! - Version numbers only grow, so a rollback is a new version with old content.
-//! - While a rollout is halted, a member that rejected the version keeps receiving the order, and so keeps
-//!   reporting why.
-//!
-//! The leader schedules the steps of a rollout, with the rules in `leaseward-sync`.
+//! The stored state of rollouts and pins, and the actions that change it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! `leaseward config get`, `publish`, `put` and `diff`: read, change and compare the files of a set.
+//! `leaseward config get`, `put` and `diff`: read, change and compare the files of a set.
 
 use std::cell::Cell;
 use std::io::{Read, stdin};

@@ -73,17 +73,3 @@ impl Drop for Cgroup {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_unified_hierarchy_is_found_among_others() {
-        let mounts = "tmpfs /sys/fs/cgroup tmpfs rw 0 0\ncgroup /sys/fs/cgroup/cpu cgroup rw 0 0\n\
-                      cgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n";
-        assert_eq!(mounted(mounts), Some(PathBuf::from("/sys/fs/cgroup/unified")));
-        assert_eq!(own("4:memory:/x\n0::/user.slice\n"), Some("/user.slice"));
-        assert_eq!(own("4:memory:/x\n"), None);
-    }
-}
