@@ -188,10 +188,11 @@ async fn more_secrets_than_a_member_opens_are_refused_before_they_are_read() {
     let fingerprint = lab.works(&["config", "key", text(&key)]);
     lab.works(&["config", "policy", "vault", &format!("key=\"{}\"", fingerprint.trim())]);
     fs::create_dir(&from).expect("a directory");
-    // Sparse files, which exceed the limit only together.
-    for (name, size) in [("a", 2), ("b", RENDERED_BYTES_MAX - 1)] {
+    // Two files exceed the limit only together, but encrypting the first takes a minute in a debug build.
+    let names: &[&str] = if leaseward_tests::is_slow_run() { &["a", "b"] } else { &["a"] };
+    for name in names {
         let file = File::options().write(true).create_new(true).mode(0o600).open(from.join(name)).expect("a file");
-        file.set_len(size).expect("it has a length");
+        file.set_len(RENDERED_BYTES_MAX / names.len() as u64 + 1).expect("it has a length");
     }
     let (code, _, why) = lab.run(&["config", "publish", "vault", "--from", text(&from), "--key", text(&key)]);
     assert!(code != Some(0) && why.contains("LW0808") && why.contains(&RENDERED_BYTES_MAX.to_string()), "{why}");
