@@ -244,7 +244,7 @@ impl PreparedPublish {
         for _ in 1..TRIES {
             match api.call_again(&key, Method::POST, &route, Some(&ask)).await {
                 Err(diagnostic) if diagnostic.code == Code::ContentMissing && !api.is_dry_run() => {
-                    self.send_again(api).await?
+                    self.send_again(api).await?;
                 }
                 done => return done,
             }

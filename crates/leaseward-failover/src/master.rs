@@ -94,7 +94,7 @@ async fn carry_out(
         match outcome {
             Ok(committed) => match committed.reply {
                 Reply::Refused(refusal) => {
-                    info!(command = command.name(), %refusal, "failover command refused: the state changed after planning")
+                    info!(command = command.name(), %refusal, "failover command refused: the state changed after planning");
                 }
                 _ if lags => {}
                 _ => {

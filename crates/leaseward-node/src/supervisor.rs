@@ -53,7 +53,7 @@ pub struct NodeConfig {
     pub run_dir: PathBuf,
     /// What servers and shims print. Made if missing.
     pub log_dir: PathBuf,
-    /// The program whose `shim_arguments` lead to [`crate::shim::entry::main`].
+    /// The program whose `shim_arguments` lead to [`crate::shim::main`].
     pub shim_exe: PathBuf,
     /// Such as `["shim"]`.
     pub shim_arguments: Vec<OsString>,

@@ -482,6 +482,10 @@ impl SyncState {
     }
 }
 
+// Released paths of modules that live elsewhere.
+#[doc(hidden)]
+pub use render_inputs as terms;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -516,7 +520,3 @@ mod tests {
         }
     }
 }
-
-// Released paths of modules that live elsewhere.
-#[doc(hidden)]
-pub use render_inputs as terms;

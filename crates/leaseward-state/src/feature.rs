@@ -84,7 +84,7 @@ pub(crate) const PINS_PROVE_NOTHING: u32 = 13;
 /// From this level on a machine that is removed takes its pins along. Earlier releases kept the next one of its name from its config.
 pub(crate) const PINS_GO_WITH_MACHINES: u32 = 13;
 
-/// From this level on members say under which terms they have a version ([`Command::ReportSyncUnder`]). Earlier releases cannot read that.
+/// From this level on members say under which terms they have a version ([`Command::ReportSyncUnder`](crate::Command::ReportSyncUnder)). Earlier releases cannot read that.
 pub const REPORTS_NAME_TERMS: u32 = 13;
 
 /// From this level on a version that every member refuses is not what the next one goes back to ([`State::had_instead_of`]). Earlier releases
@@ -96,7 +96,7 @@ pub(crate) const REFUSED_IS_NO_WAY_BACK: u32 = 14;
 pub(crate) const NUMBERS_OUTLIVE_SETS: u32 = 15;
 
 /// A cluster that is created at this level or above keeps three voters and does not trust every local user
-/// ([`State::has_safe_defaults`]). An upgrade to this level changes neither.
+/// ([`State::has_safe_defaults`](crate::State::has_safe_defaults)). An upgrade to this level changes neither.
 pub const SAFE_DEFAULTS: u32 = 16;
 
 /// From this level on, nodes compare digests of their states. Earlier releases cannot read the request.

@@ -18,7 +18,7 @@ pub use crate::client::acquire::LeaseRequest;
 
 /// A handle to a cluster, from [`Cluster::connect`] or [`Cluster::builder`]. Clones share the connection.
 ///
-/// An embedded node runs until the last clone, and every [`LeaseRequest`], [`Lease`] and [`ConfigWatch`] created from
+/// An embedded node runs until the last clone, and every [`LeaseRequest`], [`Lease`](crate::Lease) and [`ConfigWatch`] created from
 /// one, is dropped.
 #[derive(Clone)]
 pub struct Cluster {

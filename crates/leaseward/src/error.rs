@@ -81,7 +81,7 @@ impl Error {
         match self {
             Self::Unavailable(_) | Self::Unknown | Self::NotGranted => true,
             // Too much at once, or a disk that is full: nothing was done, and it passes.
-            Self::Failed { code, .. } => matches!(Code::parse(&code), Some(Code::Overloaded | Code::DiskFull)),
+            Self::Failed { code, .. } => matches!(Code::parse(code), Some(Code::Overloaded | Code::DiskFull)),
             _ => false,
         }
     }

@@ -90,7 +90,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: 
             }
         }
         Placement::Unplaced { .. } if server.wanted == Wanted::Stopped => {
-            says.because("an operator stopped the server")
+            says.because("an operator stopped the server");
         }
         Placement::Unplaced { .. } => unplaced(&mut says, &choice, leader),
         Placement::Expired(expired) => ended(&mut says, server, expired, leader),
@@ -185,7 +185,7 @@ fn unplaced(says: &mut Explanation, choice: &Choice, leader: Option<&str>) {
     match (choice.fit.first(), leader) {
         (_, None) => says.because("the responding node knows of no leader, and only the leader places servers"),
         (Some(first), Some(leader)) => {
-            says.because(format!("leader {leader} will place the server; {first} is the first choice"))
+            says.because(format!("leader {leader} will place the server; {first} is the first choice"));
         }
         (None, Some(_)) if choice.unfit.is_empty() => says.because("no machines are available"),
         (None, Some(_)) => {}

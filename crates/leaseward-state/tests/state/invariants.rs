@@ -134,7 +134,7 @@ macro_rules! shared {
 fn whoever_holds_or_waits_is_open() {
     noticed("which has ended", |records| drop(records.remove(&RecordKey::Session(SessionId(1)))));
     noticed("is queued for lease/job, but has ended", |records| {
-        drop(records.remove(&RecordKey::Session(SessionId(2))))
+        drop(records.remove(&RecordKey::Session(SessionId(2))));
     });
 }
 

@@ -14,7 +14,7 @@ use crate::agent::readiness::Readiness;
 use crate::content::Arrivals;
 use crate::limits::TTL;
 
-/// The settings of an [`Agent`]. [`AgentConfig::new`] supplies the defaults.
+/// The settings of an [`Agent`](crate::Agent). [`AgentConfig::new`] supplies the defaults.
 #[derive(Debug, Clone)]
 pub struct AgentConfig {
     /// The machine's name in the cluster.
@@ -57,7 +57,7 @@ pub struct AgentConfig {
     pub address: String,
     /// Keys that decrypt config sets on this machine.
     pub keys: Keys,
-    /// The template renderer; see [`MemberConfig::filler`].
+    /// The template renderer; see [`MemberConfig::filler`](leaseward_sync::member::MemberConfig::filler).
     pub filler: Option<Filler>,
     /// The readiness state reported to load balancers.
     pub readiness: Arc<Readiness>,

@@ -37,7 +37,7 @@ enum WaitOutcome {
     SessionOver,
 }
 
-/// The options for acquiring a lease, from [`Cluster::lease`]. Each acquisition opens its own session.
+/// The options for acquiring a lease, from [`Cluster::lease`](crate::Cluster::lease). Each acquisition opens its own session.
 #[derive(Clone)]
 pub struct LeaseRequest {
     client: Client,

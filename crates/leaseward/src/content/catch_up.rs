@@ -150,7 +150,7 @@ impl QuorumContent {
                     match self.version(version, base).await {
                         Ok(0) => {}
                         Ok(blobs) => {
-                            debug!(set = %name, version = version.number, blobs, "config version content is complete")
+                            debug!(set = %name, version = version.number, blobs, "config version content is complete");
                         }
                         Err(error) => {
                             complete = false;
@@ -230,7 +230,7 @@ impl QuorumContent {
                 // It made what is new, and the base may lack what is not.
                 Ok(made) => came = made,
                 Err(error) => {
-                    info!(version = version.number, %error, "failed to apply a delta; fetching blobs instead")
+                    info!(version = version.number, %error, "failed to apply a delta; fetching blobs instead");
                 }
             }
         }

@@ -45,7 +45,7 @@ impl AddressBook {
                 // One that has yet to join knows none.
                 Ok(nodes) if !nodes.is_empty() && *nodes != self.nodes => self.write(nodes).await,
                 Err(error) if was_heard => {
-                    warn!(tried = ?client.addresses(), %error, "cannot reach any cluster node; retrying")
+                    warn!(tried = ?client.addresses(), %error, "cannot reach any cluster node; retrying");
                 }
                 _ => {}
             }

@@ -165,7 +165,7 @@ pub(super) async fn rollout(session: &Session, set: &str, action: RolloutAction)
     match &found.rollout {
         Some(rollout) => note!("✓ {}", rollout_line(rollout)),
         None if ask.action == SteerWord::Abort => {
-            note!("✓ {set} rolled back: v{} is released to all members", found.version)
+            note!("✓ {set} rolled back: v{} is released to all members", found.version);
         }
         None => note!("✓ {set} v{} is released to all members", found.version),
     }

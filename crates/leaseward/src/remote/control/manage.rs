@@ -112,7 +112,7 @@ impl Manager {
                     }
                 }
                 Err(error) => {
-                    warn!(machine = %self.config.machine, %error, "failed to acquire the manager lease; retrying")
+                    warn!(machine = %self.config.machine, %error, "failed to acquire the manager lease; retrying");
                 }
             }
             tokio::select! {
