@@ -479,16 +479,20 @@ async fn a_leader_that_comes_back_by_a_snapshot_can_commit_when_it_leads_again()
     let nodes = Nodes::start().await;
     let old = nodes.leader(None).await;
     let others = (0..3).filter(|i| *i != old);
+    // A membership change holds proposals back, so this waits for the last one to end.
+    let open = Command::OpenSession { name: "before".into(), ttl_ms: 60_000 };
+    nodes.node(old).propose(open.into()).await.expect("committed");
     others.clone().for_each(|other| nodes.both(old, other, Link::Silent));
-    // As many entries as may be under way, each with one command.
+    // One of the entries in flight may be the leader's own record of the new voters.
     let mut alone = Vec::new();
-    for _ in 0..BATCHES_IN_FLIGHT_MAX {
-        let before = nodes.node(old).status().last_index;
+    eventually("the most entries are in flight", async || {
         let cut_off = nodes.node(old).clone();
+        let status = cut_off.status();
         let open = Command::OpenSession { name: "alone".into(), ttl_ms: 60_000 };
         alone.push(tokio::spawn(async move { cut_off.propose_internal(open.into()).await }));
-        eventually("it is in its log", async || nodes.node(old).status().last_index > before).await;
-    }
+        status.last_index >= status.applied_index + BATCHES_IN_FLIGHT_MAX as u64
+    })
+    .await;
     let last = nodes.node(old).status().last_index;
     let new = nodes.leader(Some(old)).await;
     let newest_file = log_files(&nodes, new).pop_last().expect("it has a log");
