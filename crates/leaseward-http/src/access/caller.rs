@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use futures_util::StreamExt;
 use leaseward_raft::net::origin::Origin;
 use leaseward_state::access::{Access, AccessToken, Permission};
 use leaseward_state::config::rollout::Pin;

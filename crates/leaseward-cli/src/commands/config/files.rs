@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 use std::io::{Read, stdin};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use leaseward_http::limits::BLOB_BYTES_MAX;

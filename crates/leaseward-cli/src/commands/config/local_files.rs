@@ -1,7 +1,7 @@
 //! Writes local files, and reports failures to read or write them.
 
 use std::io::Write;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use leaseward_state::Code;
