@@ -36,7 +36,6 @@ use crate::args::{Arguments, BackupCommand, Command, NodeCommand};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::note;
 use crate::session::Session;
-use crate::settings::Settings;
 
 fn main() -> ExitCode {
     // The shim first: it must stay a process of one thread, with nothing of ours in it.
@@ -107,21 +106,9 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
         dry_run::check(&command)?;
     }
     match command {
-        Command::Agent(agent) => {
-            if agent.die_with_parent {
-                commands::agent::die_with_parent();
-            }
-            let settings = Settings::read(&agent.config)?;
-            if agent.check {
-                output::printer::line(&format!("{} is valid", agent.config.display()));
-                return Ok(ExitCode::SUCCESS);
-            }
-            commands::agent::run(settings, &agent.config).await.map(ok)
-        }
+        Command::Agent(agent) => commands::agent::main(agent).await.map(ok),
         Command::Dev(dev) => commands::dev::run(dev).await.map(ok),
-        Command::Doctor(doctor) => {
-            commands::doctor::run(&output::printer::Output::parse(&global.output)?, doctor).await.map(ExitCode::from)
-        }
+        Command::Doctor(doctor) => commands::doctor::run(global, doctor).await.map(ExitCode::from),
         Command::Explain { what } if !what.contains('/') => commands::explain::page(&what).map(ok),
         Command::Completion { shell } => {
             commands::manual::completion(shell);

@@ -98,6 +98,10 @@ codes! {
     NodeManagerIo = "LW0320",
     /// Supervisor has stopped.
     NodeManagerStopped = "LW0321",
+    /// This machine forbids the namespaces that fencing needs.
+    NamespacesForbidden = "LW0322",
+    /// Servers could not be handed over before a shutdown.
+    HandOverFailed = "LW0323",
     /// Agent has not acted on an order.
     OrderNotTaken = "LW0330",
     /// Fence test could not run.
@@ -112,6 +116,8 @@ codes! {
     NoSpareCapacity = "LW0345",
     /// Cannot fetch logs or files from a machine.
     AgentUnreachable = "LW0346",
+    /// A preflight check failed.
+    PreflightFailed = "LW0347",
     /// Floating IP address already in use.
     AddressInUse = "LW0350",
     /// No interface for the floating IP address.

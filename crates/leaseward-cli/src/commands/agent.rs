@@ -25,12 +25,26 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use self::address_book::AddressBook;
+use crate::args::AgentArguments;
 use crate::output::diagnostic::Diagnostic;
+use crate::output::printer;
 use crate::settings::{Role, Settings};
 use crate::telemetry;
 
 /// How long a machine's part may take to end: a disk that does not answer must not keep the rest.
 const AGENT_STOPS_WITHIN: Duration = Duration::from_secs(5);
+
+pub(crate) async fn main(arguments: AgentArguments) -> Result<(), Diagnostic> {
+    if arguments.die_with_parent {
+        die_with_parent();
+    }
+    let settings = Settings::read(&arguments.config)?;
+    if arguments.check {
+        printer::line(&format!("{} is valid", arguments.config.display()));
+        return Ok(());
+    }
+    run(settings, &arguments.config).await
+}
 
 /// Runs until SIGTERM or SIGINT. Servers go on then; their shims end them when their lease runs out. SIGHUP has `file` read again.
 pub(crate) async fn run(settings: Settings, file: &Path) -> Result<(), Diagnostic> {

@@ -14,7 +14,7 @@ use leaseward_node::doctor::checkup::{self, Finding, State};
 use leaseward_state::Code;
 use serde::Serialize;
 
-use crate::args::DoctorArguments;
+use crate::args::{DoctorArguments, Global};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field};
 use crate::settings::Settings;
@@ -29,7 +29,8 @@ struct Checkup {
 }
 
 /// Returns 0 if nothing failed, nothing survived and every trial was done, otherwise 1.
-pub(crate) async fn run(output: &Output, mut doctor: DoctorArguments) -> Result<u8, Diagnostic> {
+pub(crate) async fn run(global: Global, mut doctor: DoctorArguments) -> Result<u8, Diagnostic> {
+    let output = &Output::parse(&global.output)?;
     if let Some(path) = &doctor.config {
         let settings = Settings::read(path)?;
         doctor.watchdog = doctor.watchdog.or(settings.machine.watchdog);

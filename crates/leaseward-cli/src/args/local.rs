@@ -1,0 +1,77 @@
+//! Arguments of the commands that start processes on this machine: `dev`, `doctor` and `run`.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+
+#[derive(Debug, Args)]
+pub(crate) struct DevArguments {
+    /// Exit after the demo instead of waiting for Ctrl-C.
+    #[arg(long)]
+    pub(crate) exit_after_demo: bool,
+    /// Start the cluster without running the demo.
+    #[arg(long)]
+    pub(crate) no_demo: bool,
+    /// Store the cluster's state in this directory and keep it on exit. Default: a temporary directory.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) keep: Option<PathBuf>,
+    /// Number of voters, and also of machines, to start (1 to 9).
+    #[arg(long, default_value_t = 3)]
+    pub(crate) nodes: usize,
+    /// First of the consecutive ports to listen on; 0 picks free ports.
+    #[arg(long, default_value_t = 0)]
+    pub(crate) port: u16,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DoctorArguments {
+    /// Directory whose disk to check. Default: `node.data` from --config, or else the temporary directory.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data: Option<PathBuf>,
+    /// Agent settings file from which to take the data directory and watchdog device.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Watchdog device to inspect. The device is never opened, because that could reset the machine.
+    #[arg(long, value_name = "DEVICE")]
+    pub(crate) watchdog: Option<PathBuf>,
+    /// Test fencing: start test servers that resist being killed, inject faults ("attacks"), and count survivors.
+    #[arg(long)]
+    pub(crate) fence: bool,
+    /// Number of trials per attack, with --fence.
+    #[arg(
+        long,
+        value_name = "N",
+        requires = "fence",
+        default_value_t = 5,
+        value_parser = clap::value_parser!(u32).range(1..=10_000)
+    )]
+    pub(crate) trials: u32,
+    /// Time limit for --fence. Exits with 1 if the trials have not finished by then.
+    #[arg(long, value_name = "DURATION", requires = "fence", value_parser = crate::duration::parse)]
+    pub(crate) budget: Option<Duration>,
+    /// With --fence, also suspend this machine for a few seconds, if supported, while lease deadlines pass.
+    #[arg(long, requires = "fence")]
+    pub(crate) suspend: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RunArguments {
+    /// Name of the lease to hold while the command runs.
+    #[arg(long)]
+    pub(crate) lease: String,
+    /// Time to live of the lease: how long other clients wait for it if this machine crashes.
+    #[arg(long, default_value = "3s", value_parser = crate::duration::parse)]
+    pub(crate) ttl: Duration,
+    /// How long to wait if another client holds the lease.
+    #[arg(long, default_value = "0s", value_parser = crate::duration::parse)]
+    pub(crate) wait: Duration,
+    /// Time between SIGTERM and SIGKILL when the lease is being lost; at most half of --ttl. Default: a quarter of
+    /// --ttl.
+    #[arg(long, value_parser = crate::duration::parse)]
+    pub(crate) grace: Option<Duration>,
+    /// Command to run, with its arguments. SIGTERM, SIGINT, SIGQUIT and SIGHUP are forwarded to it as SIGTERM.
+    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+    pub(crate) command: Vec<OsString>,
+}
