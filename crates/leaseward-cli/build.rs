@@ -4,11 +4,12 @@ use std::fmt::Write;
 use std::path::Path;
 
 fn main() {
-    let dir = Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("../../docs/errors");
+    // A link to docs/errors, which `cargo package` replaces with the files.
+    let dir = Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("errors");
     println!("cargo:rerun-if-changed={}", dir.display());
     let mut pages: Vec<_> = std::fs::read_dir(&dir)
-        .map(|entries| entries.filter_map(|entry| Some(entry.ok()?.path())).collect())
-        .unwrap_or_default();
+        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
+        .unwrap_or_else(|error| panic!("cannot read the error pages in {}: {error}", dir.display()));
     // Ascending codes, so that the table is the same wherever it is built.
     pages.sort();
     let mut table = String::from("/// The pages, by ascending codes.\nconst PAGES: &[(&str, &str)] = &[\n");
