@@ -3,8 +3,14 @@
 //! Invariants:
 //! - Limits apply before the server's first instruction; otherwise the server is not started.
 //! - The shim and init stay outside the server's cgroup, so no limit can delay the kill at the deadline.
+//! - Controllers are never enabled in a cgroup that has processes. For `cpu` and `pids` the kernel would allow it, but
+//!   would then refuse every process in the cgroup's children.
 //!
-//! Out of scope: cgroup v1, and moving the agent to a leaf cgroup, which systemd's `DelegateSubgroup=` does.
+//! Under systemd, an agent in `NAME.service` creates servers' cgroups in the delegated unit `NAME-servers.service`.
+//! Its own unit will not do: before version 254, systemd starts a service in the root of the unit's cgroup, which
+//! fails while a surviving server keeps controllers enabled there.
+//!
+//! Out of scope: cgroup v1.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -12,6 +18,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use leaseward_state::server::ResourceLimits;
+use tracing::warn;
 
 /// The period over which the kernel counts processor time, in microseconds: its own default.
 const CPU_PERIOD_US: u64 = 100_000;
@@ -60,7 +67,7 @@ pub(crate) fn limit(server: &str, limits: &ResourceLimits) -> Result<Option<Path
 /// Removes a server's cgroup, if it has one. Its last process may be about to be reaped.
 pub(crate) async fn remove(server: &str) {
     let Ok((root, own)) = here() else { return };
-    for parent in [Some(own.as_path()), own.parent()].into_iter().flatten().filter(|path| path.starts_with(&root)) {
+    for parent in [servers_unit(&root, &own), Some(enclosing(&root, &own))].into_iter().flatten() {
         let path = parent.join(format!("leaseward-server-{server}"));
         for _ in 0..50 {
             match fs::remove_dir(&path) {
@@ -126,19 +133,43 @@ fn here() -> Result<(PathBuf, PathBuf), String> {
     Ok((root, own))
 }
 
-/// Returns a cgroup whose children have the controllers: our own, or the one that ours is in.
+/// Returns the cgroup of the unit that is delegated for servers, if that unit is running.
+fn servers_unit(root: &Path, own: &Path) -> Option<PathBuf> {
+    let unit = own.ancestors().take_while(|path| *path != root).find_map(|path| {
+        let name = path.file_name()?.to_str()?.strip_suffix(".service")?;
+        Some(path.with_file_name(format!("{name}-servers.service")))
+    });
+    unit.filter(|unit| unit.is_dir())
+}
+
+/// Returns the cgroup above `own`, or the root if there is none.
+fn enclosing(root: &Path, own: &Path) -> PathBuf {
+    own.parent().filter(|above| above.starts_with(root)).unwrap_or(root).to_owned()
+}
+
+/// Moves a cgroup's processes into a leaf, so that it can enable controllers.
+fn vacate(path: &Path) -> io::Result<()> {
+    let leaf = path.join("placeholder");
+    make(&leaf)?;
+    members(path)?.iter().try_for_each(|pid| fs::write(leaf.join("cgroup.procs"), pid.to_string()))
+}
+
+/// Returns the parent of servers' cgroups, with the controllers enabled.
 fn parent(needed: &[&str]) -> Result<PathBuf, String> {
+    let advice = "run the agent as root, with the packaged unit leaseward-servers.service (Delegate=yes)";
+    let cannot = |why| format!("this machine cannot enforce resource limits: {why}; {advice}");
     let (root, own) = here()?;
-    let above = own.parent().filter(|above| above.starts_with(&root)).map(Path::to_owned);
-    let mut whys = Vec::new();
-    for parent in [Some(own), above].into_iter().flatten() {
-        match enable(&parent, needed) {
-            Ok(()) => return Ok(parent),
-            Err(why) => whys.push(why),
-        }
+    let unit = servers_unit(&root, &own);
+    if let Some(unit) = &unit {
+        vacate(unit).map_err(|e| cannot(format!("move the processes of {}: {e}", unit.display())))?;
     }
-    let advice = "run the agent as root, under systemd with Delegate=yes and DelegateSubgroup=agent";
-    Err(format!("this machine cannot enforce resource limits: {}; {advice}", whys.join("; ")))
+    let parent = unit.unwrap_or_else(|| enclosing(&root, &own));
+    enable(&parent, needed).map_err(cannot)?;
+    if parent.extension().is_some_and(|extension| extension == "slice") {
+        // Refusing would stop the servers of an installation that still has only the agent's unit.
+        warn!(cgroup = %parent.display(), "enforcing limits in a cgroup that systemd has not delegated; {advice}");
+    }
+    Ok(parent)
 }
 
 fn enable(parent: &Path, needed: &[&str]) -> Result<(), String> {
@@ -153,6 +184,10 @@ fn enable(parent: &Path, needed: &[&str]) -> Result<(), String> {
         }
         if !there.iter().any(|there| there == controller) {
             return Err(format!("{} has no controller `{controller}`", parent.display()));
+        }
+        // Only the machine's root cgroup has no type, and it is exempt from the rule.
+        if !words("cgroup.type").is_empty() && !words("cgroup.procs").is_empty() {
+            return Err(format!("{} has processes of its own", parent.display()));
         }
         fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}"))
             .map_err(|e| format!("enable `{controller}` in {}: {e}", parent.display()))?;
@@ -194,6 +229,26 @@ mod tests {
         assert_eq!(enable(dir.path(), &["memory"]), Ok(()));
         let why = enable(dir.path(), &["memory", "pids"]).unwrap_err();
         assert!(why.contains("no controller `pids`"), "{why}");
+    }
+
+    #[test]
+    fn controllers_are_not_enabled_in_a_populated_cgroup() {
+        let dir = tempfile::tempdir().unwrap();
+        for (file, text) in [("cgroup.controllers", "cpu"), ("cgroup.type", "domain"), ("cgroup.procs", "7")] {
+            fs::write(dir.path().join(file), text).unwrap();
+        }
+        assert!(enable(dir.path(), &["cpu"]).unwrap_err().contains("has processes"));
+    }
+
+    #[test]
+    fn servers_unit_is_the_sibling_of_the_agents_unit() {
+        let root = tempfile::tempdir().unwrap();
+        let unit = root.path().join("system.slice/leaseward-servers.service");
+        fs::create_dir_all(&unit).unwrap();
+        let of = |own: &str| servers_unit(root.path(), &root.path().join(own));
+        assert_eq!(of("system.slice/leaseward.service"), Some(unit.clone()));
+        assert_eq!(of("system.slice/leaseward.service/agent"), Some(unit));
+        assert_eq!(of("system.slice/other.service"), None);
     }
 
     #[test]
