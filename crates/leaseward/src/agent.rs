@@ -8,6 +8,8 @@
 
 mod config;
 pub(crate) mod drain_slots;
+mod hand_over;
+mod handle;
 pub(crate) mod queries;
 pub mod readiness;
 pub(crate) mod reconcile;
@@ -31,7 +33,7 @@ use leaseward_state::server::{Certificate, FenceLevel};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{Code, Command, Revision, ServerName, SessionId};
 use leaseward_sync::Facts;
-use leaseward_sync::member::{Member, MemberConfig, Wanted};
+use leaseward_sync::member::{Member, MemberConfig, Report, Wanted};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -39,6 +41,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::agent::drain_slots::DrainSlots;
+use crate::agent::hand_over::HandOver;
+use crate::agent::handle::Requests;
 use crate::agent::reconcile::{Ended, Serving};
 use crate::agent::resume::SavedSession;
 use crate::client::Client;
@@ -49,12 +53,16 @@ use crate::error::{Error, Result};
 use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX};
 
 pub use config::AgentConfig;
+pub use handle::AgentHandle;
 
 /// How long an agent waits for the proof that its servers are dead before it opens a new session without it.
 const SWEEP_WITHIN: Duration = Duration::from_secs(10);
 
 /// Whether something of an expired server is still here is looked at so often, before the watchdog is opened.
 const OVERDUE_LOOKED_AT_EACH: Duration = Duration::from_millis(100);
+
+/// How long a hand-over waits for a session before it stops the servers without one.
+const RESUME_WITHIN: Duration = Duration::from_millis(500);
 
 fn failed(code: impl Into<String>, why: String) -> Error {
     Error::Start { code: code.into(), why }
@@ -108,6 +116,7 @@ pub struct Agent {
     supervisor: Supervisor,
     events: mpsc::Receiver<NodeEvent>,
     profile: MachineProfile,
+    requests: Arc<Requests>,
 }
 
 impl Agent {
@@ -162,8 +171,15 @@ impl Agent {
                 watchdog_ms,
             };
             info!(machine = %config.machine, fence = %profile.fence, adopted = adopted.len(), "agent started");
-            Ok((Self { config, client, boot_id, run_mark, supervisor, events, profile }, adopted))
+            let requests = Arc::new(Requests::new(Arc::clone(&config.readiness)));
+            Ok((Self { config, client, boot_id, run_mark, supervisor, events, profile, requests }, adopted))
         })
+    }
+
+    /// Returns a handle for use while [`Agent::run`] runs.
+    #[must_use]
+    pub fn handle(&self) -> AgentHandle {
+        self.requests.handle()
     }
 
     /// Runs the agent until `stop` is cancelled. Servers then keep running until their deadlines, so that the next
@@ -172,7 +188,7 @@ impl Agent {
     /// # Cancel safety
     /// Not cancel safe: dropping the future leaves background tasks running. Cancel `stop` and await the future
     /// instead.
-    pub fn run(mut self, mut adopted: Vec<Adopted>, stop: CancellationToken) -> BoxedFuture<'static, ()> {
+    pub fn run(mut self, adopted: Vec<Adopted>, stop: CancellationToken) -> BoxedFuture<'static, ()> {
         Box::pin(async move {
             let (reports, report_queue) = mpsc::channel(REPORTS_WAITING_MAX);
             let reporter = tokio::spawn(crate::agent::reports::send(self.client.clone(), report_queue));
@@ -204,30 +220,11 @@ impl Agent {
                     }
                 }
             });
-            let mut told = BTreeMap::new();
-            loop {
-                let session = tokio::select! {
-                    session = self.session(&mut adopted, &reports) => session,
-                    () = stop.cancelled() => break,
-                };
-                let serving = Serving {
-                    config: &self.config,
-                    client: &self.client,
-                    supervisor: &self.supervisor,
-                    events: &mut self.events,
-                    reports: &reports,
-                    wanted: &wanted,
-                    synced: &mut synced,
-                    told: &mut told,
-                    keeper: session,
-                };
-                match serving.run(&adopted, &stop).await {
-                    Ended::Stopped => break,
-                    Ended::SessionOver => {
-                        warn!(machine = %self.config.machine, "session ended; stopping all servers on this machine");
-                        adopted = Vec::new();
-                    }
-                }
+            let requests = Arc::clone(&self.requests);
+            let probes = requests.answer_probes(self.supervisor.clone(), &reports);
+            tokio::select! {
+                () = self.serve(adopted, &reports, &wanted, &mut synced, &stop) => {}
+                never = probes => match never {},
             }
             // Its events end after it: then a watchdog that nobody needs any more is asleep.
             let Self { supervisor, mut events, .. } = self;
@@ -240,27 +237,75 @@ impl Agent {
         })
     }
 
+    /// Serves one session after another, until `stop` is cancelled. After a hand-over it only waits for that.
+    async fn serve(
+        &mut self,
+        mut adopted: Vec<Adopted>,
+        reports: &mpsc::Sender<Command>,
+        wanted: &watch::Sender<Wanted>,
+        synced: &mut mpsc::Receiver<Report>,
+        stop: &CancellationToken,
+    ) {
+        let mut told = BTreeMap::new();
+        let (specs, session) = loop {
+            let (keeper, incarnation) = tokio::select! {
+                session = self.session(&mut adopted, reports) => session,
+                () = stop.cancelled() => return,
+                // A restarted agent needs a moment to resume the session that keeps its servers alive.
+                () = async { self.requests.hand_over_requested().await; sleep(RESUME_WITHIN).await } => {
+                    break (adopted.into_iter().map(|server| (server.server, server.spec)).collect(), None);
+                }
+            };
+            let serving = Serving {
+                config: &self.config,
+                client: &self.client,
+                supervisor: &self.supervisor,
+                requests: &self.requests,
+                events: &mut self.events,
+                reports,
+                wanted,
+                synced,
+                told: &mut told,
+                keeper: &keeper,
+            };
+            let ended = serving.run(&adopted, stop).await;
+            self.requests.leave_loop();
+            match ended {
+                Ended::Stopped => return,
+                Ended::HandOver(specs) => break (specs, Some((keeper, self.opening(incarnation, false)))),
+                Ended::SessionOver => {
+                    warn!(machine = %self.config.machine, "session ended; stopping all servers on this machine");
+                    adopted = Vec::new();
+                }
+            }
+        };
+        let hand_over = HandOver::new(&self.supervisor, &self.client, specs).run(session);
+        if let Some(outcome) = stop.run_until_cancelled(hand_over).await {
+            self.requests.finish_hand_over(outcome);
+        }
+        stop.cancelled().await;
+    }
+
     fn memory_path(&self) -> PathBuf {
         self.config.data.join("session.json")
     }
 
     /// Returns the session of this machine: the one of an earlier run in this boot, or a new one.
-    async fn session(&self, adopted: &mut Vec<Adopted>, reports: &mpsc::Sender<Command>) -> Keeper {
+    async fn session(&self, adopted: &mut Vec<Adopted>, reports: &mpsc::Sender<Command>) -> (Keeper, Incarnation) {
         let memory = SavedSession::load(&self.memory_path(), &self.boot_id)
             .filter(|memory| memory.is_of(&self.config.run_dir, &self.run_mark));
         if let Some(memory) = &memory
             && memory.ttl_ms == self.config.ttl.as_millis() as u64
+            && let Some(incarnation) = memory.incarnation()
             && let Some(keeper) = self.resume(memory.session()).await
         {
             info!(
                 machine = %self.config.machine, session = %keeper.session(), servers = adopted.len(),
                 "session resumed"
             );
-            if let Some(incarnation) = memory.incarnation() {
-                let open = Command::OpenMachine(self.opening(incarnation, false));
-                tokio::spawn(introduce(self.client.another(), open, keeper.standing(), self.config.ttl));
-            }
-            return keeper;
+            let open = Command::OpenMachine(self.opening(incarnation.clone(), false));
+            tokio::spawn(introduce(self.client.another(), open, keeper.standing(), self.config.ttl));
+            return (keeper, incarnation);
         }
         let (certificates, all) = self.sweep(adopted).await;
         // Without a memory of this boot there may be servers that we cannot find: their proofs may be gone with it.
@@ -277,7 +322,7 @@ impl Agent {
             reports.send(Command::ReportServer { server, token, report }).await.ok();
         }
         info!(machine = %self.config.machine, %session, swept, "session opened");
-        Keeper::start(self.client.clone(), session, self.config.ttl, sent)
+        (Keeper::start(self.client.clone(), session, self.config.ttl, sent), incarnation)
     }
 
     fn opening(&self, incarnation: Incarnation, swept: bool) -> OpenMachine {

@@ -12,6 +12,12 @@ pub(crate) struct AgentArguments {
     /// Validate the settings and exit.
     #[arg(long)]
     pub(crate) check: bool,
+    /// Have the running agent stop its servers and release them to other machines, as at a shutdown.
+    #[arg(long, conflicts_with = "check")]
+    pub(crate) hand_over: bool,
+    /// Socket for hand-over requests. The daemon has none by default; --hand-over uses /run/leaseward/control.
+    #[arg(long, value_name = "PATH")]
+    pub(crate) control_socket: Option<PathBuf>,
     /// Exit when the parent process exits.
     #[arg(long, hide = true)]
     pub(crate) die_with_parent: bool,

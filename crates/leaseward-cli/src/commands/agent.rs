@@ -1,6 +1,9 @@
 //! `leaseward agent`: the daemon. Runs a voter, a machine agent or both, depending on the settings.
 
 mod address_book;
+mod control;
+mod notify;
+mod service;
 
 use std::io::{IsTerminal, stderr};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -25,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use self::address_book::AddressBook;
+use self::service::Service;
 use crate::args::AgentArguments;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer;
@@ -38,21 +42,25 @@ pub(crate) async fn main(arguments: AgentArguments) -> Result<(), Diagnostic> {
     if arguments.die_with_parent {
         die_with_parent();
     }
+    if arguments.hand_over {
+        return control::request_hand_over(arguments.control_socket.as_deref()).await;
+    }
     let settings = Settings::read(&arguments.config)?;
     if arguments.check {
         printer::line(&format!("{} is valid", arguments.config.display()));
         return Ok(());
     }
-    run(settings, &arguments.config).await
+    run(settings, &arguments.config, arguments.control_socket.as_deref()).await
 }
 
 /// Runs until SIGTERM or SIGINT. Servers go on then; their shims end them when their lease runs out. SIGHUP has `file` read again.
-pub(crate) async fn run(settings: Settings, file: &Path) -> Result<(), Diagnostic> {
+pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<&Path>) -> Result<(), Diagnostic> {
     telemetry::init(&settings.log);
     leaseward_node::os::file_limit::raise();
     let stop = CancellationToken::new();
     let mut tasks = JoinSet::new();
-    let mut machine = None;
+    let (mut machine, mut handle) = (None, None);
+    let service = Service::begin(&settings.node.data, control_socket)?;
     tasks.spawn(reload(settings.clone(), file.to_owned()));
     let voter = match settings.node.role {
         Role::Voter | Role::Witness => Some(start_voter(&settings, &mut tasks).await?),
@@ -88,13 +96,16 @@ pub(crate) async fn run(settings: Settings, file: &Path) -> Result<(), Diagnosti
             opened = opening => {
                 let (agent, adopted) = opened.expect("opening the agent does not panic")?;
                 tasks.spawn(book.keep(client));
+                handle = Some(agent.handle());
                 let stop = stop.clone();
                 machine = Some(tokio::spawn(async move { agent.run(adopted, stop).await }));
             }
             () = late => warn!("shutdown requested before the agent finished starting"),
         }
     }
+    service.started(voter.as_ref().map(|voter| voter.replica().clone()), handle);
     told.cancelled().await;
+    service.stop().await;
     info!("shutting down; servers keep running until their lease deadlines");
     stop.cancel();
     if let Some(machine) = machine

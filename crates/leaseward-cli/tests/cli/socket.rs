@@ -1,5 +1,7 @@
 //! Tests the agent process: discovery and permissions of its local socket, shutdown, and the systemd unit.
 
+mod service;
+
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;

@@ -81,6 +81,8 @@ struct ReadinessState {
     gone: BTreeSet<SetName>,
     /// The cluster says that another machine has this one's name: nothing new comes here.
     is_refused: bool,
+    /// A hand-over has begun. Not persisted: the next agent serves again.
+    is_shutting_down: bool,
     /// Since when this agent knows that an operator empties the machine.
     drained: Option<Instant>,
     /// Shared with each server that waits to stop for a drain: it stops though the machine is resumed meanwhile.
@@ -140,6 +142,9 @@ impl Readiness {
         let now = self.now();
         if now.drained.is_some() || Arc::strong_count(&now.stopping) > 1 {
             return Some("the machine is drained".to_owned());
+        }
+        if now.is_shutting_down {
+            return Some("the machine is shutting down".to_owned());
         }
         if now.is_refused {
             return Some("the cluster refused this machine's session; its config may be stale".to_owned());
@@ -277,6 +282,18 @@ impl Readiness {
             return;
         }
         let _stays_out = Arc::clone(&self.now().stopping);
+        self.wait_for_drain(known.unwrap_or_else(Instant::now)).await;
+    }
+
+    /// Leaves the load balancers until the agent restarts, and waits as for a drain.
+    pub(crate) async fn shut_down(&self) {
+        self.now().is_shutting_down = true;
+        if self.asked {
+            self.wait_for_drain(Instant::now()).await;
+        }
+    }
+
+    async fn wait_for_drain(&self, since: Instant) {
         info!("waiting for load balancers and client connections to drain before stopping servers");
         let left = async {
             while !self.now().checkers.all_stay_away() {
@@ -284,7 +301,7 @@ impl Readiness {
             }
             self.sessions_end().await;
         };
-        timeout_at(known.unwrap_or_else(Instant::now) + DRAINED_WITHIN, left).await.ok();
+        timeout_at(since + DRAINED_WITHIN, left).await.ok();
     }
 
     fn set_drained(&self, drained: bool) {

@@ -35,6 +35,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::agent::config::AgentConfig;
+use crate::agent::handle::Requests;
 use crate::client::Client;
 use crate::client::keepalive::{Keeper, SessionStatus};
 use sets::{SetAvailability, Sets};
@@ -58,6 +59,8 @@ pub(crate) enum Ended {
     Stopped,
     /// The session is over.
     SessionOver,
+    /// A hand-over was requested. Holds the specs of the servers that may be running.
+    HandOver(BTreeMap<ServerName, ServerSpec>),
 }
 
 /// Everything that serving needs.
@@ -65,13 +68,14 @@ pub(crate) struct Serving<'a> {
     pub(crate) config: &'a AgentConfig,
     pub(crate) client: &'a Client,
     pub(crate) supervisor: &'a Supervisor,
+    pub(crate) requests: &'a Requests,
     pub(crate) events: &'a mut mpsc::Receiver<NodeEvent>,
     pub(crate) reports: &'a mpsc::Sender<Command>,
     pub(crate) wanted: &'a watch::Sender<Wanted>,
     pub(crate) synced: &'a mut mpsc::Receiver<Report>,
     /// What was said last of each config set, whatever became of the session in which it was.
     pub(crate) told: &'a mut BTreeMap<SetName, Report>,
-    pub(crate) keeper: Keeper,
+    pub(crate) keeper: &'a Keeper,
 }
 
 /// A step that was carried out in the background.
@@ -142,6 +146,15 @@ struct DeferredStart {
 }
 
 impl LocalServers {
+    /// Returns the specs of the servers that are running or ordered to run.
+    fn into_specs(self, view: &MachineView) -> BTreeMap<ServerName, ServerSpec> {
+        let ordered = view.orders.iter().filter_map(|order| match &order.action {
+            Action::Run { spec, .. } => Some((order.server.clone(), (**spec).clone())),
+            _ => None,
+        });
+        ordered.chain(self.running.into_iter().map(|(server, (_, spec))| (server, spec))).collect()
+    }
+
     /// Notes that a server's end under a token was reported, or one under a greater token was.
     fn ended(&mut self, server: &ServerName, token: FencingToken) {
         let last = self.ended.entry(server.clone()).or_insert(token);
@@ -180,8 +193,10 @@ impl Serving<'_> {
         let mut gave_warning = false;
         let mut tick = Instant::now() + AGAIN;
         loop {
+            self.requests.begin_iteration();
             let left = standing.borrow_and_update().remaining();
             if standing.borrow().over {
+                self.requests.leave_loop();
                 self.end_everything().await;
                 return Ended::SessionOver;
             }
@@ -198,6 +213,10 @@ impl Serving<'_> {
             let warning = Instant::now() + left.saturating_sub(budget).max(Duration::from_millis(5));
             tokio::select! {
                 () = stop.cancelled() => return Ended::Stopped,
+                () = self.requests.hand_over_requested() => {
+                    steps.shutdown().await;
+                    return Ended::HandOver(here.into_specs(&views.borrow()));
+                }
                 changed = standing.changed() => if changed.is_err() { return Ended::SessionOver },
                 changed = views.changed() => {
                     if changed.is_ok() {
@@ -522,7 +541,7 @@ async fn start_granted(
 }
 
 /// Has nothing started under a token any more, before somebody hears so. What an agent before this one began counts, too.
-async fn retire(supervisor: &Supervisor, server: &ServerName, token: FencingToken) {
+pub(super) async fn retire(supervisor: &Supervisor, server: &ServerName, token: FencingToken) {
     if let Err(error) = supervisor.retire(server, token).await {
         warn!(%server, %token, %error, "failed to persist the token's retirement");
     }
@@ -538,7 +557,7 @@ async fn retire_if_over(supervisor: &Supervisor, server: &ServerName, token: Fen
 }
 
 /// Extends the deadlines of everything that runs under a token that the session holds, by answered renewals only.
-async fn extend_deadlines(supervisor: Supervisor, mut standing: watch::Receiver<SessionStatus>) {
+pub(super) async fn extend_deadlines(supervisor: Supervisor, mut standing: watch::Receiver<SessionStatus>) {
     while standing.changed().await.is_ok() {
         let (held, deadline) = {
             let standing = standing.borrow_and_update();

@@ -1,0 +1,129 @@
+//! Stops a machine's servers before a shutdown, and releases each to the cluster as soon as it has stopped.
+//!
+//! The agent first declares a capacity of zero, so that the planner does not send the servers back. Unlike a cordon,
+//! that needs no administrative right, leaves an operator's cordon alone, and is undone by the next agent's profile.
+//!
+//! Invariants:
+//! - Stopping a server never waits for the cluster.
+//! - A token is retired before its instance is reported gone.
+//! - The session ends only after the reports. Otherwise the leader would run fence hooks against this machine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use leaseward_node::{StopMode, Supervisor};
+use leaseward_state::command::{OpenMachine, ServerReport};
+use leaseward_state::server::ServerSpec;
+use leaseward_state::{Command, FencingToken, ServerName};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tracing::info;
+
+use crate::agent::introduce;
+use crate::agent::reconcile::{extend_deadlines, retire};
+use crate::client::Client;
+use crate::client::keepalive::Keeper;
+use crate::error::Error;
+
+/// Time for a server's addresses and mounts to be released, beyond its stop grace and hook timeouts.
+const TEARDOWN_WITHIN: Duration = Duration::from_secs(30);
+
+/// Time for one request to the cluster; enough for an election.
+const REQUEST_WITHIN: Duration = Duration::from_secs(5);
+
+type Instance = (ServerName, FencingToken);
+
+/// One hand-over. No start may be in flight when it begins.
+pub(super) struct HandOver<'a> {
+    supervisor: &'a Supervisor,
+    client: &'a Client,
+    specs: BTreeMap<ServerName, ServerSpec>,
+    seen: BTreeSet<Instance>,
+    stops: JoinSet<Result<Command, String>>,
+}
+
+impl<'a> HandOver<'a> {
+    pub(super) fn new(supervisor: &'a Supervisor, client: &'a Client, specs: BTreeMap<ServerName, ServerSpec>) -> Self {
+        Self { supervisor, client, specs, seen: BTreeSet::new(), stops: JoinSet::new() }
+    }
+
+    /// Hands over all servers. `session` is the machine's session, if any, with the command that opened it.
+    pub(super) async fn run(mut self, session: Option<(Keeper, OpenMachine)>) -> Result<(), String> {
+        let servers = self.supervisor.status().await.map_err(|error| error.to_string())?;
+        let live = servers.into_iter().filter(|server| server.certificate.is_none());
+        self.stop(live.map(|server| (server.server, server.token)).collect());
+        info!(servers = self.seen.len(), "handing over this machine's servers");
+        let Some((keeper, mut open)) = session else { return self.report().await };
+
+        let mut renewals = JoinSet::new();
+        renewals.spawn(extend_deadlines(self.supervisor.clone(), keeper.standing()));
+        keeper.renew_now();
+        open.profile.capacity = Some(0);
+        let withdraw = introduce(self.client.another(), Command::OpenMachine(open), keeper.standing(), keeper.ttl());
+        let is_connected = timeout(REQUEST_WITHIN, withdraw).await.is_ok();
+        if is_connected {
+            // Servers that were assigned, but not started yet.
+            self.stop(assigned(&keeper).await);
+        }
+        self.report().await?;
+        if !is_connected && self.seen.is_empty() {
+            return Ok(());
+        }
+
+        // A server of weight 0 fits any capacity, so it may have been sent back.
+        self.stop(assigned(&keeper).await);
+        self.write(Command::EndSession { session: keeper.session() }).await?;
+        self.report().await
+    }
+
+    /// Begins to stop those instances that are not stopping yet.
+    fn stop(&mut self, instances: Vec<Instance>) {
+        for (server, token) in instances.into_iter().filter(|instance| self.seen.insert(instance.clone())) {
+            let spec = self.specs.get(&server);
+            let grace = Duration::from_millis(spec.map_or(0, |spec| spec.stop_grace_ms));
+            let hooks = spec.into_iter().flat_map(|spec| &spec.hooks).filter(|(step, _)| step.is_stop_side());
+            let hooks: Duration = hooks.map(|(_, hook)| Duration::from_millis(hook.timeout_ms)).sum();
+            let (supervisor, within) = (self.supervisor.clone(), grace + hooks + TEARDOWN_WITHIN);
+            self.stops.spawn(async move {
+                retire(&supervisor, &server, token).await;
+                let report = match timeout(within, supervisor.stop(&server, token, StopMode::Graceful { grace })).await
+                {
+                    Ok(Ok(certificate)) => ServerReport::Dead { certificate, failure: None },
+                    Ok(Err(leaseward_node::Error::NotHere { .. })) => ServerReport::Absent,
+                    Ok(Err(error)) => return Err(format!("cannot stop server/{server}: {error}")),
+                    Err(_) => return Err(format!("server/{server} did not stop within {}s", within.as_secs())),
+                };
+                Ok(Command::ReportServer { server, token, report })
+            });
+        }
+    }
+
+    /// Waits for every stop, and reports each as it completes.
+    async fn report(&mut self) -> Result<(), String> {
+        let (mut failures, mut delivery) = (Vec::new(), Ok(()));
+        while let Some(stopped) = self.stops.join_next().await {
+            match stopped.unwrap_or_else(|error| Err(error.to_string())) {
+                Ok(report) if delivery.is_ok() => delivery = self.write(report).await,
+                // An unreachable cluster delays the shutdown once, not once for each server.
+                Ok(_) => {}
+                Err(why) => failures.push(why),
+            }
+        }
+        failures.extend(delivery.err());
+        if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
+    }
+
+    async fn write(&self, command: Command) -> Result<(), String> {
+        match self.client.write_within(command, REQUEST_WITHIN).await {
+            // A refusal means that the instance or session has already ended.
+            Ok(_) | Err(Error::Refused(_)) => Ok(()),
+            Err(error) => Err(format!("cannot report the stopped servers: {error}")),
+        }
+    }
+}
+
+/// Returns the instances that the cluster has assigned to this session.
+async fn assigned(keeper: &Keeper) -> Vec<Instance> {
+    keeper.renewed(REQUEST_WITHIN).await;
+    keeper.standing().borrow().held.iter().filter_map(|(lease, token)| Some((lease.server()?, *token))).collect()
+}
