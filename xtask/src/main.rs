@@ -3,10 +3,13 @@
 mod bench;
 mod chaos;
 mod claims;
+mod deb;
 mod dependencies;
 mod fuzz;
 mod layers;
 mod links;
+#[cfg(test)]
+mod packaged;
 mod previous;
 mod sim;
 mod tidy;
@@ -20,6 +23,7 @@ const USAGE: &str = "cargo xtask TASK
   check        the gate that CI runs; changes nothing
   fix          apply clippy's and rustfmt's fixes
   tidy         check the source tree and the docs, without a build
+  deb          build the Debian package (docs/how-to/install.md)
   bench NAME   build and run a benchmark (docs/benchmarks.md)
   sim          run simulations (docs/how-to/simulate.md)
   chaos        inject faults into a real cluster (docs/how-to/chaos.md)
@@ -31,6 +35,7 @@ fn main() -> ExitCode {
     let done = match wanted.as_str() {
         "check" => check(),
         "fix" => fix(),
+        "deb" => report("deb", deb::run(&std::env::args().skip(2).collect::<Vec<_>>()).err().as_slice()),
         "bench" => bench::run(&std::env::args().skip(2).collect::<Vec<_>>()),
         "chaos" => chaos::chaos(&std::env::args().skip(2).collect::<Vec<_>>()),
         "upgrade" => upgrade::run(),

@@ -90,7 +90,7 @@ fn of_file(name: &str, text: &str) -> Vec<String> {
 }
 
 /// Returns the lines of a file that ship: no tests, comments or attributes.
-fn product_code(name: &str, text: &str) -> String {
+pub(crate) fn product_code(name: &str, text: &str) -> String {
     if !name.starts_with("crates/") || name.contains("tests") {
         return String::new();
     }
