@@ -23,7 +23,9 @@ fn said_of(dir: &Path, step: &str) -> String {
 }
 
 fn slow(dir: &Path, steps: &[&str]) -> Output {
-    let script = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../.ci/slow");
+    // A copy, so that it finds the fake scripts.
+    let script = dir.join(".ci/slow");
+    fs::copy(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../.ci/slow"), &script).expect("copied");
     let mut command = Command::new("bash");
     command.arg(script).args(steps).env("LEASEWARD_SLOW_OUT", dir.join("said")).env("LEASEWARD_SEED", "7");
     command.env("PATH", format!("{}:/usr/bin:/bin", dir.display())).output().expect("bash is there")
@@ -32,9 +34,11 @@ fn slow(dir: &Path, steps: &[&str]) -> Output {
 #[test]
 fn a_failure_does_not_end_the_slow_lane_and_what_was_left_out_is_said() {
     let dir = std::env::temp_dir().join(format!("leaseward-slow-{}", std::process::id()));
-    fs::create_dir_all(&dir).expect("a directory");
+    for inner in [".ci", "tests/vm"] {
+        fs::create_dir_all(dir.join(inner)).expect("a directory");
+    }
     // With an etcd nobody installs one.
-    for name in ["cargo", "rustup", "etcd"] {
+    for name in ["cargo", "rustup", "etcd", "tests/install", "tests/vm/systemd"] {
         fs::write(dir.join(name), CARGO).expect("written");
         fs::set_permissions(dir.join(name), fs::Permissions::from_mode(0o755)).expect("our own");
     }

@@ -116,6 +116,7 @@ fn voter_and_member() -> (Node, Node) {
 fn member_hands_over_its_servers_and_takes_them_again_after_a_restart() {
     let (voter, mut member) = voter_and_member();
     voter.apply("moves", "candidates = ['m2', 'm1']", 0);
+    voter.apply("light", "candidates = ['m2', 'm1']\nweight = 0", 0);
     // This stop outlasts the lease, so it needs renewals.
     voter.apply("stays", "candidates = ['m2', 'm1']\nauto_migrate = false", 4);
     voter.ok("token create root --role admin --to root.token");
@@ -126,6 +127,7 @@ fn member_hands_over_its_servers_and_takes_them_again_after_a_restart() {
     });
     assert_eq!(voter.log("moves"), "m2 pre_stop term post_stop m1");
     assert_eq!(voter.log("stays"), "m2 pre_stop term post_stop");
+    wait_until("the weightless server moves", || voter.log("light").contains("m1"));
     member.ok(HAND_OVER);
     member.restart();
     wait_until("the server returns", || voter.log("stays") == "m2 pre_stop term post_stop m2");

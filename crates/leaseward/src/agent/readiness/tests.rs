@@ -165,3 +165,13 @@ async fn a_load_balancer_that_has_not_heard_of_it_is_waited_for_within_the_bound
     readiness.leave(&set, CHECKER_GONE).await;
     assert!(began.elapsed() < CHECKER_GONE);
 }
+
+#[tokio::test(start_paused = true)]
+async fn hand_over_leaves_load_balancers_until_the_next_agent() {
+    let data = tempfile::tempdir().unwrap();
+    std::fs::write(data.path().join("introduced"), "").unwrap();
+    let readiness = Readiness::new(Vec::new(), true, data.path());
+    readiness.shut_down().await;
+    assert_eq!(readiness.why_not(None).as_deref(), Some("the machine is shutting down"));
+    assert_eq!(Readiness::new(Vec::new(), true, data.path()).why_not(None), None);
+}
