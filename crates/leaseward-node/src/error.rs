@@ -112,6 +112,12 @@ pub enum Error {
         /// What is wrong.
         why: String,
     },
+    /// A command without a PID namespace lost its shim, so there is no proof that all its processes have exited.
+    #[error("cannot prove that every process under `{server}` has exited (fence level F0)")]
+    Unproven {
+        /// The lease of the command.
+        server: String,
+    },
     /// Another agent supervises this directory.
     #[error("{} is in use by another agent", path.display())]
     Busy {
@@ -154,6 +160,7 @@ impl Error {
             | Self::DeadlinePassed { .. }
             | Self::Refused { .. }
             | Self::BadOrder { .. }
+            | Self::Unproven { .. }
             | Self::Closed => false,
         }
     }
@@ -171,6 +178,7 @@ impl Error {
             Self::Unacked { .. } => Code::ShimTimeout.as_str(),
             Self::Refused { .. } => Code::ShimRefused.as_str(),
             Self::BadOrder { .. } => Code::UnrunnableSpec.as_str(),
+            Self::Unproven { .. } => Code::NamespacesForbidden.as_str(),
             Self::Busy { .. } => Code::MachineInUse.as_str(),
             Self::Io { .. } => Code::NodeManagerIo.as_str(),
             Self::Closed => Code::NodeManagerStopped.as_str(),

@@ -3,6 +3,8 @@
 //! Invariant: a level is reported only if its mechanism has just worked. Levels above F2 need configuration and are not
 //! detected here; [`crate::doctor::attack`] measures the grace period.
 
+use std::sync::OnceLock;
+
 use leaseward_state::server::FenceLevel;
 use nix::errno::Errno;
 use nix::sys::wait::{WaitStatus, waitpid};
@@ -47,6 +49,66 @@ pub fn level(real_time: bool) -> FenceLevel {
     privileges(real_time).level()
 }
 
+/// Why this process may not create a PID namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NamespacesForbidden {
+    /// What refuses the namespace.
+    pub cause: &'static str,
+    /// How to allow it.
+    pub fix: &'static str,
+}
+
+/// The first refusal. It is final for this process: a supervisor that saw it runs servers without namespaces, so
+/// [`level`] must not report more than F0 afterwards.
+static FORBIDDEN: OnceLock<NamespacesForbidden> = OnceLock::new();
+
+/// Returns why namespaces are forbidden, if they are. A lack of memory or processes is not a refusal. Blocks for a few
+/// milliseconds.
+#[must_use]
+pub fn namespaces_forbidden() -> Option<NamespacesForbidden> {
+    if FORBIDDEN.get().is_none() {
+        let maps = Maps::of_this_process();
+        let child = kernel::fork(|| isolate::enter(&maps).map_or_else(|errno| errno as i32, |_| 0));
+        let errno = Errno::from_raw(child.ok().and_then(code)?);
+        let _ = FORBIDDEN.set(explain(errno, |path| std::fs::read_to_string(path).unwrap_or_default())?);
+    }
+    FORBIDDEN.get().copied()
+}
+
+/// Finds the most likely source of a refusal. `read` returns a file of `/proc`.
+fn explain(errno: Errno, read: impl Fn(&str) -> String) -> Option<NamespacesForbidden> {
+    let sysctl = |name: &str| read(&format!("/proc/sys/kernel/{name}")).trim().to_owned();
+    let (cause, fix) = match errno {
+        Errno::ENOSPC | Errno::EUSERS => (
+            "the limit on namespaces is zero or used up",
+            "raise the sysctls user.max_user_namespaces, user.max_pid_namespaces and user.max_mnt_namespaces",
+        ),
+        Errno::EINVAL => {
+            ("the kernel has no PID or user namespaces", "use a kernel with CONFIG_PID_NS and CONFIG_USER_NS")
+        }
+        _ if !matches!(errno, Errno::EPERM | Errno::EACCES | Errno::ENOSYS | Errno::EROFS) => return None,
+        // Before the sysctls, because a container sees those of its host.
+        _ if read("/proc/self/status").contains("Seccomp:\t2") => (
+            "namespaces are denied under a seccomp filter, as in a default container",
+            "run as root in a container with --cap-add SYS_ADMIN, or remove RestrictNamespaces= from the unit",
+        ),
+        _ if sysctl("apparmor_restrict_unprivileged_userns") == "1" => (
+            "AppArmor denies capabilities in user namespaces (kernel.apparmor_restrict_unprivileged_userns)",
+            "run as root, or install the AppArmor profile shown by `leaseward explain LW0322`",
+        ),
+        _ if sysctl("unprivileged_userns_clone") == "0" => (
+            "user namespaces are disabled for ordinary users",
+            "run as root, or set the sysctl kernel.unprivileged_userns_clone=1",
+        ),
+        _ => (
+            "this user may not create or set up a namespace",
+            "run as root with CAP_SYS_ADMIN, or allow user namespaces in the security policy",
+        ),
+    };
+    Some(NamespacesForbidden { cause, fix })
+}
+
 /// Bits of the child's exit code.
 const ISOLATED: i32 = 1;
 const BY_PRIVILEGE: i32 = 2;
@@ -74,6 +136,7 @@ pub(crate) fn privileges(real_time: bool) -> Privileges {
         DONE | isolated | if scheduled { SCHEDULED } else { 0 }
     });
     let seen = child.ok().and_then(code).filter(|seen| seen & !0xf == 0 && seen & DONE != 0).unwrap_or(0);
+    let seen = if FORBIDDEN.get().is_some() { seen & SCHEDULED } else { seen };
     Privileges {
         isolated: seen & ISOLATED != 0,
         by_privilege: seen & BY_PRIVILEGE != 0,
@@ -97,4 +160,28 @@ fn may_lock_memory() -> bool {
     let status = std::fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     effective.and_then(|set| u64::from_str_radix(set.trim(), 16).ok()).is_some_and(|set| set >> CAP_IPC_LOCK & 1 == 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cause(errno: Errno, file: &str, text: &str) -> Option<&'static str> {
+        explain(errno, |path| if path.ends_with(file) { text.to_owned() } else { String::new() }).map(|why| why.cause)
+    }
+
+    #[test]
+    fn refusal_names_its_source() {
+        assert!(cause(Errno::EPERM, "status", "Seccomp:\t2\n").unwrap().contains("seccomp"));
+        assert!(cause(Errno::EACCES, "unprivileged_userns", "1\n").unwrap().contains("AppArmor"));
+        assert!(cause(Errno::EPERM, "userns_clone", "0\n").unwrap().contains("disabled"));
+        assert!(cause(Errno::ENOSPC, "status", "Seccomp:\t2\n").unwrap().contains("limit"));
+    }
+
+    #[test]
+    fn success_and_temporary_failures_are_not_refusals() {
+        for errno in [Errno::from_raw(0), Errno::ENOMEM, Errno::EAGAIN, Errno::EMFILE] {
+            assert_eq!(cause(errno, "status", "Seccomp:\t2\n"), None);
+        }
+    }
 }

@@ -27,7 +27,7 @@ use crate::os::process::ProcessId;
 use crate::shim::protocol::Order;
 
 /// What the files are called after the dot that speak of servers and their addresses.
-pub(crate) const RECORDS: [&str; 7] = ["live", "exit", "around", "hook", "prepare", "token", "address"];
+pub(crate) const RECORDS: [&str; 8] = ["live", "unfenced", "exit", "around", "hook", "prepare", "token", "address"];
 
 /// Written by a shim before the server runs; deleted after the exit is recorded.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -90,6 +90,11 @@ impl Files {
 
     pub(crate) fn live(&self) -> PathBuf {
         self.path("live")
+    }
+
+    /// Names the init of a run without a PID namespace, until that run is proven dead.
+    pub(crate) fn unfenced(&self) -> PathBuf {
+        self.path("unfenced")
     }
 
     pub(crate) fn exit(&self) -> PathBuf {

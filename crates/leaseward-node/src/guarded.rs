@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - The command's process tree is dead shortly after its deadline, whatever happens to the caller.
+//!   [`Guarded::spawn_unfenced`] gives up this guarantee.
 //! - The command is asked to stop as soon as the caller disconnects.
 //! - The command inherits the caller's terminal, environment and working directory.
 //!
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_state::name::{LeaseName, MachineName};
-use leaseward_state::server::Certificate;
+use leaseward_state::server::{Certificate, Exit};
 use leaseward_state::token::FencingToken;
 use tokio::sync::watch;
 
@@ -56,6 +57,7 @@ pub struct Guarded {
     status: Status,
     link: Link,
     init: Option<Arc<Pidfd>>,
+    unfenced: bool,
     ended: watch::Receiver<Option<Certificate>>,
 }
 
@@ -66,6 +68,19 @@ impl Guarded {
     /// # Errors
     /// [`Error::DeadlinePassed`], or [`Error::Launch`] with the reason; whatever was started of it is killed.
     pub async fn spawn(order: GuardOrder) -> Result<Self> {
+        Self::start(order, false).await
+    }
+
+    /// As [`Self::spawn`], at fence level F0, for machines that forbid namespaces. An ordinary process kills the
+    /// command at its deadline, so the command can outlive its lease if that process is starved or killed.
+    ///
+    /// # Errors
+    /// As [`Self::spawn`].
+    pub async fn spawn_unfenced(order: GuardOrder) -> Result<Self> {
+        Self::start(order, true).await
+    }
+
+    async fn start(order: GuardOrder, unfenced: bool) -> Result<Self> {
         let server = order.lease.to_string();
         if order.command.is_empty() {
             return Err(Error::BadOrder { server, why: "the command is empty".to_owned() });
@@ -76,7 +91,7 @@ impl Guarded {
         let boot_id = boot_id().map_err(io_error("read", "/proc/sys/kernel/random/boot_id"))?;
         let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(io_error("duplicate", "/dev/stdin"))?;
         let lent = CommandInputs { command: order.command, environment: order.environment, stdin };
-        let program = Program { exe: order.shim_exe, arguments: order.shim_arguments };
+        let program = Program { exe: order.shim_exe, arguments: order.shim_arguments, unfenced };
         let order = Order {
             server: server.clone(),
             machine: order.machine.map_or_else(String::new, |machine| machine.to_string()),
@@ -98,7 +113,7 @@ impl Guarded {
             let _ =
                 tell.send(Some(Certificate { token: seen.token, boot_id: seen.boot_id, proven_at_boottime_ns, exit }));
         });
-        Ok(Self { status, link, init, ended })
+        Ok(Self { status, link, init, unfenced, ended })
     }
 
     /// Returns the process id of the command.
@@ -137,10 +152,16 @@ impl Guarded {
     /// called again.
     ///
     /// # Errors
-    /// [`Error::Closed`] if the runtime is shutting down.
+    /// [`Error::Closed`] if the runtime is shutting down. [`Error::Unproven`] if the shim of an unfenced command was
+    /// killed, which includes its deadline passing.
     pub async fn wait(&self) -> Result<Certificate> {
         let mut ended = self.ended.clone();
         let certificate = ended.wait_for(Option::is_some).await.map_err(|_| Error::Closed)?;
-        certificate.clone().ok_or(Error::Closed)
+        let certificate = certificate.clone().ok_or(Error::Closed)?;
+        // Without a namespace, only the shim's report of the exit proves that no process is left.
+        if self.unfenced && certificate.exit == Exit::Unseen {
+            return Err(Error::Unproven { server: self.status.server.clone() });
+        }
+        Ok(certificate)
     }
 }

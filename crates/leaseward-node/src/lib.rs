@@ -13,7 +13,8 @@
 //!   of the machine's [`fence::level`].
 //! - A deadline only moves forward, and only for the token and boot for which it was issued.
 //! - A [`leaseward_state::server::Certificate`] is issued only after the kernel reports that the namespace's init has
-//!   exited.
+//!   exited. At fence level F0, which has no namespace and no grace period, the kernel must report that init or the
+//!   shim has no descendants left.
 //! - Shims outlive the agent. A new agent adopts them through their sockets.
 //!
 //! Out of scope:

@@ -234,3 +234,12 @@ pub(crate) const LINKS_FOLLOWED_MAX: usize = 40;
 
 /// How long a disk may stay busy after its unmount before that is reported: the kernel frees mount namespaces late.
 pub(crate) const DISK_RELEASED_WITHIN: Duration = Duration::from_millis(250);
+
+/// Longest pause between checks for the remaining processes of a server at fence level F0, which no event reports.
+pub const UNFENCED_POLL: Duration = Duration::from_millis(50);
+
+/// Wall clock offset above which a check warns, because logs become hard to compare. Leases do not use wall clocks.
+pub const CHECK_OFFSET_HIGH: Duration = Duration::from_secs(2);
+
+/// Wall clock offset above which a check fails, because nodes disagree on when credentials are valid.
+pub const CHECK_OFFSET_MAX: Duration = Duration::from_secs(300);

@@ -4,7 +4,8 @@
 //! - The shim has one thread and no async runtime.
 //! - The timer is armed before the first fork and only moves forward.
 //! - The shim outlives the agent and does not depend on it.
-//! - The kernel kills the server, so the shim may be stopped, starved or killed at any instruction.
+//! - The kernel kills the server, so the shim may be stopped, starved or killed at any instruction. The
+//!   exception is fence level F0, which the `unfenced` module describes.
 //!
 //! Keep the shim minimal: restarts, health checks and policy belong to the supervisor.
 
@@ -20,6 +21,7 @@ mod serve;
 pub(crate) mod spares;
 mod start;
 mod timer;
+pub(crate) mod unfenced;
 
 use std::io::{self, IoSliceMut, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};

@@ -71,6 +71,10 @@ pub(crate) struct RunArguments {
     /// --ttl.
     #[arg(long, value_parser = crate::duration::parse)]
     pub(crate) grace: Option<Duration>,
+    /// Where namespaces are forbidden, run at fence level F0 instead of failing. The command can then outlive its
+    /// lease.
+    #[arg(long)]
+    pub(crate) allow_unfenced: bool,
     /// Command to run, with its arguments. SIGTERM, SIGINT, SIGQUIT and SIGHUP are forwarded to it as SIGTERM.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     pub(crate) command: Vec<OsString>,

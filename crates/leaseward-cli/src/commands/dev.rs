@@ -53,6 +53,12 @@ pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
 }
 
 async fn tell(cluster: &mut DevCluster, arguments: &DevArguments, began: Instant) -> Result<(), Diagnostic> {
+    if let Some(forbidden) = leaseward_node::fence::namespaces_forbidden() {
+        show!("warning: fence level F0: {}.", forbidden.cause);
+        show!(
+            "  The demo works, but the kernel does not stop servers at their deadlines. See `leaseward explain LW0322`."
+        );
+    }
     cluster.start(began).await?;
     write_context(cluster.apis())?;
     show!("  API http://{}       CLI   export LEASEWARD_CONTEXT=dev", cluster.apis()[0]);

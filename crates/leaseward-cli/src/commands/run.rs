@@ -2,6 +2,7 @@
 //!
 //! Invariant: the command's entire process tree is dead before another client can acquire the lease, even if this
 //! process is killed or stopped. The command runs under a shim whose kernel timer fires at the lease deadline.
+//! `--allow-unfenced` gives this up on machines that forbid namespaces.
 
 use std::ffi::OsString;
 use std::future::poll_fn;
@@ -11,7 +12,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use leaseward::{Cluster, Error, Lease, LeaseName};
-use leaseward_node::{BootInstant, GuardOrder, Guarded};
+use leaseward_node::{BootInstant, GuardOrder, Guarded, fence};
 use leaseward_state::Code;
 use leaseward_state::server::{Certificate, Exit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -42,6 +43,7 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
     let own = |error: Diagnostic| error.exit(OWN_ERROR);
     let name = LeaseName::new(arguments.lease.clone())
         .map_err(|error| own(Diagnostic::new(Code::Invalid, error.to_string())))?;
+    let unfenced = is_unfenced(arguments.allow_unfenced).map_err(own)?;
     let client = Api::new(target).peer_client().await.map_err(own)?;
     let budget = arguments.grace.unwrap_or(arguments.ttl / 4);
     if budget * 2 > arguments.ttl {
@@ -80,7 +82,8 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
     };
     note!("leaseward: acquired {name}, token {}", lease.token());
     let order = guard_order(&lease, arguments.command);
-    let guarded = match Guarded::spawn(order).await {
+    let spawned = if unfenced { Guarded::spawn_unfenced(order).await } else { Guarded::spawn(order).await };
+    let guarded = match spawned {
         Ok(guarded) => guarded,
         Err(error) => {
             let text = error.to_string();
@@ -101,6 +104,12 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
             lease.release().await.ok();
             Ok(ExitCode::from(code(certificate.exit)))
         }
+        Outcome::Lost(why) if unfenced => {
+            note!("leaseward: error LW0201 {why}; the command may have outlived the lease");
+            // Without a proof of death the lease must expire, not be released.
+            std::mem::forget(lease);
+            Ok(ExitCode::from(LOST))
+        }
         Outcome::Lost(why) => {
             note!(
                 "leaseward: error LW0201 {why}; the command was stopped before another client could acquire the \
@@ -109,6 +118,19 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
             Ok(ExitCode::from(LOST))
         }
     }
+}
+
+/// Returns whether the command must run at fence level F0. Fails if so and that is not `allowed`.
+fn is_unfenced(allowed: bool) -> Result<bool, Diagnostic> {
+    let Some(forbidden) = fence::namespaces_forbidden() else { return Ok(false) };
+    if !allowed {
+        return Err(Diagnostic::new(Code::NamespacesForbidden, "cannot create a PID namespace to fence the command")
+            .why(forbidden.cause)
+            .hint(forbidden.fix)
+            .hint("--allow-unfenced      run at fence level F0, where the command can outlive its lease"));
+    }
+    note!("leaseward: warning: fence level F0, so the command can outlive its lease: {}", forbidden.cause);
+    Ok(true)
 }
 
 /// What asks this program to end: from the first moment on, so that nobody waits for a lease that is not wanted any more.

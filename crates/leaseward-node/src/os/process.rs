@@ -35,11 +35,13 @@ impl ProcessId {
         let fd = match pidfd_open(number, PidfdFlags::NONBLOCK) {
             Ok(fd) => fd,
             Err(rustix::io::Errno::SRCH) => return Ok(None),
-            Err(error) => return Err(error.into()),
+            // The ID now belongs to a thread, which cannot be opened. That is common after a container restart.
+            Err(_) if Self::of(self.pid).is_ok_and(|found| found != self) => return Ok(None),
+            Err(error) => return Err(io::Error::new(error.kind(), format!("pidfd_open: {error}"))),
         };
         // Opened first and read after: a start time that matches now can only be that of the opened process.
         match Self::of(self.pid) {
-            Ok(found) if found == self => Ok(Some(Pidfd(fd))),
+            Ok(found) if found == self => Ok(Some(Pidfd { fd, subreaper: false })),
             Ok(_) => Ok(None),
             Err(error) if is_gone(&error) => Ok(None),
             Err(error) => Err(error),
@@ -79,24 +81,36 @@ fn started(stat: &str) -> Option<u64> {
 
 /// A process that cannot be mistaken for another.
 #[derive(Debug)]
-pub(crate) struct Pidfd(OwnedFd);
+pub(crate) struct Pidfd {
+    fd: OwnedFd,
+    subreaper: bool,
+}
 
 impl Pidfd {
-    /// Sends SIGKILL; no matter if it is over already.
+    /// Marks the process as an init without a PID namespace. It kills its descendants and exits on SIGUSR1, whereas
+    /// SIGKILL would leave them running.
+    pub(crate) fn into_subreaper(self) -> Self {
+        Self { subreaper: true, ..self }
+    }
+
+    /// Kills the process; no matter if it is over already.
     pub(crate) fn kill(&self) {
-        let _ = pidfd_send_signal(&self.0, Signal::KILL);
+        let signals: &[Signal] = if self.subreaper { &[Signal::USR1, Signal::CONT] } else { &[Signal::KILL] };
+        for signal in signals {
+            let _ = pidfd_send_signal(&self.fd, *signal);
+        }
     }
 
     /// Returns whether it is over, without waiting.
     pub(crate) fn is_over(&self) -> bool {
-        let mut look = [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)];
+        let mut look = [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)];
         poll(&mut look, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
     }
 
     /// Returns when it is over. Cancel safe.
     pub(crate) async fn ended(&self) -> io::Result<()> {
         // A copy, so that two may wait at a time.
-        let watched = kernel::watch(self.0.try_clone()?)?;
+        let watched = kernel::watch(self.fd.try_clone()?)?;
         let _ready = watched.readable().await?;
         Ok(())
     }
@@ -104,7 +118,7 @@ impl Pidfd {
 
 impl AsFd for Pidfd {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
+        self.fd.as_fd()
     }
 }
 
@@ -117,6 +131,12 @@ mod tests {
         let stat = "7 (a) b (c)) S 1 7 7 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 4242 1 2 3";
         assert_eq!(started(stat), Some(4242));
         assert_eq!(started("nonsense"), None);
+    }
+
+    #[test]
+    fn process_whose_id_was_reused_by_a_thread_is_gone() {
+        let open = || ProcessId { pid: nix::unistd::gettid().as_raw().cast_unsigned(), started: 0 }.open();
+        assert!(std::thread::spawn(open).join().unwrap().unwrap().is_none());
     }
 
     #[test]

@@ -10,7 +10,7 @@ use crate::hook;
 use crate::os::kernel;
 use crate::shim::exec::DEFAULT_PATH;
 use crate::shim::protocol::{COMMAND_FOLLOWS, Reply, Work};
-use crate::shim::{Channel, label, serve};
+use crate::shim::{Channel, label, serve, unfenced};
 
 /// A shim without its kernel timer, guarded by its own loop only. Exists to show that the attack tests notice.
 #[cfg(debug_assertions)]
@@ -44,14 +44,14 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
     if arguments.first().is_some_and(|first| first == hook::GUARDS_A_HOOK) {
         return hook::guard();
     }
-    let (kernel_timer, command_line) = parse(arguments)?;
+    let (options, command_line) = parse(arguments)?;
     let mut channel = Channel::open()?;
     let order = channel.order()?;
     if let Work::Server { spec, .. } = &order.work {
         kernel::set_search_path(spec.environment.get("PATH").map_or(DEFAULT_PATH, String::as_str));
         let _ = label::show(&order.server);
     }
-    match serve::Shim::start(order, &mut channel, command_line, kernel_timer) {
+    match serve::Shim::start(order, &mut channel, command_line, options) {
         Ok(shim) => shim.serve(channel),
         Err(why) => {
             channel.tell(&Reply::Failed { why: why.clone() });
@@ -60,23 +60,35 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
     }
 }
 
-/// Returns whether to arm the kernel's timer (always, but for the mutant), and the command.
-pub(super) fn parse(arguments: Vec<OsString>) -> Result<(bool, Vec<CString>), String> {
-    #[cfg_attr(not(debug_assertions), expect(unused_mut, reason = "only the mutant changes it"))]
-    let mut kernel_timer = true;
+/// The shim's command line options.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Options {
+    /// Whether to arm the kernel's timer: always, except in the mutant.
+    pub(super) kernel_timer: bool,
+    /// Whether to run without a PID namespace.
+    pub(super) unfenced: bool,
+}
+
+/// Returns the options and the command.
+pub(super) fn parse(arguments: Vec<OsString>) -> Result<(Options, Vec<CString>), String> {
+    let mut options = Options { kernel_timer: true, unfenced: false };
     let mut arguments = arguments.into_iter();
     for argument in arguments.by_ref() {
         if argument == COMMAND_FOLLOWS {
             break;
         }
+        if argument == unfenced::OPTION {
+            options.unfenced = true;
+            continue;
+        }
         #[cfg(debug_assertions)]
         if argument == MUTANT {
-            kernel_timer = false;
+            options.kernel_timer = false;
             continue;
         }
         return Err(format!("unknown argument {}", argument.display()));
     }
     let command =
         arguments.map(|a| CString::new(a.into_vec()).map_err(|_| "an argument contains a NUL byte".to_owned()));
-    Ok((kernel_timer, command.collect::<Result<_, _>>()?))
+    Ok((options, command.collect::<Result<_, _>>()?))
 }

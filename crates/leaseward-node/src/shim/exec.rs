@@ -156,6 +156,9 @@ impl Job {
             nix::unistd::setgid(user.gid).map_err(step("set group"))?;
             nix::unistd::setuid(user.uid).map_err(step("set user"))?;
         }
+        // Without a namespace, this is all that stops the main process if init and the shim are killed together. A
+        // change of user clears the setting.
+        let _ = nix::sys::prctl::set_pdeathsig(Some(nix::sys::signal::Signal::SIGKILL));
         if let Some(directory) = &self.directory {
             nix::unistd::chdir(directory.as_c_str()).map_err(step("change to its directory"))?;
         }

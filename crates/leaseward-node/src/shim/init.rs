@@ -4,7 +4,8 @@
 //! - Init dies with the shim. When init exits for any reason, the kernel kills every process in the namespace.
 //! - The server starts only when the shim allows it, after the timer is armed and the run is recorded.
 //!
-//! Init has no kill timer of its own, because the kernel would ignore the signal.
+//! Init has no kill timer of its own, because the kernel would ignore the signal. Without a namespace, init outlives
+//! the shim and kills the server itself; see [`super::unfenced`].
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
@@ -20,7 +21,8 @@ use rustix::process::WaitOptions;
 use serde::{Deserialize, Serialize};
 
 use super::exec::{Job, silence_stdin, silence_stdout};
-use super::isolate;
+use super::{isolate, unfenced};
+use crate::files::Files;
 
 /// The shim's word to init.
 pub(super) const GO: u8 = b'G';
@@ -53,7 +55,25 @@ pub(super) fn run(link: &OwnedFd, job: &Job, stop: Option<&Job>, lock_memory: bo
     if let Err(error) = isolate::mount_proc() {
         eprintln!("cannot mount a private /proc; the server sees the host's: {error}");
     }
-    let Ok(signals) = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), SfdFlags::SFD_CLOEXEC) else {
+    supervise(link, job, stop, &SigSet::from(Signal::SIGCHLD))
+}
+
+/// Runs init without a PID namespace; returns its exit code once it has no descendants.
+pub(super) fn run_unfenced(link: &OwnedFd, job: &Job, stop: Option<&Job>, files: Option<&Files>) -> i32 {
+    let _ = prctl::set_name(c"leaseward-init");
+    // The closed link reports the shim's death. SIGCONT lets a stopped init see it.
+    let prepared = prctl::set_child_subreaper(true).and_then(|()| prctl::set_pdeathsig(Some(Signal::SIGCONT)));
+    let code = match prepared.is_ok() && told_to_go(link) {
+        true => supervise(link, job, stop, &(Signal::SIGCHLD | Signal::SIGUSR1)),
+        false => 1,
+    };
+    unfenced::kill_descendants(files);
+    code
+}
+
+/// Starts the server. Returns when its main process exits, the shim dies, or SIGUSR1 is among `signals` and arrives.
+fn supervise(link: &OwnedFd, job: &Job, stop: Option<&Job>, signals: &SigSet) -> i32 {
+    let Ok(signals) = SignalFd::with_flags(signals, SfdFlags::SFD_CLOEXEC) else {
         return 1;
     };
     let server = match job.start(|| report(link, &Report::Here)) {
@@ -77,8 +97,10 @@ pub(super) fn run(link: &OwnedFd, job: &Job, stop: Option<&Job>, lock_memory: bo
         let mut look = [PollFd::new(link.as_fd(), PollFlags::POLLIN), PollFd::new(signals.as_fd(), PollFlags::POLLIN)];
         let _ = poll(&mut look, PollTimeout::NONE);
         let [asked, signalled] = look.map(|each| each.any().unwrap_or(true));
-        if signalled {
-            let _ = signals.read_signal();
+        if signalled && matches!(signals.read_signal(), Ok(Some(signal)) if signal.ssi_signo == Signal::SIGUSR1 as u32)
+        {
+            report(link, &Report::Exited(Exit::Signal(libc::SIGKILL)));
+            return 128 + libc::SIGKILL;
         }
         if asked {
             let mut word = [0];

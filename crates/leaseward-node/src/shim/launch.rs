@@ -23,15 +23,17 @@ use crate::files::{self, Files, LiveRecord};
 use crate::limits::{ADOPT_WAIT, LAUNCH_WAIT, SHIM_LINGER};
 use crate::os::process::{Pidfd, ProcessId};
 use crate::shim::link::{Lines, Link};
-use crate::shim::marks;
 use crate::shim::protocol::{COMMAND_FOLLOWS, Order, PassedFd, Reply, Request, Status, Work};
 use crate::shim::spares::Spares;
+use crate::shim::{marks, unfenced};
 
 /// How a shim is started.
 #[derive(Debug, Clone)]
 pub(crate) struct Program {
     pub(crate) exe: PathBuf,
     pub(crate) arguments: Vec<OsString>,
+    /// Whether the shim creates no PID namespace (fence level F0).
+    pub(crate) unfenced: bool,
 }
 
 /// A shim whose server executes, or did a moment ago.
@@ -46,12 +48,13 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    fn take(status: Status, lines: Lines) -> Result<Self, String> {
-        let open = |process: ProcessId| match process.open() {
+    fn take(status: Status, lines: Lines, unfenced: bool) -> Result<Self, String> {
+        let open = |process: ProcessId, opened: std::io::Result<Option<Pidfd>>| match opened {
             Ok(found) => Ok(found.map(Arc::new)),
             Err(error) => Err(format!("open process {}: {error}", process.pid)),
         };
-        let (init, shim) = (open(status.init)?, open(status.shim)?);
+        let init = open(status.init, unfenced::open_init(status.init, unfenced))?;
+        let shim = open(status.shim, status.shim.open())?;
         let (link, over) = Link::over(&status.server, lines);
         Ok(Self { status, link, over, init, shim })
     }
@@ -70,6 +73,7 @@ pub(crate) struct CommandInputs {
 pub(crate) struct IdleShim {
     child: Child,
     socket: std::os::unix::net::UnixStream,
+    unfenced: bool,
 }
 
 impl IdleShim {
@@ -91,11 +95,12 @@ impl IdleShim {
     fn start(program: &Program, fill: impl FnOnce(&mut Command)) -> Result<Self, String> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(|e| format!("create a socket: {e}"))?;
         let mut command = Command::new(&program.exe);
-        command.args(&program.arguments).arg(COMMAND_FOLLOWS).stdin(Stdio::from(OwnedFd::from(theirs)));
+        command.args(&program.arguments).args(program.unfenced.then_some(unfenced::OPTION));
+        command.arg(COMMAND_FOLLOWS).stdin(Stdio::from(OwnedFd::from(theirs)));
         fill(&mut command);
         // The command holds our copy of the shim's end, which would keep the connection open after the shim's death.
         let child = command.spawn().map_err(|e| format!("run {}: {e}", program.exe.display()))?;
-        Ok(Self { child, socket: ours })
+        Ok(Self { child, socket: ours, unfenced: program.unfenced })
     }
 
     /// Returns whether it is still there.
@@ -105,7 +110,7 @@ impl IdleShim {
 
     /// Gives it its order and waits until what it guards executes. What it is lent becomes the descriptor of that name.
     async fn obey(self, order: &Order, lends: PassedFd, lent: &OwnedFd) -> Result<Running, LaunchFailure> {
-        let Self { child, socket } = self;
+        let Self { child, socket, unfenced } = self;
         let rights = [lent.as_raw_fd()];
         let word = [lends as u8];
         let lend = [ControlMessage::ScmRights(&rights)];
@@ -113,7 +118,7 @@ impl IdleShim {
         let begun = match greeted {
             Ok(_) => {
                 let late = || Err(LaunchFailure::Failed("timed out waiting for the shim".to_owned()));
-                timeout(LAUNCH_WAIT, begin(socket, order)).await.unwrap_or_else(|_| late())
+                timeout(LAUNCH_WAIT, begin(socket, order, unfenced)).await.unwrap_or_else(|_| late())
             }
             Err(error) => Err(LaunchFailure::Gone(format!("send the handshake to the shim: {error}"))),
         };
@@ -168,7 +173,7 @@ pub(crate) async fn command(program: &Program, order: &Order, lent: &CommandInpu
     Ok(IdleShim::for_a_command(program, order, lent)?.obey(order, PassedFd::Stdin, &lent.stdin).await?)
 }
 
-async fn begin(ours: std::os::unix::net::UnixStream, order: &Order) -> Result<Running, LaunchFailure> {
+async fn begin(ours: std::os::unix::net::UnixStream, order: &Order, unfenced: bool) -> Result<Running, LaunchFailure> {
     let failed = |what: &str, error: std::io::Error| LaunchFailure::Failed(format!("{what}: {error}"));
     let stream = ours.set_nonblocking(true).and_then(|()| UnixStream::from_std(ours));
     let mut lines = Lines::new(stream.map_err(|error| failed("set up the shim socket", error))?);
@@ -177,7 +182,7 @@ async fn begin(ours: std::os::unix::net::UnixStream, order: &Order) -> Result<Ru
         .await
         .map_err(|error| LaunchFailure::Gone(format!("send the start request to the shim: {error}")))?;
     match lines.read().await {
-        Ok(Reply::Started(status)) => Running::take(status, lines).map_err(LaunchFailure::Failed),
+        Ok(Reply::Started(status)) => Running::take(status, lines, unfenced).map_err(LaunchFailure::Failed),
         Ok(Reply::Failed { why }) => Err(LaunchFailure::Failed(why)),
         Ok(other) => Err(LaunchFailure::Failed(format!("unexpected response from the shim: {other:?}"))),
         Err(error) => Err(LaunchFailure::Gone(format!("the shim exited before starting the server: {error}"))),
@@ -213,12 +218,16 @@ async fn end_init(files: &Files, shim: Option<u32>, order: &Order) -> std::io::R
         Ok(live) => live,
         // Without a record of this very shim, init was never let go.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        Err(_) if unfenced::may_run(files) => return Err(std::io::Error::other(unfenced::advice(files))),
         Err(_) => return files.prove_unlocked(),
     };
     if Some(live.shim.pid) == shim && live.order.token == order.token {
-        if let Some(init) = live.init.open()? {
+        if let Some(init) = unfenced::open_init(live.init, unfenced::may_run(files))? {
             init.kill();
             proven_end(&init).await;
+        }
+        if unfenced::may_run(files) {
+            return Err(std::io::Error::other(unfenced::advice(files)));
         }
         files.forget_live();
     }
@@ -235,7 +244,9 @@ pub(crate) async fn find(files: &Files, boot_id: &str) -> Result<Running, String
         let mut lines = Lines::new(stream);
         lines.write(&Request::Status).await.map_err(|e| format!("request the shim's status: {e}"))?;
         match lines.read().await {
-            Ok(Reply::Status(status)) if status.boot_id == boot_id => Running::take(status, lines),
+            Ok(Reply::Status(status)) if status.boot_id == boot_id => {
+                Running::take(status, lines, unfenced::may_run(files))
+            }
             Ok(other) => Err(format!("unexpected response from the shim: {other:?}")),
             Err(error) => Err(format!("read the shim's status: {error}")),
         }
@@ -256,6 +267,9 @@ pub(crate) async fn see_off(
 ) -> (crate::BootInstant, Exit) {
     if let Some(init) = init {
         proven_end(init).await;
+    }
+    if let Some(files) = files {
+        unfenced::proven_dead(files).await;
     }
     let proven = crate::BootInstant::now();
     let told = timeout(SHIM_LINGER, over).await.ok().and_then(Result::ok);

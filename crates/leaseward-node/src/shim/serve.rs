@@ -18,9 +18,9 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, UnixCredentials, getsockop
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
 
-use super::Channel;
 use super::init::{Report, STOP};
 use super::timer::KillTimer;
+use super::{Channel, unfenced};
 use crate::files::{self, ExitRecord, Files};
 use crate::limits::{CLIENTS_MAX, DEADLINE_AHEAD_MAX, LINE_BYTES_MAX};
 use crate::os::clock::BootInstant;
@@ -48,6 +48,8 @@ pub(super) struct Shim {
     /// Whether init may still say something. Its end of the link closes before the last process is gone.
     pub(super) init_speaks: bool,
     pub(super) init_fd: Pidfd,
+    /// Whether the server runs without a PID namespace.
+    pub(super) unfenced: bool,
     /// Set once the server executes.
     pub(super) started: bool,
     /// Why it does not.
@@ -245,9 +247,13 @@ impl Shim {
 
     /// Records the end and tells it to everybody. Init is gone, and the kernel ends a namespace's init last.
     fn finish(self, clients: &[Client]) -> Result<(), String> {
-        let at = BootInstant::now();
         let status = self.status;
         let init = waitpid(Pid::from_raw(i32::try_from(status.init.pid).unwrap_or(0)), None);
+        if self.unfenced {
+            // If init was killed, its descendants are now ours.
+            unfenced::kill_descendants(self.files.as_ref());
+        }
+        let at = BootInstant::now();
         let exit = match (self.exit, init) {
             (Some(exit), _) => exit,
             (None, Ok(WaitStatus::Signaled(_, signal, _))) => Exit::Signal(signal as i32),

@@ -18,12 +18,13 @@ use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, send, setsoc
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 
-use super::Channel;
+use super::entry::Options;
 use super::exec::{Job, silence_stdin, silence_stdout};
 use super::init::{self, GO};
 use super::isolate::{self, Isolation, Maps};
 use super::serve::Shim;
 use super::timer::KillTimer;
+use super::{Channel, unfenced};
 use crate::files::{self, Files, LiveRecord};
 use crate::limits::DEADLINE_AHEAD_MAX;
 use crate::os::clock::{BootInstant, boot_id};
@@ -37,11 +38,11 @@ impl Shim {
         order: Order,
         channel: &mut Channel,
         command_line: Vec<CString>,
-        kernel_timer: bool,
+        options: Options,
     ) -> Result<Self, String> {
         let boot = boot_id().map_err(|e| format!("read the boot id: {e}"))?;
         check(&order, &boot, BootInstant::now())?;
-        let timer = KillTimer::arm(order.deadline, kernel_timer).map_err(|e| format!("arm the timer: {e}"))?;
+        let timer = KillTimer::arm(order.deadline, options.kernel_timer).map_err(|e| format!("arm the timer: {e}"))?;
         let (job, stop) = Job::of(&order, command_line)?;
         let (files, stop_grace) = match &order.work {
             Work::Server { run_dir, spec, .. } => {
@@ -52,8 +53,14 @@ impl Shim {
         };
         let lock = files.as_ref().map(lock).transpose()?;
         let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
-        let isolation = isolate::enter(&Maps::of_this_process()).map_err(|e| format!("make a PID namespace: {e}"))?;
-        let privileged = isolation == Isolation::Privileged;
+        let privileged = if options.unfenced {
+            nix::sys::prctl::set_child_subreaper(true).map_err(|e| format!("become a subreaper: {e}"))?;
+            false
+        } else {
+            let isolation =
+                isolate::enter(&Maps::of_this_process()).map_err(|e| format!("make a PID namespace: {e}"))?;
+            isolation == Isolation::Privileged
+        };
         let real_time = order.real_time && kernel::schedule_real_time().is_ok();
         // Without privilege a lock on future pages makes later allocations fail at the limit.
         let locked = order.real_time && super::lock_memory(privileged);
@@ -71,10 +78,13 @@ impl Shim {
             // Init's copies: with these open, the shim's death would go unseen by its clients and by init.
             drop((ours.take(), listener.take(), signals.take()));
             (channel.stream, channel.stdin) = (None, None);
-            init::run(&theirs, &job, stop.as_ref(), locked && privileged)
+            match options.unfenced {
+                true => init::run_unfenced(&theirs, &job, stop.as_ref(), files.as_ref()),
+                false => init::run(&theirs, &job, stop.as_ref(), locked && privileged),
+            }
         })
         .map_err(|e| format!("fork: {e}"))?;
-        let held_back = PendingInit(Some(Pid::from_raw(pid)));
+        let held_back = PendingInit(Some(Pid::from_raw(pid)), files.clone());
         drop(theirs);
         let (Some(init_link), Some(signals)) = (ours, signals) else {
             return Err("fork returned twice".to_owned());
@@ -84,7 +94,9 @@ impl Shim {
 
         let identify = |pid: u32| ProcessId::of(pid).map_err(|e| format!("read /proc/{pid}/stat: {e}"));
         let init = identify(u32::try_from(pid).unwrap_or(0))?;
-        let init_fd = init.open().map_err(|e| format!("open init: {e}"))?.ok_or("init is gone")?;
+        let init_fd = unfenced::open_init(init, options.unfenced)
+            .map_err(|e| format!("open init: {e}"))?
+            .ok_or("init is gone")?;
         let status = Status {
             server: order.server.clone(),
             token: order.token,
@@ -97,6 +109,9 @@ impl Shim {
             real_time,
         };
         if let Some(files) = &files {
+            // An existing marker is stale, because the supervisor starts a run only after the last one is proven dead.
+            let marked = if options.unfenced { files::write(&files.unfenced(), &init) } else { unfenced::clear(files) };
+            marked.map_err(|e| format!("update {}: {e}", files.unfenced().display()))?;
             let live = LiveRecord { order: order.clone(), shim: status.shim, init };
             files::write(&files.live(), &live).map_err(|e| format!("write {}: {e}", files.live().display()))?;
         }
@@ -118,6 +133,7 @@ impl Shim {
             init_link,
             init_speaks: true,
             init_fd,
+            unfenced: options.unfenced,
             started: false,
             failed: None,
             exit: None,
@@ -129,7 +145,7 @@ impl Shim {
 
 /// An init that has not been released yet. Dropping this kills and reaps it: init shares the server's lock, and could
 /// otherwise outlive the shim long enough to block the next start.
-struct PendingInit(Option<Pid>);
+struct PendingInit(Option<Pid>, Option<Files>);
 
 impl PendingInit {
     fn has_gone_ahead(mut self) {
@@ -143,6 +159,7 @@ impl Drop for PendingInit {
         if let Some(init) = self.0 {
             let _ = kill(init, Signal::SIGKILL);
             let _ = waitpid(init, None);
+            let _ = self.1.as_ref().map(unfenced::clear);
         }
     }
 }

@@ -29,9 +29,9 @@ use crate::limits::{ADOPT_WAIT, DYING_AGENT_WAIT};
 use crate::os::cgroup;
 use crate::os::clock::{BootInstant, boot_id};
 use crate::os::process::Pidfd;
-use crate::resources;
-use crate::shim::launch;
 use crate::shim::protocol::{Order, Work};
+use crate::shim::{launch, unfenced};
+use crate::{fence, resources};
 
 impl Owner {
     /// Takes over the run directory.
@@ -49,13 +49,17 @@ impl Owner {
             };
             return Err(Error::BadOrder { server: "*".to_owned(), why: format!("{} {why}", dir.display()) });
         }
+        let forbidden = tokio::task::spawn_blocking(fence::namespaces_forbidden).await.map_err(|_| Error::Closed)?;
+        if let Some(fence::NamespacesForbidden { cause, fix }) = forbidden {
+            warn!(cause, fix, "fence level F0: only servers with requires_fence = \"F0\" can run on this machine");
+        }
         let lock = lock_soon(&run_dir).await?;
         cgroup::remove_left_ones();
         let boot_id = boot_id().map_err(io_error("read", "/proc/sys/kernel/random/boot_id"))?;
         if let Err(error) = forget_torn_records(&run_dir, &boot_id) {
             warn!(%error, "failed to clean up corrupt records from the previous boot");
         }
-        let mut owner = Self::new(config, boot_id, events, lock);
+        let mut owner = Self::new(config, boot_id, events, lock, forbidden.is_some());
         let mut adopted = Vec::new();
         for server in servers(&run_dir)? {
             adopted.extend(owner.take_over(&Files::of(&run_dir, &server), &server).await?);
@@ -94,7 +98,7 @@ impl Owner {
                 process.kill();
             }
             let both = [running.init.clone(), running.shim.clone()];
-            if !self.ended_in_time(&both).await? {
+            if !self.ended_in_time(&both).await? || unfenced::may_run(files) {
                 let (token, attempt) = (running.status.token, running.status.attempt);
                 // What surrounds it is on record apart; of the rest nothing is known.
                 let spec = match resources::record(files).ok().flatten().map(|record| record.order.work) {
@@ -115,6 +119,9 @@ impl Owner {
                 files.live(),
                 &format!("{error}; {server} may run until its deadline: start the agent after that"),
             ));
+        }
+        if read.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::NotFound) && unfenced::may_run(files) {
+            return Err(unknown(files.live(), &unfenced::advice(files)));
         }
         // After a boot nothing lives, and process ids mean others.
         let live = read.ok().filter(|live| live.order.boot_id == self.boot_id);
@@ -148,10 +155,11 @@ impl Owner {
             }
             Err(why) => info!(%server, why, "shim unreachable; killing any remaining server processes"),
         }
-        let open = |process: crate::os::process::ProcessId| process.open().map_err(io_error("open", "/proc"));
-        let both = [open(live.init)?.map(Arc::new), open(live.shim)?.map(Arc::new)];
+        let init = unfenced::open_init(live.init, unfenced::may_run(files)).map_err(io_error("open", "/proc"))?;
+        let shim = live.shim.open().map_err(io_error("open", "/proc"))?;
+        let both = [init.map(Arc::new), shim.map(Arc::new)];
         both.iter().rev().flatten().for_each(|process| process.kill());
-        if !self.ended_in_time(&both).await? {
+        if !self.ended_in_time(&both).await? || unfenced::may_run(files) {
             self.adopt_dying(&name, (live.order.token, live.order.attempt), spec, live.init, &both);
             return Ok(None);
         }

@@ -8,8 +8,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use leaseward_state::Code;
 use leaseward_state::name::ServerName;
-use leaseward_state::server::{Announce, HookStep};
+use leaseward_state::server::{Announce, FenceLevel, HookStep};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -229,6 +230,14 @@ pub(super) async fn launch_in(
     around: Option<ServerResources>,
     until: &DeadlineWatch,
 ) -> Result<Running, Failure> {
+    if let Work::Server { spec, .. } = &order.work
+        && spares.program.unfenced
+        && spec.requires_fence > FenceLevel::F0
+    {
+        let (required, code) = (spec.requires_fence, Code::NamespacesForbidden.as_str());
+        let why = format!("the server requires fence level {required}, but this machine forbids namespaces ({code})");
+        return Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) });
+    }
     if let Some(around) = around {
         let made = around.up(until).await?;
         if let Work::Server { cgroup, .. } = &mut order.work {

@@ -36,6 +36,8 @@ pub(super) enum Notice {
     Down(Result<(), Failure>),
     DownDue,
     Looked(Result<(), String>, Verdict),
+    /// Init has exited, but at fence level F0 other processes may remain.
+    Unproven,
     Ended {
         at: BootInstant,
         exit: Exit,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec};
 use leaseward_state::token::FencingToken;
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use super::around::{is_hopeless_here, refusal};
 use super::entry::{Conclusion, Entry, Notice, State, check, order};
@@ -20,13 +20,13 @@ use super::{NodeEventKind, Started, StopMode};
 use crate::error::Error;
 use crate::files::Files;
 use crate::hook::outcome::HookOutcome;
-use crate::limits::TRY_LATER_PAUSE;
+use crate::limits::{SHIM_LINGER, TRY_LATER_PAUSE};
 use crate::os::clock::BootInstant;
 use crate::os::process::{Pidfd, ProcessId};
 use crate::resources::{self, Failure};
 use crate::shim::launch::{self, Running};
-use crate::shim::marks;
 use crate::shim::protocol::{Order, Request};
+use crate::shim::{marks, unfenced};
 use crate::supervisor::health::{self, Verdict};
 use crate::supervisor::probe::ProbeContext;
 use crate::supervisor::restart::{self, Next};
@@ -46,6 +46,7 @@ impl Owner {
             Notice::Down(outcome) => self.taken_down(server, outcome),
             Notice::DownDue => self.take_down(server),
             Notice::Looked(look, verdict) => self.looked(server, look, verdict),
+            Notice::Unproven => self.unproven(server),
             Notice::Ended { at, exit } => self.ended(server, at, exit),
             Notice::RestartDue => self.restart(server),
         }
@@ -76,7 +77,14 @@ impl Owner {
         let (run, stop) = (entry.run, entry.stop);
         self.emit(server, NodeEventKind::Started { pid });
         let files = Files::of(&self.config.run_dir, server.as_str());
+        let (notices, name) = (self.notices.clone(), server.clone());
         self.send_later(server, run, async move {
+            if let Some(init) = &init {
+                launch::proven_end(init).await;
+            }
+            if tokio::time::timeout(SHIM_LINGER, unfenced::proven_dead(&files)).await.is_err() {
+                let _ = notices.send((name, run, Notice::Unproven)).await;
+            }
             let (at, exit) = launch::see_off(Some(&files), &status, init.as_deref(), shim.as_deref(), over).await;
             Notice::Ended { at, exit }
         });
@@ -197,6 +205,17 @@ impl Owner {
         }
     }
 
+    /// Reports an unfenced run that has lost its init without a proof of death. Nothing restarts until there is one.
+    fn unproven(&mut self, server: &ServerName) {
+        let Some(entry) = self.entries.get_mut(server) else { return };
+        if let State::Running { checks: Some(checks), .. } = std::mem::replace(&mut entry.state, State::Dying) {
+            checks.abort();
+        }
+        let why = unfenced::advice(&Files::of(&self.config.run_dir, server.as_str()));
+        error!(%server, token = %entry.token, "{why}");
+        self.emit(server, NodeEventKind::Stuck { step: HookStep::PostStop, why });
+    }
+
     fn ended(&mut self, server: &ServerName, at: BootInstant, exit: Exit) {
         let certificate = self.certificate(server, at, exit);
         let Some(entry) = self.entries.get_mut(server) else {
@@ -307,14 +326,19 @@ impl Owner {
         (entry.run, entry.state, entry.stop) = (self.runs, State::Dying, Some(StopMode::Force));
         let run = entry.run;
         self.entries.insert(server.clone(), entry);
-        let why = "the server's processes have not exited after SIGKILL; check for hung storage".to_owned();
-        self.emit(server, NodeEventKind::Stuck { step: HookStep::PostStop, why });
         let files = Files::of(&self.config.run_dir, server.as_str());
+        if unfenced::may_run(&files) {
+            self.unproven(server);
+        } else {
+            let why = "the server's processes have not exited after SIGKILL; check for hung storage".to_owned();
+            self.emit(server, NodeEventKind::Stuck { step: HookStep::PostStop, why });
+        }
         let (dying, boot_id) = (dying.clone(), self.boot_id.clone());
         self.send_later(server, run, async move {
             for process in dying.iter().flatten() {
                 launch::proven_end(process).await;
             }
+            unfenced::proven_dead(&files).await;
             let exit = files.exit_of(init, &boot_id).map_or(Exit::Unseen, |record| record.exit);
             files.forget_live();
             Notice::Ended { at: BootInstant::now(), exit }

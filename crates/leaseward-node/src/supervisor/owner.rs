@@ -118,10 +118,16 @@ pub(super) struct Owner {
 }
 
 impl Owner {
-    pub(super) fn new(config: NodeConfig, boot_id: String, events: mpsc::Sender<NodeEvent>, lock: File) -> Self {
+    pub(super) fn new(
+        config: NodeConfig,
+        boot_id: String,
+        events: mpsc::Sender<NodeEvent>,
+        lock: File,
+        unfenced: bool,
+    ) -> Self {
         let (notices, noticed) = mpsc::channel(NOTICES_WAITING_MAX);
         let addresses = Addresses::new(config.run_dir.join(ADDRESSES), config.interfaces.clone());
-        let program = Program { exe: config.shim_exe.clone(), arguments: config.shim_arguments.clone() };
+        let program = Program { exe: config.shim_exe.clone(), arguments: config.shim_arguments.clone(), unfenced };
         Self {
             spares: Arc::new(Spares::of(program)),
             held: BTreeSet::new(),

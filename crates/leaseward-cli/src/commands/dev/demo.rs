@@ -98,8 +98,10 @@ async fn define_server(cluster: &DevCluster, api: &Api) -> Result<(), Diagnostic
     let address = cluster.server_address();
     let command =
         [program().display().to_string(), "demo-server".into(), address.to_string(), files.display().to_string()];
+    let unfenced = leaseward_node::fence::namespaces_forbidden().is_some();
+    let fence = if unfenced { "requires_fence = \"F0\"\ngrace = \"2s\"\n" } else { "" };
     let text = format!(
-        "command = {}\nconfig = [\"demo\"]\nstart_timeout = \"20s\"\nstop_grace = \"2s\"\n\
+        "{fence}command = {}\nconfig = [\"demo\"]\nstart_timeout = \"20s\"\nstop_grace = \"2s\"\n\
          [check]\ntype = \"http\"\nurl = \"http://{address}/healthz\"\ninterval = \"250ms\"\ntimeout = \"1s\"\nmisses = 3\n",
         serde_json::to_string(&command).expect("strings serialize to JSON"),
     );
