@@ -29,6 +29,31 @@ const BTRFS: rustix::fs::FsWord = 0x9123_683e;
 const BENEATH: ResolveFlags = ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 const ON_THIS_MOUNT: ResolveFlags = BENEATH.union(ResolveFlags::NO_XDEV);
 
+fn unsupported(why: &str) -> std::io::Error {
+    std::io::Error::new(std::io::ErrorKind::Unsupported, why)
+}
+
+fn has_openat2() -> bool {
+    rustix::fs::openat2(rustix::fs::CWD, "/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::empty())
+        .is_ok()
+}
+
+/// Calls `renameat2`, and explains the "Invalid argument" of a file system that lacks its flags.
+fn rename_with<P: rustix::path::Arg>(
+    from: impl AsFd,
+    old: P,
+    to: impl AsFd,
+    new: P,
+    flags: RenameFlags,
+) -> std::io::Result<()> {
+    rustix::fs::renameat_with(from, old, to, new, flags).map_err(|errno| match errno {
+        Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP => unsupported(
+            "the file system lacks the renameat2 flags, as NFS and ZFS before 2.2 do; use ext4, xfs or btrfs",
+        ),
+        errno => errno.into(),
+    })
+}
+
 /// Syncs of directories and of file systems that fail, and links that are refused, in tests: those of this thread.
 #[cfg(test)]
 pub(crate) mod failing {
@@ -185,6 +210,11 @@ impl Dir {
         let opened = rustix::fs::openat2(&self.fd, Path::new(relative), flags, Mode::from_raw_mode(mode), within);
         opened.map_err(|error| match error {
             Errno::XDEV if within == ON_THIS_MOUNT => Error::OtherFileSystem { path: self.path.join(relative) },
+            // Old seccomp profiles answer unknown calls with EPERM, which a file can also cause.
+            Errno::NOSYS | Errno::PERM if !has_openat2() => {
+                let why = "openat2 is unavailable; use Linux 5.10 or later, and allow the call in the seccomp profile";
+                Error::io("open", self.path.join(relative), unsupported(why))
+            }
             error => Error::io("open", self.path.join(relative), error),
         })
     }
@@ -253,28 +283,26 @@ impl Dir {
 
     /// Renames below this directory. `to` must not exist.
     pub(crate) fn rename(&self, from: &str, to: &str) -> Result<()> {
-        rustix::fs::renameat_with(&self.fd, from, &self.fd, to, RenameFlags::NOREPLACE)
-            .map_err(at("rename", self.path.join(from)))
+        rename_with(&self.fd, from, &self.fd, to, RenameFlags::NOREPLACE).map_err(at("rename", self.path.join(from)))
     }
 
     /// Makes `one` and `other` change places in one step.
     pub(crate) fn exchange(&self, one: &str, other: &str) -> Result<()> {
-        rustix::fs::renameat_with(&self.fd, one, &self.fd, other, RenameFlags::EXCHANGE)
+        rename_with(&self.fd, one, &self.fd, other, RenameFlags::EXCHANGE)
             .map_err(at("exchange", self.path.join(other)))
     }
 
     /// Makes `name` here and `theirs` in `other` change places in one step.
     pub(crate) fn exchange_with(&self, name: impl AsRef<OsStr>, other: &Self, theirs: impl AsRef<OsStr>) -> Result<()> {
         let (name, theirs) = (Path::new(name.as_ref()), Path::new(theirs.as_ref()));
-        rustix::fs::renameat_with(&self.fd, name, &other.fd, theirs, RenameFlags::EXCHANGE)
+        rename_with(&self.fd, name, &other.fd, theirs, RenameFlags::EXCHANGE)
             .map_err(at("exchange", self.path.join(name)))
     }
 
     /// Renames `name` here to `to` in `other`, where nothing may stand.
     pub(crate) fn move_to(&self, name: impl AsRef<OsStr>, other: &Self, to: impl AsRef<OsStr>) -> Result<()> {
         let (name, to) = (Path::new(name.as_ref()), Path::new(to.as_ref()));
-        rustix::fs::renameat_with(&self.fd, name, &other.fd, to, RenameFlags::NOREPLACE)
-            .map_err(at("rename", self.path.join(name)))
+        rename_with(&self.fd, name, &other.fd, to, RenameFlags::NOREPLACE).map_err(at("rename", self.path.join(name)))
     }
 
     pub(crate) fn set_mode(&self, mode: u32) -> Result<()> {

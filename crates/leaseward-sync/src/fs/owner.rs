@@ -46,7 +46,7 @@ impl Owners {
     ///
     /// # Errors
     /// As [`Self::check`]. [`Error::NoOwner`]: who is unknown now may be known in a minute.
-    pub(crate) fn find(text: &str) -> Result<Self> {
+    pub fn find(text: &str) -> Result<Self> {
         let mut owners = Self::default();
         for (pattern, owner) in parse(text)? {
             let owner = find(owner)?;
@@ -56,6 +56,11 @@ impl Owners {
             }
         }
         Ok(owners)
+    }
+
+    /// Returns the ID of each user that the policy names.
+    pub fn users(&self) -> impl Iterator<Item = u32> {
+        self.all.iter().chain(self.some.iter().map(|(_, owner)| owner)).map(|owner| owner.user)
     }
 
     /// Returns the required owner of a path, or `None` if the policy sets none.
