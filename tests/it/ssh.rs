@@ -317,3 +317,27 @@ async fn bad_answers_have_codes_and_break_nothing() {
     story.connected(2).await;
     assert!(story.host.near_lives());
 }
+
+#[tokio::test]
+async fn machine_check_tells_an_unknown_host_from_a_refused_key() {
+    let Some(host) = Host::start().await else { return };
+    host.with_control_script();
+    let (settings, config) = (host.path("check.toml"), host.path("ssh_config"));
+    std::fs::write(&settings, format!("node.data = {:?}", host.path("data"))).unwrap();
+    for (known_hosts, key, code, expected) in [
+        ("known_hosts", "key", 0, "logged in without a prompt"),
+        ("missing", "key", 1, "known_hosts"),
+        ("known_hosts", "host_key", 1, "ssh-copy-id"),
+    ] {
+        let (port, known_hosts, key) = (host.port, host.path(known_hosts), host.path(key));
+        let text = format!(
+            "Port {port}\nUserKnownHostsFile {known_hosts:?}\nIdentityFile {key:?}\nIdentityAgent none\nRemoteCommand tmux\n"
+        );
+        std::fs::write(&config, text).unwrap();
+        let mut check = std::process::Command::new(leaseward_tests::binary());
+        check.args(["machine", "check", "--offline", "--ssh", "127.0.0.1", "--config"]).arg(&settings);
+        let output = check.arg(format!("--ssh-option=-F{}", config.display())).output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.code() == Some(code) && printed.contains(expected), "{output:?}");
+    }
+}

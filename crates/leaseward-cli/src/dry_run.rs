@@ -6,8 +6,8 @@
 use leaseward_state::Code;
 
 use crate::args::{
-    BackupCommand, Command, ConfigCommand, ContextCommand, NodeCommand, RemoteAgent, RemoteCommand, RemoteRun,
-    TokenCommand,
+    BackupCommand, Command, ConfigCommand, ContextCommand, MachineCommand, NodeCommand, RemoteAgent, RemoteCommand,
+    RemoteRun, TokenCommand,
 };
 use crate::commands::run::OWN_ERROR;
 use crate::output::diagnostic::Diagnostic;
@@ -27,6 +27,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         Command::Agent(agent) if !agent.check => "agent",
         // It writes to the disk that it looks at.
         Command::Doctor(_) => "doctor",
+        Command::Machine(MachineCommand::Check { .. }) => "machine check",
         Command::Run(_) => "run",
         Command::Man { dir: Some(_), .. } => "man --dir",
         Command::Remote(RemoteCommand::Run(RemoteRun { check: false, .. })) => "remote run",

@@ -1,5 +1,12 @@
 //! Tests `leaseward doctor` on this machine, as the current user and, when that is root, also as an unprivileged user.
 
+#[path = "doctor/machine_check.rs"]
+mod machine_check;
+#[path = "doctor/sandbox.rs"]
+mod sandbox;
+#[path = "doctor/unfenced.rs"]
+mod unfenced;
+
 use std::fs;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;

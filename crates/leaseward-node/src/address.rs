@@ -19,6 +19,7 @@ mod claim;
 mod connections;
 mod error;
 mod frame;
+pub(crate) mod inspect;
 mod link;
 mod netlink;
 mod nft;

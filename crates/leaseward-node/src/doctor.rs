@@ -2,3 +2,7 @@
 
 pub mod attack;
 pub mod checkup;
+pub mod directory;
+pub mod host;
+pub mod program;
+pub mod server;

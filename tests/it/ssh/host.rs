@@ -28,7 +28,7 @@ pub(super) struct Host {
     near: Vec<Near>,
     /// Where it is reached.
     address: String,
-    port: u16,
+    pub(super) port: u16,
     network: Option<Network>,
 }
 

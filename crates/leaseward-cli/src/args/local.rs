@@ -30,14 +30,19 @@ pub(crate) struct DoctorArguments {
     /// Directory whose disk to check. Default: `node.data` from --config, or else the temporary directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
-    /// Agent settings file from which to take the data directory and watchdog device.
+    /// Agent settings file whose directories, interfaces and watchdog device to check.
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Watchdog device to inspect. The device is never opened, because that could reset the machine.
     #[arg(long, value_name = "DEVICE")]
     pub(crate) watchdog: Option<PathBuf>,
-    /// Test fencing: start test servers that resist being killed, inject faults ("attacks"), and count survivors.
+    /// Also check this machine against the cluster's servers and config sets.
     #[arg(long)]
+    pub(crate) cluster: bool,
+    #[command(flatten)]
+    pub(crate) inputs: CheckInputs,
+    /// Test fencing: start test servers that resist being killed, inject faults ("attacks"), and count survivors.
+    #[arg(long, conflicts_with_all = ["cluster", "file", "policy", "ssh"])]
     pub(crate) fence: bool,
     /// Number of trials per attack, with --fence.
     #[arg(
@@ -54,6 +59,23 @@ pub(crate) struct DoctorArguments {
     /// With --fence, also suspend this machine for a few seconds, if supported, while lease deadlines pass.
     #[arg(long, requires = "fence")]
     pub(crate) suspend: bool,
+}
+
+// No doc comment: it would replace the help of `doctor` and `machine check`.
+#[derive(Debug, Args)]
+pub(crate) struct CheckInputs {
+    /// Server spec to check against this machine; repeat for several.
+    #[arg(short, long, value_name = "FILE")]
+    pub(crate) file: Vec<PathBuf>,
+    /// Config policy to check, in a file named after its set, such as app.toml; repeat for several.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) policy: Vec<PathBuf>,
+    /// SSH destination that must accept a login without a prompt; repeat for several.
+    #[arg(long, value_name = "DESTINATION")]
+    pub(crate) ssh: Vec<String>,
+    /// Extra argument for ssh, as for `remote run`; repeat for several.
+    #[arg(long, requires = "ssh", allow_hyphen_values = true)]
+    pub(crate) ssh_option: Vec<String>,
 }
 
 #[derive(Debug, Args)]

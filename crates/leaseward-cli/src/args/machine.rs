@@ -1,8 +1,11 @@
 //! Arguments of `leaseward machine`, `leaseward maintenance` and `leaseward policy`.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+
+use super::local::CheckInputs;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -15,6 +18,20 @@ pub(crate) enum MachineCommand {
     Get {
         /// Name of the machine.
         name: String,
+    },
+    /// Check that this machine can run its servers and install its config sets.
+    ///
+    /// Run it on the machine, as the agent's user. It runs no hook and mounts nothing. Exits with 1 if a check fails.
+    #[command(after_help = "Examples:\n  leaseward machine check\n  leaseward machine check --offline -f pay-1.toml")]
+    Check {
+        /// This machine's settings file. Default: /etc/leaseward/leaseward.toml, if it exists.
+        #[arg(long, value_name = "FILE", env = "LEASEWARD_CONFIG")]
+        config: Option<PathBuf>,
+        /// Do not contact the cluster.
+        #[arg(long)]
+        offline: bool,
+        #[command(flatten)]
+        inputs: CheckInputs,
     },
     /// Stop placing new servers on a machine.
     #[command(after_help = "Examples:\n  \

@@ -1,4 +1,4 @@
-//! `leaseward machine`: lists, cordons, drains and removes machines.
+//! `leaseward machine`: lists, checks, cordons, drains and removes machines.
 
 use leaseward_http::model::{ConfirmDead, Cordon, Machine, MachineList};
 use reqwest::Method;
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::api::route::Route;
 use crate::args::{CordonArguments, MachineCommand};
-use crate::commands::operation;
+use crate::commands::{doctor, operation};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Column, column, field, note, wide};
 use crate::session::Session;
@@ -54,6 +54,15 @@ pub(crate) async fn run(session: &Session, command: MachineCommand) -> Result<()
                     printer::object(&session.output, &machine, &columns())
                 })
                 .await
+        }
+        MachineCommand::Check { config, offline, inputs } => {
+            let inputs = doctor::Inputs {
+                specs: &inputs.file,
+                policies: &inputs.policy,
+                ssh: &inputs.ssh,
+                ssh_options: &inputs.ssh_option,
+            };
+            doctor::check_machine(session, config, offline, inputs).await
         }
         MachineCommand::Cordon(arguments) => cordon(session, arguments, false).await,
         MachineCommand::Quarantine(arguments) => cordon(session, arguments, true).await,

@@ -260,7 +260,8 @@ fn is_restarted(server: &Server, new: &ServerFile) -> bool {
     server.pid.is_some() && !alike
 }
 
-fn open(file: &Path) -> Result<(String, ServerFile), Diagnostic> {
+/// Reads a spec file, and returns the server's name with it.
+pub(super) fn open(file: &Path) -> Result<(String, ServerFile), Diagnostic> {
     let text = std::fs::read_to_string(file)
         .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", file.display())))?;
     let stem = file.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default();

@@ -23,6 +23,8 @@ pub(super) struct Link {
     pub(super) place: LinkAddr,
     /// None where there are no neighbours to ask or tell: the loopback, and what has no ARP.
     pub(super) mac: Option<Mac>,
+    /// Whether it is up and has a carrier.
+    pub(super) running: bool,
 }
 
 impl Link {
@@ -58,7 +60,8 @@ impl Links {
                 let quiet = entry.flags.intersects(InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_NOARP);
                 let mac = place.addr().filter(|_| !quiet && place.halen() == 6).map(Mac);
                 let index = u32::try_from(place.ifindex()).unwrap_or_default();
-                read.links.insert(interface.clone(), Link { name: interface, index, place: *place, mac });
+                let running = entry.flags.contains(InterfaceFlags::IFF_RUNNING);
+                read.links.insert(interface.clone(), Link { name: interface, index, place: *place, mac, running });
             } else if let Some(ip) = entry.address.as_ref().and_then(ip_of) {
                 let prefix = entry.netmask.as_ref().and_then(ip_of).map_or(128, ones);
                 read.assigned.push(Assigned { ip, prefix, interface });
@@ -80,6 +83,13 @@ impl Links {
     fn found(&self, is_meant: impl Fn(&Assigned) -> bool) -> Vec<&Link> {
         let names = self.assigned.iter().filter(|assigned| is_meant(assigned)).map(|assigned| &assigned.interface);
         names.filter_map(|name| self.links.get(name)).collect()
+    }
+
+    /// Returns whether a subnet of `interface` contains `ip`.
+    pub(super) fn in_subnet(&self, interface: &str, ip: IpAddr) -> bool {
+        let containing =
+            self.found(|assigned| assigned.prefix < bits(assigned.ip) && Subnet::of(assigned).contains(ip));
+        containing.iter().any(|link| link.name == interface)
     }
 
     /// Returns where `ip` belongs.

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::error::{AddressError, failed};
 use crate::limits::NFT_WAIT;
 
-const PROGRAMS: [&str; 3] = ["/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft"];
+pub(super) const PROGRAMS: [&str; 3] = ["/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft"];
 
 /// Changes nothing where it is in place.
 const SETUP: &str = "\

@@ -19,6 +19,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::Serialize;
 
 use crate::doctor::attack::{self, Cgroup};
+use crate::doctor::host;
 use crate::fence::{self, Privileges};
 use crate::limits::{
     CHECK_FILES_LOW, CHECK_FILES_MIN, CHECK_SPACE_LOW, CHECK_SPACE_MIN, CHECK_SYNC_SLOW, CHECK_SYNC_TIME, CHECK_SYNCS,
@@ -51,11 +52,29 @@ pub struct Finding {
     pub advice: String,
 }
 
-fn ok(name: &'static str, fact: impl Into<String>) -> Finding {
+impl Finding {
+    /// Prefixes the fact with the object that it concerns.
+    #[must_use]
+    pub fn about(self, subject: impl std::fmt::Display) -> Self {
+        Self { fact: format!("{subject}: {}", self.fact), ..self }
+    }
+
+    /// Lowers the severity to `state` if it is higher.
+    #[must_use]
+    pub fn at_most(self, state: State) -> Self {
+        Self { state: self.state.min(state), ..self }
+    }
+}
+
+/// Returns the finding of a check that passed.
+#[must_use]
+pub fn ok(name: &'static str, fact: impl Into<String>) -> Finding {
     Finding { name, state: State::Ok, fact: fact.into(), advice: String::new() }
 }
 
-fn bad(name: &'static str, state: State, fact: impl Into<String>, advice: &str) -> Finding {
+/// Returns a warning or failure, with its fix.
+#[must_use]
+pub fn bad(name: &'static str, state: State, fact: impl Into<String>, advice: &str) -> Finding {
     Finding { name, state, fact: fact.into(), advice: advice.to_owned() }
 }
 
@@ -64,7 +83,7 @@ fn bad(name: &'static str, state: State, fact: impl Into<String>, advice: &str) 
 #[must_use]
 pub fn look(data: &Path, watchdog: Option<&Path>) -> Vec<Finding> {
     let privileges = fence::privileges(true);
-    let mut found = vec![clocks()];
+    let mut found = vec![clocks(), host::clock_sync(), host::system_calls(true)];
     found.extend(disk(data));
     found.extend([namespaces(privileges), real_time(privileges), memory(privileges), cgroup(), open_files()]);
     let (network, dog) = (network_fence(), watchdog_at(watchdog));
@@ -74,7 +93,9 @@ pub fn look(data: &Path, watchdog: Option<&Path>) -> Vec<Finding> {
     found
 }
 
-fn clocks() -> Finding {
+/// Checks the clocks and timers that deadlines rely on.
+#[must_use]
+pub fn clocks() -> Finding {
     const NAME: &str = "clocks";
     let read = || -> Result<(i64, i64), nix::errno::Errno> {
         let boot = clock_gettime(ClockId::CLOCK_BOOTTIME)?.num_nanoseconds();
@@ -99,16 +120,16 @@ fn clocks() -> Finding {
             "do not run servers here: deadlines would never expire",
         ),
         Err(errno) => {
-            bad(NAME, State::Failed, errno.desc(), "use Linux 5.15 or later, and allow the timer system calls")
+            bad(NAME, State::Failed, errno.desc(), "use Linux 5.10 or later, and allow the timer system calls")
         }
     }
 }
 
 /// A temporary directory in the data directory; removed when dropped.
-struct ScratchDir(PathBuf);
+pub(super) struct ScratchDir(pub(super) PathBuf);
 
 impl ScratchDir {
-    fn of(data: &Path) -> io::Result<Self> {
+    pub(super) fn of(data: &Path) -> io::Result<Self> {
         let path = data.join(format!(".leaseward-doctor-{}", std::process::id()));
         fs::create_dir(&path)?;
         Ok(Self(path))
@@ -161,7 +182,7 @@ fn sync(corner: &Path) -> Finding {
     ok(NAME, fact)
 }
 
-fn space(data: &Path) -> Finding {
+pub(super) fn space(data: &Path) -> Finding {
     const NAME: &str = "space";
     let free = match rustix::fs::statvfs(data) {
         Ok(found) if found.f_files > 0 && found.f_favail == 0 => {
@@ -179,11 +200,12 @@ fn space(data: &Path) -> Finding {
     }
 }
 
-fn exchange(corner: &Path) -> Finding {
+pub(super) fn exchange(corner: &Path) -> Finding {
     const NAME: &str = "exchange";
     let (a, b) = (corner.join("a"), corner.join("b"));
     let done = fs::create_dir(&a).and_then(|()| fs::create_dir(&b)).and_then(|()| {
         renameat_with(CWD, &a, CWD, &b, RenameFlags::EXCHANGE)?;
+        renameat_with(CWD, &a, CWD, corner.join("c"), RenameFlags::NOREPLACE)?;
         Ok(())
     });
     match done {
@@ -192,22 +214,30 @@ fn exchange(corner: &Path) -> Finding {
             NAME,
             State::Failed,
             format!("RENAME_EXCHANGE: {error}"),
-            "store config sets on ext4, xfs, btrfs or tmpfs: switching versions needs an atomic exchange",
+            "use ext4, xfs or btrfs: config sets need rename flags that NFS and ZFS before 2.2 lack",
         ),
     }
+}
+
+/// Checks whether servers get a PID namespace.
+#[must_use]
+pub fn namespace_support() -> Finding {
+    namespaces(fence::privileges(false))
 }
 
 fn namespaces(privileges: Privileges) -> Finding {
     const NAME: &str = "namespaces";
     match privileges.level() {
         _ if privileges.by_privilege => ok(NAME, "privileged PID namespace"),
-        FenceLevel::F0 => bad(
-            NAME,
-            State::Failed,
-            "this user cannot create a PID namespace",
-            "run as root, or allow user namespaces: sysctl user.max_user_namespaces, \
-             kernel.unprivileged_userns_clone, kernel.apparmor_restrict_unprivileged_userns",
-        ),
+        FenceLevel::F0 => match fence::namespaces_forbidden() {
+            Some(forbidden) => bad(NAME, State::Failed, format!("fence level F0: {}", forbidden.cause), forbidden.fix),
+            None => bad(
+                NAME,
+                State::Failed,
+                "cannot start a process in a PID namespace",
+                "check the limits on processes and memory",
+            ),
+        },
         _ => bad(NAME, State::Warning, "PID namespace in a user namespace", "run as root for fence level F2"),
     }
 }
@@ -243,7 +273,9 @@ fn network_fence() -> Finding {
     }
 }
 
-fn watchdog_at(device: Option<&Path>) -> Finding {
+/// Inspects a watchdog device without opening it.
+#[must_use]
+pub fn watchdog_at(device: Option<&Path>) -> Finding {
     const NAME: &str = "watchdog";
     let Some(device) = device else {
         return ok(NAME, "not measured: no device given (--watchdog DEVICE, or machine.watchdog in --config)");

@@ -52,6 +52,22 @@ pub(crate) fn close_inherited() {
     unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, 0) };
 }
 
+/// Fails if `close_range` is unavailable.
+pub(crate) fn probe_close_range() -> io::Result<()> {
+    // SAFETY: no descriptor can have this number, so nothing is closed.
+    nix::errno::Errno::result(unsafe { libc::syscall(libc::SYS_close_range, u32::MAX, u32::MAX, 0) })?;
+    Ok(())
+}
+
+/// Returns the kernel's upper bound on the error of the wall clock.
+pub(crate) fn clock_error() -> io::Result<std::time::Duration> {
+    // SAFETY: `timex` consists of integers.
+    let mut state = unsafe { std::mem::zeroed::<libc::timex>() };
+    // SAFETY: the kernel writes to `state` only. With `modes` zero, it adjusts nothing.
+    nix::errno::Errno::result(unsafe { libc::adjtimex(&raw mut state) })?;
+    Ok(std::time::Duration::from_micros(u64::try_from(state.maxerror).unwrap_or(u64::MAX)))
+}
+
 /// Sets where programs are looked for. Call it where the process has one thread.
 pub(crate) fn set_search_path(path: &str) {
     // SAFETY: nobody else reads the environment meanwhile: there is no other thread.

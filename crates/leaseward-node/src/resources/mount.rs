@@ -171,7 +171,7 @@ pub(crate) fn is_from(found: &Mounted, mount: &Mount) -> bool {
 }
 
 /// Returns the path of a device that is named by a label or an id.
-fn device(name: &str) -> PathBuf {
+pub(crate) fn device(name: &str) -> PathBuf {
     for (tag, dir) in
         [("UUID=", "by-uuid"), ("LABEL=", "by-label"), ("PARTUUID=", "by-partuuid"), ("PARTLABEL=", "by-partlabel")]
     {

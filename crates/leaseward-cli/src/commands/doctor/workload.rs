@@ -1,0 +1,195 @@
+//! Collects server specs and config policies from files and the cluster, and checks those that apply to this machine.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use leaseward_http::model::{ConfigSetList, LayoutWord, Policy, Problem, ServerList, SetPolicy};
+use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
+use leaseward_node::doctor::{directory, host, program, server};
+use leaseward_state::Code;
+use leaseward_state::server::{FenceLevel, HookStep, ServerSpec};
+use leaseward_sync::Owners;
+use rustix::thread::CapabilitySet;
+
+use super::{node, within};
+use crate::api::Api;
+use crate::output::diagnostic::Diagnostic;
+use crate::settings::{Role, Settings};
+
+/// The servers and config sets to check, by name.
+#[derive(Default)]
+pub(super) struct Workload {
+    servers: BTreeMap<String, (ServerSpec, Source)>,
+    sets: BTreeMap<String, (SetPolicy, Source)>,
+    /// The cluster's candidates for servers that list none.
+    candidates: Vec<String>,
+}
+
+/// A file is always checked. An object of the cluster is checked only if it can come to this machine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    File,
+    Cluster,
+}
+
+fn invalid(origin: impl std::fmt::Display, problem: &Problem) -> Diagnostic {
+    let diagnostic = Diagnostic::new(&problem.code, format!("{origin}: {}", problem.detail));
+    if problem.hint.is_empty() { diagnostic } else { diagnostic.hint(&problem.hint) }
+}
+
+impl Workload {
+    /// Reads server specs and config policies. A policy is for the set that its file is named after.
+    pub(super) fn read(specs: &[PathBuf], policies: &[PathBuf]) -> Result<Self, Diagnostic> {
+        let mut workload = Self::default();
+        let duplicate = |name: &str| {
+            Diagnostic::new(Code::BadValue, format!("two files define `{name}`")).hint("check them in separate runs")
+        };
+        for path in specs {
+            let (name, file) = crate::commands::server::open(path)?;
+            let spec = file.to_spec().map_err(|problem| invalid(path.display(), &problem))?;
+            if workload.servers.insert(name.clone(), (spec, Source::File)).is_some() {
+                return Err(duplicate(&name));
+            }
+        }
+        for path in policies {
+            let text = std::fs::read_to_string(path).map_err(|error| {
+                Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display()))
+                    .hint("pass a config policy file to --policy")
+            })?;
+            let policy = SetPolicy::from_toml(&text).map_err(|problem| invalid(path.display(), &problem))?;
+            let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+            if workload.sets.insert(name.clone(), (policy, Source::File)).is_some() {
+                return Err(duplicate(&name));
+            }
+        }
+        Ok(workload)
+    }
+
+    /// Adds the cluster's objects, except those that a file defines. An unreachable cluster is a failure only if it is
+    /// `required`. A missing token never is, because members have none.
+    pub(super) async fn add_cluster(&mut self, api: &Api, required: bool) -> Vec<Finding> {
+        let mut found = Vec::new();
+        if let Err(error) = self.fetch(api, &mut found).await {
+            let denied = error.code == Code::Unauthenticated || error.code == Code::PermissionDenied;
+            let state = if required && !denied { State::Failed } else { State::Warning };
+            let flag = if denied { "--token-file" } else { "a voter's address with --addr" };
+            let fact = format!("its servers and config sets were not checked: {}", error.what());
+            found.push(bad("cluster", state, fact, &format!("pass {flag}, or files with -f and --policy")));
+        }
+        found
+    }
+
+    async fn fetch(&mut self, api: &Api, found: &mut Vec<Finding>) -> Result<(), Diagnostic> {
+        let servers: ServerList = api.list("/v1/servers").await?;
+        let sets: ConfigSetList = api.list("/v1/configs").await?;
+        self.candidates = api.get::<Policy>("/v1/policy").await?.candidates;
+        found.push(ok("cluster", format!("servers: {}, config sets: {}", servers.items.len(), sets.items.len())));
+        for server in servers.items {
+            match server.spec.to_spec() {
+                Ok(spec) => {
+                    self.servers.entry(server.name).or_insert((spec, Source::Cluster));
+                }
+                // The library accepts specs that a spec file cannot express.
+                Err(problem) => {
+                    let fact = format!("server/{} was not checked: {}", server.name, problem.detail);
+                    found.push(bad("cluster", State::Warning, fact, "pass a valid spec for it with -f"));
+                }
+            }
+        }
+        for set in sets.items {
+            self.sets.entry(set.name).or_insert((set.policy, Source::Cluster));
+        }
+        Ok(())
+    }
+
+    /// Checks the `[machine]` settings and every object, each within `limit`. Without settings, the machine's name and
+    /// labels are unknown, so every object applies.
+    pub(super) async fn check(self, settings: Option<&Settings>, limit: Duration) -> Vec<Finding> {
+        let mut found = Vec::new();
+        if let Some(settings) = settings.filter(|settings| settings.is_machine()).cloned() {
+            let known: Vec<_> = self.sets.keys().cloned().collect();
+            let checks = move || {
+                let targets = node::targets(&settings, |set| known.iter().any(|known| known == set));
+                [node::agent(&settings), host::interfaces(&settings.machine.interfaces), targets].concat()
+            };
+            found.extend(within(limit, checks).await);
+        }
+        let matches = |labels: &BTreeMap<String, String>| {
+            settings.is_none_or(|settings| {
+                settings.is_machine()
+                    && labels.iter().all(|(key, value)| settings.machine.labels.get(key) == Some(value))
+            })
+        };
+        let effective = settings.cloned().unwrap_or_default();
+        let (level, may_lead) = (node::fence_level(&effective), effective.node.role != Role::Member);
+        for (name, (spec, source)) in self.servers {
+            let own: Vec<_> = spec.candidates.iter().map(ToString::to_string).collect();
+            let candidates = if own.is_empty() { &self.candidates } else { &own };
+            let is_listed = candidates.contains(&effective.node.name);
+            let is_candidate = matches(&spec.labels) && (is_listed || candidates.is_empty() || settings.is_none());
+            let (is_file, interfaces) = (source == Source::File, effective.machine.interfaces.clone());
+            let checks = move || {
+                let mut found = match is_file || is_candidate {
+                    true => check_server(&spec, level, is_file || is_listed, &interfaces),
+                    false => Vec::new(),
+                };
+                let hook = spec.hooks.get(&HookStep::Fence).filter(|_| may_lead);
+                found.extend(hook.map(|hook| program::check("hook", hook.argv()).about("fence")));
+                found
+            };
+            found.extend(within(limit, checks).await.into_iter().map(|each| each.about(format!("server/{name}"))));
+        }
+        for (name, (policy, source)) in self.sets {
+            if source == Source::File || matches(&policy.members) {
+                let target = settings.map(|settings| node::target_of(settings, &name));
+                let checked = within(limit, move || check_set(&policy, target)).await;
+                found.extend(checked.into_iter().map(|each| each.about(format!("config/{name}"))));
+            }
+        }
+        found
+    }
+}
+
+/// The planner avoids a machine whose fence level is too low, so that fails only for a server that is `expected` here.
+fn check_server(
+    spec: &ServerSpec,
+    level: FenceLevel,
+    expected: bool,
+    interfaces: &BTreeMap<String, String>,
+) -> Vec<Finding> {
+    let fence = server::fence(spec, level);
+    if fence.state != State::Ok && !expected {
+        return vec![fence.at_most(State::Warning)];
+    }
+    [vec![fence], server::check(spec, interfaces)].concat()
+}
+
+fn check_set(policy: &SetPolicy, target: Option<PathBuf>) -> Vec<Finding> {
+    const TREE: &str = "{tree}";
+    let mut found = Vec::from_iter(target.as_deref().map(|target| match policy.layout {
+        LayoutWord::Tree => directory::tree_target(target),
+        LayoutWord::Files => directory::writable("config target", target, "machine.targets"),
+    }));
+    // A script inside the set arrives with the set.
+    let is_in_set = |program: &String| {
+        program.contains(TREE)
+            || target.as_ref().is_some_and(|target| std::path::Path::new(program).starts_with(target))
+    };
+    for (step, hook) in [("check", &policy.check), ("reload", &policy.reload)] {
+        let hook = hook.as_ref().filter(|hook| !hook.command.first().is_some_and(is_in_set));
+        found.extend(hook.map(|hook| program::check("hook", &hook.command).about(step)));
+    }
+    if policy.check.as_ref().is_some_and(|hook| !hook.command.iter().any(|word| word.contains(TREE))) {
+        found.push(host::privileges(&format!("a check hook without {TREE}"), CapabilitySet::SYS_ADMIN));
+    }
+    if let Some(owner) = &policy.owner {
+        let own = rustix::process::geteuid().as_raw();
+        found.push(match Owners::find(owner) {
+            Ok(owners) if owners.users().all(|user| user == own) => ok("user", format!("owner {owner}")),
+            Ok(_) => host::privileges(&format!("owner {owner}"), CapabilitySet::CHOWN),
+            Err(error) => bad("user", State::Failed, error.to_string(), "create the user or group, or correct `owner`"),
+        });
+    }
+    found
+}

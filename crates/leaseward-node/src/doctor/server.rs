@@ -1,0 +1,217 @@
+//! Checks a server spec against this machine.
+//!
+//! Invariant: no command or hook is run, nothing is mounted and no packet is sent, so the server may be running here or
+//! elsewhere.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use leaseward_state::server::{FenceLevel, FloatingAddress, HookStep, Mount, Probe, ServerSpec};
+use nix::unistd::User;
+use rustix::thread::CapabilitySet;
+
+use super::checkup::{Finding, State, bad, ok};
+use super::host::{nftables, privileges};
+use super::program::{self, Lookup};
+use crate::address::inspect;
+use crate::resources::mount;
+use crate::shim::DEFAULT_PATH;
+
+/// Checks the user, programs, addresses and storage of a server. `interfaces` is the setting `machine.interfaces`. The
+/// fence hook is left out, because it runs on the leader. Blocks if a file system or the user database hangs.
+#[must_use]
+pub fn check(spec: &ServerSpec, interfaces: &BTreeMap<String, String>) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let user = spec.user.as_deref().and_then(|name| user(name, &mut found));
+    found.extend(programs(spec, user.as_ref()));
+    // A hook replaces the built-in step, and may work in any way.
+    if !spec.addresses.is_empty() && !spec.hooks.contains_key(&HookStep::AddressAdd) {
+        found.extend(spec.addresses.iter().map(|each| address(each, interfaces)));
+        found.push(privileges("a floating address", CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW));
+        if spec.requires_fence >= FenceLevel::F3 || spec.addresses.iter().any(|address| address.network_fence) {
+            found.push(nftables());
+        }
+    }
+    if !spec.mounts.is_empty() && !spec.hooks.contains_key(&HookStep::Mount) {
+        let fstab = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
+        found.extend(spec.mounts.iter().map(|each| storage(each, &fstab)));
+        found.extend(["mount", "umount"].map(|tool| program::check("command", &[tool.to_owned()])));
+        found.push(privileges("mounting", CapabilitySet::SYS_ADMIN));
+    }
+    found
+}
+
+/// Checks that a machine of fence level `level` may run the server.
+#[must_use]
+pub fn fence(spec: &ServerSpec, level: FenceLevel) -> Finding {
+    let level =
+        if level == FenceLevel::F4 && spec.hooks.contains_key(&HookStep::Fence) { FenceLevel::F5 } else { level };
+    let fact = format!("requires {}; this machine has {level}", spec.requires_fence);
+    let advice = match level {
+        _ if level >= spec.requires_fence => return ok("fence level", fact),
+        FenceLevel::F0 => "allow namespaces, or set requires_fence = \"F0\" and a grace; see LW0322",
+        FenceLevel::F1 => "run the agent and this check as root, with machine.real_time = true",
+        FenceLevel::F2 => "set machine.network_fence = true, and for F4 also machine.watchdog",
+        FenceLevel::F3 => "set machine.watchdog",
+        FenceLevel::F4 | FenceLevel::F5 => "add hooks.fence to the spec",
+    };
+    bad("fence level", State::Failed, fact, advice)
+}
+
+fn user(name: &str, found: &mut Vec<Finding>) -> Option<User> {
+    const NAME: &str = "user";
+    let (user, own) = (User::from_name(name), nix::unistd::geteuid());
+    found.push(match &user {
+        Ok(Some(user)) if own.is_root() || user.uid == own => ok(NAME, format!("{name} has UID {}", user.uid)),
+        Ok(Some(_)) => bad(
+            NAME,
+            State::Failed,
+            format!("only root may run a server as {name}"),
+            "run the agent and this check as root",
+        ),
+        Ok(None) => bad(
+            NAME,
+            State::Failed,
+            format!("there is no user {name}"),
+            "create it with `useradd --system`, with the same UID on every machine",
+        ),
+        Err(errno) => bad(
+            NAME,
+            State::Failed,
+            format!("cannot look up {name}: {errno}"),
+            "check /etc/nsswitch.conf and the directory service",
+        ),
+    });
+    user.ok().flatten()
+}
+
+fn programs(spec: &ServerSpec, user: Option<&User>) -> Vec<Finding> {
+    let path = spec.environment.get("PATH").map_or(DEFAULT_PATH, String::as_str);
+    let lookup = Lookup { path, directory: spec.directory.as_deref().unwrap_or("/"), mounts: &spec.mounts, user };
+    let mut found = vec![lookup.check("command", &spec.command)];
+    if let Some(directory) = spec.directory.as_deref().map(Path::new).filter(|path| !lookup.is_on_mount(path)) {
+        found.push(match directory.is_dir() {
+            true => lookup.check_access("directory", directory),
+            false => bad(
+                "directory",
+                State::Failed,
+                format!("{} is not a directory", directory.display()),
+                "create it, or correct `directory`",
+            ),
+        });
+    }
+    if !spec.stop_command.is_empty() {
+        found.push(lookup.check("command", &spec.stop_command).about("stop command"));
+    }
+    if let Some(Probe::Command(argv)) = spec.check.as_ref().map(|check| &check.probe) {
+        found.push(lookup.check("command", argv).about("health check"));
+    }
+    for (step, hook) in spec.hooks.iter().filter(|(step, _)| **step != HookStep::Fence) {
+        let is_mounted = !matches!(step, HookStep::Prepare | HookStep::Mount | HookStep::Unmount);
+        let lookup = Lookup { mounts: if is_mounted { lookup.mounts } else { &[] }, user: None, ..lookup };
+        found.push(lookup.check("hook", hook.argv()).about(step.name()));
+    }
+    found
+}
+
+fn address(address: &FloatingAddress, interfaces: &BTreeMap<String, String>) -> Finding {
+    let seen = match inspect::address(address, interfaces) {
+        Ok(seen) => seen,
+        Err(error) => {
+            let advice = "connect this machine to the address's subnet, or name an interface that `ip link` lists";
+            return bad("subnet", State::Failed, error.to_string(), advice);
+        }
+    };
+    let (ip, interface) = (&address.ip, &seen.interface);
+    if !seen.running {
+        let advice = format!("run `ip link set {interface} up`, and check the cable");
+        bad("interface", State::Failed, format!("{interface}, for {ip}, is down"), &advice)
+    } else if !seen.in_subnet {
+        let advice = "use an address of that interface's subnet, or make sure that routers send this one to its link";
+        bad("subnet", State::Warning, format!("{ip} is outside the subnets of {interface}"), advice)
+    } else {
+        ok("subnet", format!("{ip} is in a subnet of {interface}"))
+    }
+}
+
+fn storage(wanted: &Mount, fstab: &str) -> Finding {
+    const NAME: &str = "storage";
+    let failed = |fact: String, advice: &str| bad(NAME, State::Failed, fact, advice);
+    let (source, at) = (&wanted.device, &wanted.at);
+    if mounts_at_boot(fstab, wanted) {
+        let advice = "remove the entry or add noauto: only the machine that holds the lease may mount it";
+        return failed(format!("/etc/fstab mounts {source} or {at} at boot"), advice);
+    }
+    let table = match mount::table() {
+        Ok(table) => table,
+        Err(error) => return failed(format!("cannot read the mount table: {error}"), "mount /proc"),
+    };
+    let place = mount::place(at);
+    match table.iter().rfind(|mounted| mounted.point == place) {
+        Some(mounted) if mount::is_from(mounted, wanted) => return ok(NAME, format!("{source} is mounted at {at}")),
+        Some(other) => {
+            return failed(format!("{} is already mounted at {at}", other.source), "unmount it, or change `at`");
+        }
+        None if place.exists() && !place.is_dir() => {
+            return failed(format!("{at} is not a directory"), "move the file away, or change `at`");
+        }
+        None => {}
+    }
+    let device = mount::device(source);
+    if device.is_absolute() && !source.starts_with("//") {
+        return match device.metadata() {
+            Ok(_) => ok(NAME, format!("{source} is present")),
+            Err(error) => failed(
+                format!("{source}: {error}"),
+                "attach the storage to this machine, under the same name on every machine",
+            ),
+        };
+    }
+    let helper = match wanted.fs_type.as_str() {
+        "" if source.starts_with("//") => Some("cifs"),
+        "" if source.contains(":/") => Some("nfs"),
+        known @ ("nfs" | "nfs4" | "cifs" | "glusterfs") => Some(known),
+        _ => None,
+    };
+    match helper.map(|kind| format!("mount.{kind}")).filter(|helper| Lookup::DEFAULT.find(helper).is_none()) {
+        Some(helper) => {
+            failed(format!("{source} needs {helper}, which is missing"), "install the file system's client package")
+        }
+        None => ok(NAME, format!("{at} is free; {source} was not contacted")),
+    }
+}
+
+/// Returns whether `fstab` mounts the same disk, or anything at the same path, without Leaseward.
+fn mounts_at_boot(fstab: &str, wanted: &Mount) -> bool {
+    let disk = |name: &str| mount::device(name).canonicalize().ok().filter(|path| path.starts_with("/dev"));
+    fstab.lines().filter(|line| !line.trim_start().starts_with('#')).any(|line| {
+        let fields: Vec<_> = line.split_ascii_whitespace().collect();
+        let [source, at, _, options, ..] = fields[..] else { return false };
+        let same = Path::new(at) == Path::new(&wanted.at)
+            || disk(&wanted.device).is_some_and(|ours| disk(source) == Some(ours));
+        same && !options.split(',').any(|option| option == "noauto")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn storage_that_is_mounted_at_boot_fails() {
+        let wanted = Mount {
+            device: "/dev/null".into(),
+            at: "/nonexistent/pay".into(),
+            fs_type: String::new(),
+            options: Vec::new(),
+        };
+        for (fstab, state) in [
+            ("/dev/null /mnt ext4 defaults 0 2", State::Failed),
+            ("LABEL=pay /nonexistent/pay/ ext4 defaults", State::Failed),
+            ("/dev/null /nonexistent/pay ext4 rw,noauto 0 0", State::Ok),
+            ("#/dev/null /nonexistent/pay ext4 defaults\n/dev/zero / ext4 defaults", State::Ok),
+        ] {
+            assert_eq!(storage(&wanted, fstab).state, state, "{fstab}");
+        }
+    }
+}
