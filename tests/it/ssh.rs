@@ -331,7 +331,8 @@ async fn machine_check_tells_an_unknown_host_from_a_refused_key() {
     ] {
         let (port, known_hosts, key) = (host.port, host.path(known_hosts), host.path(key));
         let text = format!(
-            "Port {port}\nUserKnownHostsFile {known_hosts:?}\nIdentityFile {key:?}\nIdentityAgent none\nRemoteCommand tmux\n"
+            "Port {port}\nUserKnownHostsFile {known_hosts:?}\nIdentityFile {key:?}\n\
+             IdentityAgent none\nRemoteCommand tmux\n"
         );
         std::fs::write(&config, text).unwrap();
         let mut check = std::process::Command::new(leaseward_tests::binary());

@@ -14,6 +14,7 @@ const REFUSED: &[&str] = &[
     "dev",
     "agent",
     "doctor",
+    "machine check",
     "run",
     "remote run",
     "remote agent",
