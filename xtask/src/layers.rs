@@ -2,7 +2,7 @@
 
 /// Each crate with its folders, lowest first.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("leaseward-raft", &["runtime", "storage", "net", "consensus", "replica"]),
+    ("leaseward-raft", &["runtime", "storage", "tls", "net", "consensus", "replica"]),
     ("leaseward-node", &["os", "address", "shim", "resources", "supervisor", "doctor"]),
     ("leaseward-sync", &["fs", "format", "store", "install", "scan", "member"]),
     ("leaseward", &["client", "content", "voter", "config_watch", "cluster", "agent", "remote"]),

@@ -3,7 +3,10 @@
 //! Invariant: every request is safe to deliver twice. Reads and blob uploads are idempotent, and every change carries
 //! an idempotency key.
 
+mod clock;
 mod exchange;
+mod link;
+mod one_cluster;
 pub(crate) mod route;
 pub(crate) mod target;
 
@@ -16,14 +19,15 @@ use axum::body::Bytes;
 use leaseward::client::Client;
 use leaseward_http::limits::PAGE_MAX;
 use leaseward_http::model::{EventList, Node, NodeList, Prediction, Problem};
-use leaseward_raft::net::transport::Transport;
 use leaseward_state::Code;
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::sync::OnceCell;
 
 use crate::api::exchange::{is_of_one_node, share, silent};
+use crate::api::link::{Failure, Link};
 use crate::api::route::Route;
 use crate::api::target::Target;
 use crate::output::diagnostic::Diagnostic;
@@ -43,7 +47,8 @@ impl Key {
 /// A client of the API.
 #[derive(Debug, Clone)]
 pub(crate) struct Api {
-    http: reqwest::Client,
+    http: Link,
+    is_one_cluster: Arc<OnceCell<Result<(), Diagnostic>>>,
     target: Target,
     /// Whoever answered last is asked first. Clones share it.
     first: Arc<AtomicUsize>,
@@ -57,14 +62,26 @@ impl Api {
     pub(crate) async fn peer_client(&self) -> Result<Client, Diagnostic> {
         let nodes = self.nodes().await?;
         let addresses: Vec<String> = nodes.into_iter().map(|node| node.peer_address).collect();
-        let client = Client::new(addresses, Transport::PlainAnywhere);
-        Ok(client)
+        Ok(Client::with_connector(addresses, self.target.connector()))
+    }
+
+    /// Returns whether requests are encrypted or stay on this machine.
+    pub(crate) fn is_confidential(&self) -> bool {
+        let is_local = |address: &String| address.starts_with("unix:") || leaseward_raft::net::is_here(address);
+        self.target.ca.is_some() || self.target.api.iter().all(is_local)
     }
 
     /// Returns a client of the cluster that `target` means.
     pub(crate) fn new(target: &Target) -> Self {
-        let http = client(|builder| builder);
-        Self { http, target: target.clone(), first: Arc::default(), consistency: "linearizable".into(), dry_run: None }
+        let http = Link::tcp(target.ca.clone().map(|(_, trusted)| trusted));
+        Self {
+            http,
+            is_one_cluster: Arc::default(),
+            target: target.clone(),
+            first: Arc::default(),
+            consistency: "linearizable".into(),
+            dry_run: None,
+        }
     }
 
     /// Sets how fresh reads must be.
@@ -258,44 +275,52 @@ impl Api {
         let mut last = Diagnostic::new(Code::Unavailable, "no API address is configured");
         // The refusal of a node says more than the silence of the next one.
         let mut has_response = false;
+        self.check_one_cluster().await?;
         let all = self.target.api.len();
         for address in &self.target.api {
             let timeout = self.target.timeout;
-            let (http, host) = match address.strip_prefix("unix:") {
-                Some(socket) => {
-                    (client(|builder| builder.read_timeout(timeout).unix_socket(Path::new(socket))), "localhost")
-                }
-                None => (client(|builder| builder.read_timeout(timeout)), address.as_str()),
-            };
+            let (http, host) = self.way_to(address);
+            let request = http.execute(self.signed(http.request(Method::GET, host, path)).build());
             let begun = tokio::select! {
-                begun = self.signed(http.get(format!("http://{host}{path}"))).send() => begun.ok(),
-                () = silent(&http, host, share(timeout, all - 1)), if all > 1 => None,
+                            begun = tokio::time::timeout(timeout, request) => begun.ok(),
+                            () = silent(&http, host, share(timeout, all - 1)), if all > 1 => None,
             };
-            let Some(mut response) = begun else {
-                if !has_response {
-                    last = Diagnostic::new(Code::Unavailable, format!("no response from the node at {address}"));
+            let mut response = match begun {
+                Some(Ok(response)) => response,
+                _ if has_response => continue,
+                Some(Err(Failure::Unverified(error))) => {
+                    (last, has_response) = (error.into(), true);
+                    continue;
                 }
-                continue;
+                _ => {
+                    last = Diagnostic::new(Code::Unavailable, format!("no response from the node at {address}"));
+                    continue;
+                }
             };
             has_response = true;
             let status = response.status();
             if !status.is_success() {
-                last = problem(status, &response.bytes().await.unwrap_or_default());
+                let body = tokio::time::timeout(timeout, response.bytes()).await;
+                last = problem(status, &body.ok().and_then(Result::ok).unwrap_or_default());
                 if is_of_one_node(&last.code) {
                     continue;
                 }
                 return Err(last);
             }
             // What was taken cannot be given back: another node would begin anew.
-            let broken = |error: reqwest::Error| {
+            let broken = |error: String| {
                 let hint = "check that node's log, or try another node with --addr";
                 Diagnostic::new(Code::Unavailable, format!("download from {address} was interrupted: {error}"))
                     .hint(hint)
             };
-            while let Some(piece) = response.chunk().await.map_err(broken)? {
-                take(&piece)?;
+            loop {
+                match tokio::time::timeout(timeout, response.chunk()).await {
+                    Ok(Ok(Some(piece))) => take(&piece)?,
+                    Ok(Ok(None)) => return Ok(()),
+                    Ok(Err(error)) => return Err(broken(error.to_string())),
+                    Err(_) => return Err(broken("timed out".to_owned())),
+                }
             }
-            return Ok(());
         }
         Err(last)
     }
@@ -309,9 +334,9 @@ impl Api {
     }
 
     /// Returns what speaks with an address, and which host it asks for.
-    fn way_to<'a>(&self, address: &'a str) -> (reqwest::Client, &'a str) {
+    fn way_to<'a>(&self, address: &'a str) -> (Link, &'a str) {
         match address.strip_prefix("unix:") {
-            Some(socket) => (client(|builder| builder.unix_socket(Path::new(socket))), "localhost"),
+            Some(socket) => (Link::unix(Path::new(socket)), "localhost"),
             None => (self.http.clone(), address),
         }
     }
@@ -345,14 +370,6 @@ fn next_page(page: &mut Value) -> Option<String> {
 
 fn items(page: &mut Value) -> Option<&mut Vec<Value>> {
     page.get_mut("items")?.as_array_mut()
-}
-
-fn client(with: impl FnOnce(reqwest::ClientBuilder) -> reqwest::ClientBuilder) -> reqwest::Client {
-    let builder = reqwest::Client::builder().connect_timeout(Duration::from_millis(800)).no_proxy();
-    // Shorter than the timeout of the node, which could otherwise close a connection just as it is reused.
-    with(builder.pool_idle_timeout(leaseward_raft::limits::IDLE_TIMEOUT / 2))
-        .build()
-        .expect("an HTTP client without TLS always builds")
 }
 
 fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {

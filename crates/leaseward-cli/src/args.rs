@@ -4,6 +4,8 @@
 mod agent;
 #[path = "args/backup.rs"]
 mod backup;
+#[path = "args/cert.rs"]
+mod cert;
 #[path = "args/config.rs"]
 mod config;
 #[path = "args/local.rs"]
@@ -14,6 +16,8 @@ mod machine;
 mod remote;
 #[path = "args/server.rs"]
 mod server;
+#[path = "args/setup.rs"]
+mod setup;
 #[path = "args/token.rs"]
 mod token;
 
@@ -27,12 +31,14 @@ use leaseward_http::model::Time;
 
 pub(crate) use self::agent::AgentArguments;
 pub(crate) use self::backup::BackupCommand;
+pub(crate) use self::cert::{CertCommand, OwnCaArguments};
 pub(crate) use self::config::{ConfigCommand, PublishArguments, PutArguments, RolloutAction};
 pub(crate) use self::local::{DevArguments, DoctorArguments, RunArguments};
 pub(crate) use self::machine::{CordonArguments, MachineCommand, MaintenanceCommand, PolicyCommand};
 pub(crate) use self::remote::{RemoteAgent, RemoteCommand, RemoteRun};
 pub(crate) use self::server::ServerCommand;
-pub(crate) use self::token::TokenCommand;
+pub(crate) use self::setup::{InitArguments, JoinArguments, SetupArguments};
+pub(crate) use self::token::{TokenArguments, TokenCommand};
 
 /// Leases with fencing tokens, server failover and versioned config for a cluster of machines.
 #[derive(Debug, Parser)]
@@ -63,6 +69,10 @@ pub(crate) struct Global {
     /// File that contains the access token. Default: the context's token file.
     #[arg(long, global = true, value_name = "FILE", env = "LEASEWARD_TOKEN_FILE")]
     pub(crate) token_file: Option<PathBuf>,
+    /// File with the cluster's CA certificate, which turns on TLS. Default: the context's, unless --addr starts with
+    /// http://
+    #[arg(long, global = true, value_name = "FILE", env = "LEASEWARD_CA_FILE")]
+    pub(crate) ca_file: Option<PathBuf>,
     /// Output format: table, wide, json, jsonl, yaml, name, or field=.path.to.field
     #[arg(short = 'o', long, global = true, env = "LEASEWARD_OUTPUT", default_value = "table")]
     pub(crate) output: String,
@@ -78,8 +88,9 @@ pub(crate) struct Global {
     /// Skip confirmation prompts.
     #[arg(long, global = true, env = "LEASEWARD_YES", value_parser = FalseyValueParser::new())]
     pub(crate) yes: bool,
-    /// Show what would be done without changing anything. Rejected by dev, agent, doctor, run, remote, man --dir,
-    /// backup restore, node recover, context add/use/rm, config pull and config key --create.
+    /// Show what would be done without changing anything. Rejected by dev, init, join, agent, doctor, machine check, run,
+    /// remote, man --dir, backup restore, node recover, cert export-ca, context add/use/rm, config pull and config key
+    /// --create.
     #[arg(long, global = true)]
     pub(crate) dry_run: bool,
     /// Return once a change is accepted, without waiting for the operation to finish or for members to apply the config
@@ -94,6 +105,22 @@ pub(crate) enum Command {
     /// Start a local development cluster and demonstrate a failover.
     #[command(after_help = "Examples:\n  leaseward dev\n  leaseward dev --exit-after-demo")]
     Dev(DevArguments),
+    /// Create a secure cluster, with this machine as its first voter.
+    ///
+    /// Creates the CA, this node's certificate, the settings file and an admin context, starts the systemd unit, and
+    /// prints the command for the next machine. Running it again changes nothing.
+    #[command(
+        after_help = "Examples:\n  leaseward init\n  leaseward init --name n1 --listen 10.0.0.11:7420 --no-start"
+    )]
+    Init(InitArguments),
+    /// Add this machine to a secure cluster, as a voter, witness or member.
+    ///
+    /// Checks the machine, exchanges the join token for a certificate, writes the settings file and starts the systemd
+    /// unit. A machine that is already in the cluster only gets the certificate. Running it again changes nothing.
+    #[command(after_help = "Examples:\n  \
+            leaseward join 10.0.0.11 --token $(cat n2.token)\n  \
+            leaseward join 10.0.0.11 --token-file m1.token --name m1 --role member")]
+    Join(JoinArguments),
     /// Run the Leaseward daemon.
     #[command(after_help = "Examples:\n  leaseward agent\n  leaseward agent --check --config leaseward.toml")]
     Agent(AgentArguments),
@@ -193,10 +220,13 @@ pub(crate) enum Command {
         after_help = "Examples:\n  leaseward backup create wednesday.lwb\n  leaseward backup verify app.lwb"
     )]
     Backup(BackupCommand),
-    /// Manage API access tokens.
+    /// Manage the CA and the machines' TLS certificates.
+    #[command(subcommand, after_help = "Examples:\n  leaseward cert ls\n  leaseward cert rotate-ca")]
+    Cert(CertCommand),
+    /// Manage access tokens and join tokens.
     ///
-    /// Token authentication is off until the first token is created, so clients that can reach the API may have full
-    /// access.
+    /// In a cluster without TLS, token authentication is off until the first access token is created, so clients that
+    /// can reach the API may have full access.
     #[command(
         subcommand,
         after_help = "Examples:\n  leaseward token ls\n  leaseward token create ops --role admin --dry-run"
@@ -442,7 +472,7 @@ pub(crate) enum ContextCommand {
     },
     /// Add or replace a context.
     ///
-    /// If --token-file is given, its path is saved in the context.
+    /// The paths given with --token-file and --ca-file are saved in the context.
     #[command(after_help = "Examples:\n  \
             leaseward context add prod 10.0.0.11:7420\n  \
             leaseward context add prod 10.0.0.11:7420 10.0.0.12:7420 10.0.0.13:7420")]

@@ -2,6 +2,7 @@
 
 pub(crate) mod agent;
 pub(crate) mod backup;
+pub(crate) mod cert;
 pub(crate) mod config;
 pub(crate) mod context;
 pub(crate) mod dev;
@@ -17,6 +18,7 @@ pub(crate) mod policy;
 pub(crate) mod remote;
 pub(crate) mod run;
 pub(crate) mod server;
+pub(crate) mod setup;
 pub(crate) mod status;
 pub(crate) mod token;
 pub(crate) mod version;

@@ -6,8 +6,8 @@
 use leaseward_state::Code;
 
 use crate::args::{
-    BackupCommand, Command, ConfigCommand, ContextCommand, MachineCommand, NodeCommand, RemoteAgent, RemoteCommand,
-    RemoteRun, TokenCommand,
+    BackupCommand, CertCommand, Command, ConfigCommand, ContextCommand, MachineCommand, NodeCommand, RemoteAgent,
+    RemoteCommand, RemoteRun, TokenCommand,
 };
 use crate::commands::run::OWN_ERROR;
 use crate::output::diagnostic::Diagnostic;
@@ -24,6 +24,9 @@ pub(crate) fn check(command: &Command) -> Result<(), Diagnostic> {
 fn acts(command: &Command) -> Option<&'static str> {
     Some(match command {
         Command::Dev(_) => "dev",
+        Command::Init(_) => "init",
+        Command::Join(_) => "join",
+        Command::Cert(CertCommand::ExportCa { .. }) => "cert export-ca",
         Command::Agent(agent) if !agent.check => "agent",
         // It writes to the disk that it looks at.
         Command::Doctor(_) => "doctor",
@@ -45,7 +48,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Remote(_)
         | Command::Context(ContextCommand::Ls)
         | Command::Backup(BackupCommand::Create { .. } | BackupCommand::Verify { .. })
-        | Command::Token(TokenCommand::Create { .. } | TokenCommand::Ls | TokenCommand::Revoke { .. })
+        | Command::Token(TokenCommand::Create { .. } | TokenCommand::Ls { .. } | TokenCommand::Revoke { .. })
         | Command::Config(
             ConfigCommand::Ls
             | ConfigCommand::Get { .. }
@@ -75,6 +78,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Shim { .. }
         // Everything of these goes through the API.
         | Command::Lease(_)
+        | Command::Cert(_)
         | Command::Server(_)
         | Command::Machine(_)
         | Command::Maintenance(_)

@@ -95,6 +95,9 @@ fn arguments() -> Arguments {
         if from("token_file") == Some(ValueSource::EnvVariable) {
             arguments.global.token_file = None;
         }
+        if from("ca_file") == Some(ValueSource::EnvVariable) {
+            arguments.global.ca_file = None;
+        }
     }
     arguments
 }
@@ -107,6 +110,8 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
     }
     match command {
         Command::Agent(agent) => commands::agent::main(agent).await.map(ok),
+        Command::Init(init) => commands::setup::init::run(&global, init).await.map(ok),
+        Command::Join(join) => commands::setup::join::run(&global, join).await.map(ok),
         Command::Dev(dev) => commands::dev::run(dev).await.map(ok),
         Command::Doctor(doctor) => commands::doctor::run(global, doctor).await.map(ExitCode::from),
         Command::Explain { what } if !what.contains('/') => commands::explain::page(&what).map(ok),
@@ -133,7 +138,7 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
             commands::run::run(&target, run).await
         }
         Command::Context(context) => {
-            commands::context::run(&output::printer::Output::parse(&global.output)?, global.token_file, context).map(ok)
+            commands::context::run(&output::printer::Output::parse(&global.output)?, &global, context).map(ok)
         }
         command => client(&Session::new(global)?, command).await,
     }
@@ -154,6 +159,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         Command::Backup(BackupCommand::Create { file, force }) => {
             commands::backup::create(&session.api, &session.output, &file, force).await.map(ok)
         }
+        Command::Cert(cert) => commands::cert::run(session, cert).await.map(ok),
         Command::Token(token) => commands::token::run(session, token).await.map(ok),
         Command::Node(node) => commands::node::run(session, node).await.map(ok),
         Command::Config(config) => commands::config::run(session, config).await.map(ExitCode::from),
@@ -164,6 +170,8 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         | Command::Backup(_)
         | Command::Completion { .. }
         | Command::Dev(_)
+        | Command::Init(_)
+        | Command::Join(_)
         | Command::Doctor(_)
         | Command::Man { .. }
         | Command::Remote(_)

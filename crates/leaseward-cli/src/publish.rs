@@ -360,7 +360,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("a"), "a").expect("written");
 
-        let api = Api::new(&Target { api: vec![address], token: None, timeout: Duration::from_secs(10) });
+        let api = Api::new(&Target { api: vec![address], timeout: Duration::from_secs(10), ..Target::default() });
         let tree = Tree::of(dir.path(), false).await.expect("it is read");
         let mut prepared = PreparedPublish::of(&api, "web", tree).await.expect("it is asked about");
         let version = prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
@@ -434,7 +434,7 @@ mod tests {
         let nodes = vec![node(true, Arc::clone(&said)).await, node(false, Arc::clone(&said)).await];
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("a"), "a").expect("written");
-        let api = Api::new(&Target { api: nodes, token: None, timeout: Duration::from_secs(10) });
+        let api = Api::new(&Target { api: nodes, timeout: Duration::from_secs(10), ..Target::default() });
         let tree = Tree::of(dir.path(), false).await.expect("it is read");
         let mut prepared = PreparedPublish::of(&api, "web", tree).await.expect("it is asked about");
         prepared.send(&api).await.expect("it is sent to the first one");
@@ -450,7 +450,7 @@ mod tests {
     async fn a_node_that_takes_no_patches_is_sent_whole_blobs() {
         let said = Arc::default();
         let nodes = vec![node(false, Arc::clone(&said)).await];
-        let api = Api::new(&Target { api: nodes, token: None, timeout: Duration::from_secs(10) });
+        let api = Api::new(&Target { api: nodes, timeout: Duration::from_secs(10), ..Target::default() });
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("a"), "edited").expect("written");
         let mut prepared = PreparedPublish::unasked("web", Tree::of(dir.path(), false).await.expect("it is read"));

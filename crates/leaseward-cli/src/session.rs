@@ -238,12 +238,17 @@ impl Session {
             )
             .hint("--yes      confirm without a prompt"));
         }
-        printer::ask(&format!("{what}\nContinue? [y/N] "));
-        let mut answer = String::new();
-        stdin().read_line(&mut answer).ok();
-        if answer.trim().eq_ignore_ascii_case("y") {
-            return Ok(());
-        }
-        Err(Diagnostic::new(Code::BadValue, "cancelled; nothing was changed"))
+        ask_to_continue(what)
     }
+}
+
+/// Asks on the terminal whether to go on.
+pub(crate) fn ask_to_continue(what: &str) -> Result<(), Diagnostic> {
+    printer::ask(&format!("{what}\nContinue? [y/N] "));
+    let mut answer = String::new();
+    stdin().read_line(&mut answer).ok();
+    if answer.trim().eq_ignore_ascii_case("y") {
+        return Ok(());
+    }
+    Err(Diagnostic::new(Code::BadValue, "cancelled; nothing was changed"))
 }

@@ -5,12 +5,13 @@
 //! - `Settings::default()` is a working configuration.
 //! - All validation goes through [`Settings::parse`], whose errors name the key and the fix.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_raft::net::transport::Transport;
+use leaseward_raft::tls::TlsFiles;
 use leaseward_raft::{Start, Timing, VotingEligibility};
 use leaseward_state::Code;
 use serde::Deserialize;
@@ -38,7 +39,7 @@ const STORAGE_BYTES_MIN: u64 = 1 << 20;
 const CONTENT_KEPT_MIN: Duration = Duration::from_secs(30);
 
 /// Default data directory. Only one agent per machine can use it.
-const DATA: &str = "/var/lib/leaseward";
+pub(crate) const DATA: &str = "/var/lib/leaseward";
 
 /// This node.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -95,6 +96,8 @@ pub(crate) struct Cluster {
     pub(crate) join: Vec<String>,
     /// Whether this voter replaces a node of the same name that lost its disk.
     pub(crate) replace: bool,
+    /// Number of nodes in `join` that form a new cluster together, once all of them respond.
+    pub(crate) bootstrap_expect: Option<usize>,
 }
 
 /// Timeouts.
@@ -189,6 +192,14 @@ impl Default for Machine {
 pub(crate) struct Tls {
     /// Whether unencrypted connections may leave this machine. Only on a network that you trust.
     pub(crate) plain: bool,
+    /// Directory of this machine's credentials. If set, they must exist. Default: `tls` in the data directory.
+    pub(crate) dir: Option<PathBuf>,
+    /// Trusted CA certificates, if the operator issues certificates.
+    pub(crate) ca: Option<PathBuf>,
+    /// This machine's certificate and its chain, if the operator issues certificates.
+    pub(crate) cert: Option<PathBuf>,
+    /// The private key of `cert`.
+    pub(crate) key: Option<PathBuf>,
 }
 
 /// Who may send requests without an access token.
@@ -289,7 +300,13 @@ impl Settings {
 
     /// Returns the settings that `text` says; everything else at its default.
     pub(crate) fn parse(text: &str, origin: &str) -> Result<Self, Diagnostic> {
-        let settings: Self = toml::from_str(text).map_err(|error| {
+        let settings = Self::decode(text, origin)?;
+        settings.validate().map(|()| settings)
+    }
+
+    /// As [`Settings::parse`], without checking that the values fit together.
+    pub(crate) fn decode(text: &str, origin: &str) -> Result<Self, Diagnostic> {
+        toml::from_str(text).map_err(|error| {
             let code = if error.message().starts_with("unknown field") { Code::UnknownKey } else { Code::BadValue };
             let place = error.span().map_or_else(String::new, |span| {
                 let line = text[..span.start.min(text.len())].matches('\n').count() + 1;
@@ -300,9 +317,7 @@ impl Settings {
                 Some(known) => diagnostic.hint(format!("did you mean `{known}`?")),
                 None => diagnostic.hint("docs/reference/settings.md lists every key"),
             }
-        })?;
-        settings.validate()?;
-        Ok(settings)
+        })
     }
 
     fn validate(&self) -> Result<(), Diagnostic> {
@@ -339,9 +354,26 @@ impl Settings {
             let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
             host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| !ip.is_loopback())
         };
-        if let Some(address) = self.cluster.join.iter().find(is_elsewhere).filter(|_| !self.tls.plain) {
+        let own_files = [&self.tls.ca, &self.tls.cert, &self.tls.key].map(Option::is_some);
+        if own_files.contains(&true) && own_files.contains(&false) {
+            return bad("tls", "ca, cert and key belong together".into(), "set all three, or none");
+        }
+        if let Some(expected) = self.cluster.bootstrap_expect {
+            let listed = BTreeSet::from_iter(&self.cluster.join).len();
+            if expected < 2 || expected != listed {
+                let why =
+                    format!("is {expected}, but must be at least 2 and equal the {listed} addresses in cluster.join");
+                return bad(
+                    "cluster.bootstrap_expect",
+                    why,
+                    "list every founding node in cluster.join, this one included",
+                );
+            }
+        }
+        let may_leave = self.tls.plain || self.expects_certificate() || self.tls_files().cert.exists();
+        if let Some(address) = self.cluster.join.iter().find(is_elsewhere).filter(|_| !may_leave) {
             let why = format!("{address} is another machine, and connections are not encrypted");
-            return bad("tls.plain", why, "set it to true on a network that you trust");
+            return bad("tls.plain", why, "enrol with `leaseward join`, or set it to true on a network that you trust");
         }
         if self.tls.plain && self.access.trust_local_users == Some(false) {
             let why = "tls.plain trusts every client on the network, local users included".to_owned();
@@ -402,10 +434,10 @@ impl Settings {
         let listen = self.peer_listen();
         let mut settings = leaseward_raft::Settings::new(self.node.name.clone(), &self.node.data, listen);
         if let Some(advertise) = &self.node.advertise {
-            settings.advertise = format!("{advertise}:{}", listen.port());
+            settings.advertise = with_port(advertise, listen.port());
         }
         settings.api_address = match &self.node.advertise {
-            Some(advertise) => format!("{advertise}:{}", self.node.listen.port()),
+            Some(advertise) => with_port(advertise, self.node.listen.port()),
             None => self.node.listen.to_string(),
         };
         if self.node.role == Role::Witness {
@@ -418,7 +450,9 @@ impl Settings {
         let start = if self.cluster.join.is_empty() {
             Start::Bootstrap
         } else {
-            Start::Join { addresses: self.cluster.join.clone(), replace: self.cluster.replace }
+            // Nodes from one template have no place for a setting that only a reinstalled one needs.
+            let replace = self.cluster.replace || self.cluster.bootstrap_expect.is_some();
+            Start::Join { addresses: self.cluster.join.clone(), replace }
         };
         (settings, start)
     }
@@ -428,7 +462,21 @@ impl Settings {
         self.machine.enabled && self.node.role != Role::Witness
     }
 
-    /// Whether connections may leave the machine.
+    /// Where this machine's TLS credentials are, or would be.
+    pub(crate) fn tls_files(&self) -> TlsFiles {
+        let mut files = TlsFiles::in_dir(self.tls.dir.clone().unwrap_or_else(|| self.node.data.join("tls")));
+        if let Tls { ca: Some(ca), cert: Some(cert), key: Some(key), .. } = self.tls.clone() {
+            (files.ca, files.cert, files.key) = (ca, cert, key);
+        }
+        files
+    }
+
+    /// Whether the agent must not start without a certificate.
+    pub(crate) fn expects_certificate(&self) -> bool {
+        self.tls.dir.is_some() || self.tls.cert.is_some()
+    }
+
+    /// Whether unencrypted connections may leave the machine.
     pub(crate) fn transport(&self) -> Transport {
         if self.tls.plain { Transport::PlainAnywhere } else { Transport::PlainLoopback }
     }
@@ -442,6 +490,11 @@ impl Profile {
             Self::Wan => Timing::wan(),
         }
     }
+}
+
+/// Returns `host:port`, with an IPv6 address in brackets.
+pub(crate) fn with_port(host: &str, port: u16) -> String {
+    host.parse().map_or_else(|_| format!("{host}:{port}"), |ip| SocketAddr::new(ip, port).to_string())
 }
 
 /// Returns the expected key that is nearest to the unknown one in a message of the TOML reader.

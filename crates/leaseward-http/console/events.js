@@ -16,7 +16,7 @@ const subject = (event) => (event.kind === "config" ? h("a", { href: `#/config/$
 
 /** @param {any[]} items newest first @param {string} label */
 export function story(items, label) {
-  const row = (/** @type {any} */ event) => [h("time", { datetime: event.at, title: `revision ${event.revision}` }, event.at.replace("T", " ")), event.kind, subject(event), event.text];
+  const row = (/** @type {any} */ event) => [h("time", { datetime: event.at, title: `revision ${event.revision}` }, event.at.replace("T", " ")), event.kind, subject(event), event.data?.principal ? `${event.text} [${event.data.principal}]` : event.text];
   return table([["time", "when"], ["kind"], ["object", "text"], ["event", "text"]], items.map(row), label);
 }
 

@@ -5,11 +5,12 @@
 //! - `Api::commit` authorizes each command again, whichever route produced it.
 //! - The recorded author of a change includes the name of the caller's token.
 //! - An event stream ends when its caller loses access.
-//!
-//! Passwords and encryption are out of scope: a token is only as confidential as its connection.
+//! - A cluster that requires TLS is never open: without tokens, it serves only root and the agent's user, locally.
 
 pub(crate) mod caller;
 mod host;
+pub(crate) mod reader;
+pub(crate) mod source;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,24 +21,21 @@ use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
-use leaseward_raft::net::origin::Origin;
+use leaseward_raft::tls::tokens::{self, Bearer};
 use leaseward_state::access::{AccessToken, Permission, Role};
 use leaseward_state::config::Digest;
 use leaseward_state::{Code, SetName, State as ClusterState, TokenName, UnixMillis};
 use tokio::time::timeout;
 
 use crate::access::caller::Caller;
+use crate::access::source::Source;
 use crate::api::Api;
 use crate::limits::HEAR_WITHIN;
 use crate::problem;
 use crate::response::Fault;
 
 /// The prefix of every access token. The secret and the name follow it.
-pub const TOKEN_PREFIX: &str = "lwt1";
-
-/// Marks a request from the local socket, which only root and the agent's own user can use.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LocalCaller;
+pub const TOKEN_PREFIX: &str = tokens::ACCESS_PREFIX;
 
 /// Formats a token as a client presents it.
 #[must_use]
@@ -48,13 +46,21 @@ pub fn spell(name: &TokenName, secret: &str) -> String {
 /// Returns the hash that the cluster stores in place of a secret.
 #[must_use]
 pub fn hash(secret: &str) -> Digest {
-    Digest(*blake3::hash(secret.as_bytes()).as_bytes())
+    tokens::hash(secret)
 }
 
 /// Looks who asks, and answers what he may ask.
 pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Next) -> Response {
-    if request.extensions().get::<LocalCaller>().is_some() {
-        return next.run(request).await;
+    let (source, path) = (Source::of(request.extensions()), request.uri().path());
+    let is_metrics = path == "/metrics";
+    match source {
+        Source::Socket(_) => return next.run(request).await,
+        Source::Plaintext(_) if api.replica.requires_tls() => {
+            return Fault::from(problem::of(Code::TlsRequired, "this cluster accepts only HTTPS")).into_response();
+        }
+        // Load balancers and monitoring must move to TLS before it is required.
+        _ if is_metrics || path == "/readyz" || path.starts_with("/v1/health/") => source.note_use(&api.replica, None),
+        _ => {}
     }
     let Some(need) = need(request.method(), request.uri().path()) else { return next.run(request).await };
     if !request.method().is_safe()
@@ -77,7 +83,9 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
         return while_allowed(&api, None, next.run(request).await);
     }
     let now = UnixMillis(leaseward_raft::runtime::clock::wall_millis());
-    match bearer(&state, request.headers(), now).and_then(|caller| caller.may(&need).map(|()| caller)) {
+    // Every role may read metrics.
+    let authorize = |caller: Caller| if is_metrics { Ok(caller) } else { caller.may(&need).map(|()| caller) };
+    match bearer(&state, request.headers(), now).and_then(authorize) {
         Ok(caller) => {
             request.extensions_mut().insert(caller.clone());
             while_allowed(&api, Some(caller), next.run(request).await)
@@ -94,7 +102,12 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
 
 /// Without tokens, a user other than root and the agent's own may only read and hold leases.
 fn check_tokenless(api: &Api, request: &mut Request, need: &Permission) -> Result<(), Fault> {
-    let Some(origin) = request.extensions().get::<Arc<Origin>>().cloned() else { return Ok(()) };
+    let origin = Source::of(request.extensions()).origin().cloned();
+    if api.replica.requires_tls() && !origin.as_ref().is_some_and(|origin| origin.is_privileged()) {
+        let why = "this node knows no access token: create one as root on a node, with `leaseward token create`";
+        return Err(problem::of(Code::Unauthenticated, why).into());
+    }
+    let Some(origin) = origin else { return Ok(()) };
     if origin.is_loopback() {
         host::check(api, request.headers())?;
     }
@@ -209,7 +222,7 @@ fn need(method: &Method, path: &str) -> Option<Permission> {
             _ => return None,
         },
         (true, "health" | "openapi.json") => return None,
-        (true, "backup") | (_, "tokens") => Permission::Administer,
+        (true, "backup") | (false, "tls") | (_, "tokens" | "join-tokens") => Permission::Administer,
         (true, _) => Permission::Look,
         (false, "nodes") => Permission::Administer,
         (false, "cluster") if name != "transfer-leader" => Permission::Administer,
@@ -233,18 +246,11 @@ fn bearer(state: &ClusterState, headers: &HeaderMap, now: UnixMillis) -> Result<
         let (kind, token) = text.split_once(' ')?;
         kind.eq_ignore_ascii_case("bearer").then_some(token.trim())
     });
-    let (secret, name) = token
-        .and_then(|token| token.strip_prefix(TOKEN_PREFIX)?.strip_prefix('.')?.split_once('.'))
-        .and_then(|(secret, name)| Some((secret, TokenName::new(name).ok()?)))
+    let bearer = token
+        .and_then(Bearer::parse)
         .ok_or_else(|| unknown("`Authorization` must be `Bearer` followed by a token from `leaseward token create`"))?;
-    let found = state.access().tokens.get(&name);
-    // Hashes are compared in constant time, and somebody else's name tells no more than a wrong secret.
-    let right = |found: &&AccessToken| blake3::Hash::from(found.hash.0) == blake3::hash(secret.as_bytes());
-    let found = found.filter(right).ok_or_else(|| unknown("the access token is unknown or revoked"))?;
-    if found.is_over(now) {
-        return Err(unknown(&format!("access token {name} has expired")));
-    }
-    Ok(Caller { name: name.to_string(), token: Arc::new(found.clone()), origin: None })
+    let found = bearer.verify(state.access(), now).map_err(|error| unknown(&error.why))?;
+    Ok(Caller { name: bearer.name.to_string(), token: Arc::new(found.clone()), origin: None })
 }
 
 #[cfg(test)]

@@ -1,25 +1,69 @@
 //! Warnings about risky configuration. `status` shows them, but they do not make a cluster degraded.
 
+use std::collections::BTreeMap;
+
 use leaseward_raft::Replica;
 use leaseward_raft::net::transport::Transport;
+use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::State;
 use leaseward_state::policy::VOTERS_MIN_DEFAULT;
 use leaseward_state::server::{HookStep, ServerSpec};
+use leaseward_state::tls::Enrolment;
 
 pub(crate) fn all(replica: &Replica, state: &State, nodes: usize) -> Vec<String> {
     let hooks = state.servers().filter_map(|(name, server)| fence_hook_warning(name.as_str(), &server.spec));
-    open_access_warning(replica).into_iter().chain(shrinking_warning(state, nodes)).chain(hooks).collect()
+    open_access_warning(replica)
+        .into_iter()
+        .chain(shrinking_warning(state, nodes))
+        .chain(hooks)
+        .chain(tls_warnings(replica, state))
+        .collect()
+}
+
+fn tls_warnings(replica: &Replica, state: &State) -> Vec<String> {
+    let (trust, mut warnings) = (&state.tls().trust, Vec::new());
+    if state.enrolments().next().is_some() && !replica.requires_tls() {
+        warnings.push(
+            "plaintext is still accepted; `leaseward cert ls` lists its callers, and `cert require` ends it".to_owned(),
+        );
+    }
+    if trust.is_rotating() {
+        warnings.push("a CA rotation is in progress; `leaseward cert ls` shows the machines it waits for".to_owned());
+    }
+    // Machines renew when a third is left. An operator's own certificates get a week.
+    let margin_ms = if trust.current.is_some() { trust.lifetime_ms / 6 } else { 7 * 86_400_000 };
+    let expiring: Vec<_> =
+        certificate_expiries(state).into_iter().filter(|(_, at)| *at < wall_millis() + margin_ms).collect();
+    if let Some((name, _)) = expiring.first() {
+        warnings.push(format!(
+            "certificates that have expired or expire soon: {}, such as that of {name}; see `leaseward cert ls`",
+            expiring.len()
+        ));
+    }
+    warnings
+}
+
+/// Returns when each machine's newest certificate expires, in Unix milliseconds.
+pub(crate) fn certificate_expiries(state: &State) -> BTreeMap<&str, u64> {
+    let mut all = BTreeMap::new();
+    for enrolment in state.enrolments() {
+        if let Enrolment { subject, status: Some(status), revoked: false, .. } = enrolment {
+            let newest = all.entry(subject.name.as_str()).or_default();
+            *newest = status.expires.0.max(*newest);
+        }
+    }
+    all
 }
 
 /// Returns a warning if this node accepts administrative requests from unidentified clients.
 #[must_use]
 pub fn open_access_warning(replica: &Replica) -> Option<String> {
-    if !replica.trusts_local_users() || replica.published().borrow().state.access().is_on() {
+    if replica.requires_tls() || !replica.trusts_local_users() || replica.published().borrow().state.access().is_on() {
         return None;
     }
     let (who, fix) = match replica.transport() {
         Transport::PlainAnywhere => {
-            ("any client that reaches this node", "create an access token and firewall the peer port")
+            ("any client that reaches this node", "move to TLS, or create an access token and firewall the peer port")
         }
         Transport::PlainLoopback => ("any local user", "set `access.trust_local_users = false`"),
     };

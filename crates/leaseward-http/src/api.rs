@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use leaseward_failover::predict::foresee;
 use leaseward_raft::Replica;
+use leaseward_state::audit::Principal;
 use leaseward_state::command::Condition;
 use leaseward_state::propose::Propose;
 use leaseward_state::record::StoredReply;
@@ -146,9 +147,14 @@ impl Api {
         if write.dry_run {
             return Err(self.foresee(command, wrapped).await);
         }
+        let opens_session = command.opens_session();
+        let command = self.replica.attributed(command, || self.principal(write));
         let request = Request { key: write.key(step, self.here().feature_level()), named: write.is_named(), command };
         let committed =
             self.replica.propose(request).await.map_err(|error| Fault::from(problem::of_not_committed(&error)))?;
+        if opens_session {
+            write.source.note_use(&self.replica, Some(SessionId(committed.revision.0)));
+        }
         let reply = match committed.reply {
             Reply::Atomic(mut replies) if wrapped => replies.pop().unwrap_or(Reply::Done),
             reply => reply,
@@ -157,6 +163,10 @@ impl Api {
             Reply::Refused(refusal) => Err(self.refused(unwrapped(&refusal, wrapped))),
             reply => Ok((committed.revision, reply)),
         }
+    }
+
+    pub(crate) fn principal(&self, write: &Write) -> Principal {
+        write.source.principal(write.caller.as_ref(), &self.shared.name)
     }
 
     /// Returns what a step of this very request was answered before, if it was sent under a key and that is still known.

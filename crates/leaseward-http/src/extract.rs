@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::access::caller::Caller;
+use crate::access::source::Source;
 use crate::limits::{KEY_BYTES_MAX, WAIT_MAX};
 use crate::model::Duration;
 use crate::response::Fault;
@@ -229,7 +230,7 @@ impl Freshness {
             return Ok(());
         };
         let said = match as_of.map(|as_of| as_of.elapsed()) {
-            Some(age) if age <= most.into() => return Ok(()),
+            Some(age) if age <= std::time::Duration::from(most) => return Ok(()),
             Some(age) => format!("this node's state was last known to be current {} ago", Duration::from(age)),
             None => "this node has had no contact with a leader yet".to_owned(),
         };
@@ -286,6 +287,7 @@ pub(crate) struct Write {
     pub(crate) dry_run: bool,
     /// Who asks, where that matters.
     pub(crate) caller: Option<Caller>,
+    pub(crate) source: Source,
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Write {
@@ -313,7 +315,16 @@ impl<S: Send + Sync> FromRequestParts<S> for Write {
         let told = BodyHash::default();
         parts.extensions.insert(told.clone());
         let (client, query) = (client.transpose()?, query.to_owned());
-        Ok(Self { fence: fence.transpose()?, if_version, client, query, told, dry_run, caller })
+        Ok(Self {
+            fence: fence.transpose()?,
+            if_version,
+            client,
+            query,
+            told,
+            dry_run,
+            caller,
+            source: Source::of(&parts.extensions),
+        })
     }
 }
 

@@ -10,7 +10,7 @@
 //! - Every error is a [`model::Problem`] with a stable code.
 //! - An API route cannot be served unless it is in the OpenAPI document.
 //!
-//! TLS is out of scope.
+//! An enrolled node accepts TLS on the TCP port, and refuses plaintext once its cluster requires that.
 
 pub mod access;
 mod advice;

@@ -95,3 +95,6 @@ pub const LINES_USUAL: u32 = 200;
 
 /// Maximum number of API connections; lower if the open file limit is low. Each event stream uses one.
 pub const CONNECTIONS_MAX: usize = 16_384;
+
+/// The default lifetime of a join token.
+pub const JOIN_TOKEN_TTL: Duration = Duration::from_secs(3_600);

@@ -25,6 +25,7 @@ mod server_file;
 mod server_spec;
 mod set_policy;
 mod text;
+mod tls;
 mod transaction;
 
 pub use access::{CreateToken, RevokeToken, Token, TokenList};
@@ -54,4 +55,8 @@ pub use set_policy::{
     SteerWord, Unpin,
 };
 pub use text::{BadDuration, Duration, Time, Wide};
+pub use tls::{
+    CertificateRecord, CreateJoinToken, InitCa, JoinToken, JoinTokenList, OwnCa, RenewCertificates, RequireTls,
+    RevokeCertificate, RotateCa, TlsStatus,
+};
 pub use transaction::{Change, Condition, Outcome, Transaction, TransactionResult};

@@ -46,6 +46,8 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .merge(routes::backup::routes())
         .merge(routes::events::routes())
         .merge(routes::explain::routes())
+        .merge(routes::tls::routes())
+        .merge(routes::join_tokens::routes())
         .merge(routes::tokens::routes())
         .merge(routes::transaction::routes())
         .merge(routes::health::routes())

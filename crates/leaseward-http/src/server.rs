@@ -22,13 +22,17 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use leaseward_raft::limits::IDLE_TIMEOUT;
+use leaseward_raft::net::caller::starts_handshake;
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::net::slots::{Slot, Slots};
+use leaseward_raft::net::transport::Duplex;
 use leaseward_raft::runtime::BoxedFuture;
+use leaseward_raft::tls::{Port, Tls};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tracing::debug;
 
+use crate::access::source::Source;
 use crate::api::Api;
 use crate::limits::CONNECTIONS_MAX;
 
@@ -38,23 +42,34 @@ use crate::limits::CONNECTIONS_MAX;
 /// Those of the listener; none in practice, as failed connections are skipped.
 pub fn serve(mut listener: TcpListener, api: Api) -> BoxedFuture<'static, io::Result<()>> {
     Box::pin(async move {
-        let (router, slots) = (router(api), Slots::new(CONNECTIONS_MAX));
+        let (tls, router, slots) = (api.replica.tls().cloned(), router(api), Slots::new(CONNECTIONS_MAX));
         loop {
             let (stream, _) = Listener::accept(&mut listener).await;
             if let Some(slot) = slots.admit().await {
-                tokio::spawn(connection(stream, slot, router.clone()));
+                tokio::spawn(connection(stream, slot, router.clone(), tls.clone()));
             }
         }
     })
 }
 
-async fn connection(stream: TcpStream, slot: Slot, router: Router) {
+/// Performs the TLS handshake, if the client starts one and this node has a certificate.
+async fn accept(stream: TcpStream, slot: &Slot, tls: Option<Tls>) -> io::Result<(Box<dyn Duplex>, Source)> {
     // Otherwise the end of a response waits for an acknowledgement, which a client delays by 40 ms.
     stream.set_nodelay(true).ok();
-    let (origin, router) = (Arc::new(Origin::of(&stream)), TowerToHyperService::new(router));
+    let origin = Arc::new(Origin::of(&stream));
+    let is_tls = starts_handshake(&stream).await?;
+    Ok(match tls.filter(|_| is_tls).and_then(|tls| tls.credentials()) {
+        Some(own) => (Box::new(own.accept(Port::Api, slot.track(stream)).await?.0), Source::Tls(origin)),
+        None => (Box::new(slot.track(stream)), Source::Plaintext(origin)),
+    })
+}
+
+async fn connection(stream: TcpStream, slot: Slot, router: Router, tls: Option<Tls>) {
+    let Some(Ok((stream, source))) = slot.run(accept(stream, &slot, tls)).await else { return };
+    let router = TowerToHyperService::new(router);
     let service = service_fn(|mut request: Request<Incoming>| {
         let in_progress = slot.request();
-        request.extensions_mut().insert(Arc::clone(&origin));
+        request.extensions_mut().insert(source.clone());
         let response = router.call(request.map(with_timeout));
         // The request lasts as long as the body of its response, which may be a stream.
         let keep = move |error| {
@@ -63,7 +78,7 @@ async fn connection(stream: TcpStream, slot: Slot, router: Router) {
         };
         async move { Ok::<_, Infallible>(response.await?.map(|body| Body::new(body.map_err(keep)))) }
     });
-    let served = http1::Builder::new().serve_connection(TokioIo::new(slot.track(stream)), service);
+    let served = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
     if let Some(Err(error)) = slot.run(served).await {
         debug!(%error, "an API connection failed");
     }

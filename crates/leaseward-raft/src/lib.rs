@@ -19,13 +19,14 @@ pub mod runtime;
 pub mod settings;
 pub mod storage;
 pub mod stored;
+pub mod tls;
 pub mod types;
 
 pub use consensus::state_machine::Published;
 pub use replica::blobs::{BlobSender, Blobs, Frames, PublishCheck};
 pub use replica::forward::Internal;
 pub use replica::rpc::agent::machine_view;
-pub use replica::{Replica, Start, StartError};
+pub use replica::{Replica, Start, StartError, StartOptions};
 pub use runtime::BoxedFuture;
 pub use settings::{Settings, Timing};
 pub use types::{NodeId, NodeInfo, VotingEligibility};

@@ -139,6 +139,30 @@ pub const SENT_AT_LEAST_PER_MILLI: u64 = 125;
 /// The other side has this long to say who it is.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The default lifetime of a machine's certificate.
+pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
+
+/// Certificates are valid from this long before they are issued, which tolerates a clock in the wrong time zone.
+pub const CERTIFICATE_BACKDATE: Duration = Duration::from_secs(86_400);
+
+/// The lifetime of a generated CA.
+pub const CA_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
+
+/// CA certificates in a chain. Each rotation adds one, so a client's CA file survives this many rotations.
+pub const CA_CHAIN_MAX: usize = 4;
+
+/// A machine whose clock differs from the node's by more than this cannot enrol.
+pub const ENROL_SKEW_MAX: Duration = Duration::from_secs(300);
+
+/// How often a node checks its certificate files and the cluster's TLS policy.
+pub const CERTIFICATE_CHECK_EACH: Duration = Duration::from_millis(500);
+
+/// A plaintext caller is listed for this long after its last request, or for its session's TTL if that is longer.
+pub const PLAINTEXT_LISTED_FOR: Duration = Duration::from_secs(5);
+
+/// How often a node with a new address announces it. Peers use an announcement for five times as long.
+pub const ANNOUNCE_EACH: Duration = Duration::from_secs(1);
+
 /// Free space below which no proposals are taken, in bytes: enough for four segments, so that the log can always
 /// write what a quorum already agreed on.
 pub const FREE_BYTES_MIN: u64 = 4 * SEGMENT_BYTES;

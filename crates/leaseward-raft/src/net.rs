@@ -1,14 +1,16 @@
 //! The peer protocol: framed requests and responses over TCP, between nodes and from clients.
 //!
 //! Each peer has two connections: `control` for consensus and `bulk` for large transfers, so that a snapshot never
-//! delays a heartbeat. Encryption is a concern of the transport.
+//! delays a heartbeat.
 //!
 //! Invariants:
 //! - The other side identifies itself before resources are allocated for it.
 //! - Every frame and every queue of frames is bounded.
 //! - A slow reader slows only its own connection.
 
+pub mod caller;
 pub mod connection;
+pub mod connector;
 pub mod frame;
 mod inbox;
 pub mod links;

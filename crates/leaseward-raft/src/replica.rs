@@ -5,7 +5,9 @@
 //! - A failure of the core is fatal to the node, because the core's metrics would keep reporting it as healthy.
 
 pub(crate) mod agent_queries;
+mod audit;
 pub(crate) mod blobs;
+mod certificates;
 pub(crate) mod divergence;
 mod error;
 pub mod forward;
@@ -37,6 +39,7 @@ use crate::replica::agent_queries::first;
 use crate::replica::blobs::{Blobs, PublishCheck};
 use crate::replica::shared::Shared;
 use crate::runtime::background;
+use crate::tls::Tls;
 use crate::types::{NodeId, NodeInfo};
 
 pub use self::error::StartError;
@@ -53,6 +56,16 @@ pub enum Start {
         /// Whether it takes the place of the node of its name, whose disk is gone.
         replace: bool,
     },
+}
+
+/// Further choices for [`Replica::start_with`].
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct StartOptions {
+    /// The node's TLS credentials. Until it is enrolled, and without them, [`Settings::transport`](crate::Settings) applies.
+    pub tls: Option<Tls>,
+    /// With [`Start::Join`]: form a new cluster if every listed node, this one included, has none.
+    pub form_cluster: bool,
 }
 
 /// A node of a cluster. Clones share it.
@@ -128,26 +141,14 @@ impl Replica {
     /// [`Replica::state_age`].
     #[must_use]
     pub fn heard_leader_ago(&self) -> Option<Duration> {
-        let core = self.shared.core.get()?;
-        let metrics = core.raft.metrics();
-        let metrics = metrics.borrow();
-        if metrics.current_leader == Some(self.shared.identity.node) {
-            return metrics.millis_since_quorum_ack.map(Duration::from_millis);
-        }
-        self.shared.heard.ago()
+        self.shared.heard_leader_ago()
     }
 
     /// Returns how long ago the state of this node had everything that its leader had committed; on the leader, how long ago a
     /// quorum last followed it. `None` if neither ever was so in this run.
     #[must_use]
     pub fn state_age(&self) -> Option<Duration> {
-        let leader = self.shared.core.get()?.raft.metrics().borrow().current_leader;
-        // Whoever leads since a moment ago was followed by nobody yet, and knows what it knew as a follower.
-        let followed = self.heard_leader_ago().filter(|_| leader == Some(self.shared.identity.node));
-        if followed.is_some() {
-            return followed;
-        }
-        self.shared.fresh.as_of(self.shared.applied()).map(|at| at.elapsed())
+        self.shared.state_age()
     }
 
     /// Returns the sessions' timekeeper.

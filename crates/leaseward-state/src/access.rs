@@ -36,12 +36,14 @@ pub enum Role {
     Holder(String),
     /// Everything.
     Admin,
+    /// Reads `/metrics` and nothing else.
+    Metrics,
 }
 
 /// The permission that a request requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Permission {
-    /// Any role.
+    /// Any role but `metrics`.
     Look,
     /// To change what a config set contains.
     Publish(SetName),
@@ -87,6 +89,7 @@ impl Role {
     #[must_use]
     pub fn may(&self, need: &Permission) -> bool {
         match (self, need) {
+            (Self::Metrics, _) => false,
             (Self::Admin, _) | (_, Permission::Look) => true,
             (Self::Operator, need) => *need != Permission::Administer,
             (Self::Publisher(sets), Permission::Publish(set)) => covers(sets, set),
@@ -108,7 +111,7 @@ impl Role {
                 SetName::new(sets.strip_suffix('*').map_or(sets.clone(), |most| format!("{most}x"))).err()
             }
             Self::Holder(prefix) => check(&format!("{prefix}x")).err(),
-            Self::Viewer | Self::Operator | Self::Admin => None,
+            Self::Viewer | Self::Operator | Self::Admin | Self::Metrics => None,
         };
         named.map_or(Ok(()), |bad| Err(Refusal::Invalid(format!("invalid role {self}: {bad}"))))
     }
@@ -129,6 +132,7 @@ impl fmt::Display for Role {
             Self::Publisher(sets) => write!(f, "publisher:{sets}"),
             Self::Holder(prefix) => write!(f, "holder:{prefix}"),
             Self::Admin => f.write_str("admin"),
+            Self::Metrics => f.write_str("metrics"),
         }
     }
 }
@@ -141,10 +145,11 @@ impl FromStr for Role {
             None if text == "viewer" => Self::Viewer,
             None if text == "operator" => Self::Operator,
             None if text == "admin" => Self::Admin,
+            None if text == "metrics" => Self::Metrics,
             Some(("publisher", sets)) => Self::Publisher(sets.to_owned()),
             Some(("holder", prefix)) => Self::Holder(prefix.to_owned()),
             _ => {
-                let roles = "viewer, operator, publisher:SET, holder:PREFIX or admin";
+                let roles = "metrics, viewer, operator, publisher:SET, holder:PREFIX or admin";
                 return Err(Refusal::Invalid(format!("unknown role `{text}`: expected {roles}")));
             }
         };

@@ -3,6 +3,7 @@
 //! Invariant: a command either takes full effect, or is refused and changes nothing.
 
 mod access;
+mod audit;
 mod config;
 mod failover_target;
 pub mod feature;
@@ -15,6 +16,7 @@ mod restore;
 mod rollout;
 mod server;
 mod session;
+mod tls;
 
 use std::collections::BTreeSet;
 
@@ -137,6 +139,12 @@ impl State {
             }
             Command::ReportProgram { session, step, report } => self.report_program(*session, *step, report, events),
             Command::ChangeToken { name, token, by } => self.change_token(name, token.as_deref(), by, events),
+            Command::As { principal, command } => self.apply_as(principal, command, term, events),
+            Command::Tls(change) => self.change_tls(change, events),
+            Command::Note(action) => {
+                events.push(Event::Requested(action.clone()));
+                Ok(Reply::Done)
+            }
             Command::NoteVoters { voters, why, term: judged } => {
                 own_term(*judged, term)?;
                 events.push(Event::VotersChanged { voters: voters.clone(), why: why.clone() });

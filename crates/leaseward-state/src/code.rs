@@ -164,6 +164,24 @@ codes! {
     VersionConflict = "LW0412",
     /// Operation not allowed in the current state.
     WrongState = "LW0413",
+    /// A certificate is not from the expected CA.
+    WrongCa = "LW0420",
+    /// A certificate has expired.
+    CertificateExpired = "LW0421",
+    /// The clocks of two machines differ too much.
+    ClockSkew = "LW0422",
+    /// The join token was already used.
+    JoinTokenUsed = "LW0423",
+    /// The join token is not valid for this request.
+    JoinTokenInvalid = "LW0424",
+    /// A certificate is revoked or not enrolled.
+    CertificateRevoked = "LW0425",
+    /// The cluster refuses plaintext connections.
+    TlsRequired = "LW0426",
+    /// The other side does not accept TLS.
+    TlsUnavailable = "LW0427",
+    /// A certificate or key cannot be used.
+    BadCertificate = "LW0428",
     /// Cluster unavailable or no leader.
     Unavailable = "LW0501",
     /// Request timed out, outcome unknown.

@@ -12,6 +12,7 @@ mod parts;
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessToken;
+use crate::audit::{Action, Principal};
 use crate::config::SyncState;
 use crate::config::program::ProgramReport;
 use crate::config::render_inputs::RenderInputs;
@@ -23,6 +24,7 @@ use crate::name::{LeaseName, MachineName, ServerName, SetName, TokenName};
 use crate::policy::{Pause, Policy};
 use crate::refusal::Refusal;
 use crate::server::{Destination, FenceProof, ServerSpec, Wanted};
+use crate::tls::TlsChange;
 use crate::token::{ClusterMillis, FencingToken, RequestKey, Revision, SessionId, Term, UnixMillis};
 
 pub use self::parts::{Acquire, Assign, Condition, OpenMachine, PublishSet, ServerReport};
@@ -421,6 +423,19 @@ pub enum Command {
         /// The render inputs.
         terms: Box<RenderInputs>,
     },
+    /// Applies a command on behalf of the caller that the receiving node identified. Only nodes may propose it.
+    As {
+        /// The caller.
+        principal: Principal,
+        /// The caller's command.
+        #[serde(deserialize_with = "crate::nested::bounded")]
+        command: Box<Self>,
+    },
+    /// Changes the CA, the enrolments or the join tokens. Only nodes may propose it.
+    Tls(Box<TlsChange>),
+    /// Records an administrative request that acts outside the state, such as a membership change. Only nodes may
+    /// propose it.
+    Note(Action),
 }
 
 /// The result of applying a command.

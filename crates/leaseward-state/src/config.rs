@@ -160,6 +160,16 @@ pub enum ManifestNode {
 }
 
 impl ManifestNode {
+    /// Returns whether this is a file that is not world-readable, or a directory that is not world-searchable.
+    #[must_use]
+    pub fn is_private(&self) -> bool {
+        match self {
+            Self::File { mode, .. } => mode & 0o004 == 0,
+            Self::Directory { mode } => mode & 0o001 == 0,
+            Self::Symlink { .. } => false,
+        }
+    }
+
     /// Returns the blobs that make up a file, in order; none if it is no file.
     #[must_use]
     pub fn chunks(&self) -> &[Chunk] {
@@ -242,6 +252,14 @@ pub fn check_link(path: &str, target: &str) -> Result<(), BadPath> {
 }
 
 impl Manifest {
+    /// Returns whether some users of a member cannot read this file: it is not world-readable, or is in a directory
+    /// that is not world-searchable.
+    #[must_use]
+    pub fn is_private(&self, path: &str) -> bool {
+        let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
+        ends.filter_map(|end| self.entry(&path[..end])).any(|entry| entry.node.is_private())
+    }
+
     /// Returns what it has at a path. Its paths must ascend, as [`Manifest::check`] asks.
     #[must_use]
     pub fn entry(&self, path: &str) -> Option<&ManifestEntry> {

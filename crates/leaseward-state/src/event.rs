@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
+use crate::audit::Action;
 use crate::config::SyncState;
 use crate::config::program::ProgramReport;
 use crate::config::rollout::Pin;
@@ -304,6 +305,13 @@ pub enum Event {
         /// Who says so.
         by: String,
     },
+    /// The CA, an enrolment or a join token changed.
+    TlsChanged {
+        /// A description of the change.
+        text: String,
+    },
+    /// An operator requested an action that has no event of its own.
+    Requested(Action),
 }
 
 /// What became of a rollout.
@@ -358,6 +366,8 @@ impl Event {
             Self::FeatureLevelRaised { .. }
             | Self::PolicyChanged { .. }
             | Self::VotersChanged { .. }
+            | Self::TlsChanged { .. }
+            | Self::Requested(_)
             | Self::Restored { .. } => "cluster",
         }
     }
@@ -397,6 +407,8 @@ impl Event {
             Self::FeatureLevelRaised { .. }
             | Self::PolicyChanged { .. }
             | Self::VotersChanged { .. }
+            | Self::TlsChanged { .. }
+            | Self::Requested(_)
             | Self::Restored { .. } => "cluster".to_owned(),
         }
     }

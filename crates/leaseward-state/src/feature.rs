@@ -6,7 +6,7 @@
 //! - The level only rises, through an entry that the leader proposes after checking every node.
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 16;
+pub const FEATURE_LEVEL: u32 = 17;
 
 /// From this level on an agent's session is superseded, and its sweep believed, by those that come after the last one only
 /// ([`crate::session::Incarnation::follows`]). Earlier releases drew their instances by lot.
@@ -107,3 +107,9 @@ pub(crate) const HOOK_SUCCESS_CODES: u32 = 16;
 
 /// From this level on, a boot ID that could not be read does not prove a reboot.
 pub(crate) const REBOOTS_NEED_BOOT_IDS: u32 = 16;
+
+/// From this level on, the state records principals and certificates, and tokens may have the `metrics` role.
+pub const PRINCIPALS: u32 = 17;
+
+/// A node that can read this level understands a peer's change of address, whatever the level of the cluster.
+pub const ADDRESS_CHANGES: u32 = 17;

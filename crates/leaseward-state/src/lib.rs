@@ -11,6 +11,8 @@
 
 pub mod access;
 pub mod apply;
+pub mod audit;
+mod authorize;
 mod code;
 pub mod command;
 pub mod config;
@@ -36,6 +38,7 @@ pub mod rules;
 pub mod server;
 pub mod session;
 pub mod state;
+pub mod tls;
 pub mod token;
 
 pub use code::Code;

@@ -138,3 +138,9 @@ pub const ANEW_REVISIONS: u64 = 100_000_000_000;
 
 /// Version numbers that a restore skips in each set: one a second for eleven days.
 pub const ANEW_VERSIONS: u64 = 1_000_000;
+
+/// The allowed lifetimes of machine certificates, in milliseconds. A member renews in the last third.
+pub const CERTIFICATE_LIFETIME_MS: std::ops::RangeInclusive<u64> = 10_000..=365 * 86_400_000;
+
+/// How long a join token is kept after its expiry, in milliseconds, so that its use gets a precise error.
+pub const JOIN_TOKEN_KEPT_MS: u64 = 86_400_000;

@@ -1,4 +1,4 @@
-//! Deserializes recursive lists with a depth limit, so that untrusted input cannot exhaust the stack.
+//! Deserializes recursive values with a depth limit, so that untrusted input cannot exhaust the stack.
 //!
 //! Invariant: the limit does not change the encoding.
 
@@ -32,9 +32,9 @@ impl Drop for Level {
     }
 }
 
-pub(crate) fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
+pub(crate) fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
     let Some(_level) = Level::enter() else {
         return Err(serde::de::Error::custom("lists are nested too deeply"));
     };
-    Vec::deserialize(from)
+    T::deserialize(from)
 }

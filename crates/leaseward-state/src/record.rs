@@ -11,12 +11,13 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
+use crate::audit::{AuditRecord, Principal};
 use crate::command::Reply;
 use crate::config::program::ProgramSync;
 use crate::config::render_inputs::ReportContext;
 use crate::config::rollout::{Pin, Rollout};
 use crate::config::spec::SetSpec;
-use crate::config::{MemberSync, Version};
+use crate::config::{Digest, MemberSync, Version};
 use crate::event::RecordedEvent;
 use crate::feature::{OLDEST_ANSWERS_GO, REFUSALS_PASS};
 use crate::lease::Lease;
@@ -27,6 +28,7 @@ use crate::policy::Policy;
 use crate::server::Server;
 use crate::session::{Owner, Session};
 use crate::state::{ConfigSet, ForgottenSet, MemberReport, State};
+use crate::tls::{Enrolment, TlsState};
 use crate::token::{ClusterMillis, Generation, RequestKey, Revision, SessionId, UnixMillis};
 
 #[doc(hidden)]
@@ -65,6 +67,12 @@ pub enum RecordKey {
     Forgotten(SetName),
     /// The feature level at which the cluster was created.
     InitialLevel,
+    /// The TLS policy and the join tokens.
+    Tls,
+    /// An enrolled key.
+    Enrolment(Digest),
+    /// An administrative write.
+    Audit(Revision),
 }
 
 /// A record. Grows at the end only: it is stored by position.
@@ -102,6 +110,14 @@ pub enum Record {
     Forgotten(ForgottenSet),
     /// The feature level at which the cluster was created.
     InitialLevel(u32),
+    /// The TLS policy and the join tokens.
+    Tls(Arc<TlsState>),
+    /// An enrolled key.
+    Enrolment(Arc<Enrolment>),
+    /// An administrative write.
+    Audit(Arc<AuditRecord>),
+    /// A session with the principal that opened it.
+    SessionOf(SessionRecord, Arc<Principal>),
 }
 
 /// The numbers of the whole state.
@@ -189,12 +205,16 @@ impl State {
             RecordKey::Machine(name) => Record::Machine(self.machines.get(name)?.clone()),
             RecordKey::Session(id) => {
                 let session = self.sessions.get(id)?;
-                Record::Session(SessionRecord {
+                let record = SessionRecord {
                     owner: session.owner.clone(),
                     ttl_ms: session.ttl_ms,
                     opened_at: session.opened_at,
                     leases_revision: session.leases_revision,
-                })
+                };
+                match self.session_principals.get(id) {
+                    Some(principal) => Record::SessionOf(record, Arc::clone(principal)),
+                    None => Record::Session(record),
+                }
             }
             RecordKey::Lease(name) => Record::Lease(self.leases.get(name)?.clone()),
             RecordKey::Server(name) => Record::Server(self.servers.get(name)?.clone()),
@@ -224,6 +244,9 @@ impl State {
             RecordKey::Access => self.access.is_on().then(|| Record::Access(self.access.clone()))?,
             RecordKey::Forgotten(name) => Record::Forgotten(*self.forgotten.get(name)?),
             RecordKey::InitialLevel => Record::InitialLevel(self.initial_level?),
+            RecordKey::Tls => self.stores_tls().then(|| Record::Tls(self.tls.clone()))?,
+            RecordKey::Enrolment(key) => Record::Enrolment(self.enrolments.get(key)?.clone()),
+            RecordKey::Audit(revision) => Record::Audit(self.audit.get(revision)?.clone()),
         })
     }
 
@@ -248,6 +271,13 @@ impl State {
             .chain(self.access.is_on().then_some(RecordKey::Access))
             .chain(self.forgotten.keys().cloned().map(RecordKey::Forgotten))
             .chain(self.initial_level.map(|_| RecordKey::InitialLevel))
+            .chain(self.stores_tls().then_some(RecordKey::Tls))
+            .chain(self.enrolments.keys().copied().map(RecordKey::Enrolment))
+            .chain(self.audit.keys().copied().map(RecordKey::Audit))
+    }
+
+    fn stores_tls(&self) -> bool {
+        self.tls.trust.revision > Revision(0)
     }
 
     fn stores_policy(&self) -> bool {
@@ -272,6 +302,9 @@ impl State {
         let mut found_meta = false;
         let mut versions: Vec<(SetName, u64, Arc<Version>)> = Vec::new();
         for (key, record) in records {
+            if let (RecordKey::Session(id), Record::SessionOf(_, principal)) = (&key, &record) {
+                state.session_principals.insert(*id, Arc::clone(principal));
+            }
             match (key, record) {
                 (RecordKey::Meta, Record::Meta(meta)) => {
                     found_meta = true;
@@ -285,7 +318,7 @@ impl State {
                 (RecordKey::Machine(name), Record::Machine(machine)) => {
                     state.machines.insert(name, machine);
                 }
-                (RecordKey::Session(id), Record::Session(record)) => {
+                (RecordKey::Session(id), Record::Session(record) | Record::SessionOf(record, _)) => {
                     let session = Session {
                         id,
                         owner: record.owner,
@@ -343,6 +376,13 @@ impl State {
                     state.forgotten.insert(name, set);
                 }
                 (RecordKey::InitialLevel, Record::InitialLevel(level)) => state.initial_level = Some(level),
+                (RecordKey::Tls, Record::Tls(tls)) => state.tls = tls,
+                (RecordKey::Enrolment(key), Record::Enrolment(enrolment)) => {
+                    state.enrolments.insert(key, enrolment);
+                }
+                (RecordKey::Audit(revision), Record::Audit(record)) => {
+                    state.audit.insert(revision, record);
+                }
                 (key, _) => return Err(InconsistentState(format!("{key:?} holds a record of another kind"))),
             }
         }

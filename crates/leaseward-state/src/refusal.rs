@@ -112,6 +112,7 @@ pub enum Refusal {
         /// Which, from 0.
         part: u32,
         /// Why.
+        #[serde(deserialize_with = "crate::nested::bounded")]
         refusal: Box<Self>,
     },
     /// The command came with a newer release, and some node may not be able to read it.
@@ -136,6 +137,25 @@ pub enum Refusal {
         would: u64,
         /// Bytes that the policy allows.
         max: u64,
+    },
+    /// The principal may not propose the command.
+    #[error("{0}")]
+    Denied(String),
+    /// The join token has enrolled another key.
+    #[error("join token {token} was already used by {by}")]
+    JoinTokenUsed {
+        /// The token.
+        token: String,
+        /// The machine that used it.
+        by: String,
+    },
+    /// The join token is unknown, has expired, or is for another machine or role.
+    #[error("join token {token} {why}")]
+    JoinTokenInvalid {
+        /// The token.
+        token: String,
+        /// What is wrong with it.
+        why: String,
     },
 }
 
@@ -166,6 +186,9 @@ impl Refusal {
             Self::Part { refusal, .. } => refusal.code(),
             Self::FeatureLevel { .. } => Code::FeatureLevelTooLow.as_str(),
             Self::ConfigFull { .. } => Code::ConfigQuota.as_str(),
+            Self::Denied(_) => Code::PermissionDenied.as_str(),
+            Self::JoinTokenUsed { .. } => Code::JoinTokenUsed.as_str(),
+            Self::JoinTokenInvalid { .. } => Code::JoinTokenInvalid.as_str(),
         }
     }
 }

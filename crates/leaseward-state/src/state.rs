@@ -12,12 +12,13 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
+use crate::audit::{AuditRecord, Principal};
 use crate::command::{Entry, Reply};
 use crate::config::program::ProgramSync;
 use crate::config::render_inputs::ReportContext;
 use crate::config::rollout::{Pin, Rollout};
 use crate::config::spec::SetSpec;
-use crate::config::{MemberSync, Version};
+use crate::config::{Digest, MemberSync, Version};
 use crate::event::{Event, RecordedEvent};
 use crate::lease::Lease;
 use crate::limits::LEDGER_MAX;
@@ -27,6 +28,7 @@ use crate::policy::{Pause, Policy};
 use crate::record::{RecordKey, StoredReply};
 use crate::server::Server;
 use crate::session::Session;
+use crate::tls::{Enrolment, TlsState};
 use crate::token::{ClusterMillis, FencingToken, Generation, RequestKey, Revision, SessionId, UnixMillis};
 
 /// What an entry did.
@@ -159,6 +161,12 @@ pub struct State {
     pub(crate) ledger: OrdMap<(Revision, u32), Arc<RecordedEvent>>,
     pub(crate) policy: Arc<Policy>,
     pub(crate) access: Arc<Access>,
+    pub(crate) tls: Arc<TlsState>,
+    /// By the hash of the public key.
+    pub(crate) enrolments: OrdMap<Digest, Arc<Enrolment>>,
+    /// The members and programs that opened client sessions on the peer port.
+    pub(crate) session_principals: OrdMap<SessionId, Arc<Principal>>,
+    pub(crate) audit: OrdMap<Revision, Arc<AuditRecord>>,
     pub(crate) touched: BTreeSet<RecordKey>,
 }
 

@@ -9,6 +9,8 @@
 pub(crate) mod acquire;
 pub mod clock;
 pub(crate) mod cluster_id;
+pub(crate) mod connect;
+pub mod enrolment;
 pub mod keepalive;
 pub mod lease;
 
@@ -18,23 +20,21 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use leaseward_raft::net::connection::{CallError, Connection};
+use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{
-    AgentQuery, AgentQueryResult, Hello, MachineView, NodeStatus, Outcome, PROTOCOL, Purpose, Renewal, Renewed,
-    RpcRequest, RpcResponse,
+    AgentQuery, AgentQueryResult, MachineView, NodeStatus, Outcome, Renewal, Renewed, RpcRequest, RpcResponse,
 };
 use leaseward_raft::runtime::random;
 use leaseward_state::config::Digest;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::{Code, Command, MachineName, Reply, Request, RequestKey, Revision};
 use tokio::sync::Mutex as AsyncMutex;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::debug;
 
 use crate::client::cluster_id::ClusterPin;
 use crate::error::{Error, Result};
-use crate::limits::{ATTEMPT, CONNECT_STAGGER, LAST_ATTEMPT_MIN, RETRY_PAUSE, WRITE_WITHIN};
+use crate::limits::{ATTEMPT, LAST_ATTEMPT_MIN, RETRY_PAUSE, WRITE_WITHIN};
 
 /// A client that sends requests to one node at a time, and switches nodes on failure. Clones share the connection.
 #[derive(Clone)]
@@ -43,7 +43,7 @@ pub struct Client {
 }
 
 struct Shared {
-    transport: Transport,
+    connector: Connector,
     /// Clients made from one another share them: whatever one of them learns, all know.
     addresses: Arc<Mutex<Vec<String>>>,
     next: AtomicUsize,
@@ -59,12 +59,18 @@ impl Client {
     /// Creates a client for these peer addresses (`host:port`). It connects on the first request.
     #[must_use]
     pub fn new(addresses: Vec<String>, transport: Transport) -> Self {
-        Self::knowing(Arc::new(Mutex::new(addresses)), transport, ClusterPin::default())
+        Self::with_connector(addresses, transport.into())
     }
 
-    fn knowing(addresses: Arc<Mutex<Vec<String>>>, transport: Transport, known: ClusterPin) -> Self {
+    /// As [`Client::new`], with TLS credentials.
+    #[must_use]
+    pub fn with_connector(addresses: Vec<String>, connector: Connector) -> Self {
+        Self::knowing(Arc::new(Mutex::new(addresses)), connector, ClusterPin::default())
+    }
+
+    fn knowing(addresses: Arc<Mutex<Vec<String>>>, connector: Connector, known: ClusterPin) -> Self {
         let shared = Shared {
-            transport,
+            connector,
             addresses,
             next: AtomicUsize::new(0),
             connection: AsyncMutex::new(None),
@@ -80,7 +86,7 @@ impl Client {
     #[must_use]
     pub fn another(&self) -> Self {
         let another =
-            Self::knowing(Arc::clone(&self.shared.addresses), self.shared.transport, self.shared.known.clone());
+            Self::knowing(Arc::clone(&self.shared.addresses), self.shared.connector.clone(), self.shared.known.clone());
         another.keep(self.shared.keeps.get().cloned());
         another
     }
@@ -94,7 +100,11 @@ impl Client {
 
     /// Returns a client of one node of the same cluster, with a connection of its own.
     pub(crate) fn of_one(&self, address: &str) -> Self {
-        Self::knowing(Arc::new(Mutex::new(vec![address.to_owned()])), self.shared.transport, self.shared.known.clone())
+        Self::knowing(
+            Arc::new(Mutex::new(vec![address.to_owned()])),
+            self.shared.connector.clone(),
+            self.shared.known.clone(),
+        )
     }
 
     /// Returns what it knows of its cluster's life. Clients made from one another share it.
@@ -134,47 +144,11 @@ impl Client {
             return Ok(connection.clone());
         }
         *slot = None;
-        let connection = self.open_any().await?;
+        let Shared { connector, known, instance, next, .. } = &*self.shared;
+        let (turn, connection) = connect::open(connector, known, *instance, &self.addresses(), self.turn()).await?;
+        next.store(turn, Ordering::Relaxed);
         *slot = Some(connection.clone());
         Ok(connection)
-    }
-
-    /// Connects to the next node, and to the one after it if that takes long: whoever lost its power says nothing.
-    async fn open_any(&self) -> Result<Connection, CallError> {
-        let addresses = self.addresses();
-        let turn = self.shared.next.load(Ordering::Relaxed);
-        let mut last = CallError::Broken("no node address is configured".into());
-        let mut opening = JoinSet::new();
-        let mut waiting = (0..addresses.len()).map(|i| (turn + i, addresses[(turn + i) % addresses.len()].clone()));
-        let mut next = waiting.next();
-        while next.is_some() || !opening.is_empty() {
-            if let Some((turn, address)) = next.take() {
-                let (transport, instance) = (self.shared.transport, self.shared.instance);
-                let known = self.shared.known.clone();
-                opening.spawn(async move {
-                    let hello =
-                        Hello { protocol: PROTOCOL, cluster: None, node: None, instance, purpose: Purpose::Client };
-                    let opened = Connection::open(transport, &address, &hello).await;
-                    (turn, opened.and_then(|connection| known.meet(connection.cluster()).map(|()| connection)))
-                });
-            }
-            tokio::select! {
-                Some(opened) = opening.join_next() => match opened {
-                    Ok((turn, Ok(connection))) => {
-                        self.shared.next.store(turn, Ordering::Relaxed);
-                        return Ok(connection);
-                    }
-                    Ok((turn, Err(error))) => {
-                        debug!(turn, %error, "cannot connect");
-                        last = error;
-                        next = waiting.next();
-                    }
-                    Err(_) => next = waiting.next(),
-                },
-                () = sleep(CONNECT_STAGGER) => next = waiting.next(),
-            }
-        }
-        Err(last)
     }
 
     /// Drops the connection, so that the next request goes to the next node.
@@ -337,7 +311,9 @@ impl Client {
                 }
                 Ok((RpcResponse::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
                 Ok((other, _)) => return Err(strange(&other)),
-                Err(CallError::Refused { code, why }) => return Err(Error::Failed { code, why }),
+                Err(CallError::Refused { code, why }) if !maybe_applied => return Err(Error::Failed { code, why }),
+                // A refused connection says nothing about the earlier attempt.
+                Err(CallError::Refused { .. }) => {}
                 Err(CallError::Broken(_) | CallError::Timeout | CallError::Silent) => maybe_applied = true,
             }
             if Instant::now() + RETRY_PAUSE + LAST_ATTEMPT_MIN >= deadline {
@@ -486,6 +462,7 @@ fn strange(answer: &RpcResponse) -> Error {
 #[cfg(test)]
 mod tests {
     use leaseward_raft::net::listener::{self, Serve};
+    use leaseward_raft::net::wire::Hello;
     use leaseward_raft::net::wire::Welcome;
     use leaseward_state::command::ServerReport;
     use leaseward_state::{FencingToken, LeaseName, ServerName, SessionId};

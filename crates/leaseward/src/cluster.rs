@@ -1,17 +1,21 @@
 //! The entry point of the library: one handle for both remote and embedded clusters.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::{Settings, Start};
+use leaseward_raft::tls::tokens::Secret;
+use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
+use leaseward_raft::{Settings, Start, StartOptions};
 use leaseward_state::{Code, LeaseName};
 use serde::de::DeserializeOwned;
 
 use crate::client::Client;
 use crate::config_watch::ConfigWatch;
 use crate::error::{Error, Result};
+use crate::limits::PROMISED_FOR;
 use crate::voter::Voter;
 
 pub use crate::client::acquire::LeaseRequest;
@@ -32,13 +36,13 @@ impl Cluster {
     /// Connects to a cluster on this machine and discovers its nodes. `addresses` is a comma-separated list of peer
     /// addresses (`host:port`).
     ///
-    /// Connections are not encrypted, so other machines are refused; see [`Cluster::connect_plain`]. Cancel safe.
+    /// Connections are not encrypted, so other machines are refused; see [`Cluster::connect_tls`]. Cancel safe.
     ///
     /// # Errors
     /// [`Error::Unavailable`] or [`Error::Unknown`] if no node responds within 3 s; [`Error::Failed`] if a node rejects
     /// the client.
     pub async fn connect(addresses: &str) -> Result<Self> {
-        Self::connect_by(addresses, Transport::PlainLoopback).await
+        Self::connect_by(addresses, Transport::PlainLoopback.into()).await
     }
 
     /// Like [`Cluster::connect`], but allows other machines. Use it only on a trusted network: any host there can read
@@ -47,12 +51,29 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::connect`].
     pub async fn connect_plain(addresses: &str) -> Result<Self> {
-        Self::connect_by(addresses, Transport::PlainAnywhere).await
+        Self::connect_by(addresses, Transport::PlainAnywhere.into()).await
     }
 
-    async fn connect_by(addresses: &str, transport: Transport) -> Result<Self> {
+    /// Like [`Cluster::connect`], over TLS to any machine. `ca_file` holds the cluster's CA certificate in PEM format,
+    /// and `token` is an access token, whose roles decide what the program may do.
+    ///
+    /// ```no_run
+    /// # async fn program() -> Result<(), Box<dyn std::error::Error>> {
+    /// let token = std::fs::read_to_string("/etc/myapp/leaseward.token")?;
+    /// let cluster = leaseward::Cluster::connect_tls("10.0.0.11:7421", "/etc/myapp/ca.pem", &token).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Cluster::connect`], with `LW0420` for a wrong CA and `LW0401` for an invalid token.
+    pub async fn connect_tls(addresses: &str, ca_file: impl AsRef<Path>, token: &str) -> Result<Self> {
+        let (tls, token) = (ClientTls::from_ca_file(ca_file.as_ref())?, Secret(token.trim().to_owned()));
+        Self::connect_by(addresses, Connector::Program(tls, Some(token))).await
+    }
+
+    async fn connect_by(addresses: &str, connector: Connector) -> Result<Self> {
         let addresses = addresses.split(',').map(|address| address.trim().to_owned()).collect();
-        let client = Client::new(addresses, transport);
+        let client = Client::with_connector(addresses, connector);
         client.learn().await?;
         Ok(Self { client, voter: None, name: program_name() })
     }
@@ -153,6 +174,7 @@ pub struct Builder {
     peers: Vec<String>,
     fast: bool,
     plain: bool,
+    tls: Option<PathBuf>,
 }
 
 impl Builder {
@@ -208,6 +230,15 @@ impl Builder {
         self
     }
 
+    /// Uses mutual TLS, with `ca.pem`, `cert.pem` and `key.pem` from this directory. Get them from
+    /// [`Applicant::enrol`](crate::client::enrolment::Applicant::enrol) or from your own CA. The node's name defaults to
+    /// the one in the certificate.
+    #[must_use]
+    pub fn tls(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.tls = Some(dir.into());
+        self
+    }
+
     /// Starts the node and waits until it participates in the cluster. A joining node keeps retrying, since its peers
     /// may also be starting.
     ///
@@ -219,7 +250,10 @@ impl Builder {
             |what: &str| Error::Start { code: Code::BadValue.into(), why: format!("the builder needs {what}") };
         let listen = self.listen.ok_or_else(|| missing("listen()"))?;
         let data = self.data.ok_or_else(|| missing("data_dir()"))?;
-        let name = self.name.unwrap_or_else(program_name);
+        let mut options = StartOptions::default();
+        options.tls = self.tls.map(|dir| Tls::open(TlsFiles::in_dir(dir), self.plain)).transpose()?;
+        let own = options.tls.as_ref().map(Tls::enrolled).transpose()?;
+        let name = self.name.or(own.map(|own| own.certificate.subject.name.to_string())).unwrap_or_else(program_name);
         let mut settings = Settings::new(name.clone(), data, listen);
         match self.advertise {
             Some(address) => settings.advertise = address,
@@ -239,14 +273,15 @@ impl Builder {
             Start::Join { addresses: self.peers.clone(), replace: false }
         };
         let address = settings.advertise.clone();
-        let voter = Voter::start(settings, start).await?;
+        let connector = options.tls.clone().map_or(transport.into(), |tls| Connector::Migrating(transport, tls));
+        let voter = Voter::start_with(settings, start, options, PROMISED_FOR).await?;
         if let Err(why) = voter.replica().ready_or_kept_out().await {
             voter.stop().await;
             return Err(Error::Start { code: Code::Quarantined.into(), why });
         }
         let mut addresses = vec![address];
         addresses.extend(self.peers);
-        let (client, voter) = (Client::new(addresses, transport), Arc::new(voter));
+        let (client, voter) = (Client::with_connector(addresses, connector), Arc::new(voter));
         client.keep(Some(voter.clone()));
         Ok(Cluster { client, voter: Some(voter), name })
     }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use leaseward_raft::net::connection::CallError;
+use leaseward_raft::tls::TlsError;
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{BadName, Code, FencingToken, LeaseName, Refusal};
 
@@ -94,6 +95,12 @@ impl From<CallError> for Error {
             CallError::Timeout | CallError::Silent => Self::Unknown,
             CallError::Refused { code, why } => Self::Failed { code, why },
         }
+    }
+}
+
+impl From<TlsError> for Error {
+    fn from(error: TlsError) -> Self {
+        Self::Failed { code: error.code.into(), why: error.why }
     }
 }
 

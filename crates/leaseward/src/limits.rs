@@ -83,6 +83,18 @@ pub const CONTROL_QUESTIONS_MAX: usize = 6;
 /// Delay before also connecting to the next node, in case the first one has lost power.
 pub const CONNECT_STAGGER: Duration = Duration::from_millis(100);
 
+/// After the first node responds, how long a new client waits to learn the cluster of its other addresses.
+pub const COMPARE_CLUSTERS_WITHIN: Duration = Duration::from_millis(250);
+
+/// How often a member reports its certificate and asks for the cluster's TLS policy.
+pub const CHECK_IN_EACH: Duration = Duration::from_secs(2);
+
+/// How long an enrolment retries while the cluster is unreachable or has no leader.
+pub const ENROL_WITHIN: Duration = Duration::from_secs(10);
+
+/// The shortest interval between two writes to the audit log.
+pub const AUDIT_EACH: Duration = Duration::from_millis(100);
+
 /// Interval between probes of an unresponsive voter. Other voters serve requests meanwhile.
 pub const SILENT_LOOK_EACH: Duration = Duration::from_secs(2);
 

@@ -1,6 +1,7 @@
 //! A cluster node: a Raft replica, its content store, and the failover and rollout loops that run while it leads.
 
 pub(crate) mod adopt;
+mod audit_log;
 pub mod backup;
 pub(crate) mod fence_hook;
 pub(crate) mod rollouts;
@@ -13,7 +14,7 @@ use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{self, LeaderClock};
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
-use leaseward_raft::{Replica, Settings, Start};
+use leaseward_raft::{Replica, Settings, Start, StartOptions};
 use leaseward_state::order::Order;
 use leaseward_state::server::{Placement, ServerStatus};
 use leaseward_state::{Code, MachineName, State, UnixMillis};
@@ -54,10 +55,23 @@ impl Voter {
         start: Start,
         content_kept: Duration,
     ) -> BoxedFuture<'static, Result<Self>> {
+        Self::start_with(settings, start, StartOptions::default(), content_kept)
+    }
+
+    /// Like [`Voter::start_keeping`], with TLS or cluster formation.
+    ///
+    /// # Errors
+    /// As [`Voter::start`].
+    pub fn start_with(
+        settings: Settings,
+        start: Start,
+        options: StartOptions,
+        content_kept: Duration,
+    ) -> BoxedFuture<'static, Result<Self>> {
         Box::pin(async move {
             let store = open_store(&settings.data.join("blobs"))?;
             let settings_data = settings.data.clone();
-            let replica = Replica::start(settings, start)
+            let replica = Replica::start_with(settings, start, options)
                 .await
                 .map_err(|error| Error::Start { code: error.code().to_owned(), why: error.to_string() })?;
             let fences = settings_data.join("fence");
@@ -71,6 +85,7 @@ impl Voter {
             replica.serve_blobs(Arc::new(content.local()));
             let mut tasks = JoinSet::new();
             tasks.spawn(content.clone().catch_up());
+            tasks.spawn(audit_log::run(replica.published(), settings_data));
             tasks.spawn(run_master(replica.clone(), content, fences));
             Ok(Self { replica, content: shared, _tasks: tasks })
         })

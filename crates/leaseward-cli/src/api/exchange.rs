@@ -17,6 +17,7 @@ use leaseward_state::Code;
 use reqwest::Method;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use super::link::{Failure, Link};
 use super::{Api, problem};
 use crate::output::diagnostic::Diagnostic;
 
@@ -45,6 +46,7 @@ enum Outcome {
 
 impl Api {
     pub(super) async fn exchange(&self, method: &Method, path: &str, fill: &Fill<'_>) -> Result<Vec<u8>, Diagnostic> {
+        self.check_one_cluster().await?;
         let (count, first) = (self.target.api.len(), self.first.load(Ordering::Relaxed));
         let changes = changes(method, path);
         let deadline = Instant::now() + self.target.timeout;
@@ -127,8 +129,7 @@ impl Api {
                 .hint("leaseward context ls      list the configured clusters")
                 .hint("--addr host:port          connect to a specific node")
         };
-        let Ok(request) = self.signed(fill(http.request(method.clone(), format!("http://{host}{path}")))).build()
-        else {
+        let Ok(request) = self.signed(fill(http.request(method.clone(), host, path))).build() else {
             return Outcome::Absent(unanswered("cannot connect to a node"));
         };
         let sent = body_bytes(&request);
@@ -141,12 +142,11 @@ impl Api {
         };
         let mut response = tokio::select! {
             biased;
-            response = http.execute(request) => match response {
+            response = http.execute(Ok(request)) => match response {
                 Ok(response) => response,
-                Err(error) if error.is_connect() || error.is_builder() => {
-                    return Outcome::Absent(unanswered("cannot connect to a node"));
-                }
-                Err(_) => return Outcome::Silent(unanswered("no response from the node")),
+                Err(Failure::Unreachable) => return Outcome::Absent(unanswered("cannot connect to a node")),
+                Err(Failure::Unverified(error)) => return Outcome::Declined(error.into()),
+                Err(Failure::Broken) => return Outcome::Silent(unanswered("no response from the node")),
             },
             () = is_late => return Outcome::Silent(unanswered("timed out waiting for the node")),
         };
@@ -204,6 +204,7 @@ fn settles(code: &str) -> bool {
                 | Code::OutcomeUnknown
                 | Code::Overloaded
                 | Code::ForeignCluster
+                | Code::TlsRequired
                 | Code::MalformedMessage
         )
     );
@@ -219,6 +220,8 @@ fn unknown(path: &str, what: impl Into<String>) -> Diagnostic {
         "nodes" => "node ls",
         "configs" | "transaction" => "config ls",
         "tokens" => "token ls",
+        "join-tokens" => "token ls --join",
+        "tls" => "cert ls",
         "policy" | "maintenance" => "policy get",
         _ => "status",
     };
@@ -235,23 +238,22 @@ pub(super) fn share(left: Duration, others: usize) -> Duration {
 
 /// Waits until a node that owes an answer does not even say, for so long, that it lives. It may work on a long answer, or
 /// wait for something to happen, for as long as it likes.
-pub(super) async fn silent(http: &reqwest::Client, host: &str, patience: Duration) {
+pub(super) async fn silent(http: &Link, host: &str, patience: Duration) {
     let quiet = QUIET_BEFORE_ASKING.min(patience / 3);
     loop {
         tokio::time::sleep(quiet).await;
-        let word = http.get(format!("http://{host}/livez")).timeout(patience - quiet).send();
-        if word.await.is_err() {
+        if !matches!(timeout(patience - quiet, http.probe(host)).await, Ok(Some(_))) {
             return;
         }
     }
 }
 
 /// As [`silent`], on a link that is full: a word that is lost is asked for again, until none has come for so long.
-async fn unheard(http: &reqwest::Client, host: &str, patience: Duration) {
+async fn unheard(http: &Link, host: &str, patience: Duration) {
     let heard = || async {
         loop {
             tokio::time::sleep(QUIET_BEFORE_ASKING.min(patience / 3)).await;
-            if http.get(format!("http://{host}/livez")).send().await.is_ok() {
+            if http.probe(host).await.is_some() {
                 break;
             }
         }
@@ -260,8 +262,8 @@ async fn unheard(http: &reqwest::Client, host: &str, patience: Duration) {
 }
 
 /// Returns how many bytes a request sends.
-fn bytes_of(http: &reqwest::Client, fill: &Fill<'_>) -> usize {
-    fill(http.post("http://localhost")).build().as_ref().map_or(0, body_bytes)
+fn bytes_of(http: &Link, fill: &Fill<'_>) -> usize {
+    fill(http.request(Method::POST, "localhost", "/")).build().as_ref().map_or(0, body_bytes)
 }
 
 fn body_bytes(request: &reqwest::Request) -> usize {
@@ -383,7 +385,7 @@ mod tests {
 
     fn within(addresses: &[&String], timeout: Duration) -> Api {
         let api = addresses.iter().map(|address| (*address).clone()).collect();
-        Api::new(&Target { api, token: None, timeout })
+        Api::new(&Target { api, timeout, ..Target::default() })
     }
 
     #[tokio::test]

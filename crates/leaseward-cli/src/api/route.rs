@@ -62,6 +62,11 @@ impl Route {
         Self::named::<TokenName>("/v1/tokens", name)
     }
 
+    /// Returns the path of a join token.
+    pub(crate) fn join_token(name: &str) -> Result<Self, Diagnostic> {
+        Self::named::<TokenName>("/v1/join-tokens", name)
+    }
+
     /// Returns the path of the explanation of an object, such as `server/pay-1`.
     pub(crate) fn explanation(object: &str) -> Result<Self, Diagnostic> {
         leaseward_state::name::check(object).map_err(|bad| refused(&bad))?;

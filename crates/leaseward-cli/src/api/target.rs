@@ -8,7 +8,12 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use leaseward_raft::net::connector::Connector;
+use leaseward_raft::net::transport::Transport;
+use leaseward_raft::tls::tokens::Secret;
+use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
 use leaseward_state::Code;
+use leaseward_state::tls::TlsMode;
 use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
@@ -21,7 +26,7 @@ const DEFAULT_API: &str = "127.0.0.1:7420";
 pub(crate) const SOCKET: &str = "/run/leaseward/agent.sock";
 
 /// Which cluster is meant.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Target {
     /// Addresses of APIs, `host:port` or `unix:/path`, nearest first.
     pub(crate) api: Vec<String>,
@@ -29,6 +34,10 @@ pub(crate) struct Target {
     pub(crate) token: Option<String>,
     /// How long an answer may take.
     pub(crate) timeout: Duration,
+    /// The CA file and what it trusts. Without it, connections are not encrypted.
+    pub(crate) ca: Option<(PathBuf, ClientTls)>,
+    /// Whether the user listed the addresses, so that they might belong to different clusters.
+    pub(crate) is_listed: bool,
 }
 
 /// The contexts file.
@@ -50,6 +59,9 @@ pub(crate) struct Context {
     /// The file with the access token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) token_file: Option<PathBuf>,
+    /// The file with the cluster's CA certificate. It turns on TLS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ca_file: Option<PathBuf>,
 }
 
 impl Contexts {
@@ -98,34 +110,61 @@ impl Contexts {
 impl Target {
     /// Returns the cluster that the flags, the environment and the contexts file mean.
     pub(crate) fn resolve(global: &Global) -> Result<Self, Diagnostic> {
-        let timeout = global.timeout;
-        let token = |file: Option<&PathBuf>| global.token_file.as_ref().or(file).map(|file| token(file)).transpose();
-        if let Some(addr) = &global.addr {
-            let api = addr.split(',').map(|one| strip(one.trim()).to_owned()).collect();
-            return Ok(Self { api, token: token(None)?, timeout });
-        }
-        let contexts = Contexts::load()?;
-        let name = global.context.clone().or_else(|| contexts.current.clone());
-        let (api, file) = match name {
-            Some(name) => match contexts.contexts.get(&name) {
-                Some(context) => (context.api.clone(), context.token_file.clone()),
-                None => {
-                    return Err(Diagnostic::new(Code::NotFound, format!("there is no context `{name}`"))
-                        .hint("leaseward context ls      list contexts"));
-                }
-            },
-            None => (local(), None),
+        let chosen = match &global.addr {
+            Some(addresses) => Some(at(addresses, global)),
+            None => selected(global)?,
         };
-        Ok(Self { api, token: token(file.as_ref())?, timeout })
+        let is_listed = chosen.is_some();
+        let context = chosen.unwrap_or_else(local);
+        let ca = global.ca_file.clone().or(context.ca_file);
+        let ca = ca.map(|file| ClientTls::from_ca_file(&file).map(|trusted| (file, trusted))).transpose()?;
+        if ca.is_none() && context.api.iter().any(|address| address.starts_with("https://")) {
+            return Err(Diagnostic::new(Code::BadValue, "an https address needs the cluster's CA certificate")
+                .hint("--ca-file FILE      a copy of /var/lib/leaseward/tls/ca.pem from any machine of the cluster"));
+        }
+        let token = global.token_file.clone().or(context.token_file).map(|file| token(&file)).transpose()?;
+        let api = context.api.iter().map(|address| strip(address).to_owned()).collect();
+        Ok(Self { api, token, timeout: global.timeout, ca, is_listed })
+    }
+
+    /// Returns how to connect to the peer port. Without a token, a user who can read this node's key acts as the node.
+    pub(crate) fn connector(&self) -> Connector {
+        let Some((file, trusted)) = &self.ca else { return Transport::PlainAnywhere.into() };
+        let dir = file.parent().filter(|_| self.token.is_none());
+        match dir.and_then(|dir| Tls::open(TlsFiles::in_dir(dir), false).ok()).filter(|own| own.credentials().is_some())
+        {
+            Some(own) => Connector::Machine(own),
+            None => Connector::Program(trusted.clone(), self.token.clone().map(Secret)),
+        }
     }
 }
 
+/// Returns the named or the current context, if there is one.
+fn selected(global: &Global) -> Result<Option<Context>, Diagnostic> {
+    let mut contexts = Contexts::load()?;
+    let Some(name) = global.context.clone().or(contexts.current) else { return Ok(None) };
+    contexts.contexts.remove(&name).map(Some).ok_or_else(|| {
+        Diagnostic::new(Code::NotFound, format!("there is no context `{name}`"))
+            .hint("leaseward context ls      list contexts")
+    })
+}
+
+/// Returns the context for `--addr`. The credentials of a context with a CA apply to any address, because only that
+/// cluster's nodes pass the handshake and see the token.
+fn at(addresses: &str, global: &Global) -> Context {
+    let inherits = global.ca_file.is_none() && !addresses.trim().starts_with("http://");
+    let secured = selected(global).ok().flatten().filter(|context| inherits && context.ca_file.is_some());
+    Context { api: addresses.split(',').map(|one| one.trim().to_owned()).collect(), ..secured.unwrap_or_default() }
+}
+
 /// The agent of this machine: by its socket if there is one, then by its port.
-fn local() -> Vec<String> {
+fn local() -> Context {
     let socket = std::env::var_os("LEASEWARD_SOCKET").map_or_else(|| PathBuf::from(SOCKET), PathBuf::from);
     let there = std::fs::metadata(&socket).is_ok_and(|found| found.file_type().is_socket());
     let socket = there.then(|| format!("unix:{}", socket.display()));
-    socket.into_iter().chain([DEFAULT_API.to_owned()]).collect()
+    let files = TlsFiles::in_dir(Path::new(crate::settings::DATA).join("tls"));
+    let ca_file = files.trust().is_ok_and(|trust| trust.mode >= TlsMode::Prefer).then_some(files.ca);
+    Context { api: socket.into_iter().chain([DEFAULT_API.to_owned()]).collect(), token_file: None, ca_file }
 }
 
 /// Reads an access token.
@@ -143,5 +182,5 @@ fn token(file: &Path) -> Result<String, Diagnostic> {
 }
 
 fn strip(address: &str) -> &str {
-    address.trim_start_matches("http://").trim_end_matches('/')
+    address.trim_start_matches("http://").trim_start_matches("https://").trim_end_matches('/')
 }

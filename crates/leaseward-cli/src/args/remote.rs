@@ -40,6 +40,10 @@ pub(crate) struct RemoteRun {
     /// Allow unencrypted connections to other hosts. Use only on a trusted network.
     #[arg(long, env = "LEASEWARD_PLAIN", value_parser = FalseyValueParser::new())]
     pub(crate) plain: bool,
+    /// File with a join token for the remote machine, in a cluster with TLS. It is used while the machine has no valid
+    /// certificate.
+    #[arg(long, value_name = "FILE", conflicts_with = "config")]
+    pub(crate) join_token_file: Option<PathBuf>,
     /// Name of the remote machine in the cluster.
     #[arg(long, env = "LEASEWARD_MACHINE")]
     pub(crate) machine: Option<String>,
@@ -59,7 +63,7 @@ pub(crate) struct RemoteRun {
     /// With --control: interval between server status checks.
     #[arg(long, env = "LEASEWARD_POLL", default_value = "1s", value_parser = crate::duration::parse)]
     pub(crate) poll: Duration,
-    /// With --control: local directory that stores the machine's state.
+    /// Local directory that stores the machine's certificate and, with --control, its state.
     #[arg(long, env = "LEASEWARD_REMOTE_DATA", default_value = "/var/lib/leaseward/remote")]
     pub(crate) data: PathBuf,
 }

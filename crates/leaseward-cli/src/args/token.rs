@@ -3,44 +3,61 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum TokenCommand {
-    /// Create an access token and print it once.
+    /// Create an access token or a join token, and print it once.
     ///
-    /// The first token must have the admin role. Creating it turns on token authentication for the API.
+    /// The first access token must have the admin role. Creating it turns on token authentication for the API.
     #[command(after_help = "Examples:\n  \
             leaseward token create ops --role admin --dry-run\n  \
             leaseward token create ci --role publisher:app --ttl 30d --dry-run")]
-    Create {
-        /// Name of the access token.
-        name: String,
-        /// Role to grant: viewer, operator, publisher:SET, publisher:PREFIX*, holder:PREFIX or admin; repeat for
-        /// several.
-        #[arg(long, required = true)]
-        role: Vec<String>,
-        /// Expire the token after this duration, such as 30d. Default: never.
-        #[arg(long, value_parser = crate::duration::parse)]
-        ttl: Option<Duration>,
-        /// Write the token to this new file, readable only by its owner, instead of printing it.
-        #[arg(long, value_name = "FILE")]
-        to: Option<PathBuf>,
-    },
+    Create(TokenArguments),
     /// List access tokens and their roles.
     ///
     /// The cluster does not store token secrets, so they cannot be shown.
     #[command(after_help = "Examples:\n  leaseward token ls\n  leaseward token ls -o json")]
-    Ls,
+    Ls {
+        /// List join tokens instead.
+        #[arg(long)]
+        join: bool,
+    },
     /// Revoke an access token.
     ///
-    /// Revoking the last token turns off token authentication, so clients that can reach the API may get full access.
+    /// In a cluster without TLS, revoking the last token turns off token authentication, so clients that can reach the
+    /// API may get full access.
     #[command(
         after_help = "Examples:\n  leaseward token revoke ci --dry-run\n  leaseward token revoke ci --dry-run --yes"
     )]
     Revoke {
         /// Name of the access token.
         name: String,
+        /// Revoke the join token of this name instead.
+        #[arg(long)]
+        join: bool,
     },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TokenArguments {
+    /// Name of the token.
+    pub(crate) name: String,
+    /// Role to grant: metrics, viewer, operator, publisher:SET, publisher:PREFIX*, holder:PREFIX or admin; repeat for
+    /// several. With --join, the highest role: voter (the default), witness or member.
+    #[arg(long, required_unless_present = "join")]
+    pub(crate) role: Vec<String>,
+    /// Expire the token after this duration, such as 30d. Default: never, or 1h with --join.
+    #[arg(long, value_parser = crate::duration::parse)]
+    pub(crate) ttl: Option<Duration>,
+    /// Write the token to this new file, readable only by its owner, instead of printing it.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) to: Option<PathBuf>,
+    /// Create a one-time token for `leaseward join`.
+    #[arg(long)]
+    pub(crate) join: bool,
+    /// Let only the machine NAME use the join token, and revoke that machine's earlier certificate when it does.
+    #[arg(long, requires = "join")]
+    pub(crate) replace: bool,
 }

@@ -2,6 +2,7 @@
 
 mod address_book;
 mod control;
+pub(crate) mod credentials;
 mod notify;
 mod service;
 
@@ -13,10 +14,13 @@ use std::time::Duration;
 
 use leaseward::agent::readiness::Readiness;
 use leaseward::agent::{Agent, AgentConfig};
-use leaseward::client::Client;
+use leaseward::client::{Client, enrolment};
 use leaseward::voter::Voter;
 use leaseward::{MachineName, SetName};
 use leaseward_http::Api;
+use leaseward_raft::StartOptions;
+use leaseward_raft::net::connector::Connector;
+use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, Keys};
 use leaseward_sync::member::template::Filler;
@@ -47,6 +51,9 @@ pub(crate) async fn main(arguments: AgentArguments) -> Result<(), Diagnostic> {
     }
     let settings = Settings::read(&arguments.config)?;
     if arguments.check {
+        if settings.expects_certificate() {
+            credentials::load(&settings)?;
+        }
         printer::line(&format!("{} is valid", arguments.config.display()));
         return Ok(());
     }
@@ -60,10 +67,11 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
     let stop = CancellationToken::new();
     let mut tasks = JoinSet::new();
     let (mut machine, mut handle) = (None, None);
+    let tls = credentials::load(&settings)?;
     let service = Service::begin(&settings.node.data, control_socket)?;
     tasks.spawn(reload(settings.clone(), file.to_owned()));
     let voter = match settings.node.role {
-        Role::Voter | Role::Witness => Some(start_voter(&settings, &mut tasks).await?),
+        Role::Voter | Role::Witness => Some(start_voter(&settings, &tls, &mut tasks).await?),
         Role::Member => None,
     };
     // Before a watchdog is opened: who is killed beside one has the machine reset.
@@ -84,7 +92,8 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
             addresses.insert(0, settings.peer_listen().to_string());
         }
         let book = AddressBook::open(&config.data, &settings.cluster.join);
-        let client = Client::new(book.after(&addresses), settings.transport());
+        let client =
+            Client::with_connector(book.after(&addresses), Connector::Migrating(settings.transport(), tls.clone()));
         // On a thread of its own: it may be held up by a directory that does not answer.
         let opening = tokio::spawn(Agent::open(config, client.clone()));
         // Who is told to stop meanwhile does not wait for what may never answer.
@@ -93,15 +102,21 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
             sleep(AGENT_STOPS_WITHIN).await;
         };
         tokio::select! {
-            opened = opening => {
-                let (agent, adopted) = opened.expect("opening the agent does not panic")?;
-                tasks.spawn(book.keep(client));
-                handle = Some(agent.handle());
-                let stop = stop.clone();
-                machine = Some(tokio::spawn(async move { agent.run(adopted, stop).await }));
-            }
-            () = late => warn!("shutdown requested before the agent finished starting"),
-        }
+                    opened = opening => {
+                        let (agent, adopted) = opened.expect("opening the agent does not panic")?;
+                        if voter.is_none() { tasks.spawn(enrolment::keep_current(client.clone(), tls.clone())); }
+        tasks.spawn(book.keep(client));
+                        handle = Some(agent.handle());
+                        let stop = stop.clone();
+                        machine = Some(tokio::spawn(async move { agent.run(adopted, stop).await }));
+                    }
+                    () = late => warn!("shutdown requested before the agent finished starting"),
+                }
+    }
+    if tls.credentials().is_some()
+        && let Err(error) = credentials::protect_data(&settings)
+    {
+        warn!("{}", error.what());
     }
     service.started(voter.as_ref().map(|voter| voter.replica().clone()), handle);
     told.cancelled().await;
@@ -120,13 +135,15 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
     Ok(())
 }
 
-async fn start_voter(settings: &Settings, tasks: &mut JoinSet<()>) -> Result<Arc<Voter>, Diagnostic> {
+async fn start_voter(settings: &Settings, tls: &Tls, tasks: &mut JoinSet<()>) -> Result<Arc<Voter>, Diagnostic> {
     let listener = tokio::net::TcpListener::bind(settings.node.listen).await.map_err(|error| {
         Diagnostic::new(Code::Io, format!("cannot listen on {}: {error}", settings.node.listen))
             .hint("the port may be in use; change node.listen")
     })?;
     let (replica, start) = settings.replica();
-    let voter = Arc::new(Voter::start_keeping(replica, start, settings.storage.content_kept.0).await?);
+    let mut options = StartOptions::default();
+    (options.tls, options.form_cluster) = (Some(tls.clone()), settings.cluster.bootstrap_expect.is_some());
+    let voter = Arc::new(Voter::start_with(replica, start, options, settings.storage.content_kept.0).await?);
     if let Some(trust) = settings.access.trust_local_users {
         voter.replica().trust_local_users(trust);
     }

@@ -5,12 +5,17 @@ use std::path::PathBuf;
 use leaseward_state::Code;
 
 use crate::api::target::{Context, Contexts};
-use crate::args::ContextCommand;
+use crate::args::{ContextCommand, Global};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field};
 
-pub(crate) fn run(output: &Output, token_file: Option<PathBuf>, command: ContextCommand) -> Result<(), Diagnostic> {
-    let bad = |error: std::io::Error| Diagnostic::new(Code::Invalid, format!("--token-file: {error}"));
+pub(crate) fn run(output: &Output, global: &Global, command: ContextCommand) -> Result<(), Diagnostic> {
+    let absolute = |file: &Option<PathBuf>| {
+        file.as_ref()
+            .map(std::path::absolute)
+            .transpose()
+            .map_err(|error| Diagnostic::new(Code::Invalid, format!("invalid file name: {error}")))
+    };
     let mut contexts = Contexts::load()?;
     match command {
         ContextCommand::Ls => {
@@ -39,7 +44,7 @@ pub(crate) fn run(output: &Output, token_file: Option<PathBuf>, command: Context
         ContextCommand::Add { name, api } => {
             contexts.contexts.insert(
                 name,
-                Context { api, token_file: token_file.map(std::path::absolute).transpose().map_err(bad)? },
+                Context { api, token_file: absolute(&global.token_file)?, ca_file: absolute(&global.ca_file)? },
             );
             contexts.save()
         }

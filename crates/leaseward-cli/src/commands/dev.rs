@@ -88,7 +88,7 @@ fn interrupted() -> impl Future<Output = ()> {
 
 fn write_context(api: Vec<String>) -> Result<(), Diagnostic> {
     let mut contexts = Contexts::load()?;
-    contexts.contexts.insert("dev".into(), Context { api, token_file: None });
+    contexts.contexts.insert("dev".into(), Context { api, ..Context::default() });
     contexts.save()
 }
 

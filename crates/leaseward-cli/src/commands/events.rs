@@ -99,8 +99,9 @@ fn show(session: &Session, list: &EventList) -> Result<(), Diagnostic> {
     match session.output {
         Output::Table | Output::Wide => {
             for event in &list.items {
+                let by = event.data["principal"].as_str().map(|who| format!(" [{who}]")).unwrap_or_default();
                 line(&format!(
-                    "{}  {:<8} {:<24} {}",
+                    "{}  {:<8} {:<24} {}{by}",
                     event.at.to_string().split('T').nth(1).unwrap_or_default().trim_end_matches('Z'),
                     event.kind,
                     event.subject,

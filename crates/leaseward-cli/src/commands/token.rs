@@ -1,4 +1,4 @@
-//! `leaseward token`: manages API access tokens.
+//! `leaseward token`: manages access tokens and join tokens.
 //!
 //! Invariants:
 //! - The secret is generated locally and written to standard output or an owner-only file. The cluster gets its hash.
@@ -10,20 +10,35 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use leaseward_http::access::{hash, spell};
-use leaseward_http::model::{CreateToken, RevokeToken, Token};
+use leaseward_http::model::{CreateJoinToken, CreateToken, JoinToken, RevokeToken, TlsStatus, Token};
+use leaseward_raft::tls::tokens::{Invitation, Secret};
+use leaseward_state::config::Digest;
 use leaseward_state::{Code, TokenName};
 use reqwest::Method;
 use serde_json::Value;
 
 use crate::api::route::Route;
-use crate::args::TokenCommand;
+use crate::args::{TokenArguments, TokenCommand};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, column, field, line, note};
 use crate::session::{Session, person};
 
 pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), Diagnostic> {
     match command {
-        TokenCommand::Ls => {
+        TokenCommand::Ls { join: true } => {
+            let columns = [
+                column("TOKEN", |token| field(token, "name")),
+                column("ROLE", |token| field(token, "role")),
+                column("UNTIL", |token| field(token, "until")),
+                column("USED BY", |token| field(token, "used_by")),
+            ];
+            session
+                .show(|| async {
+                    printer::list(&session.output, &session.api.get::<Value>("/v1/join-tokens").await?, &columns)
+                })
+                .await
+        }
+        TokenCommand::Ls { join: false } => {
             let columns = [
                 column("TOKEN", |token| field(token, "name")),
                 column("ROLES", |token| field(token, "roles")),
@@ -43,8 +58,14 @@ pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), 
                 })
                 .await
         }
-        TokenCommand::Create { name, role, ttl, to } => create(session, &name, role, ttl, to.as_deref()).await,
-        TokenCommand::Revoke { name } => {
+        TokenCommand::Create(arguments) if arguments.join => create_join(session, arguments).await,
+        TokenCommand::Create(arguments) => create(session, arguments).await,
+        TokenCommand::Revoke { name, join: true } => {
+            session.api.call::<Value>(Method::DELETE, Route::join_token(&name)?, None::<&()>).await?;
+            note!("✓ join token {name} is revoked");
+            Ok(())
+        }
+        TokenCommand::Revoke { name, join: false } => {
             let route = Route::token(&name)?;
             let tokens: Value = session.api.list("/v1/tokens").await?;
             let is_last = tokens["items"].as_array().is_some_and(|all| all.iter().all(|token| token["name"] == *name));
@@ -62,49 +83,92 @@ pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), 
     }
 }
 
-async fn create(
+fn token_name(name: &str) -> Result<TokenName, Diagnostic> {
+    TokenName::new(name).map_err(|bad| Diagnostic::new(Code::Invalid, bad.to_string()))
+}
+
+/// Reads a join token from a file.
+pub(crate) fn read_invitation(path: &Path) -> Result<Invitation, Diagnostic> {
+    let failed = |error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display()));
+    Ok(std::fs::read_to_string(path).map_err(failed)?.parse()?)
+}
+
+/// Writes a secret to a new file that only its owner can read.
+pub(crate) fn write_secret(path: &Path, text: &str) -> Result<(), Diagnostic> {
+    let write = || {
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+        writeln!(file, "{}", text.trim_end())?;
+        file.sync_all()
+    };
+    write().map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot write {}: {error}", path.display())))
+}
+
+/// Saves a token to the file `to`, and then registers it. In the other order, a failure could lock everyone out.
+async fn register<T>(
     session: &Session,
-    name: &str,
-    roles: Vec<String>,
-    ttl: Option<std::time::Duration>,
-    to: Option<&Path>,
-) -> Result<(), Diagnostic> {
-    let named = TokenName::new(name).map_err(|bad| Diagnostic::new(Code::Invalid, bad.to_string()))?;
-    let secret =
-        format!("{:032x}{:032x}", leaseward_raft::runtime::random::unique(), leaseward_raft::runtime::random::unique());
-    let token = spell(&named, &secret);
-    let failed = |path: &Path, error: std::io::Error| {
-        Diagnostic::new(Code::LocalFile, format!("cannot write {}: {error}", path.display()))
-    };
-    // The file first: a token that nobody has is of no use, and the first one closes the door.
-    let file = match to.filter(|_| !session.api.is_dry_run()) {
-        Some(path) => {
-            let open = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-            let mut file = open.map_err(|error| failed(path, error))?;
-            let written = file.write_all(format!("{token}\n").as_bytes()).and_then(|()| file.sync_all());
-            written.map_err(|error| failed(path, error))?;
-            Some(path)
+    token: &str,
+    arguments: &TokenArguments,
+    request: impl Future<Output = Result<T, Diagnostic>>,
+) -> Result<T, Diagnostic> {
+    let Some(path) = arguments.to.as_ref().filter(|_| !session.api.is_dry_run()) else { return request.await };
+    write_secret(path, token)?;
+    request.await.map_err(|error| {
+        if was_not_made(&error.code) {
+            std::fs::remove_file(path).ok();
+            return error;
         }
-        None => None,
+        let (kind, name, path) = (if arguments.join { " --join" } else { "" }, &arguments.name, path.display());
+        error.hint(format!(
+            "leaseward token ls{kind}      check whether {name} was created: the token is in {path} and may be valid"
+        ))
+    })
+}
+
+async fn create_join(session: &Session, arguments: TokenArguments) -> Result<(), Diagnostic> {
+    let TokenArguments { name, replace, .. } = &arguments;
+    let role = match &arguments.role[..] {
+        [] => "voter".to_owned(),
+        [role] => role.clone(),
+        _ => return Err(Diagnostic::new(Code::BadValue, "a join token takes one --role")),
     };
-    let ask = CreateToken { secret_hash: hash(&secret).to_string(), roles, ttl: ttl.map(Into::into), by: person() };
-    let made = session.api.call::<Token>(Method::PUT, Route::token(name)?, Some(&ask)).await;
-    let made = match (made, file) {
-        (Ok(made), _) => made,
-        (Err(error), file) => {
-            let Some(path) = file else { return Err(error) };
-            if was_not_made(&error.code) {
-                std::fs::remove_file(path).ok();
-                return Err(error);
-            }
-            return Err(error.hint(format!(
-                "leaseward token ls      check whether {name} was created: the token is in {} and may be valid",
-                path.display()
-            )));
+    let tls: TlsStatus = session.api.get("/v1/tls").await?;
+    let pin = tls.pin.as_deref().and_then(Digest::parse).ok_or_else(|| {
+        Diagnostic::new(Code::WrongState, "the cluster has no CA, so it cannot enrol machines")
+            .hint("leaseward cert init      start moving a plaintext cluster to TLS")
+    })?;
+    let is_enrolled = |name: &str| tls.items.iter().any(|known| known.name == name && known.state != "revoked");
+    let node = session.api.nodes().await?.into_iter().find(|node| node.up && is_enrolled(&node.name));
+    let address = node.map_or_else(|| "ADDRESS".to_owned(), |node| node.peer_address);
+    let token = Invitation::generate(token_name(name)?, pin);
+    let body = CreateJoinToken {
+        secret_hash: hash(&token.secret.0).to_string(),
+        role,
+        machine: replace.then(|| name.clone()),
+        replace: *replace,
+        ttl: arguments.ttl.map(Into::into),
+    };
+    let request = session.api.call(Method::PUT, Route::join_token(name)?, Some(&body));
+    let made: JoinToken = register(session, &token.reveal(), &arguments, request).await?;
+    note!("✓ join token {name} enrols one machine, until {}", made.until);
+    match &arguments.to {
+        Some(path) => note!("  copy it there, and run: leaseward join {address} --token-file {}", path.display()),
+        None => {
+            note!("  run there, with the token below: leaseward join {address} --token TOKEN");
+            line(&token.reveal());
         }
-    };
+    }
+    Ok(())
+}
+
+async fn create(session: &Session, arguments: TokenArguments) -> Result<(), Diagnostic> {
+    let Secret(secret) = Secret::generate();
+    let token = spell(&token_name(&arguments.name)?, &secret);
+    let (roles, ttl) = (arguments.role.clone(), arguments.ttl.map(Into::into));
+    let body = CreateToken { secret_hash: hash(&secret).to_string(), roles, ttl, by: person() };
+    let request = session.api.call(Method::PUT, Route::token(&arguments.name)?, Some(&body));
+    let made: Token = register(session, &token, &arguments, request).await?;
     note!("✓ token {} created with roles: {}", made.name, made.roles.join(", "));
-    match file {
+    match &arguments.to {
         Some(path) => note!("  saved to {}; use it with --token-file or LEASEWARD_TOKEN_FILE", path.display()),
         None => {
             note!("  save the token now; it cannot be shown again:");

@@ -76,6 +76,10 @@ fn usual_hint(code: &str) -> Option<&'static str> {
             "check that the address is a Leaseward node, and its release: leaseward version --check-cluster"
         }
         Some(Code::UnusableEntry) => "fix or remove the path in the message, then try again",
+        Some(Code::WrongCa) => "check the address, and use the CA certificate or a join token of that cluster",
+        Some(Code::CertificateExpired) => "check both machines' clocks, then the certificate: leaseward cert ls",
+        Some(Code::JoinTokenUsed | Code::JoinTokenInvalid) => "create a new one: leaseward token create NAME --join",
+        Some(Code::TlsUnavailable) => "use an enrolled node; for a cluster without TLS, write --addr http://HOST:PORT",
         Some(Code::FileChanged) => "try again once the files stop changing",
         _ => return None,
     })
@@ -85,7 +89,16 @@ fn usual_hint(code: &str) -> Option<&'static str> {
 fn exit_code(code: &str) -> u8 {
     match Code::parse(code) {
         Some(Code::NotFound) => 3,
-        Some(Code::Unauthenticated | Code::PermissionDenied) => 4,
+        Some(
+            Code::Unauthenticated
+            | Code::PermissionDenied
+            | Code::WrongCa
+            | Code::CertificateExpired
+            | Code::CertificateRevoked
+            | Code::JoinTokenUsed
+            | Code::JoinTokenInvalid
+            | Code::TlsRequired,
+        ) => 4,
         Some(
             Code::LeaseHeld
             | Code::StaleToken
@@ -125,6 +138,12 @@ impl fmt::Display for Diagnostic {
 }
 
 impl std::error::Error for Diagnostic {}
+
+impl From<leaseward_raft::tls::TlsError> for Diagnostic {
+    fn from(error: leaseward_raft::tls::TlsError) -> Self {
+        Self::new(error.code, error.why)
+    }
+}
 
 impl From<leaseward::Error> for Diagnostic {
     fn from(error: leaseward::Error) -> Self {

@@ -1,6 +1,7 @@
 //! Tests `machine check`, and the checks that `doctor` shares with it.
 
 use std::fs;
+use std::io::{Read, Write};
 
 use rustix::io::Errno;
 use serde_json::Value;
@@ -159,10 +160,24 @@ fn cluster_objects_are_checked_only_where_they_apply() {
     sandbox.expect(0, "config publish app --from app --yes");
     for command in ["machine check", "doctor --cluster --config node.toml"] {
         let report = Report::of(&sandbox, 1, command);
+        report.has("ok clock offset", "127.0.0.1");
         report.has("failed command", "server/here");
         report.has("ok config target", "config/app");
         assert!(!report.0.concat().contains("server/other"), "{:#?}", report.0);
     }
     sandbox.write("here.toml", &format!("{ANY_LEVEL}command = ['sleep']"));
     Report::of(&sandbox, 0, "machine check -f here.toml").has("ok command", "server/here");
+}
+
+#[test]
+fn skewed_clock_is_found_without_a_token() {
+    let node = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let line = format!("machine check --addr {}", node.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let response = b"HTTP/1.0 401 Unauthorized\r\nDate: Sat, 01 Jan 2000 00:00:00 GMT\r\n\r\n";
+        for mut stream in node.incoming().flatten() {
+            let _ = (stream.read(&mut [0; 4096]), stream.write_all(response));
+        }
+    });
+    Report::of(&Sandbox::new(""), 1, &line).has("failed clock offset", "ahead of 127.0.0.1");
 }

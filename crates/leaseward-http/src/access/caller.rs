@@ -5,8 +5,6 @@ use std::sync::Arc;
 use leaseward_raft::net::origin::Origin;
 use leaseward_state::access::{Access, AccessToken, Permission};
 use leaseward_state::config::rollout::Pin;
-use leaseward_state::lease::Lease;
-use leaseward_state::session::Owner;
 use leaseward_state::{Code, Command, SessionId, State as ClusterState};
 
 use crate::problem;
@@ -40,7 +38,7 @@ impl Caller {
         }
         let roles: Vec<String> = self.token.roles.iter().map(ToString::to_string).collect();
         let what = match need {
-            Permission::Look => "reading needs a role".to_owned(),
+            Permission::Look => "reading needs a role other than metrics".to_owned(),
             Permission::Publish(set) => format!("changing config/{set} needs publisher:{set}, operator or admin"),
             Permission::PublishSome => "uploading content needs publisher:SET, operator or admin".to_owned(),
             Permission::Hold(lease) => format!("lease/{lease} needs holder:PREFIX, operator or admin"),
@@ -54,7 +52,7 @@ impl Caller {
 
     /// Refuses a command that the caller may not ask for.
     pub(crate) fn may_all(&self, state: &ClusterState, command: &Command) -> Result<(), Fault> {
-        needs(state, command).iter().try_for_each(|need| self.may(need))
+        state.needs(command).iter().try_for_each(|need| self.may(need))
     }
 
     /// Refuses to renew a session that the caller could not end: whoever keeps a dead holder's alive keeps its leases from everybody.
@@ -83,43 +81,6 @@ impl Caller {
             who.clone_from(&self.name);
         } else {
             *who = format!("{who} ({})", self.name);
-        }
-    }
-}
-
-/// Returns what a command needs.
-fn needs(state: &ClusterState, command: &Command) -> Vec<Permission> {
-    match command {
-        Command::OpenSession { .. } => vec![Permission::HoldSome],
-        Command::AcquireOpening { acquire, .. } => vec![Permission::Hold(acquire.lease.clone())],
-        // A session's owner renews all of it or nothing: whoever may not do the same must not put anything in.
-        Command::Acquire(acquire) => {
-            let mut all = to_end(state, acquire.session);
-            all.push(Permission::Hold(acquire.lease.clone()));
-            all
-        }
-        Command::Withdraw { lease, .. } | Command::Release { lease, .. } => vec![Permission::Hold(lease.clone())],
-        Command::EndSession { session } => to_end(state, *session),
-        Command::Publish { sets, .. } => sets.iter().map(|publish| Permission::Publish(publish.set.clone())).collect(),
-        Command::SteerRollout { set, .. } | Command::Resync { set, .. } => vec![Permission::Publish(set.clone())],
-        Command::ChangeToken { .. } => vec![Permission::Administer],
-        Command::Atomic { commands, .. } => commands.iter().flat_map(|command| needs(state, command)).collect(),
-        _ => vec![Permission::Operate],
-    }
-}
-
-/// Returns what it needs to end a session.
-fn to_end(state: &ClusterState, session: SessionId) -> Vec<Permission> {
-    match state.session(session) {
-        Some(found) if matches!(found.owner, Owner::Machine(_)) => vec![Permission::Operate],
-        Some(found) if !found.leases.is_empty() => found.leases.iter().cloned().map(Permission::Hold).collect(),
-        // One that only waits is whose the leases are that it waits for.
-        _ => {
-            let awaits = |lease: &&Lease| lease.waiters.iter().any(|waiter| waiter.session == session);
-            let awaited =
-                state.leases().filter(|(_, lease)| awaits(lease)).map(|(name, _)| Permission::Hold(name.clone()));
-            let needs: Vec<Permission> = awaited.collect();
-            if needs.is_empty() { vec![Permission::HoldSome] } else { needs }
         }
     }
 }

@@ -20,7 +20,7 @@ pub struct EventRecord {
     pub subject: String,
     /// A human-readable description.
     pub text: String,
-    /// Machine-readable details. The `event` key gives the event type.
+    /// Machine-readable details. The `event` key gives the event type, and `principal` who made an administrative write.
     #[schema(value_type = Object)]
     pub data: serde_json::Value,
 }

@@ -58,6 +58,13 @@ pub(super) fn page(code: &str) -> Page {
         Some(Code::PermissionDenied) => {
             (403, "permission denied", false, "use a token with the required role: leaseward token create")
         }
+        Some(Code::TlsRequired) => (
+            403,
+            "TLS required",
+            false,
+            "use HTTPS: pass the cluster's CA certificate with --ca-file or LEASEWARD_CA_FILE",
+        ),
+        Some(Code::BadCertificate) => (422, "unusable certificate", false, "correct the certificate or the key"),
         Some(Code::NotFound) => (404, "not found", false, "check the name"),
         Some(Code::AlreadyExists) => (412, "already exists", false, "choose another name, or replace it with If-Match"),
         Some(Code::VersionConflict) => {

@@ -19,6 +19,7 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::limits::BLOB_BYTES_MAX;
@@ -222,6 +223,7 @@ struct DiffParams {
 )]
 async fn diff(
     State(api): State<Api>,
+    reader: Reader,
     fresh: Freshness,
     Path(set): Path<String>,
     Params(params): Params<DiffParams>,
@@ -235,10 +237,12 @@ async fn diff(
         number => manifest(&api, find(&state, &set, number)?.manifest).await,
     };
     let (old, new) = (tree(params.from).await?, tree(to).await?);
-    Ok(At(
-        state.revision(),
-        Json(ConfigDiff { set: set.to_string(), from: params.from, to, files: differences(&old, &new) }),
-    ))
+    let mut files = differences(&old, &new);
+    for file in &mut files {
+        file.old.iter_mut().for_each(|entry| reader.hide(&set, &old, entry));
+        file.new.iter_mut().for_each(|entry| reader.hide(&set, &new, entry));
+    }
+    Ok(At(state.revision(), Json(ConfigDiff { set: set.to_string(), from: params.from, to, files })))
 }
 
 fn differences(old: &Manifest, new: &Manifest) -> Vec<FileDiff> {

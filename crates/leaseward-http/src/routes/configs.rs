@@ -17,6 +17,7 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{ConfigSet, ConfigSetList, ConfigVersionList, ManifestListing, MemberSyncList, entries};
@@ -59,6 +60,7 @@ struct SetParams {
 #[utoipa::path(get, path = "/v1/configs", params(SetParams), responses((status = 200, body = ConfigSetList)))]
 async fn list(
     State(api): State<Api>,
+    reader: Reader,
     fresh: Freshness,
     Params(params): Params<SetParams>,
 ) -> Result<At<Json<ConfigSetList>>, Fault> {
@@ -66,7 +68,7 @@ async fn list(
     let all = page.state.sets().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let all = all.filter(|(_, set)| !params.rolling || set.rollout.is_some());
     let (sets, next_page) = page.take(&api, all, |(name, _)| name.to_string());
-    let items = sets.into_iter().map(|(name, set)| view::set(&page.state, name, set)).collect();
+    let items = sets.into_iter().map(|(name, set)| reader.set(name, view::set(&page.state, name, set))).collect();
     Ok(At(page.revision, Json(ConfigSetList { revision: page.revision.into(), items, next_page })))
 }
 
@@ -76,6 +78,7 @@ async fn list(
 )]
 async fn get(
     State(api): State<Api>,
+    reader: Reader,
     fresh: Freshness,
     Path(set): Path<String>,
     Params(NoParams {}): Params<NoParams>,
@@ -83,7 +86,7 @@ async fn get(
     let set: SetName = name(&set)?;
     let state = api.read(&fresh).await?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
-    Ok(At(state.revision(), tagged(StatusCode::OK, found.head, view::set(&state, &set, found))))
+    Ok(At(state.revision(), tagged(StatusCode::OK, found.head, reader.set(&set, view::set(&state, &set, found)))))
 }
 
 /// Removes a config set.
@@ -109,6 +112,7 @@ async fn remove(
 )]
 async fn versions(
     State(api): State<Api>,
+    reader: Reader,
     fresh: Freshness,
     Path(set): Path<String>,
     Params(params): Params<ListParams>,
@@ -118,7 +122,7 @@ async fn versions(
     let found = page.state.set(&set).ok_or_else(|| not_found("config", &set))?;
     let all = found.versions.values().rev();
     let (versions, next_page) = page.take(&api, all, |version| number_key(u64::MAX - version.number));
-    let items = versions.into_iter().map(|version| view::version(&set, version)).collect();
+    let items = versions.into_iter().map(|version| reader.version(&set, view::version(&set, version))).collect();
     Ok(At(page.revision, Json(ConfigVersionList { revision: page.revision.into(), items, next_page })))
 }
 
@@ -142,6 +146,7 @@ fn number(text: &str) -> Result<u64, Fault> {
 )]
 async fn version(
     State(api): State<Api>,
+    reader: Reader,
     fresh: Freshness,
     Path((set, n)): Path<(String, String)>,
     Params(NoParams {}): Params<NoParams>,
@@ -150,8 +155,9 @@ async fn version(
     let state = api.read(&fresh).await?;
     let version = find(&state, &set, n)?;
     let manifest = manifest(&api, version.manifest).await?;
-    let entries = entries(&manifest);
-    let listing = ManifestListing { version: view::version(&set, version), entries };
+    let mut entries = entries(&manifest);
+    entries.iter_mut().for_each(|entry| reader.hide(&set, &manifest, entry));
+    let listing = ManifestListing { version: reader.version(&set, view::version(&set, version)), entries };
     Ok(At(state.revision(), tagged(StatusCode::OK, n, listing)))
 }
 
@@ -163,6 +169,7 @@ async fn version(
 )]
 async fn file(
     State(api): State<Api>,
+    reader: Reader,
     fresh: Freshness,
     Path((set, n, path)): Path<(String, String, String)>,
     Params(NoParams {}): Params<NoParams>,
@@ -171,6 +178,7 @@ async fn file(
     check_path(&path).map_err(|bad| problem::of(Code::PathEscapes, bad.to_string()))?;
     let state = api.read(&fresh).await?;
     let manifest = manifest(&api, find(&state, &set, n)?.manifest).await?;
+    reader.check_file(&set, &manifest, &path)?;
     let found = manifest.entry(&path).map(|entry| &entry.node);
     let Some(ManifestNode::File { size, digest, chunks, .. }) = found else {
         return Err(not_found("config", format!("{set} v{n}: {path}")));

@@ -37,7 +37,7 @@ use crate::limits::{
 };
 use crate::model::{Compacted, Duration, EventList, Snapshot, Time, Wide};
 use crate::response::{At, Fault};
-use crate::view::describe::describe;
+use crate::view::describe::describe_in;
 use crate::{problem, suggest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -221,8 +221,11 @@ async fn list(
         };
         if !items.is_empty() || is_late {
             let compacted = state.compacted().into();
-            let list =
-                EventList { revision: revision.into(), compacted, items: items.into_iter().map(describe).collect() };
+            let list = EventList {
+                revision: revision.into(),
+                compacted,
+                items: items.into_iter().map(|event| describe_in(&state, event)).collect(),
+            };
             return Ok(At(state.revision(), Json(list)));
         }
         is_late = tokio::select! {
@@ -349,7 +352,7 @@ impl EventStream {
             Ok((items, revision)) => {
                 for (i, recorded) in items.iter().enumerate() {
                     let is_last = items.get(i + 1).is_none_or(|next| next.revision != recorded.revision);
-                    let line = line("change", &describe(recorded));
+                    let line = line("change", &describe_in(state, recorded));
                     self.waiting.push_back(if is_last { line.id(recorded.revision.to_string()) } else { line });
                 }
                 self.after = revision;

@@ -122,6 +122,10 @@ async fn metrics(State(api): State<Api>, Params(NoParams {}): Params<NoParams>) 
     let wall = leaseward_raft::runtime::clock::wall_millis() / 1_000;
     page.gauge("leaseward_wall_clock_seconds", "Wall clock of this node, as Unix time", [("", wall)]);
     of_state(&mut page, &api.here());
+    if let Some(first) = crate::advice::certificate_expiries(&api.here()).into_values().min() {
+        let about = "Earliest expiry of any machine's certificate, as Unix time";
+        page.gauge("leaseward_certificate_expiry_timestamp_seconds", about, [("", first / 1_000)]);
+    }
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     (kind, page.0).into_response()
 }

@@ -10,6 +10,7 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Freshness, Params, name, not_found};
 use crate::limits::LINES_USUAL;
@@ -42,10 +43,12 @@ struct LogParams {
 )]
 async fn printed(
     State(api): State<Api>,
+    reader: Reader,
     fresh: Freshness,
     Path(server): Path<String>,
     Params(which): Params<LogParams>,
 ) -> Result<At<Json<ServerOutput>>, Fault> {
+    reader.check_logs()?;
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;

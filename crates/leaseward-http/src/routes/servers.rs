@@ -15,6 +15,7 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::access::reader::Reader;
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
 use crate::model::{BeginPause, History, Operation, Server, ServerFile, ServerList};
@@ -55,13 +56,15 @@ struct DefineParams {
 #[utoipa::path(get, path = "/v1/servers", params(ListParams), responses((status = 200, body = ServerList)))]
 async fn list(
     State(api): State<Api>,
+    reader: Reader,
     fresh: Freshness,
     Params(params): Params<ListParams>,
 ) -> Result<At<Json<ServerList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.servers().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (servers, next_page) = page.take(&api, all, |(name, _)| name.to_string());
-    let items = servers.into_iter().map(|(name, server)| view::server(&page.state, name, server)).collect();
+    let items =
+        servers.into_iter().map(|(name, server)| reader.server(view::server(&page.state, name, server))).collect();
     Ok(At(page.revision, Json(ServerList { revision: page.revision.into(), items, next_page })))
 }
 
@@ -71,6 +74,7 @@ async fn list(
 )]
 async fn get(
     State(api): State<Api>,
+    reader: Reader,
     fresh: Freshness,
     Path(server): Path<String>,
     Params(NoParams {}): Params<NoParams>,
@@ -78,7 +82,7 @@ async fn get(
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
-    let object = view::server(&state, &server, found);
+    let object = reader.server(view::server(&state, &server, found));
     Ok(At(state.revision(), tagged(StatusCode::OK, found.version, object)))
 }
 

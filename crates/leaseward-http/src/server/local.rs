@@ -4,13 +4,14 @@
 
 use std::io;
 
-use axum::serve::Listener;
+use axum::extract::connect_info::Connected;
+use axum::serve::{IncomingStream, Listener};
 use leaseward_raft::runtime::BoxedFuture;
 use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
 use tracing::{debug, warn};
 
-use crate::access::LocalCaller;
+use crate::access::source::Source;
 use crate::api::Api;
 use crate::server::router;
 
@@ -21,8 +22,8 @@ use crate::server::router;
 pub fn serve_local(listener: UnixListener, api: Api, own: u32) -> BoxedFuture<'static, io::Result<()>> {
     Box::pin(async move {
         // The kernel says who they are: no token could say more.
-        let router = router(api).layer(axum::Extension(LocalCaller));
-        axum::serve(RestrictedListener { listener, own }, router.into_make_service()).await
+        let router = router(api);
+        axum::serve(RestrictedListener { listener, own }, router.into_make_service_with_connect_info::<Source>()).await
     })
 }
 
@@ -52,6 +53,12 @@ impl Listener for RestrictedListener {
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
+    }
+}
+
+impl Connected<IncomingStream<'_, RestrictedListener>> for Source {
+    fn connect_info(stream: IncomingStream<'_, RestrictedListener>) -> Self {
+        stream.io().peer_cred().map_or(Self::Unknown, |peer| Self::Socket(peer.uid()))
     }
 }
 

@@ -21,6 +21,7 @@ use crate::response::{Fault, PendingProblem, ResponseRevision};
 
 const REVISION: HeaderName = HeaderName::from_static("leaseward-revision");
 
+const CLUSTER: HeaderName = HeaderName::from_static("leaseward-cluster");
 const LEADER: HeaderName = HeaderName::from_static("leaseward-leader");
 
 const STALENESS: HeaderName = HeaderName::from_static("leaseward-staleness-ms");
@@ -78,6 +79,7 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
     let headers = response.headers_mut();
     headers.insert(REVISION, HeaderValue::from(revision.0));
     headers.insert(LEADER, text(api.leader_name().as_deref().unwrap_or("-")));
+    headers.insert(CLUSTER, text(&format!("{:032x}", api.replica.cluster())));
     headers.insert(STALENESS, staleness(as_of));
     headers.insert(SERVED_BY, text(&api.shared.name));
     headers.insert(REQUEST_ID, text(&id));

@@ -1,11 +1,11 @@
 //! Renders events as human-readable text and machine-readable data.
 
-use leaseward_state::Event;
 use leaseward_state::config::{SetStep, SyncState};
 use leaseward_state::event::{RecordedEvent, RolloutChange};
 use leaseward_state::lease::GrantEnd;
 use leaseward_state::server::{Cause, FenceProof, Readiness};
 use leaseward_state::session::{Owner, SessionEnd};
+use leaseward_state::{Event, State};
 use serde_json::{Value, json};
 
 use crate::model::{EventRecord, Time};
@@ -50,6 +50,11 @@ pub fn describe(recorded: &RecordedEvent) -> EventRecord {
         Event::FeatureLevelRaised { level } => {
             (format!("feature level raised to {level}"), json!({ "event": "feature_level_raised", "level": level }))
         }
+        Event::TlsChanged { text } => (text.clone(), json!({ "event": "tls_changed" })),
+        Event::Requested(request) => (
+            format!("{} requested for {}", request.action.replace('_', " "), request.object),
+            json!({ "event": "requested", "action": request.action, "object": request.object }),
+        ),
         other => of_server(other),
     };
     EventRecord {
@@ -61,6 +66,15 @@ pub fn describe(recorded: &RecordedEvent) -> EventRecord {
         text,
         data,
     }
+}
+
+/// As [`describe`], with the principal of an administrative write.
+pub(crate) fn describe_in(state: &State, recorded: &RecordedEvent) -> EventRecord {
+    let mut event = describe(recorded);
+    if let Some(principal) = state.principal_at(recorded.revision) {
+        event.data["principal"] = principal.to_string().into();
+    }
+    event
 }
 
 fn owner(owner: &Owner) -> String {

@@ -79,7 +79,10 @@ impl Batcher {
 /// However much others ask for, these come first, and none is refused for having waited: the leader's own (ends of sessions,
 /// placements), and what became of servers, which frees their places.
 fn comes_first(command: &Command) -> bool {
-    command.is_internal() || matches!(command, Command::ReportServer { .. })
+    match command {
+        Command::As { command, .. } => comes_first(command),
+        _ => command.is_internal() || matches!(command, Command::ReportServer { .. }),
+    }
 }
 
 fn too_many() -> NotCommitted {

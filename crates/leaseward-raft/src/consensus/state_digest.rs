@@ -52,7 +52,11 @@ fn of_record(state: &State, key: &RecordKey) -> u64 {
         | Record::Policy(_)
         | Record::Access(_)
         | Record::Forgotten(_)
+        | Record::SessionOf(..)
+        | Record::Tls(_)
+        | Record::Enrolment(_)
         | Record::InitialLevel(_) => checksum(&(key, &record)),
+        Record::Audit(audit) => checksum(&(key, audit.number, &audit.principal)),
         Record::Sync(_) | Record::SyncUnder(..) | Record::Program(_) | Record::Answer(_) | Record::Ledger(_) => 0,
     }
 }

@@ -14,11 +14,14 @@ use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::limits::{HELLO_TIMEOUT, SPEAK_EACH};
+use crate::net::connector::Connector;
 use crate::net::frame::{self, FrameError};
 use crate::net::outbox::{Outbox, outbox};
 use crate::net::progress::{BytesReceived, CountingReader};
-use crate::net::transport::Transport;
+use crate::net::transport::{Duplex, Transport};
 use crate::net::wire::{Hello, RpcRequest, RpcResponse, Welcome};
+use crate::runtime::BoxedFuture;
+use crate::tls::TlsError;
 use crate::types::NodeId;
 
 /// Why a request got no response.
@@ -51,7 +54,10 @@ impl From<FrameError> for CallError {
 
 impl From<std::io::Error> for CallError {
     fn from(error: std::io::Error) -> Self {
-        Self::Broken(error.to_string())
+        match TlsError::within(&error) {
+            Some(TlsError { code, why }) => Self::Refused { code: code.to_string(), why: why.clone() },
+            None => Self::Broken(error.to_string()),
+        }
     }
 }
 
@@ -90,7 +96,31 @@ impl Connection {
     /// # Errors
     /// [`CallError`] if nobody answers there or we are refused.
     pub async fn open(transport: Transport, address: &str, hello: &Hello) -> Result<Self, CallError> {
-        let mut stream = transport.connect(address).await?;
+        Self::open_with(&transport.into(), address, hello).await
+    }
+
+    /// As [`Connection::open`], with credentials.
+    ///
+    /// # Errors
+    /// [`CallError::Refused`] also if either side rejects the other's credentials.
+    pub fn open_with<'a>(
+        connector: &'a Connector,
+        address: &'a str,
+        hello: &'a Hello,
+    ) -> BoxedFuture<'a, Result<Self, CallError>> {
+        Box::pin(async move {
+            let connection = Self::greet(connector.connect(address).await?, hello).await?;
+            if let Connector::Program(_, Some(token)) = connector
+                && let RpcResponse::Failed { code, why } =
+                    connection.call(&RpcRequest::Authenticate(token.clone()), HELLO_TIMEOUT).await?
+            {
+                return Err(CallError::Refused { code, why });
+            }
+            Ok(connection)
+        })
+    }
+
+    async fn greet(mut stream: Box<dyn Duplex>, hello: &Hello) -> Result<Self, CallError> {
         let welcome = async {
             frame::write(&mut stream, frame::HELLO, hello).await?;
             frame::read::<Welcome>(&mut stream, frame::HELLO).await

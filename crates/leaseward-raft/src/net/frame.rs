@@ -130,5 +130,5 @@ pub async fn write<T: Serialize>(
     value: &T,
 ) -> Result<(), FrameError> {
     stream.write_all(&bytes(kind, value)?).await?;
-    Ok(())
+    Ok(stream.flush().await?)
 }

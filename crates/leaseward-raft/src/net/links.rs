@@ -7,7 +7,9 @@ use std::time::Duration;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
+use crate::limits::ANNOUNCE_EACH;
 use crate::net::connection::{CallError, Connection};
+use crate::net::connector::Connector;
 use crate::net::transport::Transport;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::types::NodeId;
@@ -22,7 +24,9 @@ pub struct Links {
 }
 
 struct Shared {
-    transport: Transport,
+    connector: Connector,
+    /// The addresses that nodes announced, and until when they override those in the membership.
+    announced: Mutex<BTreeMap<NodeId, (String, Instant)>>,
     cluster: u128,
     node: NodeId,
     instance: u128,
@@ -45,8 +49,28 @@ impl Links {
     /// Returns no connections yet.
     #[must_use]
     pub fn new(transport: Transport, cluster: u128, node: NodeId, instance: u128) -> Self {
-        let shared = Shared { transport, cluster, node, instance, links: Mutex::default() };
+        Self::with(transport.into(), cluster, node, instance)
+    }
+
+    pub(crate) fn with(connector: Connector, cluster: u128, node: NodeId, instance: u128) -> Self {
+        let shared =
+            Shared { connector, announced: Mutex::default(), cluster, node, instance, links: Mutex::default() };
         Self { shared: Arc::new(shared) }
+    }
+
+    pub(crate) fn connector(&self) -> &Connector {
+        &self.shared.connector
+    }
+
+    /// Connects to this node at `address` for the next few seconds, whatever address callers give.
+    pub(crate) fn redirect(&self, node: NodeId, address: String) {
+        let until = Instant::now() + ANNOUNCE_EACH * 5;
+        self.shared.announced.lock().expect("lock is not poisoned").insert(node, (address, until));
+    }
+
+    fn announced(&self, node: NodeId) -> Option<String> {
+        let all = self.shared.announced.lock().expect("lock is not poisoned");
+        all.get(&node).filter(|(_, until)| Instant::now() < *until).map(|(address, _)| address.clone())
     }
 
     /// Returns the connection to a node, opened if need be.
@@ -59,6 +83,8 @@ impl Links {
             Arc::clone(links.entry((node, purpose)).or_default())
         };
         let mut slot = link.open.lock().await;
+        let announced = self.announced(node);
+        let address = announced.as_deref().unwrap_or(address);
         if slot.address != address {
             *slot = Slot { address: address.to_owned(), ..Slot::default() };
         }
@@ -77,7 +103,7 @@ impl Links {
             instance: self.shared.instance,
             purpose,
         };
-        let opened = Connection::open(self.shared.transport, address, &hello).await.and_then(|connection| {
+        let opened = Connection::open_with(&self.shared.connector, address, &hello).await.and_then(|connection| {
             if connection.node() == node {
                 return Ok(connection);
             }

@@ -4,21 +4,25 @@ use std::future::Future;
 use std::sync::Arc;
 
 use leaseward_state::Code;
-use tokio::io::{AsyncWriteExt, BufReader, split};
+use tokio::io::{BufReader, split};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Duration, sleep, timeout};
 use tracing::{debug, warn};
 
+use crate::codec::Kind;
 use crate::limits::{CLIENTS_MAX, CONNECTIONS_MAX, CONTENT_ANSWERS_MAX, HELLO_TIMEOUT, REQUESTS_PER_CONNECTION_MAX};
+use crate::net::caller::{self, Caller, Credential};
 use crate::net::frame::{self, FrameError};
 use crate::net::inbox::{ClientBudget, Inbox};
 use crate::net::origin::Origin;
 use crate::net::outbox::outbox;
 use crate::net::progress::{BytesReceived, CountingReader};
 use crate::net::slots::{Slot, Slots};
-use crate::net::transport::{Duplex, Listener};
+use crate::net::transport::{Accepted, Duplex, Listener};
 use crate::net::wire::{Hello, RpcRequest, RpcResponse, Welcome};
+use crate::tls::tokens::Bearer;
+use crate::tls::{Tls, TlsError};
 
 /// Who answers.
 pub trait Serve: Send + Sync + 'static {
@@ -45,6 +49,45 @@ pub trait Serve: Send + Sync + 'static {
 
     /// Learns that a connection is over.
     fn gone(&self, hello: &Hello);
+
+    /// Returns the credentials with which TLS is accepted. An implementation that has some must also implement
+    /// [`Serve::admit`] and [`Serve::answer_to`].
+    fn tls(&self) -> Option<Tls> {
+        None
+    }
+
+    /// Decides whether to accept a caller: after its hello, and again after it presents an access token.
+    fn admit(&self, caller: &Caller, hello: &Hello) -> impl Future<Output = Result<(), TlsError>> + Send {
+        let refusal = self.forbids(&caller.origin, hello, None);
+        async { refusal.map_or(Ok(()), |why| Err(TlsError::new(Code::PermissionDenied, why))) }
+    }
+
+    /// Returns whether an admitted caller's credentials are still accepted. If not, its connection is closed.
+    fn still_admits(&self, caller: &Caller) -> bool {
+        let _ = caller;
+        true
+    }
+
+    /// Authorizes a request, and returns the response.
+    fn answer_to(
+        self: Arc<Self>,
+        caller: Arc<Caller>,
+        from: Arc<Hello>,
+        ask: RpcRequest,
+    ) -> impl Future<Output = RpcResponse> + Send {
+        async move {
+            match self.forbids(&caller.origin, &from, Some(&ask)) {
+                Some(why) => RpcResponse::Failed { code: Code::PermissionDenied.into(), why },
+                None => self.answer(from, ask).await,
+            }
+        }
+    }
+}
+
+impl From<TlsError> for RpcResponse {
+    fn from(error: TlsError) -> Self {
+        Self::Failed { code: error.code.into(), why: error.why }
+    }
 }
 
 /// Serves connections until dropped.
@@ -66,12 +109,10 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
         };
         while connections.try_join_next().is_some() {}
         let Some(slot) = slots.admit().await else { continue };
-        let origin = stream.origin();
-        let Ok(stream) = stream.ready() else { continue };
+
         let (serve, common) = (Arc::clone(&serve), common.clone());
         connections.spawn(async move {
-            let stream = Box::new(slot.track(stream));
-            if let Some(Err(error)) = slot.run(connection(stream, serve, common, &slot, &origin)).await {
+            if let Some(Err(error)) = slot.run(connection(stream, serve, common, &slot)).await {
                 match error {
                     FrameError::Io(error) => debug!(%peer, %error, "connection ended"),
                     FrameError::Codec(_) | FrameError::Http => {
@@ -84,35 +125,65 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
 }
 
 async fn connection<S: Serve>(
-    mut stream: Box<dyn Duplex>,
+    accepted: Accepted,
     serve: Arc<S>,
     common: ClientBudget,
     slot: &Slot,
-    origin: &Origin,
 ) -> Result<(), FrameError> {
-    let hello: Hello =
-        timeout(HELLO_TIMEOUT, frame::read(&mut stream, frame::HELLO)).await.map_err(std::io::Error::from)??;
+    let greeted = async {
+        let (mut stream, caller) = caller::accept(accepted, slot, serve.tls()).await?;
+        frame::read::<Hello>(&mut stream, frame::HELLO).await.map(|hello| (stream, caller, hello))
+    };
+    let (mut stream, mut caller, hello) = timeout(HELLO_TIMEOUT, greeted).await.map_err(std::io::Error::from)??;
     let seat = if hello.node.is_none() { client_seat(&common, slot).await } else { None };
     if hello.node.is_none() && seat.is_none() {
         return Ok(());
     }
-    let welcome = serve
-        .forbids(origin, &hello, None)
-        .map_or_else(|| serve.welcome(&hello), |why| Welcome::Refused { code: Code::PermissionDenied.into(), why });
+    let welcome = match serve.admit(&caller, &hello).await {
+        Ok(()) => serve.welcome(&hello),
+        Err(TlsError { code, why }) => Welcome::Refused { code: code.into(), why },
+    };
     let hello = Arc::new(hello);
     // Before anything can fail: it was counted when it was welcome.
     let _guest =
         matches!(welcome, Welcome::Welcome { .. }).then(|| ConnectionGuard(Arc::clone(&serve), Arc::clone(&hello)));
     frame::write(&mut stream, frame::HELLO, &welcome).await?;
     if let Welcome::Refused { .. } = welcome {
-        stream.flush().await?;
         return Ok(());
+    }
+    if matches!(caller.credential, Credential::Anonymous) {
+        let Some(known) = first_request(&mut stream, &serve, caller, &hello).await? else { return Ok(()) };
+        caller = known;
     }
     let inbox = if hello.node.is_some() { Inbox::of_node() } else { Inbox::of_client(common) };
     if hello.node.is_some() {
         slot.protect();
     }
-    exchange(stream, Arc::clone(&serve), hello, inbox, slot, origin).await
+    exchange(stream, Arc::clone(&serve), hello, inbox, slot, Arc::new(caller)).await
+}
+
+/// Serves the one small request that an anonymous TLS caller may send. Returns the caller if it authenticated.
+async fn first_request<S: Serve>(
+    stream: &mut Box<dyn Duplex>,
+    serve: &Arc<S>,
+    mut caller: Caller,
+    hello: &Arc<Hello>,
+) -> Result<Option<Caller>, FrameError> {
+    let kind = frame::message(hello.purpose);
+    let request = timeout(HELLO_TIMEOUT, frame::read(stream, Kind { max: frame::HELLO.max, ..kind })).await;
+    let (id, request): (u64, RpcRequest) = request.map_err(std::io::Error::from)??;
+    let (response, caller) = match request {
+        RpcRequest::Authenticate(token) => {
+            let malformed = TlsError::new(Code::Unauthenticated, "expected a token from `leaseward token create`");
+            caller.credential = Bearer::parse(&token.0).map_or(Credential::Invalid(malformed), Credential::Program);
+            match serve.admit(&caller, hello).await {
+                Ok(()) => (RpcResponse::Done, Some(caller)),
+                Err(error) => (error.into(), None),
+            }
+        }
+        other => (Arc::clone(serve).answer_to(Arc::new(caller), Arc::clone(hello), other).await, None),
+    };
+    frame::write(stream, kind, &(id, response)).await.map(|()| caller)
 }
 
 /// Returns a free seat, or that of an idle client.
@@ -138,7 +209,7 @@ async fn exchange<S: Serve>(
     hello: Arc<Hello>,
     inbox: Inbox,
     slot: &Slot,
-    origin: &Origin,
+    caller: Arc<Caller>,
 ) -> Result<(), FrameError> {
     let kind = frame::message(hello.purpose);
     let (read, write) = split(stream);
@@ -157,12 +228,19 @@ async fn exchange<S: Serve>(
         let in_progress = slot.request();
         let room = inbox.room(head.size).await;
         let (id, ask): (u64, RpcRequest) = frame::body(&mut read, kind, head, inbox.patience()).await?;
+        if !serve.still_admits(&caller) {
+            // A node that forwarded its own removal still waits for the result.
+            drop(answers);
+            let patience = if hello.node.is_some() { HELLO_TIMEOUT } else { Duration::ZERO };
+            timeout(patience, async { while tasks.join_next().await.is_some() {} }).await.ok();
+            return Ok(());
+        }
         if !serve.hears(&hello) {
             return Ok(());
         }
         while tasks.try_join_next().is_some() {}
         let (serve, hello, answers) = (Arc::clone(&serve), Arc::clone(&hello), answers.clone());
-        let forbidden = serve.forbids(origin, &hello, Some(&ask));
+        let caller = Arc::clone(&caller);
         let content = ask.is_for_content().then(|| Arc::clone(&content));
         tasks.spawn(async move {
             // Until the answer has its room among those that wait: what is not begun costs nothing.
@@ -170,10 +248,7 @@ async fn exchange<S: Serve>(
                 Some(content) => Some(content.acquire_owned().await.expect("the semaphore is never closed")),
                 None => None,
             };
-            let answer = match forbidden {
-                Some(why) => RpcResponse::Failed { code: Code::PermissionDenied.into(), why },
-                None => serve.answer(hello, ask).await,
-            };
+            let answer = serve.answer_to(caller, hello, ask).await;
             let bytes = frame::bytes(kind, &(id, answer)).unwrap_or_else(|error| {
                 let failed = RpcResponse::Failed { code: Code::OversizedMessage.into(), why: error.to_string() };
                 frame::bytes(kind, &(id, failed)).expect("an error response fits in a frame")
@@ -187,6 +262,7 @@ async fn exchange<S: Serve>(
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use tokio::io::AsyncWriteExt;
 
     use leaseward_state::config::Digest;
     use tokio::io::{DuplexStream, duplex};
@@ -395,6 +471,6 @@ mod tests {
         common: ClientBudget,
     ) -> Result<(), FrameError> {
         let slot = Slots::new(1).admit().await.expect("a free slot");
-        super::connection(stream, serve, common, &slot, &Origin::default()).await
+        super::connection(Accepted::Simulated(stream), serve, common, &slot).await
     }
 }

@@ -7,6 +7,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
 
+use leaseward_state::audit::Principal;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 use tokio::net::TcpStream;
 
@@ -46,6 +47,21 @@ impl Origin {
             "this request needs root or the agent's user, but comes from {client}: use sudo, use the API with an access \
              token, or set `access.trust_local_users = true`"
         )
+    }
+
+    /// Returns the client's IP address.
+    #[must_use]
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.ends.map(|(client, _)| client.ip())
+    }
+
+    /// Returns how the audit log names this client of `node`, if it presents no credentials.
+    #[must_use]
+    pub fn principal(&self, node: &str) -> Principal {
+        match self.user() {
+            Some(user) => Principal::Local { user, node: node.to_owned() },
+            None => Principal::Anonymous(self.ip().map_or_else(|| "unknown".to_owned(), |ip| ip.to_string())),
+        }
     }
 
     fn user(&self) -> Option<u32> {

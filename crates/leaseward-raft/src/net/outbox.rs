@@ -52,7 +52,8 @@ impl Outgoing {
     /// Writes what is put there, until the stream breaks or nobody is left who could put something there.
     pub(crate) async fn write_to(mut self, mut stream: impl AsyncWrite + Unpin) {
         while let Some(frame) = self.0.recv().await {
-            if stream.write_all(&frame.bytes).await.is_err() {
+            // TLS may hold back the end of a frame until it is flushed.
+            if stream.write_all(&frame.bytes).await.is_err() || stream.flush().await.is_err() {
                 return;
             }
         }

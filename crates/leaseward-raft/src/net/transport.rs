@@ -1,4 +1,4 @@
-//! Byte streams between nodes. Only plain TCP is implemented; this is the one place where TLS would wrap a stream.
+//! TCP streams between nodes. A [`Connector`](super::connector::Connector) adds TLS.
 //!
 //! Invariants:
 //! - An unencrypted stream leaves the machine only if the operator has allowed it.
@@ -13,7 +13,6 @@ use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use crate::limits::{CONNECT_TIMEOUT, KEEPALIVE_EACH, KEEPALIVE_LOOKS, UNACKNOWLEDGED_MAX};
-use crate::net::origin::Origin;
 #[cfg(feature = "simulation")]
 use crate::runtime::simulation;
 
@@ -79,8 +78,8 @@ impl Transport {
         Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
             format!(
-                "{address} is not on loopback and this connection is not encrypted; set `tls.plain = true` only on \
-                 a network that you trust"
+                "{address} is not on loopback and this connection is not encrypted; enrol this machine with \
+                 `leaseward init` or `leaseward join`, or set `tls.plain = true` on a network that you trust"
             ),
         ))
     }
@@ -131,11 +130,11 @@ pub enum Accepted {
 }
 
 impl Accepted {
-    pub(crate) fn origin(&self) -> Origin {
+    pub(crate) fn tcp(&self) -> Option<&TcpStream> {
         match self {
-            Self::Plain(stream) => Origin::of(stream),
+            Self::Plain(stream) => Some(stream),
             #[cfg(feature = "simulation")]
-            Self::Simulated(_) => Origin::default(),
+            Self::Simulated(_) => None,
         }
     }
 

@@ -7,6 +7,9 @@
 //! - Variants are encoded by position, so enums grow only at the end.
 //! - Messages use this crate's own consensus types, so openraft's layout is not part of the protocol.
 
+mod agent;
+mod security;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -15,12 +18,16 @@ use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::order::Order;
 use leaseward_state::propose::{Committed, NotCommitted};
-use leaseward_state::{FencingToken, LeaseName, MachineName, Reply, Request, Revision, ServerName, SessionId, SetName};
+use leaseward_state::tls::CertificateStatus;
+use leaseward_state::{FencingToken, LeaseName, MachineName, Reply, Request, Revision, SessionId, SetName};
 use serde::{Deserialize, Serialize};
 
 use crate::stored::{Entry, LogPosition, Membership, StoredMembership, Vote};
+use crate::tls::tokens::Secret;
 use crate::types::{NodeId, NodeInfo};
 
+pub use self::agent::{AgentQuery, AgentQueryKind, AgentQueryResult};
+pub use self::security::{EnrolRequest, Issued};
 #[doc(hidden)]
 pub use self::{
     AgentQuery as Question, AgentQueryKind as About, AgentQueryResult as Told, HeldLeases as Held,
@@ -385,6 +392,32 @@ pub enum RpcRequest {
     Full,
     /// Requests the digest of the state after the entry with this index, to detect divergence. Needs feature level 16.
     Digest(u64),
+    /// Identifies a program by its access token. Allowed only as the first request of a TLS connection without a client
+    /// certificate.
+    Authenticate(Secret),
+    /// Exchanges a join token for a certificate. Allowed only as the sole request of a TLS connection without a client
+    /// certificate.
+    Enrol(Box<EnrolRequest>),
+    /// Reports a member's certificate, and requests the TLS policy and, if one is due, a new certificate for the key of
+    /// this connection.
+    CheckIn {
+        /// The member's certificate.
+        status: CertificateStatus,
+        /// The revision of the policy that the member has.
+        known: Revision,
+    },
+    /// Requests the private key of a CA. Allowed only over TLS, to a node that the receiver knows to be enrolled.
+    AuthorityKey(Digest),
+    /// Requests the callers that recently used plaintext on the receiver.
+    PlaintextCallers,
+    /// Tells a peer the sender's addresses, which may differ from those in the membership, and requests the peer's.
+    /// Addresses only route connections: every connection still checks the cluster ID and the node ID.
+    Announce {
+        /// The sender. Only its addresses are used.
+        info: NodeInfo,
+        /// Whether the sender has passed its startup check. Only then does a leader record the addresses.
+        admitted: bool,
+    },
 }
 
 impl RpcRequest {
@@ -393,65 +426,6 @@ impl RpcRequest {
     pub fn is_for_content(&self) -> bool {
         matches!(self, Self::GetBlob(_) | Self::GetFrames(_) | Self::Delta { .. })
     }
-}
-
-/// A pending query to a machine's agent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AgentQuery {
-    /// The query ID, which the result must carry.
-    pub id: u128,
-    /// The requested information.
-    pub about: AgentQueryKind,
-}
-
-/// Information that only a machine's agent can provide.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AgentQueryKind {
-    /// Requests a server's logs.
-    Printed {
-        /// The server.
-        server: ServerName,
-        /// How many lines to return, counted from the end.
-        lines: u32,
-    },
-    /// Requests a manifest of the files in a config set's directory.
-    Tree {
-        /// The set.
-        set: SetName,
-        /// Patterns of paths to exclude.
-        ignore: Vec<String>,
-        /// Restricts the manifest to these paths, for a directory that also holds unrelated files.
-        only: Option<Vec<String>>,
-        /// Whether to include extended attributes.
-        xattrs: bool,
-    },
-    /// Requests chunks of the last [`AgentQueryKind::Tree`] result: as many of the first ones as fit in one response.
-    Pieces {
-        /// The set.
-        set: SetName,
-        /// The digests of the chunks.
-        digests: Vec<Digest>,
-    },
-}
-
-/// An agent's result for a query.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AgentQueryResult {
-    /// The last lines, oldest first.
-    Lines(Vec<String>),
-    /// The machine has no data for the server or set.
-    NotHere,
-    /// The query failed.
-    Failed {
-        /// The stable code of the reason.
-        code: String,
-        /// The reason.
-        why: String,
-    },
-    /// The encoded manifest of the directory.
-    Tree(SharedBytes),
-    /// Blobs in their stored form.
-    Pieces(Vec<(Digest, SharedBytes)>),
 }
 
 /// A membership change requested by an operator.
@@ -565,6 +539,14 @@ pub enum RpcResponse {
     Set(SetView),
     /// To [`RpcRequest::Digest`]; `None` if the node has not applied that entry yet, or applied it long ago.
     Digest(Option<u64>),
+    /// To [`RpcRequest::Enrol`] and [`RpcRequest::CheckIn`].
+    Issued(Box<Issued>),
+    /// To [`RpcRequest::AuthorityKey`], in PEM format.
+    AuthorityKey(Secret),
+    /// To [`RpcRequest::PlaintextCallers`]: a description of each.
+    PlaintextCallers(Vec<String>),
+    /// To [`RpcRequest::Announce`]: the receiver's peer address.
+    Address(String),
 }
 
 /// The result of a proposal.
@@ -639,6 +621,8 @@ impl RpcRequest {
                 | Self::PutDelta(_)
                 | Self::Told { .. }
                 | Self::Digest(_)
+                | Self::PlaintextCallers
+                | Self::Announce { .. }
         )
     }
 }

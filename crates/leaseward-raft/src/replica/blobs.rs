@@ -64,4 +64,10 @@ pub trait PublishCheck: Send + Sync + 'static {
     /// # Errors
     /// A stable code and a reason.
     fn check<'a>(&'a self, publish: &'a mut PublishSet) -> BoxedFuture<'a, Result<(), (String, String)>>;
+
+    /// Returns whether a version has files that are not world-readable, or `None` if that cannot be determined.
+    fn has_private_files(&self, manifest: Digest) -> BoxedFuture<'_, Option<bool>> {
+        let _ = manifest;
+        Box::pin(async { None })
+    }
 }

@@ -7,11 +7,13 @@
 //! - Until its startup check has passed, a node sends no response that counts as a vote.
 
 pub(crate) mod agent;
+mod callers;
 mod client;
 mod consensus;
 mod content;
 mod dispatch;
 pub(crate) mod local_users;
+mod permissions;
 mod snapshot;
 
 use std::sync::{Arc, Weak};
@@ -23,12 +25,14 @@ use tokio::time::Instant;
 
 use crate::consensus::peer_acks::Arrival;
 use crate::net::BytesReceived;
+use crate::net::caller::{Caller, Credential};
 use crate::net::listener::Serve;
 use crate::net::origin::Origin;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
 use crate::replica::blobs::BlobSender;
 use crate::replica::shared::Shared;
 use crate::runtime::BoxedFuture;
+use crate::tls::{Tls, TlsError};
 
 /// A view is answered after this even if nothing changed, so that a lost client is noticed.
 const VIEW_WITHIN: Duration = Duration::from_secs(10);
@@ -106,24 +110,32 @@ impl Serve for Server {
     }
 
     async fn answer(self: Arc<Self>, from: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-        let Some(shared) = self.0.upgrade() else { return failed(Code::Unavailable, "the node is shutting down") };
-        if ask.is_for_peers() && from.node.is_none() {
-            return failed(Code::MalformedMessage, "only cluster nodes may send this request");
-        }
-        if from.node.is_none() && shared.asks_too_much(&ask) {
-            let why = "access control is enabled: send this request to the HTTP API with an access token";
-            return match ask {
-                RpcRequest::Propose(_) => RpcResponse::Proposed(
-                    Err(NotCommitted::Overloaded(format!("{}: {why}", Code::PermissionDenied))).into(),
-                ),
-                _ => failed(Code::PermissionDenied, why),
-            };
-        }
-        shared.answer(&from, ask).await
+        let unknown = Caller { origin: Origin::default(), credential: Credential::Plaintext };
+        self.answer_to(Arc::new(unknown), from, ask).await
     }
 
-    fn forbids(&self, origin: &Origin, hello: &Hello, ask: Option<&RpcRequest>) -> Option<String> {
-        self.0.upgrade()?.forbids(origin, hello, ask)
+    async fn answer_to(self: Arc<Self>, caller: Arc<Caller>, from: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
+        let Some(shared) = self.0.upgrade() else { return failed(Code::Unavailable, "the node is shutting down") };
+        if ask.is_for_peers() && from.node.is_none() {
+            let is_plaintext = matches!(caller.credential, Credential::Plaintext);
+            let is_trusted = is_plaintext && shared.forbids(&caller.origin, &from, Some(&ask)).is_none();
+            let code = if is_trusted { Code::MalformedMessage } else { Code::PermissionDenied };
+            return failed(code, "only cluster nodes may send this request");
+        }
+        shared.answer_caller(&caller, &from, ask).await.unwrap_or_else(Into::into)
+    }
+
+    fn tls(&self) -> Option<Tls> {
+        self.0.upgrade()?.tls.clone()
+    }
+
+    async fn admit(&self, caller: &Caller, hello: &Hello) -> Result<(), TlsError> {
+        let shared = self.0.upgrade().ok_or_else(|| TlsError::new(Code::Unavailable, "the node is shutting down"))?;
+        Box::pin(shared.admit_caller(caller, hello)).await
+    }
+
+    fn still_admits(&self, caller: &Caller) -> bool {
+        self.0.upgrade().is_none_or(|shared| shared.identify(caller).is_ok())
     }
 
     fn hears(&self, hello: &Hello) -> bool {
@@ -152,15 +164,17 @@ impl Shared {
         Some(BlobSender { node, heard: all.entry(node).or_default().clone() })
     }
 
-    /// Returns whether somebody who is no node asks for what only the API gives, by roles: machines and programs speak for
-    /// themselves here.
-    fn asks_too_much(&self, ask: &RpcRequest) -> bool {
-        let is_more = match ask {
-            RpcRequest::Propose(request) => !request.command.is_of_programs(),
-            RpcRequest::Members(_) => true,
-            _ => false,
+    /// Refuses an administrative request from a plaintext client while access tokens exist.
+    fn refuse_without_token(&self, request: &RpcRequest) -> Option<RpcResponse> {
+        let why = "access control is enabled: send this request to the HTTP API with an access token";
+        let refusal = match request {
+            RpcRequest::Propose(proposal) if !proposal.command.is_of_programs() => {
+                RpcResponse::Proposed(Err(NotCommitted::Overloaded(Code::PermissionDenied.message(why))).into())
+            }
+            RpcRequest::Members(_) => failed(Code::PermissionDenied, why),
+            _ => return None,
         };
-        is_more && self.published().borrow().state.access().is_on()
+        self.state().access().is_on().then_some(refusal)
     }
 
     /// Handles a request that the caller is allowed to make. Boxed, so that only this crate compiles the handlers.

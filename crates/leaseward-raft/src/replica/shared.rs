@@ -5,8 +5,9 @@ use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
-use leaseward_state::{Revision, Term};
+use leaseward_state::{Revision, State, Term};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -25,10 +26,12 @@ use crate::net::links::Links;
 use crate::net::wire::NodeStatus;
 use crate::replica::agent_queries::AgentQueries;
 use crate::replica::blobs::{Blobs, PublishCheck};
+use crate::replica::certificates::plaintext::PlaintextUse;
 use crate::replica::divergence::marker::Divergence;
 use crate::settings::Settings;
 use crate::storage::identity::{DataDir, Identity};
 use crate::storage::snapshot::Snapshots;
+use crate::tls::Tls;
 use crate::types::{NodeId, NodeInfo, Raft};
 
 pub(crate) struct Shared {
@@ -36,6 +39,8 @@ pub(crate) struct Shared {
     pub(crate) identity: Identity,
     pub(crate) instance: u128,
     pub(crate) links: Links,
+    pub(crate) tls: Option<Tls>,
+    pub(crate) plaintext: Mutex<PlaintextUse>,
     pub(crate) memory: Arc<PeerTracker>,
     pub(crate) heard: Arc<LeaderContact>,
     pub(crate) fresh: Freshness,
@@ -130,6 +135,30 @@ impl Shared {
 
     pub(crate) fn published(&self) -> watch::Receiver<Published> {
         self.published.clone()
+    }
+
+    pub(crate) fn state(&self) -> Arc<State> {
+        Arc::clone(&self.published.borrow().state)
+    }
+
+    pub(crate) fn heard_leader_ago(&self) -> Option<Duration> {
+        let core = self.core.get()?;
+        let metrics = core.raft.metrics();
+        let metrics = metrics.borrow();
+        if metrics.current_leader == Some(self.identity.node) {
+            return metrics.millis_since_quorum_ack.map(Duration::from_millis);
+        }
+        self.heard.ago()
+    }
+
+    pub(crate) fn state_age(&self) -> Option<Duration> {
+        let leader = self.core.get()?.raft.metrics().borrow().current_leader;
+        // Whoever leads since a moment ago was followed by nobody yet, and knows what it knew as a follower.
+        let followed = self.heard_leader_ago().filter(|_| leader == Some(self.identity.node));
+        if followed.is_some() {
+            return followed;
+        }
+        self.fresh.as_of(self.applied()).map(|at| at.elapsed())
     }
 
     /// Returns the last entry that is in the state here.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
-use leaseward_state::Term;
+use leaseward_state::{Code, Term};
 use openraft::error::{InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};
 use tokio::sync::watch;
@@ -24,23 +24,26 @@ use crate::consensus::peer_acks::PeerTracker;
 use crate::consensus::proposer::Batcher;
 use crate::consensus::sessions::Sessions;
 use crate::limits::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, DISK_WAIT_MIN, FRAME_BYTES_MAX};
+use crate::net::connector::Connector;
 use crate::net::links::Links;
 use crate::net::listener;
+use crate::net::transport::{Listener, Transport};
 use crate::replica::agent_queries::AgentQueries;
 use crate::replica::divergence::marker::Divergence;
 use crate::replica::error::StartError;
-use crate::replica::membership::{autopilot, join, removal};
+use crate::replica::membership::{addresses, autopilot, formation, join, removal};
 use crate::replica::open::{self, Opened};
 use crate::replica::rpc::Server;
 use crate::replica::shared::{Core, Shared};
-use crate::replica::{Replica, Start, divergence, housekeeping};
+use crate::replica::{Replica, Start, StartOptions, certificates, divergence, housekeeping};
 use crate::runtime::clock::{GrantClock, KernelClock};
 use crate::runtime::{BoxedFuture, random};
 use crate::settings::Settings;
 use crate::storage::cluster_id::ClusterId;
-use crate::storage::identity::DataDir;
+use crate::storage::identity::{DataDir, Identity};
 use crate::storage::snapshot::Snapshots;
-use crate::types::Raft;
+use crate::tls::Tls;
+use crate::types::{Raft, VotingEligibility};
 
 impl Replica {
     /// Starts a node. Returns once it listens; it takes part when its peers have said that it may
@@ -61,29 +64,40 @@ impl Replica {
         start: Start,
         clock: Box<dyn GrantClock>,
     ) -> BoxedFuture<'static, Result<Self, StartError>> {
+        Self::launch(settings, start, StartOptions::default(), clock)
+    }
+
+    /// As [`Replica::start`], with TLS or cluster formation.
+    ///
+    /// # Errors
+    /// [`StartError`], with a stable code.
+    pub async fn start_with(settings: Settings, start: Start, options: StartOptions) -> Result<Self, StartError> {
+        Self::launch(settings, start, options, Box::new(KernelClock)).await
+    }
+
+    fn launch(
+        settings: Settings,
+        start: Start,
+        options: StartOptions,
+        clock: Box<dyn GrantClock>,
+    ) -> BoxedFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             let mut data = DataDir::open(&settings.data)?;
+            let connector = match &options.tls {
+                Some(tls) => Connector::Migrating(settings.transport, tls.clone()),
+                None => settings.transport.into(),
+            };
             let instance = random::unique();
             let is_new = data.identity().is_none();
             let identity = match data.identity() {
                 Some(identity) => identity.clone(),
-                None => match &start {
-                    Start::Bootstrap => data.begin(ClusterId::first(random::unique()).id(), 1)?,
-                    Start::Join { addresses, replace } => {
-                        let joined = join::ask(&settings, addresses, *replace, instance).await?;
-                        data.claim(joined.cluster, joined.node, ClusterId::of(joined.cluster).generation().0)?
-                    }
-                },
+                None => claim(&mut data, &settings, &start, &options, &connector, instance).await?,
             };
             let bootstrap = data.is_beginning();
             if !data.is_in_place() {
                 warn!(dir = %settings.data.display(), "this data directory was copied or moved; checking with the peers that it is current");
             }
-            let listener = settings
-                .transport
-                .listen(settings.listen)
-                .await
-                .map_err(|error| StartError::Io { what: format!("cannot listen on {}", settings.listen), error })?;
+            let listener = listen(&settings, &options).await?;
             let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster)
                 .map_err(|error| StartError::Io { what: "cannot open the snapshots".into(), error })?;
             let clock: Arc<dyn GrantClock> = Arc::from(clock);
@@ -91,13 +105,15 @@ impl Replica {
             let (opened, published, keeper) = open::stores(&settings, &data, &identity, &snapshots, word).await?;
 
             let memory = PeerTracker::open(data.path(), identity.cluster);
-            let links = Links::new(settings.transport, identity.cluster, identity.node, instance);
+            let links = Links::with(connector, identity.cluster, identity.node, instance);
             let (core_started, _) = watch::channel(false);
             let shared = Arc::new(Shared {
                 settings,
                 identity,
                 instance,
                 links,
+                tls: options.tls,
+                plaintext: Mutex::default(),
                 memory: Arc::new(memory),
                 heard: Arc::default(),
                 fresh: Freshness::default(),
@@ -126,11 +142,15 @@ impl Replica {
             shared.spawn(listener::run(listener, server));
             let replica = Self { shared: Arc::clone(&shared) };
             let weak = Arc::downgrade(&shared);
+            let join = if let Start::Join { addresses, .. } = start { addresses } else { Vec::new() };
+            if let Some(tls) = &shared.tls {
+                shared.spawn(certificates::upkeep::run(weak.clone(), tls.clone()));
+            }
+            shared.spawn(addresses::run(weak.clone(), opened.membership.clone(), join.clone()));
             shared.spawn(async move {
-                let join = if let Start::Join { addresses, .. } = &start { addresses.as_slice() } else { &[] };
                 // Nobody remembers anything of a node that has never been.
                 let has_no_past = is_new || bootstrap && opened.membership.voters.is_empty();
-                let takes_part = has_no_past || Shared::recall(&weak, &opened, join).await;
+                let takes_part = has_no_past || Shared::recall(&weak, &opened, &join).await;
                 let Some(shared) = weak.upgrade() else { return };
                 if takes_part {
                     shared.start_core(opened, clock, bootstrap).await;
@@ -142,6 +162,50 @@ impl Replica {
             Ok(replica)
         })
     }
+}
+
+async fn listen(settings: &Settings, options: &StartOptions) -> Result<Listener, StartError> {
+    // An enrolled node refuses plaintext for each connection instead.
+    let is_enrolled = options.tls.as_ref().and_then(Tls::credentials).is_some();
+    let transport = if is_enrolled { Transport::PlainAnywhere } else { settings.transport };
+    let listening = transport.listen(settings.listen).await;
+    listening.map_err(|error| StartError::Io { what: format!("cannot listen on {}", settings.listen), error })
+}
+
+/// Gives a new data directory its identity, in a new cluster or an existing one.
+async fn claim(
+    data: &mut DataDir,
+    settings: &Settings,
+    start: &Start,
+    options: &StartOptions,
+    connector: &Connector,
+    instance: u128,
+) -> Result<Identity, StartError> {
+    // A certificate from a cluster's own CA proves that the cluster exists.
+    let enrolled = options.tls.as_ref().and_then(Tls::credentials).filter(|own| own.trust.current.is_some());
+    match (start, enrolled) {
+        (Start::Bootstrap, None) => {}
+        (Start::Bootstrap, Some(own)) => {
+            let why = format!(
+                "this node is enrolled in cluster {}, but has lost its data, and will not create a second cluster: \
+                 run `leaseward join`",
+                own.trust.cluster
+            );
+            return Err(StartError::Refused { code: Code::Quarantined.into(), why });
+        }
+        (Start::Join { addresses, replace }, enrolled) => {
+            let founds = options.form_cluster && enrolled.is_none() && {
+                let (listener, is_voter) =
+                    (listen(settings, options).await?, settings.standing == VotingEligibility::Voter);
+                formation::is_founder(listener, (connector, options.tls.clone()), addresses, is_voter, instance).await
+            };
+            if !founds {
+                let joined = join::ask(settings, connector, addresses, *replace, instance).await?;
+                return Ok(data.claim(joined.cluster, joined.node, ClusterId::of(joined.cluster).generation().0)?);
+            }
+        }
+    }
+    Ok(data.begin(ClusterId::first(random::unique()).id(), 1)?)
 }
 
 impl Shared {

@@ -43,6 +43,24 @@ pub struct Identity {
     pub anchor: (u64, u64),
 }
 
+impl Identity {
+    /// Reads the identity of a data directory, which another process may be using.
+    ///
+    /// # Errors
+    /// [`IdentityError`] if it exists but cannot be read.
+    pub fn read(dir: &Path) -> Result<Option<Self>, IdentityError> {
+        let path = dir.join(FILE);
+        match fs::read(&path) {
+            Ok(bytes) => codec::open(IDENTITY, &bytes)
+                .and_then(|bytes| codec::decode(IDENTITY.name, bytes))
+                .map(Some)
+                .map_err(|error| IdentityError::Damaged { path: dir.to_owned(), error }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(IdentityError::Io { path, error }),
+        }
+    }
+}
+
 /// Why a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
@@ -127,16 +145,7 @@ impl DataDir {
             return Err(IdentityError::Locked(path.to_owned()));
         }
         check_format(path)?;
-        let identity_path = path.join(FILE);
-        let identity = match fs::read(&identity_path) {
-            Ok(bytes) => Some(
-                codec::open(IDENTITY, &bytes)
-                    .and_then(|bytes| codec::decode(IDENTITY.name, bytes))
-                    .map_err(|error| IdentityError::Damaged { path: path.to_owned(), error })?,
-            ),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(io_error(&identity_path)(error)),
-        };
+        let identity = Identity::read(path)?;
         let opened = Self { path: path.to_owned(), identity, _lock: lock, sync_names };
         if opened.identity.is_some() {
             // Whoever wrote it may have died before it was durable, and what is voted from now on counts on it.

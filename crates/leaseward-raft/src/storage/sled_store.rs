@@ -248,6 +248,12 @@ fn key_bytes(key: &RecordKey) -> Vec<u8> {
         }
         RecordKey::Access => text(13, &[]),
         RecordKey::InitialLevel => text(15, &[]),
+        RecordKey::Tls => text(16, &[]),
+        RecordKey::Enrolment(key) => text(17, &[&key.to_string()]),
+        RecordKey::Audit(revision) => {
+            text(18, &[]);
+            out.extend_from_slice(&revision.0.to_be_bytes());
+        }
         RecordKey::Forgotten(name) => text(14, &[name.as_str()]),
         RecordKey::Ledger(revision, part) => {
             text(10, &[]);

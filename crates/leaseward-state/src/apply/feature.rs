@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use super::Outcome;
+use crate::access::Role;
 use crate::command::{Command, Reply};
 use crate::event::Event;
-use crate::feature::HOOK_SUCCESS_CODES;
+use crate::feature::{HOOK_SUCCESS_CODES, PRINCIPALS};
 use crate::policy::VOTERS_MIN_DEFAULT;
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
@@ -22,6 +23,9 @@ impl Command {
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         match self {
+            Self::As { command, .. } => command.feature_level().max(PRINCIPALS),
+            Self::Tls(_) | Self::Note(_) => PRINCIPALS,
+            Self::ChangeToken { token: Some(token), .. } if token.roles.contains(&Role::Metrics) => PRINCIPALS,
             Self::AcquireOpening { .. } | Self::ChangeToken { .. } => 1,
             Self::ReportSyncUnder { .. } => REPORTS_NAME_TERMS,
             Self::PutServer { spec, .. } if spec.hooks.values().any(|hook| hook.success_codes().is_some()) => {

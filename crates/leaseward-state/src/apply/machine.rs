@@ -272,6 +272,8 @@ impl State {
                 self.pin_set(&set, Some(name), None, events)?;
             }
         }
+        // A node keeps its certificate until it leaves the membership.
+        self.revoke_keys(|subject| subject.name == *name && !subject.role.is_node());
         self.machines.remove(name);
         self.touched.insert(RecordKey::Machine(name.clone()));
         events.push(Event::MachineRemoved { machine: name.clone() });

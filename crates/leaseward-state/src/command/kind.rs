@@ -51,6 +51,9 @@ impl Command {
             Self::StepRollout { .. } => "step_rollout",
             Self::ReportProgram { .. } => "report_program",
             Self::ChangeToken { .. } => "change_token",
+            Self::As { command, .. } => command.name(),
+            Self::Tls(_) => "tls",
+            Self::Note(_) => "note",
         }
     }
 
@@ -59,6 +62,7 @@ impl Command {
         match self {
             Self::Publish { sets, .. } => sets.iter_mut().collect(),
             Self::Atomic { commands, .. } => commands.iter_mut().flat_map(Self::publications_mut).collect(),
+            Self::As { command, .. } => command.publications_mut(),
             _ => Vec::new(),
         }
     }
@@ -82,6 +86,7 @@ impl Command {
             | Self::StepRollout { .. }
             | Self::RaiseFeatureLevel { .. } => true,
             Self::Atomic { commands, .. } => commands.iter().any(Self::is_internal),
+            Self::As { command, .. } => command.is_internal(),
             _ => false,
         }
     }
@@ -117,6 +122,7 @@ impl Command {
         match self {
             Self::OpenSession { .. } | Self::OpenMachine(_) | Self::AcquireOpening { .. } => true,
             Self::Atomic { commands, .. } => commands.iter().any(Self::opens_session),
+            Self::As { command, .. } => command.opens_session(),
             _ => false,
         }
     }

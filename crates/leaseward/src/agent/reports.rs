@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use crate::client::Client;
+use crate::client::connect::is_about_tls;
 use crate::error::{Error, Result};
 use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX};
 
@@ -59,7 +60,9 @@ impl ReportSender {
                     return;
                 }
                 // Nobody rescues a server whose end was never told: its machine lives. LW0603: until somebody replaces that node.
-                Err(error) if error.is_retryable() || error.code() == Code::Quarantined => {
+                Err(error)
+                    if error.is_retryable() || error.code() == Code::Quarantined || is_about_tls(error.code()) =>
+                {
                     warn!(%error, "failed to deliver a report; retrying");
                     sleep(REPORTED_AGAIN_AFTER).await;
                 }

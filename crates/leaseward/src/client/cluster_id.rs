@@ -59,6 +59,11 @@ impl ClusterPin {
         Ok(())
     }
 
+    /// Returns whether the client has not reached a cluster yet.
+    pub(crate) fn is_unset(&self) -> bool {
+        self.lock().cluster.is_none()
+    }
+
     /// Returns whether this is the cluster that it knows.
     pub(crate) fn is_of(&self, cluster: u128) -> bool {
         self.lock().cluster == Some(cluster)

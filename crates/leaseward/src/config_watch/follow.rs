@@ -117,6 +117,11 @@ impl FileFollower {
                 Err(CallError::Refused { code, why }) if code == Code::ProtocolVersion => {
                     return Err(Error::Failed { code, why });
                 }
+                Ok(RpcResponse::Failed { code, why }) | Err(CallError::Refused { code, why })
+                    if code == Code::Unauthenticated || code == Code::PermissionDenied =>
+                {
+                    return Err(Error::Failed { code, why });
+                }
                 Ok(other) => {
                     debug!(set = %self.set, ?other, "unexpected response to a poll for config versions");
                     self.client.rotate(turn).await;

@@ -47,6 +47,12 @@ impl Prepared {
 }
 
 impl PublishCheck for QuorumContent {
+    fn has_private_files(&self, manifest: Digest) -> BoxedFuture<'_, Option<bool>> {
+        Box::pin(async move {
+            Some(self.manifest(manifest).await.ok()?.entries.iter().any(|entry| entry.node.is_private()))
+        })
+    }
+
     fn check<'a>(&'a self, publish: &'a mut PublishSet) -> BoxedFuture<'a, Result<(), (String, String)>> {
         Box::pin(async move {
             self.validate(publish).await.map_err(|error| match error {

@@ -311,6 +311,7 @@ async fn receive_bytes(
 ) -> io::Result<()> {
     while let Some(Inward::Data(bytes)) = queue.recv().await {
         write.write_all(&bytes).await?;
+        write.flush().await?;
         unpaid.fetch_sub(bytes.len(), Ordering::Relaxed);
         let count = u32::try_from(bytes.len()).expect("frame payloads are bounded");
         outward.send(Frame::Credit { channel, bytes: count }).await.ok();

@@ -9,6 +9,7 @@ use std::io;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::{Duplex, Transport};
 use leaseward_state::{Code, MachineName};
 use serde::{Deserialize, Serialize};
@@ -55,7 +56,7 @@ pub struct SshTunnel {
 #[derive(Clone)]
 struct Voters {
     client: Client,
-    transport: Transport,
+    connector: Connector,
 }
 
 impl Dial for Voters {
@@ -65,7 +66,7 @@ impl Dial for Voters {
         let addresses = self.client.addresses();
         let none = || io::Error::new(io::ErrorKind::NotFound, "no voter is known");
         let at = usize::from(voter).checked_rem(addresses.len()).ok_or_else(none)?;
-        self.transport.connect(&addresses[at]).await
+        self.connector.connect(&addresses[at]).await
     }
 }
 
@@ -76,12 +77,17 @@ impl SshTunnel {
     /// Keeps the tunnel open until `stop` is cancelled. Logs failures and reconnects with backoff. `client` only
     /// supplies the voters' addresses.
     pub async fn run(self, client: Client, transport: Transport, stop: CancellationToken) {
+        self.run_with(client, transport.into(), stop).await;
+    }
+
+    /// As [`SshTunnel::run`], with the remote machine's credentials. TLS ends here, and ssh protects the rest of the way.
+    pub async fn run_with(self, client: Client, connector: Connector, stop: CancellationToken) {
         let mut pause = SSH_AGAIN.0;
         let mut last = String::new();
         loop {
             let began = Instant::now();
             let why = tokio::select! {
-                why = self.once(&client, transport) => why,
+                why = self.once(&client, &connector) => why,
                 () = stop.cancelled() => return,
             };
             if began.elapsed() > SSH_AGAIN.1 * 2 {
@@ -103,7 +109,7 @@ impl SshTunnel {
     }
 
     /// Runs ssh once. Returns why it is over, with a code.
-    async fn once(&self, client: &Client, transport: Transport) -> String {
+    async fn once(&self, client: &Client, connector: &Connector) -> String {
         let mut child = match self.ssh.command(&self.command).spawn() {
             Ok(child) => child,
             Err(error) => return format!("{}: cannot start ssh: {error}", Code::SshSpawn),
@@ -131,7 +137,7 @@ impl SshTunnel {
                 let far: Option<FarHello> = serde_json::from_slice(&far).ok();
                 let version = far.map_or_else(String::new, |far| far.version);
                 info!(machine = %self.machine, destination = self.ssh.destination, version, "connected by ssh");
-                let voters = Voters { client: client.clone(), transport };
+                let voters = Voters { client: client.clone(), connector: connector.clone() };
                 let (_keep, nothing) = mpsc::channel::<Accepted<DuplexStream>>(1);
                 carry(stream, nothing, Some(voters), SILENCE).await
             }

@@ -66,10 +66,11 @@ impl Workload {
         Ok(workload)
     }
 
-    /// Adds the cluster's objects, except those that a file defines. An unreachable cluster is a failure only if it is
-    /// `required`. A missing token never is, because members have none.
+    /// Compares clocks, and adds the cluster's objects, except those that a file defines. An unreachable cluster is a
+    /// failure only if it is `required`. A missing token never is, because members have none.
     pub(super) async fn add_cluster(&mut self, api: &Api, required: bool) -> Vec<Finding> {
-        let mut found = Vec::new();
+        let clocks = api.clocks().await.into_iter();
+        let mut found: Vec<_> = clocks.map(|node| host::clock_offset(&node.address, node.request, node.date)).collect();
         if let Err(error) = self.fetch(api, &mut found).await {
             let denied = error.code == Code::Unauthenticated || error.code == Code::PermissionDenied;
             let state = if required && !denied { State::Failed } else { State::Warning };

@@ -2,9 +2,15 @@
 
 use std::time::Duration;
 
+use leaseward::MachineName;
 use leaseward::client::Client;
+use leaseward::client::enrolment::{self, Applicant};
 use leaseward::remote::control::{self, ControlConfig};
+use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
+use leaseward_raft::tls::Tls;
+use leaseward_state::Code;
+use leaseward_state::tls::MachineRole;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info};
@@ -12,6 +18,7 @@ use tracing::{debug, error, info};
 use crate::args::RemoteRun;
 use crate::commands::agent::stopped;
 use crate::commands::remote::settings::{ManagedMachine, RemoteSettings};
+use crate::commands::token::read_invitation;
 use crate::output::diagnostic::Diagnostic;
 use crate::telemetry;
 
@@ -33,17 +40,27 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
     }
     telemetry::init(&settings.log);
     let transport = if settings.tls.plain { Transport::PlainAnywhere } else { Transport::PlainLoopback };
-    let client = Client::new(settings.join.clone(), transport);
+
     let stop = CancellationToken::new();
     let mut tasks = JoinSet::new();
-    let learning = tokio::spawn(learn_addresses(client.clone()));
+    let mut upkeep = JoinSet::new();
     for machine in machines {
         let stop = stop.clone();
+        let name = match &machine {
+            ManagedMachine::SshTunnel(tunnel) => &tunnel.machine,
+            ManagedMachine::Control(config) => &config.machine,
+        };
+        let tls = Tls::open(settings.credentials_of(name).0, settings.tls.plain)?;
+        let connector = Connector::Migrating(transport, tls.clone());
+        let client = Client::with_connector(settings.join.clone(), connector.clone());
+        upkeep.spawn(learn_addresses(client.clone()));
+        upkeep.spawn(enrolment::keep_current(client.clone(), tls.clone()));
+        upkeep.spawn(enrol_when_needed(settings.clone(), name.clone(), client.clone(), tls));
         match machine {
             ManagedMachine::SshTunnel(carried) => {
                 info!(machine = %carried.machine, destination = carried.ssh.destination, "managing over SSH");
                 // The same client, so that voters that are learned are used; nothing else is asked through it.
-                tasks.spawn(carried.run(client.clone(), transport, stop));
+                tasks.spawn(carried.run_with(client, connector, stop));
             }
             ManagedMachine::Control(config) => {
                 info!(machine = %config.machine, destination = config.ssh.destination, "managing by control script");
@@ -54,9 +71,38 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
     stopped().await;
     info!("shutting down without stopping servers");
     stop.cancel();
-    learning.abort();
+    upkeep.abort_all();
     tokio::time::timeout(END_WITHIN, async { while tasks.join_next().await.is_some() {} }).await.ok();
     Ok(())
+}
+
+/// Uses the machine's join token whenever it has no valid certificate. One machine's failure does not stop the others.
+async fn enrol_when_needed(settings: RemoteSettings, name: MachineName, client: Client, tls: Tls) {
+    let (files, Some(token_file)) = settings.credentials_of(&name) else { return };
+    let mut last = None;
+    loop {
+        let is_refused = |error: leaseward::Error| {
+            matches!(
+                Code::parse(error.code()),
+                Some(Code::CertificateExpired | Code::CertificateRevoked | Code::WrongCa)
+            )
+        };
+        if tls.credentials().is_none() || client.status().await.is_err_and(is_refused) {
+            let enrolled = async {
+                let (token, role) = (read_invitation(&token_file)?, Some(MachineRole::Member));
+                Applicant { addresses: client.addresses(), token, name: name.clone(), role }.enrol(&files).await?;
+                Ok::<_, Diagnostic>(tls.reload().await?)
+            };
+            let failure = enrolled.await.err();
+            match &failure {
+                None => info!(machine = %name, "enrolled"),
+                Some(why) if failure != last => error!(machine = %name, %why, "cannot enrol the machine; retrying"),
+                Some(_) => {}
+            }
+            last = failure;
+        }
+        tokio::time::sleep(LEARN_EACH).await;
+    }
 }
 
 /// Manages a machine by its control script, as soon as nobody else here does.

@@ -10,12 +10,13 @@ use leaseward::MachineName;
 use leaseward::remote::control::ControlConfig;
 use leaseward::remote::near::SshTunnel;
 use leaseward::remote::ssh::Ssh;
+use leaseward_raft::tls::TlsFiles;
 use leaseward_state::Code;
 use serde::Deserialize;
 
 use crate::args::RemoteRun;
 use crate::output::diagnostic::Diagnostic;
-use crate::settings::{DurationSetting, Log, Tls};
+use crate::settings::{DurationSetting, Log};
 
 /// What is run on a far machine that has our program.
 const COMMAND: &str = "leaseward remote agent";
@@ -37,6 +38,14 @@ pub(super) struct RemoteSettings {
     pub(super) remote: Vec<Remote>,
 }
 
+/// Encryption. Each machine's credentials are in its own directory below `data`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Tls {
+    /// Whether unencrypted connections may leave this host.
+    pub(super) plain: bool,
+}
+
 /// A machine.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -45,6 +54,8 @@ pub(super) struct Remote {
     machine: String,
     /// As ssh takes it. Always the same machine.
     destination: String,
+    /// The file with its join token.
+    join_token_file: Option<PathBuf>,
     /// More options for ssh.
     #[serde(default)]
     options: Vec<String>,
@@ -110,6 +121,7 @@ impl RemoteSettings {
         let remote = Remote {
             machine: machine.clone(),
             destination: destination.clone(),
+            join_token_file: arguments.join_token_file.clone(),
             options: arguments.ssh_option.clone(),
             command: command(),
             control: arguments.control.clone(),
@@ -134,6 +146,15 @@ impl RemoteSettings {
             Diagnostic::new(code, format!("{}: {}", path.display(), error.message()))
                 .hint("see docs/how-to/ssh.md for the file format")
         })
+    }
+
+    /// Returns where a machine's credentials and its join token are.
+    pub(super) fn credentials_of(&self, machine: &MachineName) -> (TlsFiles, Option<PathBuf>) {
+        let remote = self.remote.iter().find(|remote| remote.machine == machine.as_str());
+        (
+            TlsFiles::in_dir(self.data.join(machine.as_str()).join("tls")),
+            remote.and_then(|remote| remote.join_token_file.clone()),
+        )
     }
 
     /// Returns the machines, if all of it makes sense.

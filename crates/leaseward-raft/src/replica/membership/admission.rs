@@ -181,8 +181,9 @@ impl Shared {
         let known = nodes
             .iter()
             .map(|(id, address)| self.links.call(*id, address, Purpose::Control, &RpcRequest::Status, within));
-        let named =
-            join.iter().map(|address| timeout(within, exchange(&self.settings, address, &hello, &RpcRequest::Status)));
+        let named = join
+            .iter()
+            .map(|address| timeout(within, exchange(self.links.connector(), address, &hello, &RpcRequest::Status)));
         let (known, named) = tokio::join!(join_all(known), join_all(named));
         let answers = known.into_iter().chain(named.into_iter().flatten());
         answers

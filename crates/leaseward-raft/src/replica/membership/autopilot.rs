@@ -120,12 +120,12 @@ impl Shared {
         let mut asked = JoinSet::new();
         for (id, node) in membership.nodes.iter().filter(|(id, _)| **id != self.identity.node) {
             let (links, id, address) = (self.links.clone(), *id, node.peer_address.clone());
-            let transport = self.settings.transport;
+
             asked.spawn(async move {
                 let said = match links.call(id, &address, Purpose::Control, &RpcRequest::Status, SAY_WITHIN).await {
                     Ok(RpcResponse::Status(status)) if status.quarantined.is_none() => ProbeResult::Status(status),
                     Ok(_) => ProbeResult::Nothing,
-                    Err(_) => match timeout(SAY_WITHIN, transport.connect(&address)).await {
+                    Err(_) => match timeout(SAY_WITHIN, links.connector().connect(&address)).await {
                         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => ProbeResult::Refused,
                         _ => ProbeResult::Nothing,
                     },
@@ -306,7 +306,11 @@ impl Shared {
             steps.push(ChangeMembers::SetNodes(BTreeMap::from([(id, info)])));
         }
         for step in steps {
-            if let Err(answer) = self.change(step).await {
+            let changed = match (step, settled) {
+                (ChangeMembers::RemoveNodes(_), Some((_, old))) => self.remove_node(old).await,
+                (step, _) => self.change(step).await,
+            };
+            if let Err(answer) = changed {
                 warn!(?answer, why, "cannot change the voters; retrying");
                 return;
             }

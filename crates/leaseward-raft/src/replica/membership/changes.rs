@@ -126,6 +126,12 @@ impl Shared {
         }
     }
 
+    /// Removes a node that does not vote. Its key is revoked first, so that an interrupted removal can be repeated.
+    pub(crate) async fn remove_node(&self, id: NodeId) -> Result<(), RpcResponse> {
+        self.revoke_node(id).await?;
+        self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await
+    }
+
     /// Carries out a change that an operator asked for.
     pub(crate) async fn change_members(self: &Arc<Self>, change: MemberChange) -> RpcResponse {
         let Some(core) = self.core.get() else { return not_now() };
@@ -174,7 +180,7 @@ impl Shared {
                     }
                 }
                 match change {
-                    MemberChange::Remove(_) => self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await,
+                    MemberChange::Remove(_) => self.remove_node(id).await,
                     _ => self.stand(&membership, id, VotingEligibility::Learner).await,
                 }
             }

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use crate::net::connection::{CallError, Connection};
+use crate::net::connector::Connector;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::replica::error::StartError;
 use crate::settings::Settings;
@@ -19,11 +20,12 @@ pub(crate) struct Joined {
 }
 
 /// Nodes that start together fail to join for a moment, which needs no warning.
-const WARN_AFTER: Duration = Duration::from_secs(10);
+pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Tries the addresses in turn until one accepts this node. There is no timeout: the cluster may be starting too.
 pub(crate) async fn ask(
     settings: &Settings,
+    connector: &Connector,
     addresses: &[String],
     replace: bool,
     instance: u128,
@@ -42,7 +44,7 @@ pub(crate) async fn ask(
     loop {
         let (mut kept_out, mut last) = (Vec::new(), String::new());
         for address in addresses {
-            match exchange(settings, address, &hello, &question).await {
+            match exchange(connector, address, &hello, &question).await {
                 Ok(RpcResponse::Joined { cluster, node }) => {
                     info!(node, cluster = format!("{cluster:032x}"), "joined");
                     return Ok(Joined { cluster, node });
@@ -68,7 +70,11 @@ pub(crate) async fn ask(
         }
         if !warned && began.elapsed() >= WARN_AFTER {
             warned = true;
-            warn!(?addresses, why = last, "cannot join the cluster; retrying");
+            warn!(
+                ?addresses,
+                why = last,
+                "cannot join the cluster; retrying. To form a new cluster of these nodes, set cluster.bootstrap_expect"
+            );
         }
         sleep(Duration::from_millis(100)).await;
     }
@@ -82,12 +88,12 @@ fn passes(code: &str) -> bool {
 
 /// Asks one question on a connection of its own.
 pub(crate) async fn exchange(
-    settings: &Settings,
+    connector: &Connector,
     address: &str,
     hello: &Hello,
     ask: &RpcRequest,
 ) -> Result<RpcResponse, CallError> {
-    let connection = Connection::open(settings.transport, address, hello).await?;
+    let connection = Connection::open_with(connector, address, hello).await?;
     connection.call(ask, Duration::from_secs(10)).await
 }
 
@@ -134,7 +140,9 @@ mod tests {
         let cluster = Arc::new(Busy { codes: codes.to_vec(), asked: AtomicUsize::new(0) });
         let serving = tokio::spawn(listener::run(socket, cluster));
         let settings = Settings::new("n", "unused", here);
-        let joined = timeout(Duration::from_secs(20), ask(&settings, &[address], false, 3)).await.expect("it ends");
+        let joined = timeout(Duration::from_secs(20), ask(&settings, &settings.transport.into(), &[address], false, 3))
+            .await
+            .expect("it ends");
         serving.abort();
         joined
     }

@@ -1,7 +1,7 @@
 //! Detects that this node was removed from the cluster. A removed node receives no messages, so it has to ask.
 //!
 //! Invariants:
-//! - Only a leader's response counts, and only while no leader contacts this node.
+//! - Only a leader's response or a revocation counts, and only while no leader contacts this node.
 //! - A node that is added again resumes service.
 
 use std::collections::BTreeSet;
@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::limits::REMOVED_AFTER;
+use crate::net::connection::CallError;
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::replica::membership::autopilot::SAY_WITHIN;
 use crate::replica::shared::Shared;
@@ -52,6 +53,9 @@ impl Shared {
         {
             asked.insert(id);
             let said = self.links.call(id, &info.peer_address, Purpose::Control, &RpcRequest::Status, SAY_WITHIN).await;
+            if matches!(&said, Err(CallError::Refused { code, .. }) if *code == Code::CertificateRevoked) {
+                return true;
+            }
             let Ok(RpcResponse::Status(said)) = said else { continue };
             if said.leader == Some(said.node) && said.quarantined.is_none() && said.term >= own.term {
                 return !said.membership.nodes.contains_key(&own.node);

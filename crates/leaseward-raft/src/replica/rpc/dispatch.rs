@@ -39,6 +39,14 @@ impl Shared {
             RpcRequest::Status => RpcResponse::Status(Box::new(self.status())),
 
             RpcRequest::Recall { node, .. } => self.acknowledged_by(node),
+            RpcRequest::Announce { info, admitted } => self.handle_announcement(from, info, admitted).await,
+            RpcRequest::PlaintextCallers => RpcResponse::PlaintextCallers(self.plaintext_callers()),
+            RpcRequest::Authenticate(_)
+            | RpcRequest::Enrol(_)
+            | RpcRequest::CheckIn { .. }
+            | RpcRequest::AuthorityKey(_) => {
+                return Err((Code::TlsRequired, "this request is accepted only over TLS".to_owned()));
+            }
             RpcRequest::Append { vote, previous, entries, committed } => {
                 self.append(core()?, vote, previous, entries, committed).await
             }

@@ -58,6 +58,7 @@ pub async fn recover(
     let survivor = Survivor::open(&from).await.map_err(refused)?;
     claimable(&to).map_err(refused)?;
     let file = from.join(BACKUP);
+    let (old_tls, new_tls) = (from.join("tls"), to.join("tls"));
     let (survivor, omitted) = spawn(move || {
         back_up(&survivor, &from).map_err(|error| {
             BackupError::Io(io::Error::new(error.kind(), format!("cannot back up {}: {error}", from.display())))
@@ -66,6 +67,7 @@ pub async fn recover(
     })
     .await?;
     let restored = restore(file, to, at_least, generation).await?;
+    spawn(move || copy_credentials(&old_tls, &new_tls).map_err(BackupError::Io)).await?;
     Ok(Recovered {
         restored,
         last_write: survivor.state.now(),
@@ -73,6 +75,22 @@ pub async fn recover(
         others: survivor.others,
         divergence: survivor.divergence,
     })
+}
+
+/// The survivor keeps its certificate and the CA key, so members need not enrol again.
+fn copy_credentials(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.is_dir() {
+        return Ok(());
+    }
+    std::fs::create_dir_all(to)?;
+    for entry in std::fs::read_dir(from)? {
+        let name = entry?.file_name();
+        if from.join(&name).is_file() {
+            std::fs::copy(from.join(&name), to.join(&name))?;
+            File::open(to.join(name))?.sync_all()?;
+        }
+    }
+    File::open(to)?.sync_all()
 }
 
 fn back_up(survivor: &Survivor, dir: &Path) -> io::Result<()> {

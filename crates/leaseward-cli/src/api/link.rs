@@ -1,0 +1,124 @@
+//! Sends HTTP requests in plaintext or over TLS.
+//!
+//! reqwest builds every request. HTTPS goes through a connector of our own, which shares the peer port's verification
+//! of nodes and its typed errors, and keeps reqwest's platform verifier out of the build.
+
+use std::error::Error as _;
+use std::io;
+use std::path::Path;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::http::Uri;
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::{Connected, Connection};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use leaseward_raft::BoxedFuture;
+use leaseward_raft::limits::{HELLO_TIMEOUT, IDLE_TIMEOUT};
+use leaseward_raft::net::transport::Duplex;
+use leaseward_raft::tls::{ClientTls, Port, TlsError};
+use reqwest::{Body, Method, Request, RequestBuilder, Response};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+const CONNECT_WITHIN: Duration = Duration::from_millis(800);
+
+/// A pool of connections. Clones share it.
+#[derive(Debug, Clone)]
+pub(super) struct Link {
+    plain: reqwest::Client,
+    tls: Option<Client<Dialer, Body>>,
+}
+
+/// Why a request got no response.
+pub(super) enum Failure {
+    /// The request was not sent.
+    Unreachable,
+    /// The request was not sent, because the server could not be verified.
+    Unverified(TlsError),
+    /// The request may have been received.
+    Broken,
+}
+
+impl Link {
+    pub(super) fn tcp(tls: Option<ClientTls>) -> Self {
+        let pool = |tls| Client::builder(TokioExecutor::new()).pool_idle_timeout(IDLE_TIMEOUT / 2).build(Dialer(tls));
+        Self { plain: plain(reqwest::Client::builder()), tls: tls.map(pool) }
+    }
+
+    pub(super) fn unix(socket: &Path) -> Self {
+        Self { plain: plain(reqwest::Client::builder().unix_socket(socket)), tls: None }
+    }
+
+    /// Starts a request for [`Link::execute`].
+    pub(super) fn request(&self, method: Method, host: &str, path: &str) -> RequestBuilder {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        self.plain.request(method, format!("{scheme}://{host}{path}"))
+    }
+
+    pub(super) async fn execute(&self, request: reqwest::Result<Request>) -> Result<Response, Failure> {
+        let request = request.map_err(|_| Failure::Unreachable)?;
+        let Some(tls) = &self.tls else {
+            let classify = |error: reqwest::Error| match error.is_connect() || error.is_builder() {
+                true => Failure::Unreachable,
+                false => Failure::Broken,
+            };
+            return self.plain.execute(request).await.map_err(classify);
+        };
+        match tls.request(request.try_into().map_err(|_| Failure::Unreachable)?).await {
+            Ok(response) => Ok(response.map(Body::wrap).into()),
+            Err(error) if error.is_connect() => {
+                let cause = error.source().and_then(|cause| cause.downcast_ref()).and_then(TlsError::within);
+                Err(cause.cloned().map_or(Failure::Unreachable, Failure::Unverified))
+            }
+            Err(_) => Err(Failure::Broken),
+        }
+    }
+
+    /// Returns the response of a node's liveness probe.
+    pub(super) async fn probe(&self, host: &str) -> Option<Response> {
+        self.execute(self.request(Method::GET, host, "/livez").build()).await.ok()
+    }
+}
+
+fn plain(builder: reqwest::ClientBuilder) -> reqwest::Client {
+    // Shorter than the timeout of the node, which could otherwise close a connection just as it is reused.
+    let builder = builder.connect_timeout(CONNECT_WITHIN).no_proxy().pool_idle_timeout(IDLE_TIMEOUT / 2);
+    builder.build().expect("an HTTP client without TLS always builds")
+}
+
+#[derive(Clone)]
+struct Dialer(ClientTls);
+
+/// A stream of a local type, for which hyper's trait can be implemented.
+trait Verified: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: Duplex> Verified for T {}
+
+impl Connection for Box<dyn Verified> {
+    fn connected(&self) -> Connected {
+        Connected::new()
+    }
+}
+
+impl tower_service::Service<Uri> for Dialer {
+    type Response = TokioIo<Box<dyn Verified>>;
+    type Error = io::Error;
+    type Future = BoxedFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let (tls, address) =
+            (self.0.clone(), format!("{}:{}", uri.host().unwrap_or(""), uri.port_u16().unwrap_or(443)));
+        Box::pin(async move {
+            let stream = timeout(CONNECT_WITHIN, TcpStream::connect(&address)).await??;
+            stream.set_nodelay(true)?;
+            let stream = timeout(HELLO_TIMEOUT, tls.connect(Port::Api, &address, stream)).await??;
+            Ok(TokioIo::new(Box::new(stream) as Box<dyn Verified>))
+        })
+    }
+}

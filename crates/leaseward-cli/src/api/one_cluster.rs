@@ -1,0 +1,51 @@
+//! Refuses a list of addresses that belong to different clusters, before any request is sent.
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use leaseward::limits::COMPARE_CLUSTERS_WITHIN;
+use leaseward_raft::storage::cluster_id::{ClusterId, ClusterRelation};
+use leaseward_state::Code;
+use tokio::time::{Instant, timeout_at};
+
+use super::Api;
+use crate::output::diagnostic::Diagnostic;
+
+impl Api {
+    /// Asks all addresses, once per command. A node that is much slower than the first is not compared.
+    pub(super) async fn check_one_cluster(&self) -> Result<(), Diagnostic> {
+        if !self.target.is_listed || self.target.api.len() < 2 {
+            return Ok(());
+        }
+        self.is_one_cluster.get_or_init(|| Box::pin(self.compare())).await.clone()
+    }
+
+    async fn compare(&self) -> Result<(), Diagnostic> {
+        let mut asked: FuturesUnordered<_> = self.target.api.iter().map(|address| self.cluster_at(address)).collect();
+        let (mut deadline, mut first) = (Instant::now() + self.target.timeout / 8, None);
+        while let Ok(Some(response)) = timeout_at(deadline, asked.next()).await {
+            let Some((address, cluster)) = response else { continue };
+            deadline = deadline.min(Instant::now() + COMPARE_CLUSTERS_WITHIN);
+            let Some(cluster) = cluster else { continue };
+            let (other, known) = *first.get_or_insert((address, cluster));
+            if known.meets(cluster) == ClusterRelation::Foreign {
+                return Err(Diagnostic::new(
+                    Code::ForeignCluster,
+                    format!("{other} and {address} belong to different clusters"),
+                )
+                .hint("list the addresses of only one cluster in --addr or in the context"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the node does not respond. Nodes of earlier releases name no cluster.
+    async fn cluster_at<'a>(&self, address: &'a str) -> Option<(&'a str, Option<ClusterId>)> {
+        let (link, host) = self.way_to(address);
+        let response = link.probe(host).await?;
+        let text = response.headers().get("leaseward-cluster").and_then(|value| value.to_str().ok());
+        let cluster = text.and_then(|text| u128::from_str_radix(text, 16).ok()).map(ClusterId::of);
+        // The connection is reused only if the body was read.
+        response.bytes().await.ok();
+        Some((address, cluster))
+    }
+}

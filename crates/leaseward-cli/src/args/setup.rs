@@ -1,0 +1,72 @@
+//! Arguments of `leaseward init` and `leaseward join`.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use leaseward_state::tls::MachineRole;
+
+use super::OwnCaArguments;
+
+#[derive(Debug, Args)]
+pub(crate) struct SetupArguments {
+    /// Name of this machine. Default: the host name.
+    #[arg(long)]
+    pub(crate) name: Option<String>,
+    /// Listen address of the API, as IP or IP:PORT. Peers use the next port. Default: 0.0.0.0:7420
+    #[arg(long, value_name = "ADDRESS", value_parser = listen)]
+    pub(crate) listen: Option<SocketAddr>,
+    /// Host name or IP address at which other machines reach this one. Default: detected.
+    #[arg(long, value_name = "HOST", value_parser = host)]
+    pub(crate) advertise: Option<String>,
+    /// Data directory. Default: /var/lib/leaseward
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data: Option<PathBuf>,
+    /// Settings file to write. The contents of an existing file are kept.
+    #[arg(long, value_name = "FILE", env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
+    pub(crate) config: PathBuf,
+    /// Time to live of this machine's session, after which its servers fail over. Default: 3s
+    #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse)]
+    pub(crate) lease_ttl: Option<Duration>,
+    /// Do not start the systemd unit.
+    #[arg(long)]
+    pub(crate) no_start: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InitArguments {
+    #[command(flatten)]
+    pub(crate) machine: SetupArguments,
+    #[command(flatten)]
+    pub(crate) ca: OwnCaArguments,
+    /// Lifetime of machine certificates, from 10s to 365d. Machines renew them when a third is left.
+    #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = crate::duration::parse)]
+    pub(crate) cert_ttl: Duration,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct JoinArguments {
+    /// Address of a node, as HOST or HOST:PORT.
+    pub(crate) address: String,
+    /// Join token. To keep it out of the process list, pass a file with --token-file instead.
+    #[arg(long)]
+    pub(crate) token: Option<String>,
+    /// Role of this machine: voter, witness or member. Default: the token's.
+    #[arg(long)]
+    pub(crate) role: Option<MachineRole>,
+    #[command(flatten)]
+    pub(crate) machine: SetupArguments,
+}
+
+fn listen(text: &str) -> Result<SocketAddr, &'static str> {
+    let address = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 7420)));
+    let usable = address.ok().filter(|address| (1..u16::MAX).contains(&address.port()));
+    usable.ok_or("expected an IP address, with an optional port from 1 to 65534; a host name goes in --advertise")
+}
+
+fn host(text: &str) -> Result<String, &'static str> {
+    let is_name = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+    let is_host = text.parse::<std::net::IpAddr>().map_or(is_name, |ip| !ip.is_unspecified());
+    is_host.then(|| text.to_owned()).ok_or("expected this machine's host name or IP address, without a port")
+}

@@ -1,0 +1,37 @@
+//! Loads the daemon's TLS credentials, and keeps a secured cluster's data from other local users.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
+use leaseward_raft::tls::Tls;
+use leaseward_state::Code;
+
+use crate::output::diagnostic::Diagnostic;
+use crate::settings::{Role, Settings};
+
+/// Returns the credentials. Fails if they are missing though expected, or are those of another machine.
+pub(super) fn load(settings: &Settings) -> Result<Tls, Diagnostic> {
+    let tls = Tls::open(settings.tls_files(), settings.tls.plain)?;
+    if settings.expects_certificate() || tls.credentials().is_some() {
+        let own = &tls.enrolled()?.certificate.subject;
+        if own.name.as_str() != settings.node.name || own.role.is_node() == (settings.node.role == Role::Member) {
+            let what = format!("{} is for the {} {}", settings.tls_files().cert.display(), own.role, own.name);
+            return Err(Diagnostic::new(Code::BadCertificate, what).hint("correct node.name and node.role"));
+        }
+    }
+    Ok(tls)
+}
+
+/// Restricts the directories that hold server environments, server logs and config content to the agent's user. The
+/// data directory itself stays open, because servers that run as other users read their config sets below it.
+pub(crate) fn protect_data(settings: &Settings) -> Result<(), Diagnostic> {
+    let of_nodes =
+        ["wal", "state", "snapshots", "blobs", "fence"].into_iter().filter(|_| settings.node.role != Role::Member);
+    let of_machines = ["agent/log", "agent/sync"].into_iter().filter(|_| settings.is_machine());
+    for dir in of_nodes.chain(of_machines).map(|part| settings.node.data.join(part)) {
+        fs::create_dir_all(&dir)
+            .and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o700)))
+            .map_err(|error| Diagnostic::new(Code::Io, format!("cannot protect {}: {error}", dir.display())))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,174 @@
+//! `leaseward cert`: manages the CA and the machines' certificates.
+//!
+//! Invariant: a CA's private key is never printed, and never sent in plaintext to another machine.
+
+use std::path::Path;
+use std::time::Duration;
+
+use leaseward_http::model::{
+    CertificateRecord, InitCa, OwnCa, RenewCertificates, RequireTls, RevokeCertificate, RotateCa, TlsStatus,
+};
+use leaseward_raft::tls::Signer;
+use leaseward_state::Code;
+use reqwest::Method;
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+use crate::args::{CertCommand, OwnCaArguments};
+use crate::commands::token::write_secret;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, column, field, note, wide};
+use crate::session::{RetryState, Session};
+use crate::settings::Settings;
+
+/// How long healthy machines may need to follow a change. It is added to `--timeout`.
+const FOLLOWED_WITHIN: Duration = Duration::from_secs(10);
+
+pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), Diagnostic> {
+    let status = async || session.api.get::<TlsStatus>("/v1/tls").await;
+    match command {
+        CertCommand::Ls => session.show(|| async { list(session, &status().await?) }).await,
+        CertCommand::Ca => {
+            let none = || Diagnostic::new(Code::NotFound, "this cluster does not use TLS").hint("leaseward cert init");
+            printer::content(status().await?.ca.ok_or_else(none)?.as_bytes());
+            Ok(())
+        }
+        CertCommand::Renew { name } => {
+            post(session, "/v1/tls/renew", &RenewCertificates { name: name.clone() }).await?;
+            let is_pending = |it: &CertificateRecord| {
+                ["renewing", "expired"].contains(&it.state.as_str())
+                    && name.as_ref().is_none_or(|name| *name == it.name)
+            };
+            let pending = async || Ok(Some(names(&status().await?, is_pending)).filter(|names| !names.is_empty()));
+            wait(session, "certificates renewed", "each machine renews once its agent connects", pending).await
+        }
+        CertCommand::Revoke { name } => {
+            session.confirm(&format!("This disconnects {name} from the cluster, which stops its servers."))?;
+            post(session, "/v1/tls/revoke", &RevokeCertificate { name: name.clone() }).await?;
+            note!("✓ certificate of {name} is revoked");
+            Ok(())
+        }
+        CertCommand::RotateCa { ca, restart } => {
+            let ca = to_send(session, &ca)?;
+            if restart || ca.is_some() || status().await?.rotation.is_none() {
+                post(session, "/v1/tls/rotate", &RotateCa { ca }).await?;
+            }
+            let pending =
+                async || status().await.map(|now| now.rotation.is_some().then(|| names(&now, |it| it.awaited)));
+            let hint = "the rotation continues: start those machines, or drop them with `cert revoke` or `node rm`";
+            wait(session, "CA rotated; give clients the output of `leaseward cert ca`", hint, pending).await
+        }
+        CertCommand::Init { ca, cert_ttl } => {
+            let body = InitCa { ca: to_send(session, &ca)?, cert_ttl: Some(cert_ttl.into()) };
+            note!("✓ CA created; enrolled: {}", names(&post(session, "/v1/tls/init", &body).await?, |_| true));
+            note!("  next, for each other machine: leaseward token create NAME --join");
+            Ok(())
+        }
+        CertCommand::Require { force, restrict_reads } => require(session, RequireTls { force, restrict_reads }).await,
+        CertCommand::ExportCa { file, config } => export(&file, &config),
+    }
+}
+
+async fn post(session: &Session, route: &'static str, body: &(impl Serialize + Sync)) -> Result<TlsStatus, Diagnostic> {
+    session.api.call(Method::POST, route, Some(body)).await
+}
+
+fn names(status: &TlsStatus, which: impl Fn(&CertificateRecord) -> bool) -> String {
+    status.items.iter().filter(|it| which(it)).map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+fn list(session: &Session, status: &TlsStatus) -> Result<(), Diagnostic> {
+    let columns = [
+        column("MACHINE", |it| field(it, "name")),
+        column("ROLE", |it| field(it, "role")),
+        column("STATE", |it| field(it, "state")),
+        column("EXPIRES", |it| field(it, "expires")),
+        column("CA", |it| format!("{:.8}", field(it, "issuer"))),
+        wide("FINGERPRINT", |it| field(it, "fingerprint")),
+    ];
+    printer::list(&session.output, status, &columns)?;
+    if status.mode != "require" {
+        note!("TLS mode: {}", status.mode);
+    }
+    if let Some(phase) = &status.rotation {
+        note!("CA rotation ({phase}) waits for: {}", names(status, |it| it.awaited));
+    }
+    for caller in &status.plaintext_callers {
+        note!("plaintext caller: {caller}");
+    }
+    Ok(())
+}
+
+async fn require(session: &Session, body: RequireTls) -> Result<(), Diagnostic> {
+    if body.force {
+        session.confirm("Callers that still use plaintext lose their leases, and their servers stop.")?;
+    }
+    let pending = async || {
+        let now = post(session, "/v1/tls/require", &body).await?;
+        Ok(match now.mode.as_str() {
+            "require" => None,
+            "prefer" => Some(format!("plaintext callers: {}", now.plaintext_callers.join(", "))),
+            _ => Some(format!("agents to load their certificates: {}", names(&now, |it| it.state == "unused"))),
+        })
+    };
+    let hint = "plaintext is still accepted: move these callers to TLS, and run the command again";
+    wait(session, "the cluster requires TLS", hint, pending).await
+}
+
+/// Polls until `pending` names nothing more to wait for.
+async fn wait(
+    session: &Session,
+    done: &str,
+    hint: &str,
+    pending: impl AsyncFn() -> Result<Option<String>, Diagnostic>,
+) -> Result<(), Diagnostic> {
+    let (deadline, mut trouble) = (Instant::now() + FOLLOWED_WITHIN + session.global.timeout, RetryState::default());
+    while let Some(what) = trouble.pass(pending().await).await?.unwrap_or_else(|| Some("the cluster".to_owned())) {
+        if session.global.no_wait {
+            note!("not waiting for {what}; {hint}");
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(Diagnostic::new(Code::TimedOut, format!("timed out waiting for {what}")).hint(hint));
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+    note!("✓ {done}");
+    Ok(())
+}
+
+/// Reads and checks the operator's own CA, if one is given.
+pub(crate) fn own_ca(arguments: &OwnCaArguments) -> Result<Option<(Signer, OwnCa)>, Diagnostic> {
+    let Some(file) = &arguments.ca_cert else { return Ok(None) };
+    let read = |path: &Path| {
+        std::fs::read_to_string(path)
+            .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display())))
+    };
+    let (certificate, key) = (read(file)?, read(arguments.ca_key.as_ref().unwrap_or(file))?);
+    let signer = Signer::import(certificate.as_bytes(), key.as_bytes()).map_err(|error| error.about(file.display()))?;
+    Ok(Some((signer, OwnCa { certificate, key })))
+}
+
+fn to_send(session: &Session, arguments: &OwnCaArguments) -> Result<Option<OwnCa>, Diagnostic> {
+    match own_ca(arguments)? {
+        Some(_) if !session.api.is_confidential() => {
+            Err(Diagnostic::new(Code::TlsRequired, "refusing to send the CA key over an unencrypted connection")
+                .hint("run this command on a node, with only that node's address"))
+        }
+        Some(_) if session.api.is_dry_run() => {
+            Ok(Some(OwnCa { certificate: "(hidden)".into(), key: "(hidden)".into() }))
+        }
+        own => Ok(own.map(|(_, text)| text)),
+    }
+}
+
+fn export(file: &Path, config: &Path) -> Result<(), Diagnostic> {
+    let files = Settings::read(config)?.tls_files();
+    let signer = files.trust()?.current.map(|ca| files.signer(&ca)).transpose()?.flatten().ok_or_else(|| {
+        Diagnostic::new(Code::NotFound, format!("there is no CA key in {}", files.dir.display()))
+            .hint("run this command on a voter or witness")
+    })?;
+    write_secret(file, &signer.export())?;
+    note!("✓ CA and its private key saved to {}; protect it like a root password", file.display());
+    Ok(())
+}

@@ -1,0 +1,126 @@
+//! `leaseward init` and `leaseward join`: set up this machine for a secure cluster.
+//!
+//! Invariants:
+//! - Every check runs before the first change, and an interrupted run can be repeated.
+//! - Neither command overwrites a setting, or touches a machine that belongs to another cluster.
+
+pub(crate) mod init;
+pub(crate) mod join;
+mod settings_file;
+
+use std::io::{IsTerminal, stdin};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use leaseward::client::Client;
+use leaseward_raft::net::connector::Connector;
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
+use leaseward_raft::tls::Tls;
+use leaseward_state::{Code, Revision};
+use tokio::time::{sleep, timeout};
+
+use crate::api::target::Contexts;
+use crate::args::{Global, SetupArguments};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::note;
+use crate::session::ask_to_continue;
+use crate::settings::{Role, Settings};
+
+/// The settings file of the packaged unit.
+const UNIT_CONFIG: &str = "/etc/leaseward/leaseward.toml";
+
+/// How long a started agent may take to reach its cluster.
+const STARTED_WITHIN: Duration = Duration::from_secs(60);
+
+/// Checks that the agent could start here.
+async fn preflight(settings: &Settings) -> Result<(), Diagnostic> {
+    for address in [settings.node.listen, settings.peer_listen()].iter().filter(|_| settings.node.role != Role::Member)
+    {
+        TcpListener::bind(address).map_err(|error| {
+            Diagnostic::new(Code::Io, format!("cannot listen on {address}: {error}"))
+                .hint("stop the program that uses the port, or choose another address with --listen")
+        })?;
+    }
+    crate::commands::doctor::preflight(settings).await
+}
+
+/// Asks a person at a terminal. Scripts are not asked, because nothing is destroyed.
+fn confirm(global: &Global, what: &str) -> Result<(), Diagnostic> {
+    if global.yes || !stdin().is_terminal() { Ok(()) } else { ask_to_continue(what) }
+}
+
+/// Adds addresses to the user's context for a cluster. It becomes the current one if it gets a token, or is the first.
+fn save_context(
+    cluster: &str,
+    settings: &Settings,
+    api: Vec<String>,
+    token: Option<PathBuf>,
+) -> Result<(), Diagnostic> {
+    let mut contexts = Contexts::load()?;
+    if token.is_some() || contexts.current.is_none() {
+        contexts.current = Some(cluster.to_owned());
+    }
+    let context = contexts.contexts.entry(cluster.to_owned()).or_default();
+    if token.is_some() || context.ca_file.is_none() {
+        context.ca_file = Some(settings.tls_files().ca);
+    }
+    context.token_file = token.or(context.token_file.take());
+    // The local socket needs no token.
+    let socket = settings.socket().filter(|_| context.token_file.is_none() && settings.node.role != Role::Member);
+    for address in socket.map(|path| format!("unix:{}", path.display())).into_iter().chain(api) {
+        if !address.is_empty() && !context.api.contains(&address) {
+            context.api.push(address);
+        }
+    }
+    contexts.save()
+}
+
+/// Starts the unit and waits until the machine takes part, or says how to start the agent.
+async fn start(arguments: &SetupArguments, settings: &Settings) -> Result<(), Diagnostic> {
+    let systemctl = |words: &[&str]| Command::new("systemctl").args(words).arg("leaseward.service").output();
+    let has_unit = arguments.config == Path::new(UNIT_CONFIG)
+        && Path::new("/run/systemd/system").exists()
+        && systemctl(&["cat"]).is_ok_and(|output| output.status.success());
+    if !has_unit {
+        note!("  no systemd unit uses these settings; run: leaseward agent --config {}", arguments.config.display());
+        return Ok(());
+    }
+    if arguments.no_start {
+        note!("  start the agent with: systemctl enable --now leaseward");
+        return Ok(());
+    }
+    let failed = |code: Code, what: String| {
+        Diagnostic::new(code, what)
+            .hint("journalctl -u leaseward      read the agent's log, then run this command again")
+    };
+    let output = systemctl(&["enable", "--now"]).map_err(|error| failed(Code::Io, error.to_string()))?;
+    if !output.status.success() {
+        let why = String::from_utf8_lossy(&output.stderr);
+        return Err(failed(Code::Io, format!("cannot start leaseward.service: {}", why.trim())));
+    }
+    timeout(STARTED_WITHIN, takes_part(settings)).await.map_err(|_| {
+        failed(Code::TimedOut, "timed out waiting for the agent to reach the cluster".into())
+            .why("nodes must be able to connect to each other's peer ports, in both directions")
+    })??;
+    note!("✓ leaseward.service is running");
+    Ok(())
+}
+
+async fn takes_part(settings: &Settings) -> Result<(), Diagnostic> {
+    let tls = Tls::open(settings.tls_files(), false)?;
+    let request = RpcRequest::View { machine: tls.enrolled()?.certificate.subject.name.clone(), known: Revision(0) };
+    let (addresses, request) = match settings.node.role {
+        Role::Member => (settings.cluster.join.clone(), request),
+        _ => (vec![settings.peer_listen().to_string()], RpcRequest::ReadPoint),
+    };
+    let client = Client::with_connector(addresses, Connector::Machine(tls));
+    while !matches!(
+        client.ask(&request, STARTED_WITHIN).await,
+        Ok(RpcResponse::View(_) | RpcResponse::ReadPoint(Some(_)))
+    ) {
+        sleep(Duration::from_millis(200)).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,178 @@
+//! Completes a settings file from the flags of `init` and `join`, and keeps its existing values and comments.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::path::{Path, PathBuf};
+
+use leaseward_raft::storage::identity::Identity;
+use leaseward_state::Code;
+use toml_edit::{DocumentMut, Value};
+
+use crate::args::SetupArguments;
+use crate::output::diagnostic::Diagnostic;
+use crate::settings::{Role, Settings};
+
+/// The longest path of a UNIX socket, in bytes.
+const SOCKET_PATH_MAX: usize = 107;
+
+/// A settings file with unsaved changes.
+pub(super) struct SettingsFile {
+    path: PathBuf,
+    saved: Option<String>,
+    document: DocumentMut,
+    /// Whether an agent has run with the saved file, so that its defaults are in use too.
+    pub(super) is_in_use: bool,
+}
+
+impl SettingsFile {
+    /// Reads the file, if it exists, and adds the flags.
+    pub(super) fn open(arguments: &SetupArguments) -> Result<Self, Diagnostic> {
+        let path = arguments.config.clone();
+        let saved = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            other => Some(other.map_err(|error| failed("read", &path, &error))?),
+        };
+        let text = saved.as_deref().unwrap_or_default();
+        let settings = Settings::decode(text, &path.display().to_string())?;
+        let document = text.parse().map_err(|error| Diagnostic::new(Code::BadValue, format!("{error}")))?;
+        let is_in_use = saved.is_some() && cluster_of(&settings)?.is_some();
+        let mut file = Self { path, saved, document, is_in_use };
+        let ttl = arguments.lease_ttl.map(|ttl| leaseward_http::model::Duration::from(ttl).to_string());
+        for (section, key, value) in [
+            ("node", "name", arguments.name.clone()),
+            ("node", "listen", arguments.listen.map(|address| address.to_string())),
+            ("node", "advertise", arguments.advertise.clone()),
+            ("node", "data", arguments.data.as_deref().map(absolute).transpose()?),
+            ("timing", "lease_ttl", ttl),
+        ] {
+            value.map_or(Ok(()), |value| file.require(section, key, &value))?;
+        }
+        Ok(file)
+    }
+
+    /// Sets a value from a flag. Fails if that contradicts the file.
+    pub(super) fn require(&mut self, section: &str, key: &str, value: &str) -> Result<(), Diagnostic> {
+        let (is_fixed, document, before) =
+            (self.is_in_use || self.has(section, key), self.document.clone(), self.draft()?);
+        self.set(section, key, value);
+        if !is_fixed {
+            return Ok(());
+        }
+        if self.draft()? != before {
+            let what = format!("{} is already set up with another {section}.{key} than {value:?}", self.path.display());
+            return Err(Diagnostic::new(Code::AlreadyExists, what).hint("leave out the flag, or edit the file"));
+        }
+        self.document = document;
+        Ok(())
+    }
+
+    pub(super) fn has(&self, section: &str, key: &str) -> bool {
+        self.document.get(section).is_some_and(|section| section.get(key).is_some())
+    }
+
+    pub(super) fn set(&mut self, section: &str, key: &str, value: impl Into<Value>) {
+        self.document.entry(section).or_insert_with(toml_edit::table)[key] = toml_edit::value(value);
+    }
+
+    fn set_default(&mut self, section: &str, key: &str, value: impl Into<Value>) {
+        if !self.has(section, key) {
+            self.set(section, key, value);
+        }
+    }
+
+    /// Fills in what a new machine needs. It advertises the address from which it reaches `peer`.
+    pub(super) fn complete(&mut self, peer: Option<&str>) -> Result<(), Diagnostic> {
+        if self.is_in_use {
+            return Ok(());
+        }
+        let draft = self.draft()?;
+        // The certificate has the name, so it must not follow the host name.
+        self.set_default("node", "name", &draft.node.name);
+        self.set_default("tls", "dir", absolute(&draft.tls_files().dir)?);
+        if !self.has("node", "listen") || draft.node.listen.ip().is_unspecified() {
+            let host = draft.node.advertise.clone().or_else(|| own_address(peer).map(|ip| ip.to_string()));
+            let host = host.ok_or_else(|| {
+                Diagnostic::new(Code::BadValue, "cannot detect this machine's address")
+                    .hint("--advertise HOST      the name or address at which other machines reach this one")
+            })?;
+            if draft.node.role != Role::Member {
+                self.set_default("node", "listen", if host.contains(':') { "[::]:7420" } else { "0.0.0.0:7420" });
+            }
+            self.set_default("node", "advertise", host);
+        }
+        let socket = absolute(&draft.node.data.join("agent.sock"))?;
+        if draft.node.role != Role::Member && draft.socket().is_none() && socket.len() <= SOCKET_PATH_MAX {
+            self.set_default("node", "socket", socket);
+        }
+        Ok(())
+    }
+
+    /// Returns the settings so far, without checking that they fit together.
+    pub(super) fn draft(&self) -> Result<Settings, Diagnostic> {
+        Settings::decode(&self.document.to_string(), &self.path.display().to_string())
+    }
+
+    /// Returns the settings, if they are valid and could be saved.
+    pub(super) fn settings(&self) -> Result<Settings, Diagnostic> {
+        let path = PathBuf::from(absolute(&self.path)?);
+        if let Some(dir) = path.ancestors().skip(1).find(|dir| dir.exists()).filter(|_| self.has_changes()) {
+            rustix::fs::access(dir.join("."), rustix::fs::Access::WRITE_OK)
+                .map_err(|error| failed("write", &path, &error.into()))?;
+        }
+        Settings::parse(&self.document.to_string(), &self.path.display().to_string())
+    }
+
+    fn has_changes(&self) -> bool {
+        self.saved.as_ref().map(|text| text.replace("\r\n", "\n")) != Some(self.document.to_string())
+    }
+
+    /// Replaces the file atomically, if it has changed.
+    pub(super) fn save(&self) -> Result<(), Diagnostic> {
+        let write = || {
+            let path = fs::canonicalize(&self.path).or_else(|_| std::path::absolute(&self.path))?;
+            let (dir, temporary) = (path.parent().unwrap_or(&path), path.with_added_extension("tmp"));
+            fs::create_dir_all(dir)?;
+            let mut file = File::create(&temporary)?;
+            fs::metadata(&path).map_or(Ok(()), |old| file.set_permissions(old.permissions()))?;
+            write!(file, "{}", self.document)?;
+            file.sync_all()?;
+            fs::rename(temporary, &path)?;
+            File::open(dir)?.sync_all()
+        };
+        if self.has_changes() { write().map_err(|error| failed("write", &self.path, &error)) } else { Ok(()) }
+    }
+}
+
+/// Returns the ID of the cluster whose data this machine has.
+pub(super) fn cluster_of(settings: &Settings) -> Result<Option<u128>, Diagnostic> {
+    let data = &settings.node.data;
+    let node = Identity::read(data).map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
+    let agent = || u128::from_str_radix(fs::read_to_string(data.join("agent/cluster")).ok()?.trim(), 16).ok();
+    Ok(node.map(|node| node.cluster).or_else(agent))
+}
+
+fn failed(verb: &str, path: &Path, error: &io::Error) -> Diagnostic {
+    Diagnostic::new(Code::LocalFile, format!("cannot {verb} {}: {error}", path.display()))
+        .hint("run as root, or choose other paths with --config and --data")
+}
+
+fn absolute(path: &Path) -> Result<String, Diagnostic> {
+    let text = std::path::absolute(path).ok().and_then(|path| path.into_os_string().into_string().ok());
+    text.ok_or_else(|| Diagnostic::new(Code::BadValue, format!("{} is not a valid UTF-8 path", path.display())))
+}
+
+/// Returns the source address of the route to `peer`, or else of the first route. No packet is sent.
+fn own_address(peer: Option<&str>) -> Option<IpAddr> {
+    let table = fs::read_to_string("/proc/net/route").unwrap_or_default();
+    let routed = table.lines().filter_map(|line| {
+        let field = |at| u32::from_str_radix(line.split_whitespace().nth(at)?, 16).ok().map(u32::from_be);
+        let (network, gateway) = (field(1)?, field(2)?);
+        Some(SocketAddr::from((Ipv4Addr::from_bits(if gateway == 0 { network | 1 } else { gateway }), 7421)))
+    });
+    peer.and_then(|peer| peer.to_socket_addrs().ok()).into_iter().flatten().chain(routed).find_map(|to| {
+        let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+    })
+}

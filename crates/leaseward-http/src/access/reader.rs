@@ -1,0 +1,85 @@
+//! Hides secrets from roles below `operator`, in a cluster that restricts reads.
+//!
+//! Invariant: any role can fetch a blob by its digest, so a restricted reader never learns the digest of a private file
+//! or of a manifest. It gets a substitute that is equal for equal content.
+
+use std::convert::Infallible;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use leaseward_state::access::{Permission, Role};
+use leaseward_state::config::Manifest;
+use leaseward_state::{Code, SetName};
+
+use crate::access::caller::Caller;
+use crate::api::Api;
+use crate::model::{ConfigSet, ConfigVersion, FileEntry, Server};
+use crate::problem;
+use crate::response::Fault;
+
+/// The caller, if it is restricted, with the key for substitute digests.
+pub(crate) struct Reader(Option<(Caller, [u8; 32])>);
+
+impl FromRequestParts<Api> for Reader {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, Infallible> {
+        let state = api.here();
+        let is_restricted =
+            |caller: &&Caller| state.tls().trust.restricts_reads && !caller.token.may(&Permission::Operate);
+        // Every node has the same one, and no restricted reader can learn it to guess a file's content.
+        let admin = || state.access().tokens.values().find(|token| token.roles.contains(&Role::Admin));
+        let with_key = |caller: &Caller| (caller.clone(), admin().map_or([0; 32], |token| token.hash.0));
+        Ok(Self(parts.extensions.get().filter(is_restricted).map(with_key)))
+    }
+}
+
+impl Reader {
+    pub(crate) fn check_logs(&self) -> Result<(), Fault> {
+        self.0.as_ref().map_or(Ok(()), |(caller, _)| caller.may(&Permission::Operate))
+    }
+
+    pub(crate) fn server(&self, mut server: Server) -> Server {
+        if self.0.is_some() {
+            // `machine check` would search the placeholder for commands.
+            server.spec.env.remove("PATH");
+            server.spec.env.values_mut().for_each(|value| "(hidden)".clone_into(value));
+        }
+        server
+    }
+
+    /// A set's publisher could change the modes of its files, so nothing in it is hidden from that role.
+    fn key_for(&self, set: &SetName) -> Option<&[u8; 32]> {
+        self.0.as_ref().filter(|(caller, _)| !caller.token.may(&Permission::Publish(set.clone()))).map(|(_, key)| key)
+    }
+
+    fn substitute(&self, set: &SetName, digest: &mut String) {
+        if let Some(key) = self.key_for(set) {
+            *digest = blake3::keyed_hash(key, digest.as_bytes()).to_string();
+        }
+    }
+
+    pub(crate) fn set(&self, name: &SetName, set: ConfigSet) -> ConfigSet {
+        ConfigSet { newest: set.newest.map(|newest| self.version(name, newest)), ..set }
+    }
+
+    pub(crate) fn version(&self, set: &SetName, mut version: ConfigVersion) -> ConfigVersion {
+        self.substitute(set, &mut version.manifest);
+        version
+    }
+
+    pub(crate) fn hide(&self, set: &SetName, manifest: &Manifest, entry: &mut FileEntry) {
+        if self.key_for(set).is_some() && manifest.is_private(&entry.path) {
+            entry.digest.iter_mut().for_each(|digest| self.substitute(set, digest));
+            entry.xattrs = None;
+        }
+    }
+
+    pub(crate) fn check_file(&self, set: &SetName, manifest: &Manifest, path: &str) -> Result<(), Fault> {
+        if self.key_for(set).is_some() && manifest.is_private(path) {
+            let why = format!("{path} is not world-readable, so reading it needs publisher:{set}, operator or admin");
+            return Err(problem::of(Code::PermissionDenied, why).into());
+        }
+        Ok(())
+    }
+}

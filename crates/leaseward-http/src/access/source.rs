@@ -1,0 +1,51 @@
+//! Where a request comes from, for the audit log and for the move from plaintext to TLS.
+
+use std::sync::Arc;
+
+use axum::http::Extensions;
+use leaseward_raft::Replica;
+use leaseward_raft::net::origin::Origin;
+use leaseward_state::audit::Principal;
+use leaseward_state::{SessionId, TokenName};
+
+use crate::access::caller::Caller;
+
+/// The connection of a request. A bare router knows none.
+#[derive(Debug, Clone, Default)]
+pub(crate) enum Source {
+    /// The local socket, with the caller's user ID.
+    Socket(u32),
+    Plaintext(Arc<Origin>),
+    Tls(Arc<Origin>),
+    #[default]
+    Unknown,
+}
+
+impl Source {
+    pub(crate) fn of(extensions: &Extensions) -> Self {
+        let socket = extensions.get::<axum::extract::ConnectInfo<Self>>().map(|info| &info.0);
+        socket.or(extensions.get()).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn origin(&self) -> Option<&Arc<Origin>> {
+        match self {
+            Self::Plaintext(origin) | Self::Tls(origin) => Some(origin),
+            Self::Socket(_) | Self::Unknown => None,
+        }
+    }
+
+    pub(crate) fn principal(&self, caller: Option<&Caller>, node: &str) -> Principal {
+        match (caller.and_then(|caller| TokenName::new(caller.name()).ok()), self) {
+            (Some(token), _) => Principal::Token(token),
+            (None, Self::Socket(user)) => Principal::Local { user: *user, node: node.to_owned() },
+            (None, _) => self.origin().cloned().unwrap_or_default().principal(node),
+        }
+    }
+
+    /// Records a plaintext request that would fail once TLS is required.
+    pub(crate) fn note_use(&self, replica: &Replica, session: Option<SessionId>) {
+        if let Self::Plaintext(origin) = self {
+            replica.note_plaintext(origin, session);
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Routes to list, create and revoke join tokens.
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::tls::{self, TlsChange};
+use leaseward_state::{TokenName, UnixMillis};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::api::Api;
+use crate::extract::{Body, Freshness, NoParams, Params, Write, name};
+use crate::limits::JOIN_TOKEN_TTL;
+use crate::model::{CreateJoinToken, JoinToken, JoinTokenList};
+use crate::response::{At, Fault};
+use crate::routes::publish::digest;
+use crate::routes::tls::commit;
+
+pub(crate) fn routes() -> OpenApiRouter<Api> {
+    OpenApiRouter::new().routes(routes!(list)).routes(routes!(create, revoke))
+}
+
+fn shown((name, token): (&TokenName, &tls::JoinToken)) -> JoinToken {
+    JoinToken {
+        name: name.to_string(),
+        role: token.role.to_string(),
+        machine: token.machine.as_ref().map(ToString::to_string),
+        until: token.until.into(),
+        used_by: token.used_by.as_ref().map(|user| user.name.to_string()),
+    }
+}
+
+/// Lists join tokens.
+#[utoipa::path(get, path = "/v1/join-tokens", responses((status = 200, body = JoinTokenList)))]
+async fn list(
+    State(api): State<Api>,
+    fresh: Freshness,
+    Params(NoParams {}): Params<NoParams>,
+) -> Result<At<Json<JoinTokenList>>, Fault> {
+    let state = api.read(&fresh).await?;
+    let items = state.tls().join_tokens.iter().map(shown).collect();
+    Ok(At(state.revision(), Json(JoinTokenList { revision: state.revision().into(), items })))
+}
+
+/// Creates a join token, which enrols one machine.
+///
+/// It replaces a join token of the same name.
+#[utoipa::path(
+    put, path = "/v1/join-tokens/{name}", params(("name" = String, Path)), request_body = CreateJoinToken,
+    responses((status = 201, body = JoinToken))
+)]
+async fn create(
+    State(api): State<Api>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Path(token): Path<String>,
+    Body(body): Body<CreateJoinToken>,
+) -> Result<At<(StatusCode, Json<JoinToken>)>, Fault> {
+    let named: TokenName = name(&token)?;
+    let token = tls::JoinToken {
+        hash: digest(&body.secret_hash)?,
+        role: body.role.parse().map_err(|refusal| api.refused(&refusal))?,
+        machine: body.machine.as_deref().map(name).transpose()?,
+        replace: body.replace,
+        until: UnixMillis(wall_millis().saturating_add(body.ttl.unwrap_or(JOIN_TOKEN_TTL.into()).millis())),
+        used_by: None,
+    };
+    let created = shown((&named, &token));
+    Ok(At(commit(&api, &write, TlsChange::JoinToken(named, Some(token))).await?, (StatusCode::CREATED, Json(created))))
+}
+
+/// Revokes a join token.
+#[utoipa::path(delete, path = "/v1/join-tokens/{name}", params(("name" = String, Path)), responses((status = 204)))]
+async fn revoke(
+    State(api): State<Api>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Path(token): Path<String>,
+) -> Result<At<StatusCode>, Fault> {
+    Ok(At(commit(&api, &write, TlsChange::JoinToken(name(&token)?, None)).await?, StatusCode::NO_CONTENT))
+}

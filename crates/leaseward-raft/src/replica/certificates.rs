@@ -1,0 +1,219 @@
+//! The cluster's CA on a node: creating and rotating it, and issuing certificates.
+//!
+//! Invariants:
+//! - A CA key is on a node's disk before the state names that CA. It never enters the log or a backup.
+//! - A certificate is issued only for an enrolled key, with the name and role of its enrolment.
+//! - An invalid join token writes nothing to the log.
+
+pub(super) mod plaintext;
+pub(super) mod upkeep;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use leaseward_state::audit::Principal;
+use leaseward_state::config::Digest;
+use leaseward_state::tls::{Authority, CertificateStatus, Enrol, MachineRole, Subject, TlsChange, Trust};
+use leaseward_state::{Code, Command, MachineName, Reply, Revision, UnixMillis};
+
+use crate::limits::ENROL_SKEW_MAX;
+use crate::net::wire::{EnrolRequest, Issued, RpcResponse};
+use crate::replica::Replica;
+use crate::replica::shared::Shared;
+use crate::runtime::BoxedFuture;
+use crate::runtime::clock::wall_millis;
+use crate::tls::tokens::{Secret, hash};
+use crate::tls::{Certificate, Key, Signer, Tls, TlsError, is_due};
+use crate::types::{NodeId, VotingEligibility};
+
+impl Replica {
+    /// Returns this node's credentials, if it was started with a place for them.
+    #[must_use]
+    pub fn tls(&self) -> Option<&Tls> {
+        self.shared.tls.as_ref()
+    }
+
+    /// Returns the cluster's name in the certificates that it issues. A restore does not change it.
+    #[must_use]
+    pub fn cluster_name(&self) -> String {
+        format!("cluster-{:08x}", self.cluster() >> 96)
+    }
+
+    /// Makes `ca` the cluster's CA under the policy `trust`, and enrols this node. Only `replace` allows that in a
+    /// cluster that has certificates. A call that was interrupted can be repeated.
+    ///
+    /// # Errors
+    /// If the cluster refuses, or the files cannot be written.
+    pub fn init_ca(
+        &self,
+        ca: Signer,
+        trust: Trust,
+        replace: bool,
+        who: Principal,
+    ) -> BoxedFuture<'_, Result<(), TlsError>> {
+        Box::pin(async move {
+            let (shared, tls) = (&self.shared, self.shared.tls()?);
+            let state = self.read().await?.state;
+            if !replace && tls.credentials().is_some() {
+                return Err(TlsError::new(Code::WrongState, "TLS is already set up: see `leaseward cert ls`"));
+            }
+            let public = tls.with_files(|files| Ok(files.pending_key()?.public())).await?;
+            let is_witness = shared.settings.standing == VotingEligibility::Witness;
+            let founder = Subject {
+                key: Key::id_of(&public)?,
+                name: MachineName::new(shared.settings.name.clone())
+                    .map_err(|bad| TlsError::new(Code::Invalid, bad))?,
+                role: if is_witness { MachineRole::Witness } else { MachineRole::Voter },
+            };
+            if replace || state.enrolment(&founder.key).is_none() {
+                let trust =
+                    Box::new(Trust { cluster: self.cluster_name(), current: Some(ca.authority().clone()), ..trust });
+                tls.with_files(move |files| files.save_signer(&ca)).await?;
+                shared.change_tls(TlsChange::Init { trust, founder: founder.clone(), replace }, Some(who)).await?;
+            }
+            let trust = Arc::clone(&self.read().await?.state.tls().trust);
+            let certificate = shared.issue(&trust, &founder, &public, &shared.hosts()).await?;
+            tls.with_files(move |files| files.install(&trust, &certificate)).await
+        })
+    }
+
+    /// Saves the key of the next CA on this node, and returns the CA for [`TlsChange::Rotate`].
+    ///
+    /// # Errors
+    /// If this node lacks the current CA's key, or cannot write the new one.
+    pub async fn prepare_ca(&self, next: Signer) -> Result<Authority, TlsError> {
+        let next = next.succeeding(&self.shared.signer(self.read().await?.state.authority()?).await?)?;
+        self.shared.tls()?.with_files(move |files| files.save_signer(&next).map(|()| next.authority().clone())).await
+    }
+}
+
+impl Shared {
+    fn tls(&self) -> Result<&Tls, TlsError> {
+        self.tls.as_ref().ok_or_else(|| TlsError::new(Code::Unsupported, "this node was started without TLS support"))
+    }
+
+    async fn change_tls(&self, change: TlsChange, who: Option<Principal>) -> Result<(), TlsError> {
+        let command = who.into_iter().fold(Command::Tls(Box::new(change)), Command::by);
+        match Box::pin(self.propose(command.into(), true)).await?.reply {
+            Reply::Refused(refusal) => Err(refusal.into()),
+            _ => Ok(()),
+        }
+    }
+
+    async fn signer(&self, authority: &Authority) -> Result<Signer, TlsError> {
+        let authority = authority.clone();
+        let found = self.tls()?.with_files(move |files| files.signer(&authority)).await?;
+        found.ok_or_else(|| TlsError::new(Code::Unavailable, "this node does not have the CA key yet"))
+    }
+
+    async fn issue(
+        &self,
+        trust: &Trust,
+        subject: &Subject,
+        public_key: &[u8],
+        hosts: &BTreeSet<String>,
+    ) -> Result<String, TlsError> {
+        let current = trust.current.as_ref().ok_or_else(|| TlsError::new(Code::WrongState, "the cluster has no CA"))?;
+        self.signer(current).await?.issue(trust, subject, public_key, hosts, wall_millis())
+    }
+
+    /// Returns the names under which browsers and other HTTPS clients may reach this node.
+    fn hosts(&self) -> BTreeSet<String> {
+        let addresses = [&self.settings.advertise, &self.settings.api_address].into_iter();
+        let advertised = addresses.filter_map(|address| Some(address.rsplit_once(':')?.0.trim_matches(['[', ']'])));
+        let all = advertised.chain([self.settings.name.as_str(), "localhost", "127.0.0.1", "::1"]);
+        let canonical = |host: &str| host.parse::<std::net::IpAddr>().map_or(host.to_owned(), |ip| ip.to_string());
+        all.filter(|host| host.is_ascii()).map(canonical).collect()
+    }
+
+    pub(super) async fn enrol(&self, request: EnrolRequest) -> Result<RpcResponse, TlsError> {
+        let now = UnixMillis(wall_millis());
+        let skew = now.0.abs_diff(request.now.0) / 1_000;
+        if skew > ENROL_SKEW_MAX.as_secs() {
+            let (way, node) = (if request.now > now { "ahead of" } else { "behind" }, &self.settings.name);
+            let why = format!("this machine's clock is {skew}s {way} that of node {node}: synchronize the clocks");
+            return Err(TlsError::new(Code::ClockSkew, why));
+        }
+        let state = self.read(self.settings.propose_within).await?.state;
+        let granted = state.tls().join_tokens.get(&request.token).map(|token| token.role);
+        let role = request.role.or(granted).unwrap_or(MachineRole::Member);
+        // The name becomes part of a URI, and decoding does not validate it.
+        let name = MachineName::new(request.name.as_str()).map_err(|bad| TlsError::new(Code::Invalid, bad))?;
+        let subject = Subject { key: Key::id_of(&request.public_key)?, name, role };
+        let enrol = Enrol { token: request.token, hash: hash(&request.secret.0), subject: subject.clone(), now };
+        let is_used = state.check_enrol(&enrol)?.used_by.is_some();
+        self.signer(state.authority()?).await?;
+        let (mut trust, mut certificate) = (Arc::clone(&state.tls().trust), None);
+        if !request.dry_run {
+            if !is_used {
+                let who = Principal::JoinToken(enrol.token.clone());
+                self.change_tls(TlsChange::Enrol(enrol), Some(who)).await?;
+            }
+            // A rotation may have advanced. From here on it waits for this machine.
+            trust = Arc::clone(&self.read(self.settings.propose_within).await?.state.tls().trust);
+            certificate = Some(self.issue(&trust, &subject, &request.public_key, &BTreeSet::new()).await?);
+        }
+        let nodes = self.status().membership.nodes.into_values().collect();
+        Ok(RpcResponse::Issued(Box::new(Issued { role, trust: Some(trust), certificate, nodes })))
+    }
+
+    pub(super) async fn check_in(
+        &self,
+        own: &Certificate,
+        status: CertificateStatus,
+        known: Revision,
+    ) -> Result<RpcResponse, TlsError> {
+        let state = self.state();
+        let trust = &state.tls().trust;
+        if trust.revision < known || self.state_age().is_none_or(|age| age > self.settings.propose_within) {
+            return Err(TlsError::new(Code::Unavailable, "this node is behind the cluster"));
+        }
+        self.report(&own.subject, status).await?;
+        let mut certificate = None;
+        if self.must_renew(trust, &own.subject, &status) {
+            self.check_enrolled(&own.subject).await?;
+            certificate = Some(self.issue(trust, &own.subject, &own.public_key, &BTreeSet::new()).await?);
+        }
+        let trust = (trust.revision > known).then(|| Arc::clone(trust));
+        Ok(RpcResponse::Issued(Box::new(Issued { role: own.subject.role, trust, certificate, nodes: Vec::new() })))
+    }
+
+    fn must_renew(&self, trust: &Trust, subject: &Subject, status: &CertificateStatus) -> bool {
+        let asked = self.state().enrolment(&subject.key).filter(|known| known.renew).and_then(|known| known.status);
+        is_due(trust, status, wall_millis()) || asked.is_some_and(|asked| asked.fingerprint == status.fingerprint)
+    }
+
+    async fn report(&self, subject: &Subject, status: CertificateStatus) -> Result<(), TlsError> {
+        if self.state().enrolment(&subject.key).is_some_and(|known| known.revoked || known.status == Some(status)) {
+            return Ok(());
+        }
+        self.change_tls(TlsChange::Report(subject.clone(), status), None).await
+    }
+
+    async fn check_enrolled(&self, subject: &Subject) -> Result<(), TlsError> {
+        let state = self.read(self.settings.propose_within).await?.state;
+        let known = state.enrolment(&subject.key).filter(|known| !known.revoked && known.subject == *subject);
+        let refusal =
+            || TlsError::new(Code::CertificateRevoked, format!("the key of {} is not enrolled", subject.name));
+        known.map(drop).ok_or_else(refusal)
+    }
+
+    pub(super) async fn share_authority_key(&self, node: &Subject, id: Digest) -> Result<RpcResponse, TlsError> {
+        self.check_enrolled(node).await?;
+        let state = self.state();
+        let authority = state.tls().trust.authorities().find(|authority| authority.id == id);
+        let authority = authority.ok_or_else(|| TlsError::new(Code::NotFound, "the cluster has no such CA"))?;
+        Ok(RpcResponse::AuthorityKey(Secret(self.signer(authority).await?.key.to_pem())))
+    }
+
+    /// Revokes the key of a node that is about to be removed, unless its replacement has the same name.
+    pub(super) async fn revoke_node(&self, id: NodeId) -> Result<(), TlsError> {
+        let mut others = self.status().membership.nodes;
+        let Some(node) = others.remove(&id) else { return Ok(()) };
+        let enrolled = self.state().enrolments_of(&node.name).next().map(|known| known.subject.clone());
+        match enrolled.filter(|known| known.role.is_node() && others.values().all(|other| other.name != node.name)) {
+            Some(subject) => self.change_tls(TlsChange::Revoke(subject.name), None).await,
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Keeps a node's credentials current, and advances a CA rotation on the leader.
+//!
+//! Invariant: a node renews its own certificate from its own disk, so a cluster starts after any length of shutdown.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use leaseward_state::Code;
+use leaseward_state::tls::{Authority, TlsChange};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{info, warn};
+
+use crate::limits::{CERTIFICATE_CHECK_EACH, HELLO_TIMEOUT};
+use crate::net::connector::Connector;
+use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
+use crate::replica::membership::join::exchange;
+use crate::replica::shared::Shared;
+use crate::runtime::clock::wall_millis;
+use crate::tls::{Signer, Tls, TlsError};
+
+/// A starting node, or an operator who replaces two files, causes failures for a moment.
+const WARN_AFTER: Duration = Duration::from_secs(10);
+
+/// Runs until the node is gone.
+pub(crate) async fn run(weak: Weak<Shared>, tls: Tls) {
+    let (mut worked, mut warned) = (Instant::now(), false);
+    while let Some(shared) = weak.upgrade() {
+        match shared.maintain(&tls).await {
+            Ok(()) => (worked, warned) = (Instant::now(), false),
+            Err(error) if !warned && worked.elapsed() > WARN_AFTER => {
+                warned = true;
+                warn!(%error, "cannot update this node's TLS credentials; retrying");
+            }
+            Err(_) => {}
+        }
+        drop(shared);
+        sleep(CERTIFICATE_CHECK_EACH).await;
+    }
+}
+
+impl Shared {
+    async fn maintain(&self, tls: &Tls) -> Result<(), TlsError> {
+        if tls.reload().await?.is_none() {
+            return Ok(());
+        }
+        tls.adopt(Arc::clone(&self.state().tls().trust)).await?;
+        let own = tls.enrolled()?;
+        let (certificate, hosts) = (&own.certificate, self.hosts());
+        if let Some(current) = &own.trust.current {
+            self.fetch_key(tls, current).await?;
+            // The second case follows a correction of the clock.
+            let is_wrong = certificate.hosts != hosts || certificate.starts.0 > wall_millis();
+            if is_wrong || self.must_renew(&own.trust, &certificate.subject, &own.status()) {
+                let new = self.issue(&own.trust, &certificate.subject, &certificate.public_key, &hosts).await?;
+                tls.with_files(move |files| files.save_certificate(&new)).await?;
+                info!("certificate renewed");
+            }
+        }
+        if let Some(next) = &own.trust.next {
+            self.fetch_key(tls, next).await?;
+        }
+        if self.leader().is_some() {
+            let own = tls.enrolled()?;
+            self.report(&own.certificate.subject, own.status()).await?;
+        }
+        if self.leading().is_some() && self.state().can_advance_rotation() {
+            self.change_tls(TlsChange::AdvanceRotation, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Gets a CA's key from another node, unless this node has it.
+    async fn fetch_key(&self, tls: &Tls, authority: &Authority) -> Result<(), TlsError> {
+        if self.signer(authority).await.is_ok() {
+            return Ok(());
+        }
+        let (cluster, instance) = (Some(self.identity.cluster), self.instance);
+        let hello = Hello { protocol: PROTOCOL, cluster, node: None, instance, purpose: Purpose::Client };
+        let (connector, request) = (Connector::Machine(tls.clone()), RpcRequest::AuthorityKey(authority.id));
+        for (_, node) in self.status().membership.nodes.iter().filter(|(id, _)| **id != self.identity.node) {
+            let response = timeout(HELLO_TIMEOUT, exchange(&connector, &node.peer_address, &hello, &request)).await;
+            if let Ok(Ok(RpcResponse::AuthorityKey(key))) = response {
+                let signer = Signer::new(authority.clone(), key.0.as_bytes())?;
+                return tls.with_files(move |files| files.save_signer(&signer)).await;
+            }
+        }
+        Err(TlsError::new(Code::Unavailable, "no reachable node has the CA key"))
+    }
+}

@@ -1,0 +1,93 @@
+//! Lets a node return at a new address, also when every node has moved and there is no leader to record that.
+//!
+//! The node announces its address to its peers and to `cluster.join`. They use it at once, which is enough to elect a
+//! leader, and the leader then records it in the membership.
+//!
+//! Invariant: the membership gets the address only of a node that passed its startup check, so a copied data directory
+//! cannot take the original's place.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Weak;
+
+use futures_util::future::join_all;
+use leaseward_state::feature::ADDRESS_CHANGES;
+use openraft::ChangeMembers;
+use tokio::time::{sleep, timeout};
+use tracing::info;
+
+use crate::limits::{ANNOUNCE_EACH, HELLO_TIMEOUT};
+use crate::net::connection::Connection;
+use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
+use crate::replica::shared::Shared;
+use crate::stored::Membership;
+use crate::types::{NodeId, NodeInfo};
+
+/// Returns `recorded` with the addresses of `actual`, if they differ.
+fn moved(recorded: &NodeInfo, actual: &NodeInfo) -> Option<NodeInfo> {
+    let (peer_address, api_address) = (actual.peer_address.clone(), actual.api_address.clone());
+    Some(NodeInfo { peer_address, api_address, ..recorded.clone() }).filter(|new| new != recorded)
+}
+
+/// Runs until the node is gone. `on_disk` is the membership until the consensus core starts.
+pub(crate) async fn run(weak: Weak<Shared>, on_disk: Membership, join: Vec<String>) {
+    let mut is_first = true;
+    while let Some(shared) = weak.upgrade() {
+        let (me, own, admitted) = (shared.identity.node, shared.info(), shared.core.get().is_some());
+        let mut nodes = if admitted { shared.status().membership.nodes } else { on_disk.nodes.clone() };
+        let differs = |nodes: &BTreeMap<_, _>| nodes.get(&me).is_some_and(|recorded| moved(recorded, &own).is_some());
+        // Until the change is applied, a peer may not have it.
+        let has_moved = differs(&nodes) || differs(&shared.published.borrow().applied.membership.membership.nodes);
+        nodes.remove(&me);
+        let known: BTreeSet<_> = nodes.values().map(|node| &node.peer_address).collect();
+        let listed: BTreeSet<_> = join.iter().filter(|address| **address != own.peer_address).collect();
+        let is_alone = !std::mem::take(&mut is_first) && !known.is_empty() && shared.leader().is_none();
+        if (has_moved || is_alone) && shared.quarantined().is_none() {
+            // A node that has not moved only looks for peers that have.
+            let targets = if has_moved { &known | &listed } else { &listed - &known };
+            let request = RpcRequest::Announce { info: own.clone(), admitted };
+            join_all(targets.into_iter().map(|to| timeout(HELLO_TIMEOUT, shared.announce(to, &request)))).await;
+            shared.record_address(me, &own).await;
+        }
+        drop(shared);
+        sleep(ANNOUNCE_EACH).await;
+    }
+}
+
+impl Shared {
+    async fn announce(&self, address: &str, request: &RpcRequest) -> Option<()> {
+        let (cluster, node) = (Some(self.identity.cluster), Some(self.identity.node));
+        let hello = Hello { protocol: PROTOCOL, cluster, node, instance: self.instance, purpose: Purpose::Control };
+        let peer = Connection::open_with(self.links.connector(), address, &hello).await.ok()?;
+        let RpcResponse::Status(status) = peer.call(&RpcRequest::Status, HELLO_TIMEOUT).await.ok()? else {
+            return None;
+        };
+        if status.feature_level >= ADDRESS_CHANGES
+            && status.quarantined.is_none()
+            && let RpcResponse::Address(address) = peer.call(request, HELLO_TIMEOUT).await.ok()?
+        {
+            self.links.redirect(peer.node(), address);
+        }
+        Some(())
+    }
+
+    pub(crate) async fn handle_announcement(&self, from: &Hello, info: NodeInfo, admitted: bool) -> RpcResponse {
+        if let Some(id) = from.node {
+            self.links.redirect(id, info.peer_address.clone());
+            if admitted {
+                self.record_address(id, &info).await;
+            }
+        }
+        RpcResponse::Address(self.settings.advertise.clone())
+    }
+
+    /// Records a node's addresses, if this node leads. After a failure the node announces them again.
+    async fn record_address(&self, id: NodeId, actual: &NodeInfo) {
+        let Some(core) = self.core.get().filter(|_| self.leading().is_some()) else { return };
+        let Ok(_one_at_a_time) = core.changing.try_lock() else { return };
+        let Some(new) = self.status().membership.nodes.get(&id).and_then(|old| moved(old, actual)) else { return };
+        let change = self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, new)])));
+        if let Ok(Ok(())) = timeout(ANNOUNCE_EACH, change).await {
+            info!(node = id, address = actual.peer_address, "recorded a node's new address");
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Authenticates the callers of the peer port, and handles their requests under their identity.
+//!
+//! Invariants:
+//! - Credentials are checked at every request, so a revocation also ends open connections.
+//! - A member's or program's command is authorized again when it is applied, because this node's state may lag.
+//! - Only a node can propose on behalf of another principal.
+
+use std::sync::{Arc, Weak};
+
+use leaseward_state::access::Permission;
+use leaseward_state::audit::Principal;
+use leaseward_state::tls::Subject;
+use leaseward_state::{Code, Command, Request, SessionId, SetName, State, UnixMillis};
+
+use crate::codec;
+use crate::limits::HELLO_TIMEOUT;
+use crate::net::caller::{Caller, Credential};
+use crate::net::origin::Origin;
+use crate::net::wire::{Hello, Outcome, RpcRequest, RpcResponse, SetView};
+use crate::replica::rpc::permissions::permits;
+use crate::replica::shared::Shared;
+use crate::runtime::clock::wall_millis;
+use crate::tls::TlsError;
+
+fn denied(why: impl std::fmt::Display) -> TlsError {
+    TlsError::new(Code::PermissionDenied, why)
+}
+
+impl Shared {
+    /// Returns who a caller is. `None` if it presented no credentials.
+    pub(super) fn identify(&self, caller: &Caller) -> Result<Option<Principal>, TlsError> {
+        match &caller.credential {
+            Credential::Invalid(error) => Err(error.clone()),
+            Credential::Anonymous => Ok(None),
+            Credential::Plaintext if self.accepts_plaintext(&caller.origin) => Ok(None),
+            Credential::Plaintext => Err(TlsError::new(
+                Code::TlsRequired,
+                "this cluster requires TLS: enrol a machine with `leaseward join`, and give a program the CA \
+                 certificate and an access token",
+            )),
+            Credential::Program(bearer) => {
+                bearer.verify(self.state().access(), UnixMillis(wall_millis()))?;
+                Ok(Some(Principal::Program(bearer.name.clone())))
+            }
+            Credential::Machine(certificate) => {
+                let Subject { name, role, .. } = &certificate.subject;
+                if !self.accepts_key(&certificate.subject) {
+                    let why =
+                        format!("the certificate of {name} is revoked or not enrolled: run `leaseward join` again");
+                    return Err(TlsError::new(Code::CertificateRevoked, why));
+                }
+                Ok(Some(if role.is_node() { Principal::Node(name.clone()) } else { Principal::Member(name.clone()) }))
+            }
+        }
+    }
+
+    fn accepts_key(&self, subject: &Subject) -> bool {
+        let state = self.state();
+        match state.enrolment(&subject.key) {
+            Some(known) => !known.revoked && known.subject == *subject,
+            None if state.tls().trust.current.is_none() => true,
+            // A node that is behind must accept a leader that enrolled while it was away.
+            None => self.state_age().is_none_or(|age| age > self.settings.timing.election_max * 2),
+        }
+    }
+
+    pub(super) async fn admit_caller(&self, caller: &Caller, hello: &Hello) -> Result<(), TlsError> {
+        let is_unknown = match &caller.credential {
+            Credential::Program(_) => true,
+            Credential::Machine(certificate) => self.state().enrolment(&certificate.subject.key).is_none(),
+            _ => false,
+        };
+        if is_unknown && self.identify(caller).is_err() {
+            // The token or the enrolment may be newer than this node's state.
+            self.read(HELLO_TIMEOUT / 2).await.map_err(|error| TlsError::new(Code::Unavailable, error))?;
+        }
+        match (self.identify(caller)?, hello.node) {
+            _ if matches!(caller.credential, Credential::Plaintext) => {
+                self.forbids(&caller.origin, hello, None).map_or(Ok(()), |why| Err(denied(why)))
+            }
+            (_, None) => Ok(()),
+            (Some(Principal::Node(name)), Some(id)) => match self.status().membership.nodes.get(&id) {
+                Some(node) if node.name != name.as_str() && hello.cluster == Some(self.identity.cluster) => {
+                    Err(denied(format!("node {id} is {}, but the certificate is that of {name}", node.name)))
+                }
+                _ => Ok(()),
+            },
+            (_, Some(_)) => Err(denied("connecting as a node needs a node's certificate")),
+        }
+    }
+
+    /// Authorizes a request, and handles it.
+    pub(super) async fn answer_caller(
+        self: Arc<Self>,
+        caller: &Caller,
+        from: &Hello,
+        mut request: RpcRequest,
+    ) -> Result<RpcResponse, TlsError> {
+        let who = self.identify(caller)?;
+        if matches!(caller.credential, Credential::Plaintext) {
+            return self.answer_plaintext(&caller.origin, from, request).await;
+        }
+        let state = self.state();
+        if !permits(&state, who.as_ref(), &request) {
+            return Err(match who {
+                Some(who) => denied(format!("{who} may not send this request")),
+                None => TlsError::new(Code::Unauthenticated, "this cluster requires an access token"),
+            });
+        }
+        match (&who, &mut request) {
+            (Some(node @ Principal::Node(_)), _) if from.node.is_none() => {
+                request = self.attribute(request, || node.clone()).await;
+            }
+            (Some(Principal::Node(_)) | None, _) => {}
+            (Some(who), RpcRequest::Propose(proposal)) => restrict(&state, who, proposal)?,
+            // This node cannot tell who owns a session that it has not applied yet.
+            (_, RpcRequest::Renew(all)) if all.iter().any(|renewal| renewal.session.0 > state.revision().0) => {
+                return Ok(RpcResponse::Renewed(None));
+            }
+            _ => {}
+        }
+        // A long poll must not keep an old state in memory.
+        drop(state);
+        match (request, &caller.credential) {
+            (RpcRequest::Enrol(request), _) => Box::pin(self.enrol(*request)).await,
+            (RpcRequest::CheckIn { status, known }, Credential::Machine(certificate)) => {
+                Box::pin(self.check_in(certificate, status, known)).await
+            }
+            (RpcRequest::AuthorityKey(id), Credential::Machine(certificate)) => {
+                Box::pin(self.share_authority_key(&certificate.subject, id)).await
+            }
+            (request @ (RpcRequest::Set { .. } | RpcRequest::View { .. } | RpcRequest::Questions { .. }), _) => {
+                let response = Arc::clone(&self).answer(from, request.clone()).await;
+                // The caller may have been revoked during the long poll.
+                let who = self.identify(caller)?;
+                if let (Some(who), RpcRequest::Set { set, .. }, RpcResponse::Set(view)) = (who, &request, &response) {
+                    self.check_watch(&who, set, view).await?;
+                }
+                Ok(response)
+            }
+            (request, _) => Ok(self.answer(from, request).await),
+        }
+    }
+
+    async fn answer_plaintext(
+        self: Arc<Self>,
+        origin: &Origin,
+        from: &Hello,
+        mut request: RpcRequest,
+    ) -> Result<RpcResponse, TlsError> {
+        if let Some(why) = self.forbids(origin, from, Some(&request)) {
+            return Err(denied(why));
+        }
+        self.note_plaintext(origin, None);
+        if from.node.is_some() {
+            return Ok(self.answer(from, request).await);
+        }
+        if let Some(refusal) = self.refuse_without_token(&request) {
+            return Ok(refusal);
+        }
+        let mut opens_session = false;
+        match &request {
+            RpcRequest::Propose(Request {
+                command: Command::As { .. } | Command::Tls(_) | Command::Note(_), ..
+            }) => {
+                return Err(denied("only a node may propose this command"));
+            }
+            RpcRequest::Propose(proposal) => opens_session = proposal.command.opens_session(),
+            RpcRequest::Renew(all) => all.iter().for_each(|renewal| self.note_plaintext(origin, Some(renewal.session))),
+            _ => {}
+        }
+        request = self.attribute(request, || origin.principal(&self.settings.name)).await;
+        let response = Arc::clone(&self).answer(from, request).await;
+        if let (true, RpcResponse::Proposed(Outcome::Committed { revision, .. })) = (opens_session, &response) {
+            self.note_plaintext(origin, Some(SessionId(revision.0)));
+        }
+        Ok(response)
+    }
+
+    /// Records the principal of an administrative request.
+    async fn attribute(&self, request: RpcRequest, who: impl FnOnce() -> Principal) -> RpcRequest {
+        match request {
+            RpcRequest::Propose(proposal) => {
+                RpcRequest::Propose(Request { command: self.attributed(proposal.command, who), ..proposal })
+            }
+            RpcRequest::Members(change) => {
+                Box::pin(self.audit_member_change(&change, who())).await;
+                RpcRequest::Members(change)
+            }
+            other => other,
+        }
+    }
+
+    /// Refuses to reveal the manifest of a version with private files, whose digests would give access to them.
+    async fn check_watch(&self, who: &Principal, set: &SetName, view: &SetView) -> Result<(), TlsError> {
+        let state = self.state();
+        let is_restricted = state.tls().trust.restricts_reads
+            && matches!(who, Principal::Program(_))
+            && !state.grants(who, &Permission::Publish(set.clone()));
+        let Some(version) = view.version.filter(|_| is_restricted) else { return Ok(()) };
+        let unknown =
+            || TlsError::new(Code::Unavailable, format!("this node cannot read the manifest of config/{set}"));
+        let content = self.publish_check.get().and_then(Weak::upgrade).ok_or_else(unknown)?;
+        if content.has_private_files(version.manifest).await.ok_or_else(unknown)? {
+            let why =
+                format!("config/{set} has private files, so watching it needs publisher:{set}, operator or admin");
+            return Err(denied(why));
+        }
+        Ok(())
+    }
+}
+
+/// Makes a proposal one of a member or a program.
+fn restrict(state: &State, who: &Principal, proposal: &mut Request) -> Result<(), TlsError> {
+    state.authorize(who, &proposal.command)?;
+    // Otherwise a caller could read, or plant, the stored reply of another.
+    if let Some(key) = &mut proposal.key {
+        let scoped = blake3::hash(&codec::encode(&(who, key.client)));
+        key.client = u128::from_le_bytes(*scoped.as_bytes().first_chunk().expect("a hash has 32 bytes"));
+    }
+    proposal.command = proposal.command.clone().by(who.clone());
+    Ok(())
+}

@@ -1,0 +1,56 @@
+//! Which requests each kind of caller may send to the peer port. Commands are decided by [`State::authorize`].
+
+use leaseward_state::access::Permission;
+use leaseward_state::audit::Principal;
+use leaseward_state::{MachineName, State};
+
+use crate::net::wire::RpcRequest;
+
+/// Returns whether a caller that uses TLS may send a request. `None` is a caller without credentials.
+pub(super) fn permits(state: &State, who: Option<&Principal>, request: &RpcRequest) -> bool {
+    let Some(who) = who else { return matches!(request, RpcRequest::Enrol(_)) };
+    let (is_node, is_member) = (matches!(who, Principal::Node(_)), matches!(who, Principal::Member(_)));
+    let is = |machine: &MachineName| matches!(who, Principal::Member(own) if own == machine);
+    let reads = || state.grants(who, &Permission::Look);
+    match request {
+        RpcRequest::Enrol(_) | RpcRequest::Authenticate(_) => false,
+        RpcRequest::Join { info, .. } => matches!(who, Principal::Node(name) if name.as_str() == info.name),
+        RpcRequest::CheckIn { .. } => is_member,
+        _ if is_node => true,
+
+        RpcRequest::Ping => true,
+        RpcRequest::Status | RpcRequest::Full | RpcRequest::ReadPoint | RpcRequest::Propose(_) => is_member || reads(),
+        RpcRequest::Renew(renewals) => {
+            (is_member || reads()) && renewals.iter().all(|renewal| state.may_use(who, renewal.session))
+        }
+
+        // A caller learns a digest only from a version that it may read.
+        RpcRequest::GetBlob(_) | RpcRequest::GetFrames(_) | RpcRequest::Delta { .. } => is_member || reads(),
+        RpcRequest::Set { .. } => reads(),
+        RpcRequest::MissingBlobs(_) | RpcRequest::PutBlobs(_) => state.grants(who, &Permission::PublishSome),
+
+        RpcRequest::View { machine, .. } | RpcRequest::Drained { machine, .. } | RpcRequest::Questions { machine } => {
+            is(machine)
+        }
+        // The ID is random, and only the machine that was asked has seen it.
+        RpcRequest::Answered { .. } => is_member,
+
+        RpcRequest::Append { .. }
+        | RpcRequest::Vote { .. }
+        | RpcRequest::PreVote { .. }
+        | RpcRequest::Confirm { .. }
+        | RpcRequest::Recall { .. }
+        | RpcRequest::SnapshotBegin { .. }
+        | RpcRequest::SnapshotPiece { .. }
+        | RpcRequest::SnapshotEnd { .. }
+        | RpcRequest::TakeOver { .. }
+        | RpcRequest::Members(_)
+        | RpcRequest::Told { .. }
+        | RpcRequest::PutFrames(_)
+        | RpcRequest::PutDelta(_)
+        | RpcRequest::Digest(_)
+        | RpcRequest::AuthorityKey(_)
+        | RpcRequest::PlaintextCallers
+        | RpcRequest::Announce { .. } => false,
+    }
+}

@@ -1,0 +1,122 @@
+//! Why credentials cannot be used, or why a handshake failed.
+
+use std::fmt::Display;
+use std::io;
+use std::sync::Arc;
+
+use leaseward_state::Code;
+use leaseward_state::propose::NotCommitted;
+use rustls::pki_types::UnixTime;
+use rustls::{AlertDescription, CertificateError, OtherError};
+
+/// An error about certificates, keys or tokens.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{code}: {why}")]
+pub struct TlsError {
+    /// The stable code.
+    pub code: Code,
+    /// The cause, and the fix where it is known.
+    pub why: String,
+}
+
+impl TlsError {
+    /// Creates an error.
+    pub fn new(code: Code, why: impl Display) -> Self {
+        Self { code, why: why.to_string() }
+    }
+
+    /// Creates an error from a code that travelled as text.
+    pub fn with_code(code: &str, why: impl Display) -> Self {
+        let why = why.to_string();
+        Self::new(Code::parse(code).unwrap_or(Code::Internal), Code::split(&why).map_or(&*why, |(_, why)| why))
+    }
+
+    pub(crate) fn unusable(why: impl Display) -> Self {
+        Self::new(Code::BadCertificate, why)
+    }
+
+    /// Names the file or the machine that the error is about.
+    #[must_use]
+    pub fn about(self, what: impl Display) -> Self {
+        Self { why: format!("{what}: {}", self.why), ..self }
+    }
+
+    /// Returns the TLS error that made a connection fail, if that was the cause.
+    #[must_use]
+    pub fn within(error: &io::Error) -> Option<&Self> {
+        error.get_ref()?.downcast_ref()
+    }
+}
+
+fn show(time: UnixTime) -> String {
+    let at = rcgen::date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(time.as_secs());
+    format!("{}T{:02}:{:02}:{:02}Z", at.date(), at.hour(), at.minute(), at.second())
+}
+
+impl From<rustls::Error> for TlsError {
+    fn from(error: rustls::Error) -> Self {
+        let invalid = match error {
+            rustls::Error::InvalidCertificate(invalid) => invalid,
+            rustls::Error::InvalidMessage(_) => {
+                return Self::new(Code::TlsUnavailable, "the server does not accept TLS");
+            }
+            rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol) => {
+                let why = "wrong port: a node serves its API on `node.listen`, and peers on `node.peer_listen`";
+                return Self::new(Code::MalformedMessage, why);
+            }
+            other => return Self::unusable(other),
+        };
+        match invalid {
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::new(
+                Code::WrongCa,
+                "the certificate is not from a trusted CA; it belongs to another cluster, or the CA was replaced",
+            ),
+            CertificateError::ExpiredContext { time, not_after } => Self::new(
+                Code::CertificateExpired,
+                format!("the certificate expired at {}; the verifier's clock shows {}", show(not_after), show(time)),
+            ),
+            CertificateError::NotValidYetContext { time, not_before } => Self::new(
+                Code::ClockSkew,
+                format!(
+                    "the certificate is not valid until {}, but the verifier's clock shows {}; synchronize the clocks",
+                    show(not_before),
+                    show(time)
+                ),
+            ),
+            CertificateError::Other(OtherError(other)) => {
+                other.downcast_ref().cloned().unwrap_or_else(|| Self::unusable(format!("invalid certificate: {other}")))
+            }
+            other => Self::unusable(format!("invalid certificate: {other}")),
+        }
+    }
+}
+
+impl From<TlsError> for rustls::Error {
+    fn from(error: TlsError) -> Self {
+        CertificateError::Other(OtherError(Arc::new(error))).into()
+    }
+}
+
+impl From<rcgen::Error> for TlsError {
+    fn from(error: rcgen::Error) -> Self {
+        Self::unusable(error)
+    }
+}
+
+impl From<leaseward_state::Refusal> for TlsError {
+    fn from(refusal: leaseward_state::Refusal) -> Self {
+        Self::with_code(refusal.code(), refusal)
+    }
+}
+
+impl From<NotCommitted> for TlsError {
+    fn from(error: NotCommitted) -> Self {
+        match &error {
+            NotCommitted::NoLeader => Self::new(Code::Unavailable, error),
+            NotCommitted::Unknown => Self::new(Code::OutcomeUnknown, error),
+            NotCommitted::Overloaded(why) => {
+                Self::with_code(Code::split(why).map_or(Code::Overloaded.as_str(), |(code, _)| code), why)
+            }
+        }
+    }
+}

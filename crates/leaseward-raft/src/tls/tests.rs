@@ -1,0 +1,99 @@
+//! Handshakes between real credentials.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::PermissionsExt;
+
+use leaseward_state::tls::MachineRole::{self, Member, Voter};
+use leaseward_state::tls::Subject;
+use leaseward_state::{MachineName, Revision};
+
+use super::*;
+use crate::runtime::clock::wall_millis;
+
+const DAY: u64 = 86_400_000;
+
+fn trust(ca: &Signer) -> Trust {
+    Trust { cluster: "prod".into(), lifetime_ms: 30 * DAY, current: Some(ca.authority().clone()), ..Trust::default() }
+}
+
+fn machine(issuer: &Signer, trust: &Trust, role: MachineRole, issued: u64) -> (Tls, tempfile::TempDir) {
+    let dir = tempfile::tempdir().unwrap();
+    let files = TlsFiles::in_dir(dir.path());
+    let public = files.pending_key().unwrap().public();
+    let subject = Subject { key: Key::id_of(&public).unwrap(), name: MachineName::new("a").unwrap(), role };
+    files.install(trust, &issuer.issue(trust, &subject, &public, &BTreeSet::new(), issued).unwrap()).unwrap();
+    (Tls::open(files, false).unwrap(), dir)
+}
+
+/// Returns the client's role as the server sees it, or the code with which either side refuses.
+async fn handshake(client: &ClientTls, server: &Tls) -> Result<Option<MachineRole>, Code> {
+    let (near, far) = tokio::io::duplex(1 << 16);
+    let server = server.enrolled().unwrap();
+    let (connected, accepted) = tokio::join!(client.connect(Port::Peer, "test", near), server.accept(Port::Peer, far));
+    connected.map_err(|error| TlsError::within(&error).unwrap().code)?;
+    Ok(accepted.unwrap().1.transpose().map_err(|error| error.code)?.map(|certificate| certificate.subject.role))
+}
+
+#[tokio::test]
+async fn each_certificate_fault_has_its_own_code_in_both_directions() {
+    let (ca, other, now) = (Signer::generate().unwrap(), Signer::generate().unwrap(), wall_millis());
+    let (good, _dir) = machine(&ca, &trust(&ca), Voter, now);
+    for (issuer, cluster, issued, expected) in [
+        (&ca, "prod", now, Ok(Some(Voter))),
+        (&ca, "prod", now + DAY / 2, Ok(Some(Voter))),
+        (&other, "prod", now, Err(Code::WrongCa)),
+        (&ca, "test", now, Err(Code::WrongCa)),
+        (&ca, "prod", now - 31 * DAY, Err(Code::CertificateExpired)),
+        (&ca, "prod", now + 2 * DAY, Err(Code::ClockSkew)),
+    ] {
+        let (peer, _dir) = machine(issuer, &Trust { cluster: cluster.into(), ..trust(&ca) }, Voter, issued);
+        assert_eq!(handshake(&peer.enrolled().unwrap().client, &good).await, expected);
+        assert_eq!(handshake(&good.enrolled().unwrap().client, &peer).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_member_cannot_pose_as_a_node() {
+    let ca = Signer::generate().unwrap();
+    let (member, dir) = machine(&ca, &trust(&ca), Member, wall_millis());
+    for client in [ClientTls::pinned(ca.authority().id), ClientTls::from_ca_file(&dir.path().join("ca.pem")).unwrap()] {
+        assert_eq!(handshake(&client, &member).await, Err(Code::BadCertificate));
+    }
+}
+
+#[tokio::test]
+async fn sending_the_pinned_ca_is_not_enough() {
+    let (ca, other) = (Signer::generate().unwrap(), Signer::generate().unwrap());
+    let (impostor, dir) = machine(&other, &trust(&other), Voter, wall_millis());
+    let chain = std::fs::read_to_string(dir.path().join("cert.pem")).unwrap() + &to_pem(&ca.authority().chain);
+    impostor.with_files(move |files| files.save_certificate(&chain)).await.unwrap();
+    assert_eq!(handshake(&ClientTls::pinned(ca.authority().id), &impostor).await, Err(Code::WrongCa));
+    assert_eq!(handshake(&ClientTls::pinned(other.authority().id), &impostor).await, Ok(None));
+}
+
+#[tokio::test]
+async fn after_rotations_old_clients_work_and_old_machine_certificates_do_not() {
+    let mut ca = Signer::generate().unwrap();
+    let (old, dir) = machine(&ca, &trust(&ca), Member, wall_millis());
+    let client = ClientTls::from_ca_file(&dir.path().join("ca.pem")).unwrap();
+    for _ in 0..crate::limits::CA_CHAIN_MAX {
+        ca = Signer::generate().unwrap().succeeding(&ca).unwrap();
+        let (node, _dir) = machine(&ca, &trust(&ca), Voter, wall_millis());
+        assert_eq!(handshake(&client, &node).await, Ok(None));
+        assert_eq!(handshake(&ClientTls::pinned(ca.authority().id), &node).await, Ok(None));
+        assert_eq!(handshake(&old.enrolled().unwrap().client, &node).await, Err(Code::WrongCa));
+    }
+}
+
+#[tokio::test]
+async fn damaged_files_and_older_policies_change_nothing() {
+    let ca = Signer::generate().unwrap();
+    let required = Trust { revision: Revision(9), mode: TlsMode::Require, ..trust(&ca) };
+    let (tls, dir) = machine(&ca, &required, Voter, wall_millis());
+    assert_eq!(dir.path().join("key.pem").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    tls.adopt(Arc::new(Trust { revision: Revision(8), ..trust(&ca) })).await.unwrap();
+    std::fs::write(dir.path().join("key.pem"), Key::generate().unwrap().to_pem()).unwrap();
+    assert_eq!(tls.reload().await.err().unwrap().code, Code::BadCertificate);
+    assert_eq!(tls.mode(), Some(TlsMode::Require));
+    assert_eq!(handshake(&ClientTls::pinned(ca.authority().id), &tls).await, Ok(None));
+}

@@ -1,0 +1,175 @@
+//! Decides which commands a principal may propose.
+//!
+//! Invariants:
+//! - A member acts only for its own machine, and a program only within its token's roles.
+//! - Session IDs and fencing tokens are guessable, so they prove nothing. On the peer port, a session belongs to the
+//!   principal that opened it.
+
+use crate::access::Permission;
+use crate::audit::Principal;
+use crate::command::Command;
+use crate::lease::Lease;
+use crate::name::{LeaseName, MachineName, ServerName};
+use crate::refusal::Refusal;
+use crate::server::Placement;
+use crate::session::Owner;
+use crate::state::State;
+use crate::token::{FencingToken, SessionId};
+
+impl State {
+    /// Checks that a member or a program may propose a command. Other principals are checked by the receiving node.
+    ///
+    /// # Errors
+    /// [`Refusal::Denied`].
+    pub fn authorize(&self, principal: &Principal, command: &Command) -> Result<(), Refusal> {
+        let rule = match principal {
+            _ if matches!(command, Command::As { .. }) => "a command has one principal",
+            Principal::Member(_) if !self.allows(principal, command) => "a member acts only for its own machine",
+            Principal::Program(_) if !self.allows(principal, command) => {
+                "a program acts only within its token's roles, and on its own sessions"
+            }
+            _ => return Ok(()),
+        };
+        Err(Refusal::Denied(format!("{principal} may not request {}: {rule}", command.name())))
+    }
+
+    fn allows(&self, who: &Principal, command: &Command) -> bool {
+        let is = |machine: &MachineName| matches!(who, Principal::Member(own) if own == machine);
+        match command {
+            Command::Atomic { commands, .. } => {
+                // Conditions reveal the state.
+                self.grants(who, &Permission::Look) && commands.iter().all(|part| self.allows(who, part))
+            }
+
+            Command::OpenSession { .. } => self.grants(who, &Permission::Look),
+            Command::ReportProgram { session, .. } => {
+                self.grants(who, &Permission::Look) && self.may_use(who, *session)
+            }
+            Command::EndSession { session } => self.may_use(who, *session),
+            Command::AcquireOpening { acquire, .. } => self.may_hold(who, &acquire.lease),
+            Command::Acquire(acquire) => self.may_hold(who, &acquire.lease) && self.may_use(who, acquire.session),
+            Command::Withdraw { lease, session, .. } => self.may_hold(who, lease) && self.may_use(who, *session),
+            Command::Release { lease, token } => {
+                let grant = self.lease(lease).and_then(Lease::grant).filter(|grant| grant.token == *token);
+                self.may_hold(who, lease) && grant.is_none_or(|grant| self.may_use(who, grant.session))
+            }
+
+            Command::OpenMachine(open) => is(&open.machine),
+            Command::ReportSync { machine, .. }
+            | Command::ReportSyncUnder { machine, .. }
+            | Command::ReportPrepared { machine, .. } => is(machine),
+            Command::ReportServer { server, token, .. } => {
+                matches!(who, Principal::Member(_)) && self.machine_of(server, *token).is_none_or(is)
+            }
+
+            Command::Revoke { .. }
+            | Command::Cordon { .. }
+            | Command::RemoveMachine { .. }
+            | Command::PutServer { .. }
+            | Command::RemoveServer { .. }
+            | Command::SetWanted { .. }
+            | Command::Move { .. }
+            | Command::Restart { .. }
+            | Command::Pause { .. }
+            | Command::ConfirmDead { .. }
+            | Command::PutPolicy { .. }
+            | Command::Publish { .. }
+            | Command::RemoveSet { .. }
+            | Command::PutSet { .. }
+            | Command::PinSet { .. }
+            | Command::Resync { .. }
+            | Command::SteerRollout { .. }
+            | Command::ChangeToken { .. } => {
+                self.grants(who, &Permission::Look) && self.needs(command).iter().all(|need| self.grants(who, need))
+            }
+
+            Command::CloseSessions { .. }
+            | Command::EndDelay { .. }
+            | Command::Assign(_)
+            | Command::GiveUp { .. }
+            | Command::Settle { .. }
+            | Command::RaiseFeatureLevel { .. }
+            | Command::Relocate { .. }
+            | Command::Quarantine { .. }
+            | Command::ProveDead { .. }
+            | Command::EndPauses { .. }
+            | Command::NoteVoters { .. }
+            | Command::Suspect { .. }
+            | Command::Prepare { .. }
+            | Command::StepRollout { .. }
+            | Command::As { .. }
+            | Command::Tls(_)
+            | Command::Note(_) => false,
+        }
+    }
+
+    /// Returns whether the principal is a program whose token has this permission.
+    #[must_use]
+    pub fn grants(&self, who: &Principal, need: &Permission) -> bool {
+        matches!(who, Principal::Program(name) if self.access.tokens.get(name).is_some_and(|token| token.may(need)))
+    }
+
+    /// Returns whether a member or a program may renew, end or add to a session. A session that is not open needs no
+    /// protection.
+    #[must_use]
+    pub fn may_use(&self, who: &Principal, id: SessionId) -> bool {
+        match (self.session(id).map(|session| &session.owner), self.session_principals.get(&id)) {
+            (None, _) => matches!(who, Principal::Member(_)) || self.grants(who, &Permission::Look),
+            (Some(Owner::Machine(machine)), _) => matches!(who, Principal::Member(own) if own == machine),
+            (Some(_), Some(opener)) => **opener == *who,
+            // It was opened through the HTTP API, or before the move to TLS.
+            (Some(_), None) => self.needs_to_use(id).iter().all(|need| match need {
+                Permission::Hold(lease) => self.may_hold(who, lease),
+                need => self.grants(who, need),
+            }),
+        }
+    }
+
+    /// A member holds only the leases of its agent: a turn to drain, and the right to manage it by ssh.
+    fn may_hold(&self, who: &Principal, lease: &LeaseName) -> bool {
+        match (who, lease.as_str().split_once('/')) {
+            (Principal::Member(_), Some(("config-drain", slot))) => slot.parse::<u32>().is_ok(),
+            (Principal::Member(own), Some(("remote", machine))) => own.as_str() == machine,
+            _ => self.grants(who, &Permission::Hold(lease.clone())),
+        }
+    }
+
+    fn machine_of(&self, server: &ServerName, token: FencingToken) -> Option<&MachineName> {
+        match &self.server(server)?.placement {
+            Placement::Assigned(at) if at.token == token => Some(&at.machine),
+            Placement::Expired(at) if at.token == token => Some(&at.machine),
+            _ => None,
+        }
+    }
+
+    /// Returns the permissions that an access token needs for a command.
+    #[must_use]
+    pub fn needs(&self, command: &Command) -> Vec<Permission> {
+        match command {
+            Command::OpenSession { .. } => vec![Permission::HoldSome],
+            Command::AcquireOpening { acquire, .. } => vec![Permission::Hold(acquire.lease.clone())],
+            // A session is renewed as a whole, so only a caller that could renew it may add to it.
+            Command::Acquire(acquire) => {
+                let mut all = self.needs_to_use(acquire.session);
+                all.push(Permission::Hold(acquire.lease.clone()));
+                all
+            }
+            Command::Withdraw { lease, .. } | Command::Release { lease, .. } => vec![Permission::Hold(lease.clone())],
+            Command::EndSession { session } => self.needs_to_use(*session),
+            Command::Publish { sets, .. } => sets.iter().map(|it| Permission::Publish(it.set.clone())).collect(),
+            Command::SteerRollout { set, .. } | Command::Resync { set, .. } => vec![Permission::Publish(set.clone())],
+            Command::ChangeToken { .. } | Command::Tls(_) | Command::As { .. } => vec![Permission::Administer],
+            Command::Atomic { commands, .. } => commands.iter().flat_map(|part| self.needs(part)).collect(),
+            _ => vec![Permission::Operate],
+        }
+    }
+
+    fn needs_to_use(&self, id: SessionId) -> Vec<Permission> {
+        let leases = match self.session(id) {
+            Some(session) if matches!(session.owner, Owner::Machine(_)) => return vec![Permission::Operate],
+            Some(session) if !session.leases.is_empty() => Some(&session.leases),
+            _ => self.waits.get(&id).filter(|awaited| !awaited.is_empty()),
+        };
+        leases.map_or(vec![Permission::HoldSome], |leases| leases.iter().cloned().map(Permission::Hold).collect())
+    }
+}

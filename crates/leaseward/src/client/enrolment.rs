@@ -1,0 +1,141 @@
+//! Enrols a machine with a join token, and keeps a member's certificate current.
+//!
+//! Invariants: the private key never leaves the machine, and the token's secret is sent only to a node whose
+//! certificate is from the pinned CA.
+
+use std::sync::Arc;
+
+use leaseward_raft::net::connection::{CallError, Connection};
+use leaseward_raft::net::connector::Connector;
+use leaseward_raft::net::wire::{EnrolRequest, Hello, Issued, PROTOCOL, Purpose, RpcRequest, RpcResponse};
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_raft::runtime::random;
+use leaseward_raft::tls::tokens::Invitation;
+use leaseward_raft::tls::{ClientTls, Key, Tls, TlsFiles};
+use leaseward_state::tls::MachineRole;
+use leaseward_state::{Code, MachineName, UnixMillis};
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+use super::{Client, strange};
+use crate::error::{Error, Result};
+use crate::limits::{CHECK_IN_EACH, ENROL_WITHIN};
+
+/// A machine that wants a certificate.
+#[derive(Debug, Clone)]
+pub struct Applicant {
+    /// Peer addresses (`host:port`) of nodes.
+    pub addresses: Vec<String>,
+    /// The join token.
+    pub token: Invitation,
+    /// The machine's name.
+    pub name: MachineName,
+    /// Its role. Default: the token's.
+    pub role: Option<MachineRole>,
+}
+
+impl Applicant {
+    /// Checks the CA, the token, the name and the clock, without using the token or writing a file. Returns the
+    /// cluster's ID and what an enrolment would return, apart from the certificate.
+    ///
+    /// # Errors
+    /// As [`Applicant::enrol`].
+    pub async fn check(&self, files: &TlsFiles) -> Result<(u128, Issued)> {
+        let key = if files.has_pending_key() { files.pending_key()? } else { Key::generate()? };
+        self.request(&key, true).await
+    }
+
+    /// Uses the token, and saves the credentials. A call that failed or was cancelled can be repeated.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] with `LW0420` for a wrong CA, `LW0422` for a skewed clock, and `LW0423` or `LW0424` for a used
+    /// or invalid token.
+    pub async fn enrol(&self, files: &TlsFiles) -> Result<()> {
+        match self.request(&files.pending_key()?, false).await?.1 {
+            Issued { trust: Some(trust), certificate: Some(certificate), .. } => {
+                Ok(files.install(&trust, &certificate)?)
+            }
+            other => Err(strange(&RpcResponse::Issued(Box::new(other)))),
+        }
+    }
+
+    async fn request(&self, key: &Key, dry_run: bool) -> Result<(u128, Issued)> {
+        let connector = Connector::Program(ClientTls::pinned(self.token.pin), None);
+        let instance = random::unique();
+        let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance, purpose: Purpose::Client };
+        let deadline = Instant::now() + ENROL_WITHIN;
+        let mut last = "no node address is configured".to_owned();
+        for address in self.addresses.iter().cycle().take_while(|_| Instant::now() < deadline) {
+            let request = RpcRequest::Enrol(Box::new(EnrolRequest {
+                token: self.token.name.clone(),
+                secret: self.token.secret.clone(),
+                name: self.name.clone(),
+                role: self.role,
+                public_key: key.public(),
+                now: UnixMillis(wall_millis()),
+                dry_run,
+            }));
+            let exchange = async {
+                let node = Connection::open_with(&connector, address, &hello).await?;
+                Ok((node.cluster(), node.call(&request, ENROL_WITHIN).await?))
+            };
+            last = match exchange.await {
+                Ok((cluster, RpcResponse::Issued(issued))) => return Ok((cluster, *issued)),
+                Ok((_, RpcResponse::Failed { code, why })) | Err(CallError::Refused { code, why }) => {
+                    let may_pass = matches!(Code::parse(&code), Some(Code::Unavailable | Code::OutcomeUnknown))
+                        || code == Code::TlsUnavailable && self.addresses.len() > 1;
+                    if !may_pass {
+                        return Err(Error::Failed { code, why });
+                    }
+                    format!("{address}: {why}")
+                }
+                Ok((_, other)) => return Err(strange(&other)),
+                Err(error) => format!("{address}: {error}"),
+            };
+            sleep(ENROL_WITHIN / 50).await;
+        }
+        Err(Error::Unavailable(last))
+    }
+}
+
+/// Reloads a member's files, renews its certificate and follows the cluster's TLS policy, until it is dropped.
+/// `client` supplies the addresses. A node does this by itself.
+pub async fn keep_current(client: Client, tls: Tls) {
+    let (addresses, pin) = (Arc::clone(&client.shared.addresses), client.known().clone());
+    let client = Client::knowing(addresses, Connector::Machine(tls.clone()), pin);
+    let (mut failures, mut presented) = (0_u32, None);
+    loop {
+        let round = async {
+            let Some(own) = tls.reload().await? else { return Ok(false) };
+            // The node takes the key from the connection.
+            if presented.replace(own.certificate.subject.key) != Some(own.certificate.subject.key) {
+                client.rotate(client.turn()).await;
+            }
+            let request = RpcRequest::CheckIn { status: own.status(), known: own.trust.revision };
+            match client.ask(&request, CHECK_IN_EACH).await? {
+                RpcResponse::Issued(issued) => save(&tls, *issued).await,
+                other => Err(strange(&other)),
+            }
+        };
+        let result = round.await;
+        failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
+        if let (Err(error), 3) = (&result, failures) {
+            warn!(%error, "cannot update this machine's TLS credentials; retrying");
+        }
+        // A rotation waits for the report of a change.
+        sleep(if matches!(result, Ok(true)) { CHECK_IN_EACH / 20 } else { CHECK_IN_EACH }).await;
+    }
+}
+
+/// Returns whether there was anything new.
+async fn save(tls: &Tls, issued: Issued) -> Result<bool> {
+    let is_new = issued.trust.is_some() || issued.certificate.is_some();
+    if let Some(trust) = issued.trust {
+        tls.adopt(trust).await?;
+    }
+    if let Some(certificate) = issued.certificate {
+        tls.with_files(move |files| files.save_certificate(&certificate)).await?;
+        info!("certificate renewed");
+    }
+    Ok(is_new)
+}

@@ -1,0 +1,107 @@
+//! Appends the cluster's administrative writes to `audit.log` in a node's data directory, one JSON object per line.
+//!
+//! Invariants:
+//! - The saved position never passes a line that is not durable. After a crash, a line may appear twice.
+//! - Records that the state dropped while this node was away are reported in a `missed` line.
+//! - The file is opened for each write, so it can be rotated by renaming.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use leaseward_raft::Published;
+use leaseward_state::Revision;
+use leaseward_state::audit::AuditRecord;
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::warn;
+
+use crate::limits::AUDIT_EACH;
+
+const POSITION: &str = "audit.position";
+
+/// The revision and the number of the last record written.
+type Position = (Revision, u64);
+
+/// Runs until the node stops.
+pub(super) async fn run(mut published: watch::Receiver<Published>, dir: PathBuf) {
+    let saved = tokio::fs::read(dir.join(POSITION)).await.unwrap_or_default();
+    let (mut position, mut warned): (Position, _) = (serde_json::from_slice(&saved).unwrap_or_default(), false);
+    loop {
+        let records: Vec<_> = published.borrow_and_update().state.audit_after(position.0).cloned().collect();
+        if let Some(last) = records.last() {
+            let (dir, text, next) = (dir.clone(), lines(&records, position.1), (last.revision, last.number));
+            match tokio::task::spawn_blocking(move || append(&dir, &text, next)).await {
+                Ok(Ok(())) => (position, warned) = (next, false),
+                Ok(Err(error)) if !warned => {
+                    warned = true;
+                    warn!(%error, "cannot write the audit log; retrying");
+                }
+                _ => {}
+            }
+        } else if published.changed().await.is_err() {
+            return;
+        }
+        sleep(AUDIT_EACH).await;
+    }
+}
+
+fn lines(records: &[AuditRecord], written: u64) -> String {
+    let missed = records.first().map_or(0, |first| first.number.saturating_sub(written + 1));
+    let actions = records.iter().flat_map(|record| {
+        let at = jiff::Timestamp::from_millisecond(record.at.0 as i64).unwrap_or_default().to_string();
+        record.actions.iter().map(move |done| {
+            json!({
+                "at": at, "revision": record.revision.0, "principal": record.principal.to_string(),
+                "action": done.action, "object": done.object,
+            })
+        })
+    });
+    (missed > 0)
+        .then(|| json!({ "missed": missed }))
+        .into_iter()
+        .chain(actions)
+        .map(|line| format!("{line}\n"))
+        .collect()
+}
+
+fn append(dir: &Path, text: &str, position: Position) -> io::Result<()> {
+    let mut file = File::options().read(true).append(true).create(true).mode(0o600).open(dir.join("audit.log"))?;
+    let mut last = [b'\n'];
+    match file.metadata()?.len() {
+        0 => File::open(dir)?.sync_all()?,
+        size => file.read_exact_at(&mut last, size - 1)?,
+    }
+    // A full disk or a crash may have cut the last line short.
+    if last != [b'\n'] {
+        file.write_all(b"\n")?;
+    }
+    file.write_all(text.as_bytes())?;
+    file.sync_data()?;
+    fs::write(dir.join(POSITION), json!(position).to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use leaseward_state::UnixMillis;
+    use leaseward_state::audit::{Action, Principal};
+
+    use super::*;
+
+    #[test]
+    fn a_gap_is_reported_and_a_torn_line_does_not_damage_the_next() {
+        let actions = vec![Action { action: "stop".into(), object: "server/a\nb".into() }];
+        let principal = Principal::Anonymous("10.0.0.9".into());
+        let records = [AuditRecord { number: 5, revision: Revision(9), at: UnixMillis(0), principal, actions }];
+        assert_eq!(lines(&records, 4).lines().count(), 1);
+
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("audit.log"), "{\"torn").unwrap();
+        append(dir.path(), &lines(&records, 1), (Revision(9), 5)).unwrap();
+        let text = fs::read_to_string(dir.path().join("audit.log")).unwrap();
+        let parsed: Vec<serde_json::Value> = text.lines().skip(1).map(|line| line.parse().unwrap()).collect();
+        assert_eq!((&parsed[0]["missed"], &parsed[1]["principal"]), (&json!(3), &json!("anonymous:10.0.0.9")));
+    }
+}
