@@ -14,6 +14,7 @@ mod outage;
 mod publish;
 mod soak;
 mod sync;
+mod tls;
 
 use std::process::ExitCode;
 
@@ -49,6 +50,7 @@ const SYNC: &[(&str, Bench)] = &[("sync", |runtime| failover::on_hosts(runtime, 
 const LONG: &[(&str, Bench)] = &[
     ("members", |runtime| runtime.block_on(members::members())),
     ("load", |runtime| runtime.block_on(load::load())),
+    ("tls", |runtime| runtime.block_on(tls::cost())),
     ("soak", |runtime| runtime.block_on(soak::soak())),
 ];
 

@@ -190,7 +190,10 @@ async fn running_cluster_is_upgraded_without_restarting_a_server() {
         .expect("renewed");
     lab.set_binary(released);
     check(&lab, "released command line");
-    lab.works(&["server", "move", "web", "--to", "m2"]);
     let status: Value = lab.status().await.expect("a status");
     assert!(status["health"] == "ok" && status["warnings"].to_string().contains("voters_min=3"), "{status}");
+
+    lab.set_binary(binary());
+    crate::tls::migration::migrate(&lab, lease).await;
+    lab.works(&["server", "move", "web", "--to", "m2"]);
 }

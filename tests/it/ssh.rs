@@ -5,6 +5,7 @@
 
 mod apart;
 mod host;
+mod tls;
 
 use std::path::Path;
 use std::time::Duration;

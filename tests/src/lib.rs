@@ -9,6 +9,7 @@ pub mod execs;
 pub mod history;
 pub mod hosts;
 pub mod relay;
+pub mod site;
 pub mod stamps;
 
 use std::fs::{self, File};

@@ -65,10 +65,14 @@ impl Api {
         Ok(Client::with_connector(addresses, self.target.connector()))
     }
 
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.target.ca.is_some()
+    }
+
     /// Returns whether requests are encrypted or stay on this machine.
     pub(crate) fn is_confidential(&self) -> bool {
         let is_local = |address: &String| address.starts_with("unix:") || leaseward_raft::net::is_here(address);
-        self.target.ca.is_some() || self.target.api.iter().all(is_local)
+        self.is_encrypted() || self.target.api.iter().all(is_local)
     }
 
     /// Returns a client of the cluster that `target` means.

@@ -39,7 +39,10 @@ const STORAGE_BYTES_MIN: u64 = 1 << 20;
 const CONTENT_KEPT_MIN: Duration = Duration::from_secs(30);
 
 /// Default data directory. Only one agent per machine can use it.
-pub(crate) const DATA: &str = "/var/lib/leaseward";
+const DATA: &str = "/var/lib/leaseward";
+
+/// The settings file of the packaged unit.
+pub(crate) const UNIT_CONFIG: &str = "/etc/leaseward/leaseward.toml";
 
 /// This node.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]

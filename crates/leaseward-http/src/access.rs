@@ -8,6 +8,7 @@
 //! - A cluster that requires TLS is never open: without tokens, it serves only root and the agent's user, locally.
 
 pub(crate) mod caller;
+mod hook_output;
 mod host;
 pub(crate) mod reader;
 pub(crate) mod source;
@@ -59,7 +60,12 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
             return Fault::from(problem::of(Code::TlsRequired, "this cluster accepts only HTTPS")).into_response();
         }
         // Load balancers and monitoring must move to TLS before it is required.
-        _ if is_metrics || path == "/readyz" || path.starts_with("/v1/health/") => source.note_use(&api.replica, None),
+        Source::Plaintext(origin) => {
+            if let Some(route) = ["/metrics", "/readyz", "/v1/health"].into_iter().find(|route| path.starts_with(route))
+            {
+                api.replica.note_plaintext_probe(&origin, route);
+            }
+        }
         _ => {}
     }
     let Some(need) = need(request.method(), request.uri().path()) else { return next.run(request).await };
@@ -88,7 +94,12 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
     match bearer(&state, request.headers(), now).and_then(authorize) {
         Ok(caller) => {
             request.extensions_mut().insert(caller.clone());
-            while_allowed(&api, Some(caller), next.run(request).await)
+            // A publisher needs to see why the check of its own set failed.
+            let set = request.uri().path().strip_prefix("/v1/configs/").and_then(|rest| rest.split('/').next());
+            let to_see = set.and_then(|set| set.parse().ok()).map_or(Permission::Operate, Permission::Publish);
+            let hides = state.tls().trust.restricts_reads && request.method().is_safe() && !caller.token.may(&to_see);
+            let response = next.run(request).await;
+            while_allowed(&api, Some(caller), if hides { hook_output::hide(response) } else { response })
         }
         Err(fault) => {
             let mut response = fault.into_response();

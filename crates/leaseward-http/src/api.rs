@@ -153,7 +153,7 @@ impl Api {
         let committed =
             self.replica.propose(request).await.map_err(|error| Fault::from(problem::of_not_committed(&error)))?;
         if opens_session {
-            write.source.note_use(&self.replica, Some(SessionId(committed.revision.0)));
+            write.source.note_use(&self.replica, SessionId(committed.revision.0));
         }
         let reply = match committed.reply {
             Reply::Atomic(mut replies) if wrapped => replies.pop().unwrap_or(Reply::Done),

@@ -24,6 +24,7 @@ use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use leaseward_state::access::OUTPUT_FOLLOWS;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Hook, HookStep};
 use tokio::process::{Child, Command};
@@ -282,7 +283,7 @@ impl Program {
             }
         };
         let said = tail(&self.log, from);
-        fail(outcome, if said.is_empty() { how } else { format!("{how}: {said}") })
+        fail(outcome, if said.is_empty() { how } else { format!("{how}{OUTPUT_FOLLOWS}{said}") })
     }
 
     /// Starts it, unless it is later than `until` once its directory answers: its guard may be gone then.

@@ -160,6 +160,9 @@ pub const CERTIFICATE_CHECK_EACH: Duration = Duration::from_millis(500);
 /// A plaintext caller is listed for this long after its last request, or for its session's TTL if that is longer.
 pub const PLAINTEXT_LISTED_FOR: Duration = Duration::from_secs(5);
 
+/// The longest interval between plaintext health checks or scrapes that a node recognizes as periodic.
+pub const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(300);
+
 /// How often a node with a new address announces it. Peers use an announcement for five times as long.
 pub const ANNOUNCE_EACH: Duration = Duration::from_secs(1);
 

@@ -109,7 +109,9 @@ impl Tls {
     pub fn enrolled(&self) -> Result<Arc<Credentials>, TlsError> {
         self.credentials().ok_or_else(|| {
             let path = self.0.files.cert.display();
-            TlsError::unusable(format!("there is no certificate at {path}: enrol this machine with `leaseward join`"))
+            TlsError::unusable(format!(
+                "there is no certificate at {path}: run `leaseward join`, or after a restore `leaseward init --ca-cert`"
+            ))
         })
     }
 

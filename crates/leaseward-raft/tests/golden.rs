@@ -4,6 +4,7 @@
 //! run this test with `UPDATE_GOLDENFILES=1`. The resulting diff must contain only additions.
 
 mod golden_samples;
+mod permissions;
 
 use std::fmt::{Debug, Write as _};
 use std::sync::Arc;
@@ -90,7 +91,7 @@ macro_rules! check_enum {
 #[test]
 fn commands() {
     use Command::*;
-    check_enum!("command", samples::commands(), Command:
+    check_enum!("command", samples::tls::all_commands(), Command:
         OpenSession { .. }, OpenMachine(_), EndSession { .. }, CloseSessions { .. }, Acquire(_), Withdraw { .. },
         Release { .. }, Revoke { .. }, EndDelay { .. }, Cordon { .. }, RemoveMachine { .. }, PutServer { .. },
         RemoveServer { .. }, SetWanted { .. }, Move { .. }, Assign(_), GiveUp { .. }, ReportServer { .. },
@@ -98,7 +99,8 @@ fn commands() {
         AcquireOpening { .. }, RaiseFeatureLevel { .. }, Restart { .. }, Pause { .. }, ConfirmDead { .. },
         PutPolicy { .. }, Relocate { .. }, Quarantine { .. }, ProveDead { .. }, EndPauses { .. },
         NoteVoters { .. }, Suspect { .. }, Prepare { .. }, ReportPrepared { .. }, PutSet { .. }, PinSet { .. }, Resync { .. },
-        SteerRollout { .. }, StepRollout { .. }, ReportProgram { .. }, ChangeToken { .. }, ReportSyncUnder { .. });
+        SteerRollout { .. }, StepRollout { .. }, ReportProgram { .. }, ChangeToken { .. }, ReportSyncUnder { .. },
+        As { .. }, Tls(_), Note(_));
     check("request", &samples::requests());
 }
 
@@ -163,18 +165,21 @@ fn replies_and_refusals() {
     check_enum!("reply", samples::replies(), Reply:
         Reply::Done, Reply::Session(_), Reply::Granted { .. }, Reply::Queued { .. }, Reply::Version(_),
         Reply::Versions(_), Reply::Atomic(_), Reply::Refused(_));
-    check_enum!("refusal", samples::refusals(), Refusal:
+    check_enum!("refusal", samples::tls::all_refusals(), Refusal:
         Refusal::Invalid(_), Refusal::Ttl { .. }, Refusal::TooMany { .. }, Refusal::NotFound { .. },
         Refusal::Exists { .. }, Refusal::Held { .. }, Refusal::Delayed { .. }, Refusal::StaleToken { .. },
         Refusal::NoSession { .. }, Refusal::Version { .. }, Refusal::Outdated(_), Refusal::InUse { .. },
         Refusal::Part { .. }, Refusal::FeatureLevel { .. },
-        Refusal::ConfigFull { .. });
+        Refusal::ConfigFull { .. },
+        Refusal::Denied(_), Refusal::JoinTokenUsed { .. }, Refusal::JoinTokenInvalid { .. });
 }
 
 #[test]
 fn roles() {
     use leaseward_state::access::Role::{self, Admin, Holder, Operator, Publisher, Viewer};
-    check_enum!("role", samples::roles(), Role: Viewer, Operator, Publisher(_), Holder(_), Admin);
+    check_enum!("role", [samples::roles(), vec![Role::Metrics]].concat(), Role:
+        Viewer, Operator, Publisher(_), Holder(_), Admin,
+        Role::Metrics);
 }
 
 #[test]
@@ -184,14 +189,16 @@ fn records_and_their_names() {
     use leaseward_state::record::{Record, RecordKey};
     use leaseward_state::server::{Placement, Readiness};
     use leaseward_state::session::{Owner, SessionEnd};
-    check_enum!("record_key", samples::record_keys(), RecordKey:
+    check_enum!("record_key", samples::tls::all_record_keys(), RecordKey:
         RecordKey::Meta, RecordKey::Machine(_), RecordKey::Session(_), RecordKey::Lease(_), RecordKey::Server(_),
         RecordKey::Set(_), RecordKey::Version(..), RecordKey::Sync(..), RecordKey::Answer(_), RecordKey::Ledger(..),
-        RecordKey::Policy, RecordKey::Program(_), RecordKey::Access, RecordKey::Forgotten(_), RecordKey::InitialLevel);
-    check_enum!("record", samples::records(), Record:
+        RecordKey::Policy, RecordKey::Program(_), RecordKey::Access, RecordKey::Forgotten(_), RecordKey::InitialLevel,
+        RecordKey::Tls, RecordKey::Enrolment(_), RecordKey::Audit(_));
+    check_enum!("record", samples::tls::all_records(), Record:
         Record::Meta(_), Record::Machine(_), Record::Session(_), Record::Lease(_), Record::Server(_), Record::Set(_),
         Record::Version(_), Record::Sync(_), Record::Answer(_), Record::Ledger(_), Record::Policy(_),
-        Record::Program(_), Record::Access(_), Record::SyncUnder(..), Record::Forgotten(_), Record::InitialLevel(_));
+        Record::Program(_), Record::Access(_), Record::SyncUnder(..), Record::Forgotten(_), Record::InitialLevel(_),
+        Record::Tls(_), Record::Enrolment(_), Record::Audit(_), Record::SessionOf(..));
     check_enum!("placement", samples::placements(), Placement:
         Placement::Unplaced { .. }, Placement::Assigned(_), Placement::Expired(_), Placement::Failed { .. });
     check_enum!("lease_state", samples::lease_states(), LeaseState: LeaseState::Held(_), LeaseState::Delayed { .. });
@@ -201,7 +208,7 @@ fn records_and_their_names() {
     check_enum!("session_end", vec![SessionEnd::Ended, SessionEnd::Expired, SessionEnd::Superseded], SessionEnd:
         SessionEnd::Ended, SessionEnd::Expired, SessionEnd::Superseded);
     check_enum!("owner", samples::owners(), Owner: Owner::Machine(_), Owner::Client(_));
-    check_enum!("event", samples::events(), Event:
+    check_enum!("event", samples::tls::all_events(), Event:
         Event::SessionOpened { .. }, Event::SessionEnded { .. }, Event::LeaseGranted { .. }, Event::LeaseEnded { .. },
         Event::LeaseQueued { .. }, Event::MachineCordoned { .. }, Event::MachineRemoved { .. },
         Event::ServerDefined { .. }, Event::ServerRemoved { .. }, Event::ServerWanted { .. },
@@ -212,7 +219,8 @@ fn records_and_their_names() {
         Event::PolicyChanged { .. }, Event::VotersChanged { .. },
         Event::MachineSuspected { .. }, Event::ServerPrepared { .. }, Event::SetDefined { .. }, Event::SetPinned { .. },
         Event::RolloutChanged { .. }, Event::Restored { .. }, Event::ProgramReported { .. },
-        Event::TokenChanged { .. });
+        Event::TokenChanged { .. },
+        Event::TlsChanged { .. }, Event::Requested(_));
     check_enum!("readiness", samples::readinesses(), Readiness:
         Readiness::Preparing, Readiness::Ready, Readiness::Lacking(_));
 }
@@ -239,7 +247,7 @@ fn the_wire() {
         Purpose::Control, Purpose::Bulk, Purpose::Client);
     check("hello", &samples::hellos());
     check_enum!("welcome", samples::welcomes(), Welcome: Welcome::Welcome { .. }, Welcome::Refused { .. });
-    check_enum!("ask", samples::asks(), RpcRequest:
+    check_enum!("ask", samples::tls::all_asks(), RpcRequest:
         RpcRequest::Append { .. }, RpcRequest::Vote { .. }, RpcRequest::PreVote { .. }, RpcRequest::Confirm { .. },
         RpcRequest::Recall { .. }, RpcRequest::SnapshotBegin { .. }, RpcRequest::SnapshotPiece { .. },
         RpcRequest::SnapshotEnd { .. }, RpcRequest::TakeOver { .. }, RpcRequest::Propose(_), RpcRequest::Renew(_),
@@ -247,14 +255,17 @@ fn the_wire() {
         RpcRequest::Status, RpcRequest::MissingBlobs(_), RpcRequest::GetBlob(_), RpcRequest::PutBlobs(_),
         RpcRequest::Ping, RpcRequest::Questions { .. }, RpcRequest::Answered { .. }, RpcRequest::Told { .. },
         RpcRequest::GetFrames(_), RpcRequest::PutFrames(_), RpcRequest::Delta { .. }, RpcRequest::Set { .. },
-        RpcRequest::Drained { .. }, RpcRequest::PutDelta(_), RpcRequest::Full, RpcRequest::Digest(_));
-    check_enum!("answer", samples::answers(), RpcResponse:
+        RpcRequest::Drained { .. }, RpcRequest::PutDelta(_), RpcRequest::Full, RpcRequest::Digest(_),
+        RpcRequest::Authenticate(_), RpcRequest::Enrol(_), RpcRequest::CheckIn { .. }, RpcRequest::AuthorityKey(_),
+        RpcRequest::PlaintextCallers, RpcRequest::Announce { .. });
+    check_enum!("answer", samples::tls::all_answers(), RpcResponse:
         RpcResponse::Appended(_), RpcResponse::Voted { .. }, RpcResponse::Yes(_), RpcResponse::Recalled { .. },
         RpcResponse::SnapshotAt(_), RpcResponse::Done, RpcResponse::SnapshotInstalled { .. }, RpcResponse::Proposed(_),
         RpcResponse::Renewed(_), RpcResponse::ReadPoint(_), RpcResponse::View(_), RpcResponse::Joined { .. },
         RpcResponse::Status(_), RpcResponse::Missing(_), RpcResponse::Blob(_), RpcResponse::Failed { .. },
         RpcResponse::Question(_), RpcResponse::Told(_), RpcResponse::Frames { .. }, RpcResponse::Delta(_),
-        RpcResponse::Set(_), RpcResponse::Digest(_));
+        RpcResponse::Set(_), RpcResponse::Digest(_),
+        RpcResponse::Issued(_), RpcResponse::AuthorityKey(_), RpcResponse::PlaintextCallers(_), RpcResponse::Address(_));
     check_enum!("about", samples::about(), AgentQueryKind:
         AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. });
     check_enum!("told", samples::told(), AgentQueryResult:
@@ -361,4 +372,18 @@ fn an_entry_is_what_its_position_begins_with() {
     let entry = Entry { position: samples::position(), payload: Payload::Blank };
     let bytes = codec::encode(&entry);
     assert_eq!(codec::decode::<LogPosition>("position", &bytes[..24]), Ok(entry.position));
+}
+
+#[test]
+fn tls_and_principals() {
+    use leaseward_state::audit::Principal as P;
+    use leaseward_state::tls::MachineRole::{self, Member, Voter, Witness};
+    use leaseward_state::tls::TlsChange::{self, *};
+    use leaseward_state::tls::TlsMode::{self, Accept, Prefer, Require};
+    check_enum!("principal", samples::tls::principals(), P:
+        P::Node(_), P::Member(_), P::Program(_), P::Token(_), P::JoinToken(_), P::Local { .. }, P::Anonymous(_));
+    check_enum!("tls_change", samples::tls::changes(), TlsChange:
+        Init { .. }, Raise { .. }, JoinToken(..), Enrol(_), Report(..), Renew(_), Revoke(_), Rotate(_), AdvanceRotation);
+    check_enum!("tls_mode", vec![Accept, Prefer, Require], TlsMode: Accept, Prefer, Require);
+    check_enum!("machine_role", vec![Member, Witness, Voter], MachineRole: Member, Witness, Voter);
 }

@@ -30,7 +30,11 @@ impl State {
             }
             _ => return Ok(()),
         };
-        Err(Refusal::Denied(format!("{principal} may not request {}: {rule}", command.name())))
+        let what = match command {
+            Command::Acquire(acquire) | Command::AcquireOpening { acquire, .. } => format!("lease/{}", acquire.lease),
+            other => other.name().to_owned(),
+        };
+        Err(Refusal::Denied(format!("{principal} may not request {what}: {rule}")))
     }
 
     fn allows(&self, who: &Principal, command: &Command) -> bool {

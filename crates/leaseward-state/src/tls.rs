@@ -123,6 +123,8 @@ pub struct JoinToken {
     pub machine: Option<MachineName>,
     /// Whether it may replace the enrolled key of that machine.
     pub replace: bool,
+    /// Whether it adds a key to those of that member, for another ssh gateway.
+    pub gateway: bool,
     /// When it expires.
     pub until: UnixMillis,
     /// The key that it enrolled.

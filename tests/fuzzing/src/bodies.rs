@@ -37,6 +37,12 @@ pub const BODIES: &[Body] = bodies! {
     ConfirmDead: r#"{"confirm":"alfa","by":"me"}"#;
     Cordon: r#"{"reason":"disk","for":"10m","quarantine":true}"#;
     CreateToken: r#"{"secret_hash":"00","roles":["admin","config:app"],"ttl":"30d","by":"me"}"#;
+    CreateJoinToken: r#"{"secret_hash":"00","role":"member","machine":"alfa","replace":true,"ttl":"1h"}"#;
+    InitCa: r#"{"ca":{"certificate":"c","key":"k"},"cert_ttl":"30d"}"#;
+    RenewCertificates: r#"{"name":"alfa"}"#;
+    RequireTls: r#"{"force":true,"restrict_reads":true}"#;
+    RevokeCertificate: r#"{"name":"alfa"}"#;
+    RotateCa: r#"{"ca":{"certificate":"c","key":"k"}}"#;
     MissingBlobs: r#"{"digests":["00","ff"]}"#;
     OpenSession: r#"{"name":"batch","ttl":"10s"}"#;
     PinView: r#"{"machine":"alfa","version":3,"by":"me","why":"a test"}"#;

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
 use crate::output::diagnostic::Diagnostic;
+use crate::settings::{Settings, UNIT_CONFIG};
 
 /// The API of a node on this machine.
 const DEFAULT_API: &str = "127.0.0.1:7420";
@@ -115,7 +116,19 @@ impl Target {
             None => selected(global)?,
         };
         let is_listed = chosen.is_some();
-        let context = chosen.unwrap_or_else(local);
+        let mut context = chosen.unwrap_or_else(local);
+        let is_socket = |address: &String| address.starts_with("unix:");
+        if context.api.iter().all(is_socket) {
+            // The socket is the way back in after a token is lost.
+            context.token_file.take_if(|file| !file.exists());
+        } else if global.addr.is_none()
+            && is_listed
+            && context.ca_file.is_some()
+            && global.token_file.as_ref().or(global.ca_file.as_ref()).is_some()
+        {
+            // The socket would ignore the credentials that the user chose.
+            context.api.retain(|address| !is_socket(address));
+        }
         let ca = global.ca_file.clone().or(context.ca_file);
         let ca = ca.map(|file| ClientTls::from_ca_file(&file).map(|trusted| (file, trusted))).transpose()?;
         if ca.is_none() && context.api.iter().any(|address| address.starts_with("https://")) {
@@ -162,8 +175,11 @@ fn local() -> Context {
     let socket = std::env::var_os("LEASEWARD_SOCKET").map_or_else(|| PathBuf::from(SOCKET), PathBuf::from);
     let there = std::fs::metadata(&socket).is_ok_and(|found| found.file_type().is_socket());
     let socket = there.then(|| format!("unix:{}", socket.display()));
-    let files = TlsFiles::in_dir(Path::new(crate::settings::DATA).join("tls"));
-    let ca_file = files.trust().is_ok_and(|trust| trust.mode >= TlsMode::Prefer).then_some(files.ca);
+    let settings = Settings::read(Path::new(UNIT_CONFIG)).unwrap_or_default();
+    let files = settings.tls_files();
+    let uses_tls = settings.expects_certificate() && !settings.tls.plain
+        || files.trust().is_ok_and(|trust| trust.mode >= TlsMode::Prefer);
+    let ca_file = Some(files.ca).filter(|ca| uses_tls && ca.exists());
     Context { api: socket.into_iter().chain([DEFAULT_API.to_owned()]).collect(), token_file: None, ca_file }
 }
 

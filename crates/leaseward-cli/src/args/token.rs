@@ -45,7 +45,8 @@ pub(crate) struct TokenArguments {
     /// Name of the token.
     pub(crate) name: String,
     /// Role to grant: metrics, viewer, operator, publisher:SET, publisher:PREFIX*, holder:PREFIX or admin; repeat for
-    /// several. With --join, the highest role: voter (the default), witness or member.
+    /// several. With --join, the highest role: voter, witness or member. Default: voter, or with --replace the
+    /// machine's role.
     #[arg(long, required_unless_present = "join")]
     pub(crate) role: Vec<String>,
     /// Expire the token after this duration, such as 30d. Default: never, or 1h with --join.
@@ -60,4 +61,7 @@ pub(crate) struct TokenArguments {
     /// Let only the machine NAME use the join token, and revoke that machine's earlier certificate when it does.
     #[arg(long, requires = "join")]
     pub(crate) replace: bool,
+    /// Let one more `remote run` gateway manage the member NAME, beside those that are enrolled.
+    #[arg(long, requires = "join", conflicts_with = "replace")]
+    pub(crate) gateway: bool,
 }

@@ -130,6 +130,11 @@ pub(crate) async fn recover(
         note!("never start these nodes with their old data, or two clusters may run: {}", recovered.others.join(", "));
     }
     note!("next: set `node.data` to {} and start the agent; other voters join it with empty directories", to.display());
+    if to.join("tls").exists() {
+        for name in &recovered.others {
+            note!("then, before that node joins again: leaseward cert revoke {name}");
+        }
+    }
     Ok(())
 }
 

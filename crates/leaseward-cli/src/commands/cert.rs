@@ -145,6 +145,9 @@ pub(crate) fn own_ca(arguments: &OwnCaArguments) -> Result<Option<(Signer, OwnCa
             .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display())))
     };
     let (certificate, key) = (read(file)?, read(arguments.ca_key.as_ref().unwrap_or(file))?);
+    if !key.contains("PRIVATE KEY") {
+        return Err(Diagnostic::new(Code::BadCertificate, "the CA's private key is missing").hint("--ca-key FILE"));
+    }
     let signer = Signer::import(certificate.as_bytes(), key.as_bytes()).map_err(|error| error.about(file.display()))?;
     Ok(Some((signer, OwnCa { certificate, key })))
 }

@@ -75,7 +75,14 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
         NodeCommand::Rm { node } => {
             session.confirm(&format!("This removes node {node} from the cluster."))?;
             let id = id(api, &node).await?;
+            let has_ca =
+                api.is_encrypted() && api.get::<Value>("/v1/tls").await.is_ok_and(|tls| tls["pin"].is_string());
             let _: Value = api.call(Method::DELETE, node_route(id), None::<&()>).await?;
+            if has_ca {
+                note!(
+                    "{node} still has the CA key. Erase its disk, or run `leaseward cert rotate-ca` and update clients."
+                );
+            }
             done(format!("{node} is no longer part of the cluster"))
         }
         NodeCommand::TransferLeader { to } => {

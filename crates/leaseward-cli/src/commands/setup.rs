@@ -26,10 +26,7 @@ use crate::args::{Global, SetupArguments};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::note;
 use crate::session::ask_to_continue;
-use crate::settings::{Role, Settings};
-
-/// The settings file of the packaged unit.
-const UNIT_CONFIG: &str = "/etc/leaseward/leaseward.toml";
+use crate::settings::{Role, Settings, UNIT_CONFIG};
 
 /// How long a started agent may take to reach its cluster.
 const STARTED_WITHIN: Duration = Duration::from_secs(60);
@@ -67,9 +64,10 @@ fn save_context(
         context.ca_file = Some(settings.tls_files().ca);
     }
     context.token_file = token.or(context.token_file.take());
-    // The local socket needs no token.
-    let socket = settings.socket().filter(|_| context.token_file.is_none() && settings.node.role != Role::Member);
-    for address in socket.map(|path| format!("unix:{}", path.display())).into_iter().chain(api) {
+    // The local socket needs no token, and survives a change of address.
+    let socket = settings.socket().filter(|_| settings.node.role != Role::Member && context.api.is_empty());
+    let socket = Vec::from_iter(socket.map(|path| format!("unix:{}", path.display())));
+    for address in if context.token_file.is_some() { [api, socket] } else { [socket, api] }.concat() {
         if !address.is_empty() && !context.api.contains(&address) {
             context.api.push(address);
         }

@@ -125,13 +125,18 @@ async fn register<T>(
 }
 
 async fn create_join(session: &Session, arguments: TokenArguments) -> Result<(), Diagnostic> {
-    let TokenArguments { name, replace, .. } = &arguments;
+    let TokenArguments { name, replace, gateway, .. } = &arguments;
+    let tls: TlsStatus = session.api.get("/v1/tls").await?;
+    // A replacement must not gain rights by default.
+    let namesakes = tls.items.iter().filter(|known| *replace && known.name == *name);
+    let replaced = namesakes.min_by_key(|known| known.state == "revoked");
     let role = match &arguments.role[..] {
-        [] => "voter".to_owned(),
+        [] if *gateway => "member".to_owned(),
+        [] => replaced.map_or("voter", |known| &known.role).to_owned(),
         [role] => role.clone(),
         _ => return Err(Diagnostic::new(Code::BadValue, "a join token takes one --role")),
     };
-    let tls: TlsStatus = session.api.get("/v1/tls").await?;
+
     let pin = tls.pin.as_deref().and_then(Digest::parse).ok_or_else(|| {
         Diagnostic::new(Code::WrongState, "the cluster has no CA, so it cannot enrol machines")
             .hint("leaseward cert init      start moving a plaintext cluster to TLS")
@@ -143,13 +148,14 @@ async fn create_join(session: &Session, arguments: TokenArguments) -> Result<(),
     let body = CreateJoinToken {
         secret_hash: hash(&token.secret.0).to_string(),
         role,
-        machine: replace.then(|| name.clone()),
+        gateway: *gateway,
+        machine: (replace | gateway).then(|| name.clone()),
         replace: *replace,
         ttl: arguments.ttl.map(Into::into),
     };
     let request = session.api.call(Method::PUT, Route::join_token(name)?, Some(&body));
     let made: JoinToken = register(session, &token.reveal(), &arguments, request).await?;
-    note!("✓ join token {name} enrols one machine, until {}", made.until);
+    note!("✓ join token {name} enrols one {}, until {}", made.role, made.until);
     match &arguments.to {
         Some(path) => note!("  copy it there, and run: leaseward join {address} --token-file {}", path.display()),
         None => {

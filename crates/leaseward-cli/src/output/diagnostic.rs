@@ -20,7 +20,7 @@ impl Diagnostic {
     pub(crate) fn new(code: impl Into<String>, what: impl Into<String>) -> Self {
         let (code, mut what) = (code.into(), what.into());
         // Some errors say their code themselves.
-        if let Some(rest) = what.strip_prefix(&format!("{code}: ")).map(str::to_owned) {
+        while let Some(rest) = what.strip_prefix(&format!("{code}: ")).map(str::to_owned) {
             what = rest;
         }
         let exit = exit_code(&code);

@@ -13,6 +13,9 @@ use crate::fake::{Fake, ok, refusal, set, stderr, version};
 const REFUSED: &[&str] = &[
     "dev",
     "agent",
+    "init",
+    "join",
+    "cert export-ca",
     "doctor",
     "machine check",
     "run",

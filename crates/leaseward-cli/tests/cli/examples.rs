@@ -128,7 +128,7 @@ fn every_example_does_what_its_help_says() {
     let mut all: Vec<String> = Vec::new();
     walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
         for line in examples(command) {
-            if !all.contains(&line) && !LAST.contains(&line.as_str()) {
+            if !all.contains(&line) && !is_of_setup(&line) && !LAST.contains(&line.as_str()) {
                 all.push(line);
             }
         }
@@ -160,6 +160,36 @@ fn every_example_does_what_its_help_says() {
         wrong.extend(failure(&stage, line));
     }
     assert!(wrong.is_empty(), "{} of {} examples:\n{}", wrong.len(), all.len() + LAST.len(), wrong.join("\n"));
+}
+
+/// These examples need the default paths and an address of their own.
+fn is_of_setup(line: &str) -> bool {
+    line.split(' ').nth(1).is_some_and(|command| ["init", "join", "cert"].contains(&command))
+}
+
+#[test]
+fn every_setup_example_works_on_a_private_host() {
+    let script = include_str!("setup-examples");
+    walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
+        for line in examples(command).iter().filter(|line| is_of_setup(line)) {
+            assert!(script.lines().any(|step| step == line), "setup-examples lacks: {line}");
+        }
+    });
+    let bin = std::path::Path::new(env!("CARGO_BIN_EXE_leaseward")).with_file_name("");
+    let home = tempfile::tempdir().unwrap();
+    let isolated = |script: &str| {
+        let mut shell = std::process::Command::new("unshare");
+        shell
+            .args(["-rmnupf", "--mount-proc", "--kill-child", "bash", "-ec", script])
+            .current_dir(home.path())
+            .env_clear();
+        shell.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", bin.display())).output()
+    };
+    if !isolated("ip link add a type veth; openssl version").is_ok_and(|probe| probe.status.success()) {
+        return println!("left out: it needs user namespaces, ip and openssl");
+    }
+    let output = isolated(script).unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// Returns an example with the numbers that versions 1 and 2 have by now: the set is made anew again and again, and goes on counting.

@@ -42,10 +42,12 @@ impl Source {
         }
     }
 
-    /// Records a plaintext request that would fail once TLS is required.
-    pub(crate) fn note_use(&self, replica: &Replica, session: Option<SessionId>) {
-        if let Self::Plaintext(origin) = self {
-            replica.note_plaintext(origin, session);
+    /// Records whether a session would be lost once TLS is required.
+    pub(crate) fn note_use(&self, replica: &Replica, session: SessionId) {
+        match self {
+            Self::Plaintext(origin) => replica.note_plaintext(origin, Some(session)),
+            Self::Tls(origin) => replica.forget_plaintext(origin, session),
+            Self::Socket(_) | Self::Unknown => {}
         }
     }
 }

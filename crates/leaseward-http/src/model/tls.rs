@@ -115,6 +115,9 @@ pub struct CreateJoinToken {
     /// Whether it may replace the key of that machine.
     #[serde(default)]
     pub replace: bool,
+    /// Whether it adds a key to those of that member, for another ssh gateway.
+    #[serde(default)]
+    pub gateway: bool,
     /// Time until it expires. Default: one hour.
     #[serde(default)]
     pub ttl: Option<Duration>,

@@ -63,6 +63,7 @@ async fn create(
         role: body.role.parse().map_err(|refusal| api.refused(&refusal))?,
         machine: body.machine.as_deref().map(name).transpose()?,
         replace: body.replace,
+        gateway: body.gateway,
         until: UnixMillis(wall_millis().saturating_add(body.ttl.unwrap_or(JOIN_TOKEN_TTL.into()).millis())),
         used_by: None,
     };

@@ -113,7 +113,7 @@ async fn renew(
         let state = api.here();
         body.sessions.iter().try_for_each(|one| caller.may_renew(&state, one.session.into()))?;
     }
-    body.sessions.iter().for_each(|one| write.source.note_use(&api.replica, Some(one.session.into())));
+    body.sessions.iter().for_each(|one| write.source.note_use(&api.replica, one.session.into()));
     let renewals: Vec<_> =
         body.sessions.iter().map(|one| Renewal { session: one.session.into(), known: one.known.into() }).collect();
     let answers = confirmed(&api, renewals).await?;
@@ -165,7 +165,7 @@ async fn keep_alive(
     if let Some(caller) = &write.caller {
         caller.may_renew(&state, session)?;
     }
-    write.source.note_use(&api.replica, Some(session));
+    write.source.note_use(&api.replica, session);
     // Only the leader's response proves that the lease is still held.
     match confirmed(&api, vec![Renewal { session, known: Revision(0) }]).await?.pop() {
         Some(wire::Renewed::Alive { leases: Some(held), .. }) if held.leases.contains(&(lease.clone(), token)) => {

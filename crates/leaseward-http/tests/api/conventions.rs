@@ -59,6 +59,13 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         // Refused, as the first token is an administrator's: everything else here is asked without one.
         ask("PUT", "/v1/tokens/eye", Some(json!({ "secret_hash": digest.to_string(), "roles": ["viewer"] }))),
         ask("DELETE", "/v1/tokens/eye", None),
+        ask("PUT", "/v1/join-tokens/n", Some(json!({ "secret_hash": digest.to_string(), "role": "member" }))),
+        ask("DELETE", "/v1/join-tokens/n", None),
+        ask("POST", "/v1/tls/init", None),
+        ask("POST", "/v1/tls/require", None),
+        ask("POST", "/v1/tls/renew", None),
+        ask("POST", "/v1/tls/revoke", Some(json!({ "name": "m1" }))),
+        ask("POST", "/v1/tls/rotate", None),
         ask("POST", "/v1/blobs/missing", Some(json!({ "digests": [] }))),
         ask("PUT", &format!("/v1/blobs/{digest}"), None),
         ask("POST", "/v1/blobs", None),

@@ -141,7 +141,13 @@ impl Shared {
         let name = MachineName::new(request.name.as_str()).map_err(|bad| TlsError::new(Code::Invalid, bad))?;
         let subject = Subject { key: Key::id_of(&request.public_key)?, name, role };
         let enrol = Enrol { token: request.token, hash: hash(&request.secret.0), subject: subject.clone(), now };
-        let is_used = state.check_enrol(&enrol)?.used_by.is_some();
+        let token = state.check_enrol(&enrol)?;
+        let is_used = token.used_by.is_some();
+        if token.replace && !is_used && self.is_running(&subject.name).await {
+            let why =
+                format!("{} is still running, and would lose its certificate: stop its agent first", subject.name);
+            return Err(TlsError::new(Code::NodeNameTaken, why));
+        }
         self.signer(state.authority()?).await?;
         let (mut trust, mut certificate) = (Arc::clone(&state.tls().trust), None);
         if !request.dry_run {
@@ -155,6 +161,18 @@ impl Shared {
         }
         let nodes = self.status().membership.nodes.into_values().collect();
         Ok(RpcResponse::Issued(Box::new(Issued { role, trust: Some(trust), certificate, nodes })))
+    }
+
+    /// Returns whether an enrolled machine of this name takes part in the cluster.
+    async fn is_running(&self, name: &MachineName) -> bool {
+        let state = self.state();
+        let Some(known) = state.enrolments_of(name.as_str()).next() else { return false };
+        for (id, node) in self.status().membership.nodes {
+            if node.name == name.as_str() && self.is_well(id).await {
+                return true;
+            }
+        }
+        !known.subject.role.is_node() && state.machine(name).is_some_and(|machine| machine.session.is_some())
     }
 
     pub(super) async fn check_in(

@@ -6,6 +6,7 @@ mod log;
 mod records;
 mod servers;
 mod sets;
+pub(crate) mod tls;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use super::Outcome;
+use crate::access::Permission;
 use crate::audit::{Action, AuditRecord, Principal};
 use crate::command::Command;
 use crate::event::Event;
-use crate::limits::LEDGER_MAX;
+use crate::limits::{LEDGER_MAX, MACHINES_MAX, SESSIONS_MAX};
 use crate::record::RecordKey;
+use crate::refusal::Refusal;
 use crate::state::State;
 use crate::token::{Revision, SessionId, Term};
 
@@ -16,6 +18,12 @@ impl State {
     #[must_use]
     pub fn principal_at(&self, revision: Revision) -> Option<&Principal> {
         self.audit.get(&revision).map(|record| &record.principal)
+    }
+
+    /// Returns the member or program that opened a session over TLS on the peer port.
+    #[must_use]
+    pub fn opener(&self, session: SessionId) -> Option<&Principal> {
+        self.session_principals.get(&session).map(Arc::as_ref)
     }
 
     /// Returns the kept audit records after `revision`, oldest first.
@@ -31,6 +39,13 @@ impl State {
         events: &mut Vec<Event>,
     ) -> Outcome {
         self.authorize(principal, command)?;
+        if matches!(command, Command::OpenSession { .. } | Command::AcquireOpening { .. }) {
+            // Holders leave sessions for machines, and everyone else leaves some for holders.
+            let max = SESSIONS_MAX - MACHINES_MAX * if self.grants(principal, &Permission::HoldSome) { 1 } else { 2 };
+            if self.sessions.len() >= max {
+                return Err(Refusal::TooMany { what: "open sessions".into(), max: max as u64 });
+            }
+        }
         let reply = self.dispatch(command, term, events)?;
         match command {
             Command::OpenSession { .. } | Command::AcquireOpening { .. } => {

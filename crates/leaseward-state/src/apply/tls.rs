@@ -77,7 +77,9 @@ impl State {
         if known.is_some_and(|known| known.revoked || known.subject != *subject) {
             return in_use("its key is revoked, or enrolled under another name or role".into());
         }
-        if !token.replace && self.enrolments_of(subject.name.as_str()).any(|other| other.subject != *subject) {
+        let conflicts =
+            |other: &Enrolment| other.subject != *subject && (!token.gateway || other.subject.role.is_node());
+        if !token.replace && self.enrolments_of(subject.name.as_str()).any(conflicts) {
             return in_use(format!(
                 "the name is already enrolled: choose another --name, or use a token from `leaseward token create {} \
                  --join --replace`",
@@ -99,8 +101,8 @@ impl State {
             TlsChange::JoinToken(name, token) => self.change_join_token(name, token.as_ref())?,
             TlsChange::Enrol(enrol) => {
                 let used = JoinToken { used_by: Some(enrol.subject.clone()), ..self.check_enrol(enrol)?.clone() };
+                self.enrol(&enrol.subject, used.replace);
                 self.tls_mut().join_tokens.insert(enrol.token.clone(), used);
-                self.enrol(&enrol.subject);
                 format!("{} enrolled as a {} with join token {}", enrol.subject.name, enrol.subject.role, enrol.token)
             }
             TlsChange::Report(subject, status) => return self.report_certificate(subject, *status),
@@ -147,7 +149,7 @@ impl State {
         let (revision, mode) = (self.revision, trust.mode.max(self.tls.trust.mode));
         *self.tls_mut() =
             TlsState { trust: Arc::new(Trust { revision, mode, ..trust.clone() }), ..TlsState::default() };
-        self.enrol(founder);
+        self.enrol(founder, true);
         Ok(format!("CA set up on {}; TLS mode is {mode}", founder.name))
     }
 
@@ -157,6 +159,9 @@ impl State {
         let text = match token {
             Some(token) if token.replace && token.machine.is_none() => {
                 return Err(Refusal::Invalid("a join token that replaces a machine must name it".into()));
+            }
+            Some(token) if token.gateway && (token.machine.is_none() || token.role.is_node()) => {
+                return Err(Refusal::Invalid("a join token for a gateway must name a member".into()));
             }
             Some(token) => {
                 // The state's clock stays ahead after one fast clock, so the new token's time bounds it.
@@ -179,9 +184,8 @@ impl State {
         Ok(text)
     }
 
-    /// Makes this the only valid key of its machine.
-    fn enrol(&mut self, subject: &Subject) {
-        self.revoke_keys(|other| other.name == subject.name && other.key != subject.key);
+    fn enrol(&mut self, subject: &Subject, replace: bool) {
+        self.revoke_keys(|other| replace && other.name == subject.name && other.key != subject.key);
         if self.enrolment(&subject.key).is_none() {
             self.add_enrolment(subject);
         }

@@ -70,7 +70,8 @@ pub struct ServerSpec {
 }
 
 impl ServerSpec {
-    /// Returns a server that runs `command` somewhere, and of which nothing else is asked.
+    /// Returns a spec that runs `command` on any machine, even an unfenced one: unlike a spec file, it requires only
+    /// fence level F0.
     #[must_use]
     pub fn new<T: Into<String>>(command: impl IntoIterator<Item = T>) -> Self {
         Self {

@@ -17,6 +17,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
+use leaseward_state::access::OUTPUT_FOLLOWS;
 use leaseward_state::config::spec::SetHook;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
@@ -103,7 +104,7 @@ impl Run<'_> {
             let name = argv.join(" ");
             match (said.is_empty(), self.is_secret) {
                 (true, _) => format!("{name}: {why}"),
-                (false, false) => format!("{name}: {why}: {said}"),
+                (false, false) => format!("{name}: {why}{OUTPUT_FOLLOWS}{said}"),
                 (false, true) => format!("{name}: {why}; output not shown because the set is encrypted"),
             }
         })

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use leaseward_node::supervisor::Phase;
 use leaseward_node::{StopMode, Supervisor};
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::server::ServerSpec;
@@ -50,7 +51,7 @@ impl<'a> HandOver<'a> {
     /// Hands over all servers. `session` is the machine's session, if any, with the command that opened it.
     pub(super) async fn run(mut self, session: Option<(Keeper, OpenMachine)>) -> Result<(), String> {
         let servers = self.supervisor.status().await.map_err(|error| error.to_string())?;
-        let live = servers.into_iter().filter(|server| server.certificate.is_none());
+        let live = servers.into_iter().filter(|server| server.phase != Phase::Over);
         self.stop(live.map(|server| (server.server, server.token)).collect());
         info!(servers = self.seen.len(), "handing over this machine's servers");
         let Some((keeper, mut open)) = session else { return self.report().await };

@@ -155,6 +155,7 @@ async fn secure(replica: &Replica, settings: &Settings, ca: Signer, trust: Trust
         role: MachineRole::Voter,
         machine: None,
         replace: false,
+        gateway: false,
         until: UnixMillis(wall_millis() + JOIN_TOKEN_TTL.as_secs() * 1_000),
         used_by: None,
     };

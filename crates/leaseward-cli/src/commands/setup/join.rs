@@ -66,7 +66,7 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
     save_context(&trust.cluster, &settings, api, None)?;
     start(&arguments.machine, &settings).await?;
     if role.is_node() && offer.nodes.len() == 1 && !is_enrolled {
-        note!("Two nodes do not survive the loss of the first. Add a third, which may be a witness.");
+        note!("A cluster needs three running nodes to survive the loss of one. The third may be a witness.");
     }
     Ok(())
 }

@@ -100,7 +100,7 @@ impl Shared {
     }
 
     /// Returns whether a node answers, and is not kept out.
-    async fn is_well(&self, id: NodeId) -> bool {
+    pub(crate) async fn is_well(&self, id: NodeId) -> bool {
         if id == self.identity.node {
             return true;
         }

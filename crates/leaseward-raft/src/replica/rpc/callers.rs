@@ -80,7 +80,9 @@ impl Shared {
             }
             (_, None) => Ok(()),
             (Some(Principal::Node(name)), Some(id)) => match self.status().membership.nodes.get(&id) {
-                Some(node) if node.name != name.as_str() && hello.cluster == Some(self.identity.cluster) => {
+                Some(node)
+                    if node.name != name.as_str() && hello.cluster.is_none_or(|id| id == self.identity.cluster) =>
+                {
                     Err(denied(format!("node {id} is {}, but the certificate is that of {name}", node.name)))
                 }
                 _ => Ok(()),
@@ -101,7 +103,9 @@ impl Shared {
             return self.answer_plaintext(&caller.origin, from, request).await;
         }
         let state = self.state();
-        if !permits(&state, who.as_ref(), &request) {
+        // Only a node is admitted with a node ID. It forwards joins whose name it has checked.
+        let is_forwarded_join = from.node.is_some() && matches!(request, RpcRequest::Join { .. });
+        if !is_forwarded_join && !permits(&state, who.as_ref(), &request) {
             return Err(match who {
                 Some(who) => denied(format!("{who} may not send this request")),
                 None => TlsError::new(Code::Unauthenticated, "this cluster requires an access token"),

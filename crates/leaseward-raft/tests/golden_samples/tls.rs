@@ -1,0 +1,166 @@
+//! Samples of the types for TLS and auditing.
+
+use std::sync::Arc;
+
+use leaseward_raft::net::wire::{EnrolRequest, Issued, RpcRequest, RpcResponse};
+use leaseward_raft::tls::tokens::Secret;
+use leaseward_state::audit::{Action, AuditRecord, Principal};
+use leaseward_state::config::Digest;
+use leaseward_state::record::{Record, RecordKey};
+use leaseward_state::tls::*;
+use leaseward_state::{Command, Event, Refusal, Revision, SessionId, UnixMillis};
+
+use super::{machine, node_info, token_name};
+
+const STATUS: CertificateStatus = CertificateStatus {
+    fingerprint: Digest([1; 32]),
+    expires: UnixMillis(2),
+    issuer: Some(Digest([3; 32])),
+    trusts: None,
+};
+
+fn authority(n: u8) -> Authority {
+    Authority { id: Digest([n; 32]), certificate: vec![1], chain: vec![vec![2]] }
+}
+
+fn trust() -> Trust {
+    let [current, next, previous] = [4, 5, 6].map(|n| Some(authority(n)));
+    Trust {
+        revision: Revision(1),
+        mode: TlsMode::Require,
+        restricts_reads: true,
+        cluster: "c".into(),
+        lifetime_ms: 3,
+        current,
+        next,
+        previous,
+    }
+}
+
+fn subject() -> Subject {
+    Subject { key: Digest([7; 32]), name: machine(), role: MachineRole::Witness }
+}
+
+fn join_token() -> JoinToken {
+    JoinToken {
+        hash: Digest([8; 32]),
+        role: MachineRole::Voter,
+        machine: Some(machine()),
+        replace: true,
+        gateway: false,
+        until: UnixMillis(9),
+        used_by: Some(subject()),
+    }
+}
+
+fn action() -> Action {
+    Action { action: "a".into(), object: "o".into() }
+}
+
+pub(crate) fn principals() -> Vec<Principal> {
+    use Principal::*;
+    vec![
+        Node(machine()),
+        Member(machine()),
+        Program(token_name()),
+        Token(token_name()),
+        JoinToken(token_name()),
+        Local { user: 1, node: "n".into() },
+        Anonymous("a".into()),
+    ]
+}
+
+pub(crate) fn changes() -> Vec<TlsChange> {
+    vec![
+        TlsChange::Init { trust: Box::new(trust()), founder: subject(), replace: true },
+        TlsChange::Raise { mode: TlsMode::Prefer, restrict_reads: true },
+        TlsChange::JoinToken(token_name(), Some(join_token())),
+        TlsChange::Enrol(Enrol { token: token_name(), hash: Digest([8; 32]), subject: subject(), now: UnixMillis(1) }),
+        TlsChange::Report(subject(), STATUS),
+        TlsChange::Renew(Some(machine())),
+        TlsChange::Revoke(machine()),
+        TlsChange::Rotate(authority(1)),
+        TlsChange::AdvanceRotation,
+    ]
+}
+
+pub(crate) fn all_commands() -> Vec<Command> {
+    let wrapped = Command::EndSession { session: SessionId(3) }.by(Principal::Node(machine()));
+    [super::commands(), vec![wrapped, Command::Tls(Box::new(TlsChange::AdvanceRotation)), Command::Note(action())]]
+        .concat()
+}
+
+pub(crate) fn all_refusals() -> Vec<Refusal> {
+    let used = Refusal::JoinTokenUsed { token: "t".into(), by: "b".into() };
+    let invalid = Refusal::JoinTokenInvalid { token: "t".into(), why: "w".into() };
+    [super::refusals(), vec![Refusal::Denied("w".into()), used, invalid]].concat()
+}
+
+pub(crate) fn all_record_keys() -> Vec<RecordKey> {
+    [super::record_keys(), vec![RecordKey::Tls, RecordKey::Enrolment(Digest([7; 32])), RecordKey::Audit(Revision(1))]]
+        .concat()
+}
+
+pub(crate) fn all_records() -> Vec<Record> {
+    let (mut all, principal) = (super::records(), Principal::Member(machine()));
+    let Record::Session(session) = all[2].clone() else { panic!("the third record is a session") };
+    all.extend([
+        Record::Tls(Arc::new(TlsState { trust: trust().into(), join_tokens: [(token_name(), join_token())].into() })),
+        Record::Enrolment(Arc::new(Enrolment {
+            subject: subject(),
+            status: Some(STATUS),
+            renew: true,
+            revoked: false,
+        })),
+        Record::Audit(Arc::new(AuditRecord {
+            number: 1,
+            revision: Revision(2),
+            at: UnixMillis(3),
+            principal: principal.clone(),
+            actions: vec![action()],
+        })),
+        Record::SessionOf(session, principal.into()),
+    ]);
+    all
+}
+
+pub(crate) fn all_events() -> Vec<Event> {
+    [super::events(), vec![Event::TlsChanged { text: "t".into() }, Event::Requested(action())]].concat()
+}
+
+pub(crate) fn all_asks() -> Vec<RpcRequest> {
+    let enrol = EnrolRequest {
+        token: token_name(),
+        secret: Secret("s".into()),
+        name: machine(),
+        role: Some(MachineRole::Member),
+        public_key: vec![1],
+        now: UnixMillis(2),
+        dry_run: true,
+    };
+    let own = vec![
+        RpcRequest::Authenticate(Secret("s".into())),
+        RpcRequest::Enrol(Box::new(enrol)),
+        RpcRequest::CheckIn { status: STATUS, known: Revision(1) },
+        RpcRequest::AuthorityKey(Digest([4; 32])),
+        RpcRequest::PlaintextCallers,
+        RpcRequest::Announce { info: node_info(), admitted: true },
+    ];
+    [super::asks(), own].concat()
+}
+
+pub(crate) fn all_answers() -> Vec<RpcResponse> {
+    let issued = Issued {
+        role: MachineRole::Member,
+        trust: Some(trust().into()),
+        certificate: Some("c".into()),
+        nodes: vec![node_info()],
+    };
+    let own = vec![
+        RpcResponse::Issued(Box::new(issued)),
+        RpcResponse::AuthorityKey(Secret("k".into())),
+        RpcResponse::PlaintextCallers(vec!["c".into()]),
+        RpcResponse::Address("a".into()),
+    ];
+    [super::answers(), own].concat()
+}

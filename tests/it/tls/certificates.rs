@@ -1,0 +1,152 @@
+//! Renewal, expiry, CA rotation and operators' own CAs.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use leaseward::Cluster;
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_raft::tls::{Tls, TlsFiles};
+use leaseward_tests::site::Site;
+
+use super::start_server;
+
+const REQUEST: &str = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 90";
+
+/// Makes `root.pem` with OpenSSL, if it and curl are installed.
+fn make_root(site: &Site) -> bool {
+    if site.run("openssl version | grep -v 'SSL [01]'; curl --version").is_err() {
+        println!("left out: it needs OpenSSL 3 and curl");
+        return false;
+    }
+    site.works(&format!("{REQUEST} -subj /C=DE/O=Example/CN=Root -keyout root.key -out root.pem"));
+    true
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn renewal_and_rotation_under_load_lose_no_lease_and_restart_no_server() {
+    let mut site = Site::new().await;
+    site.init("").await;
+    for (name, role) in [("n2", "voter"), ("n3", "voter"), ("m1", "member")] {
+        site.join(name, role).await;
+    }
+    site.until_three_vote("n1").await;
+    let instance = start_server(&site, "m1");
+    let (before, program) = (site.works(instance), site.program("app", "holder:").await);
+    let lease = program.lease("held").unwrap().ttl(Duration::from_secs(5)).acquire().await.unwrap();
+    let done = Arc::new(AtomicBool::new(false));
+    let load = tokio::spawn({
+        let done = done.clone();
+        async move {
+            let mut cycles = 0;
+            while !done.load(Ordering::Relaxed) {
+                // A new connection each time, so that every phase sees handshakes.
+                let fresh = Cluster::with_client(program.client().another());
+                fresh.lease("busy").unwrap().acquire().await.unwrap().release().await.unwrap();
+                cycles += 1;
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            cycles
+        }
+    });
+    for command in ["leaseward cert renew", "cp -r m1/tls old; leaseward cert rotate-ca"] {
+        let old = site.works("leaseward cert ls -o field=.fingerprint");
+        site.works(command);
+        assert!(
+            site.works("leaseward cert ls -o field=.fingerprint").lines().all(|new| !old.contains(new)),
+            "{command}"
+        );
+    }
+    done.store(true, Ordering::Relaxed);
+    assert!(load.await.unwrap() > 0);
+    assert_eq!((site.works(instance), lease.check()), (before, Ok(())));
+
+    site.until("leaseward cert ca >new.pem; for m in n1 n2 n3 m1; do cmp new.pem $m/tls/ca.pem; done").await;
+    assert_eq!(site.works("ls */tls/ca-key* | wc -l"), "3");
+    site.kill("n2");
+    site.start("n2");
+    site.until_three_vote("n2").await;
+    site.kill("m1");
+    site.works("cp old/* m1/tls");
+    site.start("m1");
+    site.until("grep LW0420 log/m1").await;
+}
+
+#[tokio::test]
+async fn old_certificates_renew_themselves_and_only_an_expired_member_needs_a_token() {
+    let mut site = Site::new().await;
+    site.init("").await;
+    site.join("m1", "member").await;
+    site.join("m2", "member").await;
+    for (name, days) in [("n1", 100), ("m1", 21), ("m2", 31)] {
+        site.kill(name);
+        let files = TlsFiles::in_dir(site.path(name).join("tls"));
+        let own = Tls::open(files.clone(), false).unwrap().enrolled().unwrap();
+        let ca = TlsFiles::in_dir(site.path("n1/tls")).signer(own.trust.current.as_ref().unwrap()).unwrap().unwrap();
+        let (it, issued) = (&own.certificate, wall_millis() - days * 86_400_000);
+        files.save_certificate(&ca.issue(&own.trust, &it.subject, &it.public_key, &it.hosts, issued).unwrap()).unwrap();
+    }
+    ["n1", "m1", "m2"].iter().for_each(|name| site.start(name));
+    site.until("grep 'certificate renewed' log/m1; grep 'LW0421.*refuses this machine' log/m2").await;
+    let token = "--token $(leaseward token create m2 --join --replace)";
+    site.until(&format!("leaseward join {} --config m2.toml {token}", site.peer("n1"))).await;
+    site.works("leaseward token ls --join | grep '^m2 .* member'");
+    site.works("leaseward config put app a --text back --no-wait");
+    site.until("grep back m1/agent/config/app/a; grep back m2/agent/config/app/a").await;
+}
+
+#[tokio::test]
+async fn an_operators_intermediate_issues_certificates_that_curl_accepts() {
+    let mut site = Site::new().await;
+    if !make_root(&site) {
+        return;
+    }
+    for name in ["one", "two"] {
+        site.works(&format!(
+            "{REQUEST} -CA root.pem -CAkey root.key -subj /C=DE/CN={name} -keyout {name}.key -out {name}.pem"
+        ));
+    }
+    let flags = site.flags("n1");
+    site.fails(&format!("leaseward init {flags} --ca-cert one.pem --ca-key two.key"), "LW0428");
+    site.init("--ca-cert one.pem --ca-key one.key").await;
+    let curl = format!("curl -sSf --cacert root.pem https://{}/livez", site.api("n1"));
+    site.works(&curl);
+    site.works("leaseward cert rotate-ca --ca-cert two.pem --ca-key two.key; leaseward cert ca | cmp - two.pem");
+    site.works(&format!("{curl}; leaseward lease ls --ca-file one.pem"));
+    site.join("m1", "member").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_with_an_operators_certificates_form_a_cluster_and_reload_them() {
+    let mut site = Site::new().await;
+    if !make_root(&site) {
+        return;
+    }
+    let issue = |name: &str| {
+        format!(
+            "mkdir -p pki/{name}; cd pki/{name}; cp ../../root.pem ca.pem; {REQUEST} -CA ca.pem -CAkey ../../root.key \
+             -subj /CN={name} -keyout key.pem -out cert.pem -addext basicConstraints=CA:FALSE \
+             -addext subjectAltName=URI:leaseward://prod/voter/{name}"
+        )
+    };
+    for name in ["a", "b", "c"] {
+        site.renumber(name);
+        site.works(&issue(name));
+    }
+    for name in ["a", "b"] {
+        let tls = format!("[tls]\nca = 'root.pem'\ncert = 'pki/{name}/cert.pem'\nkey = 'pki/{name}/key.pem'");
+        site.configure(name, &["a", "b"], &format!("bootstrap_expect = 2\n{tls}"));
+        site.start(name);
+    }
+    let node =
+        Cluster::builder().data_dir(site.path("c")).listen(site.peer("c").parse().unwrap()).peers([site.peer("a")]);
+    let embedded = node.tls(site.path("pki/c")).start().await.unwrap();
+    site.works(&format!("leaseward context add own {} --ca-file root.pem; leaseward context use own", site.api("a")));
+    site.until_three_vote("a").await;
+    embedded.lease("job").unwrap().acquire().await.unwrap().release().await.unwrap();
+    site.fails(&format!("leaseward lease ls --addr http://{}", site.api("a")), "LW0426");
+    site.works(&issue("b"));
+    let new = site.works("openssl x509 -in pki/b/cert.pem -outform der | sha256sum | cut -c-64");
+    site.until(&format!("leaseward cert ls -o wide | grep {new}")).await;
+    embedded.voter().unwrap().stop().await;
+}
