@@ -9,7 +9,7 @@ use leaseward_tests::site::Site;
 /// Starts the server `web` on a machine, and returns a script that prints what a restart would change.
 fn start_server(site: &Site, machine: &str) -> &'static str {
     let spec = format!(
-        "command = ['/bin/sleep', '600']\ncandidates = ['{machine}']\nrequires_fence = 'F0'\nenv.KEY = 'hunter2'"
+        "command = ['/bin/sleep', '600']\ncandidates = ['{machine}']\nrequires_fence = 'F0'\ngrace = '1h'\nenv.KEY = 'hunter2'"
     );
     std::fs::write(site.path("web.toml"), spec).expect("written");
     site.works("leaseward server apply -f web.toml; leaseward wait server/web=running");

@@ -10,7 +10,9 @@ use crate::tls::migration::{enrol, switch_clients};
 #[tokio::test]
 async fn both_kinds_of_remote_machine_enrol_and_run_servers() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config/hooks/control");
-    for (control, spec) in [(String::new(), "requires_fence = 'F0'"), (format!("control = {script:?}"), FOR_EVER)] {
+    for (control, spec) in
+        [(String::new(), "requires_fence = 'F0'\ngrace = '1h'"), (format!("control = {script:?}"), FOR_EVER)]
+    {
         let Some(mut story) = Story::start().await else { return };
         enrol(&story.lab, &["m1"]);
         switch_clients(&story.lab).await;

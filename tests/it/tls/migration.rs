@@ -57,7 +57,7 @@ async fn a_running_cluster_moves_to_tls_without_a_restart_or_a_lost_lease() {
     let plan = Plan { machines: 2, ttl: "5s", voter_settings: "[tls]\nplain = true\n", ..Plan::default() };
     let lab = Lab::start(plan).await;
     let spec = lab.dir().join("web.toml");
-    std::fs::write(&spec, "command = ['/bin/sleep', '600']\nrequires_fence = 'F0'").unwrap();
+    std::fs::write(&spec, "command = ['/bin/sleep', '600']\nrequires_fence = 'F0'\ngrace = '1h'").unwrap();
     lab.works(&["server", "apply", "-f", spec.to_str().unwrap()]);
     let request = Cluster::with_client(lab.client()).lease("job").unwrap().ttl(Duration::from_secs(600));
     migrate(&lab, request.acquire().await.unwrap()).await;
