@@ -316,7 +316,7 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
     browser.until(&lab, &[&[format!("config/app on {refused}").as_str()], &shown[..]].concat()).await;
     browser.picture("member");
     let why = browser.evaluate("document.querySelector('[data-why]').textContent").to_string();
-    assert!(why.contains("exited with 3: first line | the second says why"), "{why}");
+    assert!(why.contains("exited with 3; output: first line | the second says why"), "{why}");
     lab.works(&["config", "pin", "app", "--machine", &refused, "--as-is", "-m", "spare parts"]);
     browser
         .until(&lab, &["– disabled", "current files, this member", "spare parts", "leaseward config unpin app"])

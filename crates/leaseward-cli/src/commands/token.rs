@@ -34,7 +34,7 @@ pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), 
             ];
             session
                 .show(|| async {
-                    printer::list(&session.output, &session.api.get::<Value>("/v1/join-tokens").await?, &columns)
+                    printer::list(&session.output, &session.api.list::<Value>("/v1/join-tokens").await?, &columns)
                 })
                 .await
         }

@@ -139,7 +139,7 @@ pub struct JoinToken {
     pub used_by: Option<String>,
 }
 
-/// The join tokens, sorted by name.
+/// A page of join tokens, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct JoinTokenList {
@@ -147,4 +147,6 @@ pub struct JoinTokenList {
     pub revision: Wide,
     /// The tokens.
     pub items: Vec<JoinToken>,
+    /// The `page` value for the next page, if there is one.
+    pub next_page: Option<String>,
 }

@@ -13,7 +13,9 @@ use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name};
 use crate::limits::JOIN_TOKEN_TTL;
 use crate::model::{CreateJoinToken, JoinToken, JoinTokenList};
+use crate::page::Page;
 use crate::response::{At, Fault};
+use crate::routes::ListParams;
 use crate::routes::publish::digest;
 use crate::routes::tls::commit;
 
@@ -32,15 +34,17 @@ fn shown((name, token): (&TokenName, &tls::JoinToken)) -> JoinToken {
 }
 
 /// Lists join tokens.
-#[utoipa::path(get, path = "/v1/join-tokens", responses((status = 200, body = JoinTokenList)))]
+#[utoipa::path(get, path = "/v1/join-tokens", params(ListParams), responses((status = 200, body = JoinTokenList)))]
 async fn list(
     State(api): State<Api>,
     fresh: Freshness,
-    Params(NoParams {}): Params<NoParams>,
+    Params(params): Params<ListParams>,
 ) -> Result<At<Json<JoinTokenList>>, Fault> {
-    let state = api.read(&fresh).await?;
-    let items = state.tls().join_tokens.iter().map(shown).collect();
-    Ok(At(state.revision(), Json(JoinTokenList { revision: state.revision().into(), items })))
+    let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
+    let all = page.state.tls().join_tokens.iter().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
+    let (tokens, next_page) = page.take(&api, all, |(name, _)| name.to_string());
+    let items = tokens.into_iter().map(shown).collect();
+    Ok(At(page.revision, Json(JoinTokenList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Creates a join token, which enrols one machine.

@@ -253,7 +253,7 @@ mod tests {
         let here = Path::new("/");
         assert_eq!(run(&["true"], 5_000, here, here), Ok(()));
         let why = run(&["sh", "-c", "echo one; echo $LEASEWARD_SET two >&2; exit 3"], 5_000, here, here).unwrap_err();
-        assert!(why.contains("exited with 3: one | app two"), "{why}");
+        assert!(why.contains("exited with 3; output: one | app two"), "{why}");
         let begun = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
         let why = run(&["sh", "-c", "sleep 60 & sleep 60"], 200, here, here).unwrap_err();
         assert!(why.contains("timed out after 200 ms"), "{why}");
@@ -272,7 +272,7 @@ mod tests {
         // A daemon that holds the output is not waited for.
         assert_eq!(run(&["sh", "-c", "sleep 5 &"], 5_000, here, here), Ok(()));
         let why = run(&["sh", "-c", "echo in $0; sleep 5 & exit 1", "use"], 5_000, here, here).unwrap_err();
-        assert!(why.ends_with("exited with 1: in use"), "{why}");
+        assert!(why.ends_with("exited with 1; output: in use"), "{why}");
     }
 
     #[test]
