@@ -2,7 +2,7 @@
 //!
 //! Each round starts a new cluster of each kind, so that both see the same machine and a state of the same size.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use leaseward::Cluster;
 use leaseward::client::Client;
@@ -13,6 +13,7 @@ use leaseward_tests::PATIENCE;
 use leaseward_tests::site::Site;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::figures::at_share;
 

@@ -20,9 +20,9 @@ async fn both_kinds_of_remote_machine_enrol_and_run_servers() {
         let token = story.lab.dir().join("far.token");
         story.operate(&["token", "create", "far", "--join", "--role", "member", "--to", token.to_str().unwrap()]);
         if control.is_empty() {
-            story.host.with_our_program()
+            story.host.with_our_program();
         } else {
-            story.host.with_control_script()
+            story.host.with_control_script();
         }
         story.host.manage(&story.lab, &format!("join_token_file = {token:?}\n{control}"));
         story.lab.until("it connects", async |lab: &Lab| lab.run(&["machine", "get", "far"]).0, 0).await;
