@@ -185,7 +185,7 @@ fn every_setup_example_works_on_a_private_host() {
             .env_clear();
         shell.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", bin.display())).output()
     };
-    if !isolated("ip link add a type veth; openssl version").is_ok_and(|probe| probe.status.success()) {
+    if !isolated("ip link add type veth; openssl version").is_ok_and(|probe| probe.status.success()) {
         return println!("left out: it needs user namespaces, ip and openssl");
     }
     let output = isolated(script).unwrap();
