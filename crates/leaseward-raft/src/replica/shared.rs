@@ -153,7 +153,7 @@ impl Shared {
 
     pub(crate) fn state_age(&self) -> Option<Duration> {
         let leader = self.core.get()?.raft.metrics().borrow().current_leader;
-        // Whoever leads since a moment ago was followed by nobody yet, and knows what it knew as a follower.
+        // A new leader has no quorum acknowledgement yet, so its age as a follower applies.
         let followed = self.heard_leader_ago().filter(|_| leader == Some(self.identity.node));
         if followed.is_some() {
             return followed;
