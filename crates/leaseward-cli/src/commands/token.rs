@@ -157,11 +157,12 @@ async fn create_join(session: &Session, arguments: TokenArguments) -> Result<(),
     let made: JoinToken = register(session, &token.reveal(), &arguments, request).await?;
     note!("✓ join token {name} enrols one {}, until {}", made.role, made.until);
     match &arguments.to {
+        _ if *gateway => note!("  put it in a file on the gateway, and name that file in `join_token_file`"),
         Some(path) => note!("  copy it there, and run: leaseward join {address} --token-file {}", path.display()),
-        None => {
-            note!("  run there, with the token below: leaseward join {address} --token TOKEN");
-            line(&token.reveal());
-        }
+        None => note!("  run there, with the token below: leaseward join {address} --token TOKEN"),
+    }
+    if arguments.to.is_none() {
+        line(&token.reveal());
     }
     Ok(())
 }
