@@ -95,7 +95,7 @@ impl fmt::Display for Unfit {
                 f.write_str("managed by a control script over SSH, but the server does not set manager = \"ssh\"")
             }
             Self::Surrounded => f.write_str(
-                "its control script cannot provide the addresses, mounts, hooks or limits that the server needs",
+                "its control script cannot provide the addresses, mounts, hooks, limits or process options in the spec",
             ),
             Self::Set(set) => write!(f, "config/{set} is missing, and no version is pending"),
             Self::NotCandidate => f.write_str("not one of the server's candidates"),
@@ -381,7 +381,7 @@ pub fn able(spec: &ServerSpec, profile: &MachineProfile) -> Result<(), Unfit> {
         }
         let hooks = spec.hooks.keys().any(|step| *step != HookStep::Fence);
         let limited = spec.limits != ResourceLimits::default();
-        if hooks || limited || !spec.addresses.is_empty() || !spec.mounts.is_empty() {
+        if hooks || limited || spec.options().need_agent() || !spec.addresses.is_empty() || !spec.mounts.is_empty() {
             return Err(Unfit::Surrounded);
         }
     }

@@ -9,6 +9,7 @@
 //! Building these objects from the replicated state is out of scope for this module.
 
 mod access;
+mod added_keys;
 mod cluster;
 mod config;
 mod event;
@@ -22,6 +23,7 @@ mod problem;
 mod resources;
 mod server;
 mod server_file;
+mod server_options;
 mod server_spec;
 mod set_policy;
 mod text;

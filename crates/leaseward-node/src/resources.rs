@@ -272,7 +272,7 @@ impl ServerResources {
         let left = deadline.saturating_since(BootInstant::now());
         let first = spec.addresses.first();
         let mut all = BTreeMap::from([("PATH".to_owned(), DEFAULT_PATH.to_owned())]);
-        all.extend(spec.environment.clone());
+        all.extend(spec.variables());
         all.extend(marks(order).map(|(key, value)| (key.to_owned(), value)));
         let ours = [
             ("LEASEWARD_STEP", step.name().to_owned()),

@@ -136,6 +136,8 @@ codes! {
     BadAddress = "LW0357",
     /// Mount, address or hook failed before start.
     StartStepFailed = "LW0360",
+    /// Action on a running server failed.
+    ServerActionFailed = "LW0361",
     /// Remote agent did not start over SSH.
     SshHandshake = "LW0370",
     /// SSH tunnel closed or timed out.

@@ -8,8 +8,10 @@
 //!
 //! `leaseward-node` runs servers, and `leaseward-failover` places them.
 
+mod options;
+mod prefixes;
+mod signal;
 mod spec;
-mod success_codes;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -20,6 +22,9 @@ use crate::name::MachineName;
 use crate::policy::Pause;
 use crate::token::{FencingToken, Revision, SessionId, UnixMillis};
 
+pub use options::{OcfResource, Reload, ServerKind, ServerOptions};
+pub use prefixes::CheckContext;
+pub use signal::SignalName;
 pub use spec::{
     Announce, Failback, FloatingAddress, HealthCheck, Hook, HookStep, ManagerKind, Mount, Probe, ResourceLimits,
     RestartPolicy, ServerSpec,

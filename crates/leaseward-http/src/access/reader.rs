@@ -9,6 +9,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use leaseward_state::access::{Permission, Role};
 use leaseward_state::config::Manifest;
+use leaseward_state::server::ServerKind;
 use leaseward_state::{Code, SetName};
 
 use crate::access::caller::Caller;
@@ -43,7 +44,13 @@ impl Reader {
         if self.0.is_some() {
             // `machine check` would search the placeholder for commands.
             server.spec.env.remove("PATH");
-            server.spec.env.values_mut().for_each(|value| "(hidden)".clone_into(value));
+            let mut options = server.spec.options();
+            let hide = |value: &mut String| "(hidden)".clone_into(value);
+            if let ServerKind::Ocf(resource) = &mut options.kind {
+                resource.params.values_mut().for_each(hide);
+            }
+            server.spec.env.values_mut().for_each(hide);
+            options.write(&mut server.spec.env);
         }
         server
     }

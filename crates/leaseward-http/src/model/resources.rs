@@ -72,7 +72,7 @@ pub struct MountFile {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "HookKeys", into = "HookKeys")]
 pub struct HookFile {
-    /// The program and its arguments. Includes `success_codes`, as [`Hook::command`] does.
+    /// The program and its arguments. Includes `success_codes` and `user`, as [`Hook::command`] does.
     pub command: Vec<String>,
     /// Time after which the hook's process tree is killed.
     pub timeout: Option<Duration>,
@@ -91,6 +91,9 @@ struct HookKeys {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<u32>>)]
     success_codes: Option<Vec<u8>>,
+    /// The user to run as. Default: the agent's user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    user: Option<String>,
 }
 
 impl From<HookKeys> for HookFile {
@@ -99,6 +102,9 @@ impl From<HookKeys> for HookFile {
         if let Some(codes) = keys.success_codes {
             hook = hook.with_success_codes(&codes);
         }
+        if let Some(user) = keys.user {
+            hook = hook.with_user(&user);
+        }
         Self { command: hook.command, timeout: keys.timeout }
     }
 }
@@ -106,7 +112,12 @@ impl From<HookKeys> for HookFile {
 impl From<HookFile> for HookKeys {
     fn from(file: HookFile) -> Self {
         let hook = Hook { command: file.command, timeout_ms: 0 };
-        Self { command: hook.argv().to_vec(), timeout: file.timeout, success_codes: hook.success_codes() }
+        Self {
+            command: hook.argv().to_vec(),
+            timeout: file.timeout,
+            success_codes: hook.success_codes(),
+            user: hook.user().map(str::to_owned),
+        }
     }
 }
 

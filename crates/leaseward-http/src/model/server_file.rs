@@ -6,22 +6,26 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_state::server::FenceLevel;
+use leaseward_state::server::{FenceLevel, SignalName};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::Duration;
+use super::added_keys::with_added_keys;
 use super::resources::{HookFile, LimitsFile, MountFile, VipFile};
+use super::server_options::{ContextFile, OcfFile, ProcessType};
 
+with_added_keys! {
 /// A server spec.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "ServerKeys", into = "ServerKeys")]
 pub struct ServerFile {
     /// The server's name. If present in a request, it must match the name in the URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "pay-1")]
     pub name: Option<String>,
-    /// The program and its arguments.
+    /// The program and its arguments. Omit it with `ocf`, or to move only `vips` or `mounts`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
     /// A command that is run instead of sending SIGTERM to stop the server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -102,6 +106,40 @@ pub struct ServerFile {
     pub manager: Option<ManagerFile>,
 }
 
+#[serde(deny_unknown_fields)]
+struct ServerKeys adds OptionKeys {
+    /// Whether `command` stays in the foreground or starts a daemon. Default: `simple`.
+    #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
+    kind: Option<ProcessType>,
+    /// For `type = "forking"`: the file in which the daemon writes its process ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pid_file: Option<String>,
+    /// An OCF resource agent to run instead of `command`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ocf: Option<OcfFile>,
+    /// The signal that stops the server. Default: `SIGTERM`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    stop_signal: Option<SignalName>,
+    /// A file of `NAME=value` lines on the server's machine. With a leading `-`, the file may be missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    env_file: Option<String>,
+    /// A command that reloads the server, run in the server's context.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    reload: Vec<String>,
+    /// A signal that reloads the server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    reload_signal: Option<SignalName>,
+    /// Servers that start before this one and stop after it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    after: Vec<String>,
+    /// A server with which this one shares a machine and moves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    with: Option<String>,
+}
+}
+
 /// A fence level: how reliably a machine can stop a server whose lease has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 pub enum Fence {
@@ -119,9 +157,10 @@ pub enum Fence {
     F5,
 }
 
+with_added_keys! {
 /// A periodic health check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, expecting = "a check as { type = \"tcp\", address = \"127.0.0.1:80\" }")]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "CheckKeys", into = "CheckKeys")]
 pub struct CheckFile {
     /// The type of check.
     #[serde(rename = "type")]
@@ -144,6 +183,14 @@ pub struct CheckFile {
     /// Number of consecutive failures after which the server counts as hung. Default: 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub misses: Option<u32>,
+}
+
+#[serde(deny_unknown_fields, expecting = "a check as { type = \"tcp\", address = \"127.0.0.1:80\" }")]
+struct CheckKeys adds CheckOptionKeys {
+    /// For `command`: where the command runs. Default: in the server's context, unless it passes only on the host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    context: Option<ContextFile>,
+}
 }
 
 /// The type of a health check.

@@ -3,7 +3,9 @@
 //! Invariants: every default is applied here, and is explicit when a spec is shown. An error names the key and the fix.
 
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
-use leaseward_state::server::{Failback, FenceLevel, HealthCheck, ManagerKind, Probe, RestartPolicy, ServerSpec};
+use leaseward_state::server::{
+    Failback, FenceLevel, HealthCheck, ManagerKind, Probe, RestartPolicy, ServerKind, ServerSpec,
+};
 use leaseward_state::{Code, MachineName, ServerName};
 
 use super::{
@@ -53,8 +55,13 @@ impl ServerFile {
     /// # Errors
     /// A [`Problem`] that names the key: LW0101, or LW0107 for what is not supported yet.
     pub fn to_spec(&self) -> Result<ServerSpec, Box<Problem>> {
-        if self.command.first().is_none_or(String::is_empty) {
-            return Err(invalid("`command` needs a program, such as [\"/usr/bin/pay\", \"--port\", \"80\"]"));
+        let (options, mut environment) = (self.options(), self.env.clone());
+        options.write(&mut environment);
+        if options.kind.has_command() && self.command.first().is_none_or(String::is_empty) {
+            return Err(invalid(
+                "`command` needs a program, such as [\"/usr/bin/pay\", \"--port\", \"80\"]; only a spec with `vips`, \
+                 `mounts` or `ocf` can omit it",
+            ));
         }
         let candidates = self
             .candidates
@@ -89,7 +96,7 @@ impl ServerFile {
         Ok(ServerSpec {
             command: self.command.clone(),
             stop_command: self.stop.clone(),
-            environment: self.env.clone(),
+            environment,
             directory: self.cwd.clone(),
             user: self.user.clone(),
             candidates: candidates.collect::<Result<_, _>>()?,
@@ -103,7 +110,7 @@ impl ServerFile {
             check: self.check.as_ref().map(CheckFile::to_check).transpose()?,
             start_timeout_ms: self.start_timeout.unwrap_or(START_TIMEOUT).millis(),
             stop_grace_ms: self.stop_grace.unwrap_or(STOP_GRACE).millis(),
-            restart: self.restart.as_ref().map(RestartFile::to_policy).transpose()?.unwrap_or_default(),
+            restart: self.restart.clone().unwrap_or_default().to_policy(&options.kind)?,
             priority: self.priority,
             addresses: self.vips.iter().map(VipFile::to_address).collect::<Result<_, _>>()?,
             mounts: self.mounts.iter().map(MountFile::to_mount).collect::<Result<_, _>>()?,
@@ -236,8 +243,12 @@ impl CheckFile {
 }
 
 impl RestartFile {
-    fn to_policy(&self) -> Result<RestartPolicy, Box<Problem>> {
-        let usual = RestartPolicy::default();
+    fn to_policy(&self, kind: &ServerKind) -> Result<RestartPolicy, Box<Problem>> {
+        let usual = match kind {
+            // There is nothing to restart, and the address must come back whenever the checked service does.
+            ServerKind::ResourcesOnly => RestartPolicy { in_place: 0, cluster: 0, ..RestartPolicy::default() },
+            _ => RestartPolicy::default(),
+        };
         let backoff_ms = match &self.backoff {
             Some(waits) if waits.is_empty() => return Err(invalid("`restart.backoff` needs at least one delay")),
             Some(waits) => waits.iter().map(|wait| wait.millis()).collect(),

@@ -202,7 +202,7 @@ fn environment(order: &Order) -> Vec<String> {
         all.insert("USER".to_owned(), user.clone());
         all.insert("LOGNAME".to_owned(), user.clone());
     }
-    all.extend(spec.environment.clone());
+    all.extend(spec.variables());
     // Ours last: a specification cannot pretend another token.
     all.extend(marks(order).map(|(key, value)| (key.to_owned(), value)));
     all.into_iter().map(|(key, value)| format!("{key}={value}")).collect()

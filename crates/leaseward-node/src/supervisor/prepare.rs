@@ -45,7 +45,7 @@ impl Supervisor {
             ("LEASEWARD_ADDRESSES", words(spec.addresses.iter().map(|each| each.ip.as_str()).collect())),
             ("LEASEWARD_MOUNTS", words(spec.mounts.iter().map(|each| each.at.as_str()).collect())),
         ];
-        let mut environment: BTreeMap<String, String> = spec.environment.clone();
+        let mut environment: BTreeMap<String, String> = spec.variables();
         environment.extend(ours.map(|(key, value)| (key.to_owned(), value)));
         let log = files::log_path(&config.log_dir, server);
         let record = Files::of(&config.run_dir, server.as_str()).preparation();

@@ -37,7 +37,7 @@ pub(crate) struct ProbeContext {
 impl ProbeContext {
     /// Returns the server's own surroundings, for commands.
     pub(crate) fn of(spec: &ServerSpec, marks: impl IntoIterator<Item = (&'static str, String)>, pid: u32) -> Self {
-        let mut environment = spec.environment.clone();
+        let mut environment = spec.variables();
         environment.entry("PATH".to_owned()).or_insert_with(|| DEFAULT_PATH.to_owned());
         environment.extend(marks.into_iter().map(|(key, value)| (key.to_owned(), value)));
         environment.insert("LEASEWARD_PID".to_owned(), pid.to_string());

@@ -6,7 +6,7 @@ use super::Outcome;
 use crate::access::Role;
 use crate::command::{Command, Reply};
 use crate::event::Event;
-use crate::feature::{HOOK_SUCCESS_CODES, PRINCIPALS};
+use crate::feature::{HOOK_SUCCESS_CODES, PRINCIPALS, SERVER_OPTIONS};
 use crate::policy::VOTERS_MIN_DEFAULT;
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
@@ -28,6 +28,7 @@ impl Command {
             Self::ChangeToken { token: Some(token), .. } if token.roles.contains(&Role::Metrics) => PRINCIPALS,
             Self::AcquireOpening { .. } | Self::ChangeToken { .. } => 1,
             Self::ReportSyncUnder { .. } => REPORTS_NAME_TERMS,
+            Self::PutServer { spec, .. } if spec.has_options() => SERVER_OPTIONS,
             Self::PutServer { spec, .. } if spec.hooks.values().any(|hook| hook.success_codes().is_some()) => {
                 HOOK_SUCCESS_CODES
             }

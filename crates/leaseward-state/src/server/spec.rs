@@ -21,7 +21,7 @@ pub struct ServerSpec {
     pub command: Vec<String>,
     /// Run instead of SIGTERM to ask the server to stop, if not empty.
     pub stop_command: Vec<String>,
-    /// Added to a clean environment.
+    /// The environment as it is stored: [`Self::variables`] and [`Self::options`].
     pub environment: BTreeMap<String, String>,
     /// The working directory; `/` if none.
     pub directory: Option<String>,
@@ -108,7 +108,8 @@ impl ServerSpec {
     pub fn runs_alike(&self, other: &Self) -> bool {
         self.command == other.command
             && self.stop_command == other.stop_command
-            && self.environment == other.environment
+            && self.variables() == other.variables()
+            && self.options().runs_alike(&other.options())
             && self.directory == other.directory
             && self.user == other.user
             && self.addresses == other.addresses
@@ -254,7 +255,7 @@ impl HookStep {
 /// A program of the operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hook {
-    /// The command line as it is stored: [`Hook::success_codes`], if any, and [`Hook::argv`].
+    /// The command line as it is stored: [`Hook::success_codes`] and [`Hook::user`], if any, and [`Hook::argv`].
     pub command: Vec<String>,
     /// It may take this long, in milliseconds; then its process tree is killed.
     pub timeout_ms: u64,

@@ -3,7 +3,7 @@
 use crate::limits::SPEC_BYTES_MAX;
 use crate::name::ServerName;
 use crate::refusal::Refusal;
-use crate::server::{Server, ServerSpec};
+use crate::server::{Server, ServerOptions, ServerSpec};
 use crate::state::State;
 
 impl State {
@@ -39,7 +39,8 @@ pub(super) fn check_version(name: &ServerName, server: Option<&Server>, expected
 }
 
 pub(super) fn check_spec(spec: &ServerSpec) -> Result<(), Refusal> {
-    if spec.command.first().is_none_or(String::is_empty) {
+    let options = ServerOptions::read(&spec.environment).map_err(Refusal::Invalid)?;
+    if options.kind.has_command() && spec.command.first().is_none_or(String::is_empty) {
         return Err(Refusal::Invalid("a server needs a command".into()));
     }
     let texts = spec.command.iter().chain(&spec.stop_command).map(String::len).sum::<usize>()

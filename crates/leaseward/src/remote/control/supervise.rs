@@ -152,15 +152,13 @@ impl ServerController {
             return Some(false);
         }
         let recorded = self.memory.add(&self.server, self.token);
-        if let Err(error) =
-            recorded.and_then(|()| self.memory.record_environment(&self.server, spec.environment.clone()))
-        {
+        if let Err(error) = recorded.and_then(|()| self.memory.record_environment(&self.server, spec.variables())) {
             return Some(self.gone(ServerReport::NotStarted { why: format!("{}: {error}", Code::Io) }).await);
         }
         let words: Vec<&str> =
             std::iter::once(self.server.as_str()).chain(spec.command.iter().map(String::as_str)).collect();
         let within = Duration::from_millis(spec.start_timeout_ms);
-        let environment = self.environment(&spec.environment);
+        let environment = self.environment(&spec.variables());
         told.up_since = Some(Instant::now());
         told.spec = Some(spec.clone());
         told.why = None;
@@ -182,7 +180,7 @@ impl ServerController {
     async fn keep(&mut self, spec: &ServerSpec, told: &mut RunHistory) -> Option<bool> {
         // Release 6acb461 recorded no environments.
         if self.memory.environment(&self.server).is_none()
-            && let Err(error) = self.memory.record_environment(&self.server, spec.environment.clone())
+            && let Err(error) = self.memory.record_environment(&self.server, spec.variables())
         {
             warn!(server = %self.server, %error, "failed to record the server's environment");
         }
@@ -261,7 +259,7 @@ impl ServerController {
     /// Returns the environment for a call about the instance that may be running: the one that it was started with.
     fn instance_environment(&self) -> BTreeMap<String, String> {
         let started_with = self.memory.environment(&self.server);
-        self.environment(&started_with.or_else(|| Some(self.wants_to_run()?.environment)).unwrap_or_default())
+        self.environment(&started_with.or_else(|| Some(self.wants_to_run()?.variables())).unwrap_or_default())
     }
 
     async fn status(&self) -> Result<State, ScriptError> {

@@ -1,0 +1,1 @@
+//! Servers that are ordered by `after` and placed by `with`.

@@ -1,0 +1,1 @@
+//! Labels, anti-affinity and start slots.

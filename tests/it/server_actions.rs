@@ -1,0 +1,1 @@
+//! Actions on a running server: exec, reload, kill and suspend.

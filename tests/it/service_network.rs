@@ -1,0 +1,1 @@
+//! Failures of the network that carries floating addresses.

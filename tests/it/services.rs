@@ -1,0 +1,1 @@
+//! Daemons, OCF agents and servers without a command.
