@@ -175,6 +175,9 @@ pub(crate) enum Command {
     ///
     /// Exits with the command's exit code, with 75 if the lease was lost, with 76 if it was not acquired, or with 125
     /// if Leaseward itself failed.
+    ///
+    /// The command inherits the environment and open descriptors. Without root it runs in a user namespace, where sudo
+    /// and other set-user-ID programs gain no privileges: use `sudo leaseward run` instead.
     #[command(after_help = "Examples:\n  \
             leaseward run --lease batch/nightly -- ./nightly.sh\n  \
             leaseward run --lease x --ttl 10s --wait 5m -- sleep 1")]

@@ -118,6 +118,16 @@ pub enum Error {
         /// The lease of the command.
         server: String,
     },
+    /// An action on a running server failed.
+    #[error("cannot {action} `{server}`: {why}")]
+    Action {
+        /// The server.
+        server: String,
+        /// The action, as a verb.
+        action: &'static str,
+        /// What failed, with the last lines of output.
+        why: String,
+    },
     /// Another agent supervises this directory.
     #[error("{} is in use by another agent", path.display())]
     Busy {
@@ -161,6 +171,7 @@ impl Error {
             | Self::Refused { .. }
             | Self::BadOrder { .. }
             | Self::Unproven { .. }
+            | Self::Action { .. }
             | Self::Closed => false,
         }
     }
@@ -182,6 +193,7 @@ impl Error {
             Self::Busy { .. } => Code::MachineInUse.as_str(),
             Self::Io { .. } => Code::NodeManagerIo.as_str(),
             Self::Closed => Code::NodeManagerStopped.as_str(),
+            Self::Action { .. } => Code::ServerActionFailed.as_str(),
             Self::Hook { .. } => Code::StartStepFailed.as_str(),
         }
     }

@@ -12,16 +12,17 @@
 use std::fs;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use leaseward_state::access::OUTPUT_FOLLOWS;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::SOCKET_PATH_BYTES_MAX;
+use crate::limits::{HOOK_TAIL_BYTES, SOCKET_PATH_BYTES_MAX};
 use crate::os::clock::BootInstant;
 use crate::os::process::ProcessId;
 use crate::shim::protocol::Order;
@@ -44,6 +45,14 @@ pub(crate) struct ExitRecord {
     pub(crate) init: ProcessId,
     pub(crate) at: BootInstant,
     pub(crate) exit: Exit,
+}
+
+/// Written by the shim or init when the exit status does not explain why a run ended.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct CauseRecord {
+    pub(crate) why: String,
+    /// Whether a restart on this machine would fail in the same way.
+    pub(crate) is_permanent: bool,
 }
 
 /// The highest token seen for a server. Written before a shim starts, and before a token is reported as retired.
@@ -81,6 +90,26 @@ impl Files {
 
     pub(crate) fn socket(&self) -> PathBuf {
         self.path("sock")
+    }
+
+    /// The socket on which init serves calls into the server's context.
+    pub(crate) fn context(&self) -> PathBuf {
+        self.path("exec")
+    }
+
+    /// Holds the [`CauseRecord`] of the last run, if it has one.
+    pub(crate) fn cause(&self) -> PathBuf {
+        self.path("cause")
+    }
+
+    /// Exists while the server is suspended.
+    pub(crate) fn suspended(&self) -> PathBuf {
+        self.path("suspended")
+    }
+
+    /// Holds the start request of an OCF resource, from before its `start` action until a successful `stop`.
+    pub(crate) fn ocf(&self) -> PathBuf {
+        self.path("ocf")
     }
 
     /// The record of a preparation that is under way.
@@ -128,6 +157,7 @@ impl Files {
     /// Removes what says that it lives. Only for whoever has proof that it does not.
     pub(crate) fn forget_live(&self) {
         let _ = fs::remove_file(self.socket());
+        let _ = fs::remove_file(self.context());
         let _ = fs::remove_file(self.live());
     }
 
@@ -176,6 +206,26 @@ pub(crate) fn open_log(path: &Path, bytes_max: u64) -> io::Result<fs::File> {
         fs::rename(path, set_aside(path))?;
     }
     fs::OpenOptions::new().append(true).create(true).mode(0o640).open(path)
+}
+
+/// Appends to a reason the last lines that were added to a log since it was `from` bytes long.
+pub(crate) fn with_log_tail(why: String, path: &Path, from: u64) -> String {
+    let read = || {
+        let log = fs::File::open(path)?;
+        let from = log.metadata()?.len().saturating_sub(HOOK_TAIL_BYTES as u64).max(from);
+        let mut output = vec![0; HOOK_TAIL_BYTES];
+        let length = log.read_at(&mut output, from)?;
+        output.truncate(length);
+        Ok::<_, io::Error>(output)
+    };
+    with_output(why, &read().unwrap_or_default())
+}
+
+/// Appends the end of a program's output to a reason, on one line.
+pub(crate) fn with_output(why: String, output: &[u8]) -> String {
+    let output = String::from_utf8_lossy(&output[output.len().saturating_sub(HOOK_TAIL_BYTES)..]);
+    let lines: Vec<_> = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    if lines.is_empty() { why } else { format!("{why}{OUTPUT_FOLLOWS}{}", lines.join(" | ")) }
 }
 
 /// Returns where a log goes that takes up too much.

@@ -4,7 +4,7 @@
 //! - The command's process tree is dead shortly after its deadline, whatever happens to the caller.
 //!   [`Guarded::spawn_unfenced`] gives up this guarantee.
 //! - The command is asked to stop as soon as the caller disconnects.
-//! - The command inherits the caller's terminal, environment and working directory.
+//! - The command inherits the caller's terminal, environment, working directory and inheritable descriptors.
 //!
 //! There are no restarts, logs or adoption, because the command ends with its caller's connection.
 

@@ -1,6 +1,6 @@
 //! Runs a hook: an operator's program for one step of a server's lifecycle. See `docs/reference/hooks.md`.
 //!
-//! Hooks run as the agent's user and in the agent's namespaces, because they need to mount file systems and signal
+//! Hooks run in the agent's namespaces, and by default as its user, because they need to mount file systems and signal
 //! processes.
 //!
 //! Invariants:
@@ -8,7 +8,8 @@
 //! - A hook that times out is killed with its whole process tree before the timeout is reported. A hook with a guard is
 //!   killed even if the agent has died.
 //! - A hook left running by a previous agent is killed before the server's next hook starts.
-//! - Processes left by a hook that exits on its own keep running, because a mount may need a daemon.
+//! - Processes left by a hook that exits on its own keep running, because a mount may need a daemon. They are
+//!   reported.
 
 mod guard;
 pub(crate) mod outcome;
@@ -17,14 +18,14 @@ mod tree;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use leaseward_state::access::OUTPUT_FOLLOWS;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Hook, HookStep};
 use tokio::process::{Child, Command};
@@ -32,8 +33,10 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::files;
-use crate::limits::{BEGINNING_MAX, HOOK_TAIL_BYTES, LOG_BYTES_MAX};
+use crate::limits::{BEGINNING_MAX, HOOK_LEFTOVER_DELAY, LOG_BYTES_MAX};
+use crate::os::account::Account;
 use crate::os::clock::BootInstant;
+use crate::os::env_file;
 use crate::os::kernel;
 use crate::os::process::ProcessId;
 use crate::os::spawn::spawn;
@@ -89,6 +92,10 @@ pub(crate) struct Program {
     pub(crate) success_codes: Option<Vec<u8>>,
     pub(crate) environment: BTreeMap<String, String>,
     pub(crate) directory: String,
+    /// `None`: the agent's.
+    pub(crate) user: Option<String>,
+    /// Overrides `environment`, except for Leaseward's own variables.
+    pub(crate) env_file: Option<String>,
     pub(crate) timeout: Duration,
     /// The server's log, which gets its output.
     pub(crate) log: PathBuf,
@@ -140,6 +147,8 @@ impl StandaloneHook<'_> {
             log,
             record,
             guard: None,
+            user: hook.user().map(str::to_owned),
+            env_file: None,
             success_codes: hook.success_codes(),
         };
         program.run(None).await.map_err(|failed| failed.why)
@@ -271,6 +280,9 @@ impl Program {
         time.dismiss_guard();
         tree.fell();
         let _ = std::fs::remove_file(&self.record);
+        if ended.is_ok() {
+            tokio::spawn(report_leftovers(tree, self.step, self.label.clone(), log));
+        }
         let (outcome, how) = match ended {
             Err(how) => (HookOutcome::cut_short(self.step), how),
             Ok(status) => {
@@ -282,8 +294,7 @@ impl Program {
                 }
             }
         };
-        let said = tail(&self.log, from);
-        fail(outcome, if said.is_empty() { how } else { format!("{how}{OUTPUT_FOLLOWS}{said}") })
+        fail(outcome, files::with_log_tail(how, &self.log, from))
     }
 
     /// Starts it, unless it is later than `until` once its directory answers: its guard may be gone then.
@@ -296,12 +307,23 @@ impl Program {
     ) -> std::io::Result<Child> {
         let (argv, environment) = (self.argv.clone(), self.environment.clone());
         let (directory, entrance) = (self.directory.clone(), tree.entrance());
+        let (user, env_file) = (self.user.clone(), self.env_file.clone());
         let make = move || {
+            let account =
+                Account::of(user.as_deref()).map_err(|why| std::io::Error::new(std::io::ErrorKind::NotFound, why))?;
+            if let Some(user) = &account.credentials {
+                // Lets the hook open `/dev/stdout`. The log's owner is the server's user.
+                let _ = nix::unistd::fchown(&log, None, Some(user.gid));
+                let _ = log.set_permissions(std::fs::Permissions::from_mode(0o660));
+            }
+            // `pre_start` may be what creates the file. The server's own start reports an unreadable one.
+            let mut from_file = env_file::read(env_file.as_deref()).unwrap_or_default();
+            from_file.retain(|name, _| !(name.starts_with("LEASEWARD_") && environment.contains_key(name)));
             let (program, arguments) = argv.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
             let mut command = Command::new(program);
-            command.args(arguments).env_clear().envs(environment);
+            command.args(arguments).env_clear().envs(account.variables).envs(environment).envs(from_file);
             command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-            kernel::lead_a_session(&mut command, entrance, &directory)?;
+            kernel::lead_a_session(&mut command, entrance, account.credentials, &directory)?;
             kernel::begin_before(&mut command, until);
             Ok(command)
         };
@@ -309,25 +331,27 @@ impl Program {
     }
 }
 
+/// Warns, in the agent's log and the server's, about processes that outlive their hook.
+async fn report_leftovers(tree: Tree, step: HookStep, label: String, mut log: File) {
+    tokio::time::sleep(HOOK_LEFTOVER_DELAY).await;
+    tokio::task::spawn_blocking(move || {
+        let pids = tree.leftovers();
+        if !pids.is_empty() {
+            let warning = format!(
+                "the {} step ({label}) left processes {pids:?} outside the fence, where they outlive the lease; start \
+                 daemons with `type = \"forking\"` or `ocf`",
+                step.name()
+            );
+            warn!("{warning}");
+            let _ = writeln!(log, "leaseward: {warning}");
+        }
+    });
+}
+
 fn open_log(path: &Path) -> std::io::Result<(File, u64)> {
     let log = files::open_log(path, LOG_BYTES_MAX)?;
     let from = log.metadata()?.len();
     Ok((log, from))
-}
-
-/// Returns the last lines that were added to a log since it was `from` bytes long, on one line.
-fn tail(path: &Path, from: u64) -> String {
-    let read = || {
-        let log = File::open(path)?;
-        let from = log.metadata()?.len().saturating_sub(HOOK_TAIL_BYTES as u64).max(from);
-        let mut said = vec![0; HOOK_TAIL_BYTES];
-        let length = log.read_at(&mut said, from)?;
-        said.truncate(length);
-        Ok::<_, std::io::Error>(said)
-    };
-    let said = read().unwrap_or_default();
-    let said = String::from_utf8_lossy(&said);
-    said.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" | ")
 }
 
 #[cfg(test)]

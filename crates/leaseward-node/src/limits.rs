@@ -184,6 +184,30 @@ pub const PROBE_FRAME_BYTES_MAX: usize = 1514;
 /// Bytes of a failed hook's output included in the error: enough to fit an event and a terminal.
 pub const HOOK_TAIL_BYTES: usize = 4096;
 
+/// How long after a hook's exit its remaining processes are reported. Short-lived ones have exited by then.
+pub const HOOK_LEFTOVER_DELAY: Duration = Duration::from_secs(1);
+
+/// The maximum size of a server's `env_file`.
+pub const ENV_FILE_BYTES_MAX: usize = 1 << 20;
+
+/// How much of each output stream is kept of a command in a server's context, counted from the end.
+pub const EXEC_OUTPUT_BYTES_MAX: usize = 256 * 1024;
+
+/// The maximum number of concurrent commands in a server's context. It bounds checks that block on hung storage.
+pub const CONTEXT_CALLS_MAX: usize = 256;
+
+/// How long a call into a server's context may take beyond the timeout of its command.
+pub const CONTEXT_CALL_MARGIN: Duration = Duration::from_secs(5);
+
+/// Time between reads of a PID file that does not name the daemon yet.
+pub const PID_FILE_POLL: Duration = Duration::from_millis(20);
+
+/// How long the successor of a daemon's main process may take to appear in the PID file.
+pub const PID_FILE_HANDOVER: Duration = Duration::from_secs(1);
+
+/// The minimum timeout of the OCF `stop` action that follows a kill.
+pub const OCF_CLEANUP_MIN: Duration = Duration::from_secs(20);
+
 /// Timeout for killing a hook's process tree. Survivors are reported as unkillable.
 pub const TREE_KILL_WAIT: Duration = Duration::from_secs(5);
 

@@ -1,7 +1,10 @@
 //! Thin wrappers around Linux: clocks, processes, cgroups, resource limits and the hardware watchdog.
 
+pub(crate) mod account;
 pub(crate) mod cgroup;
 pub mod clock;
+pub(crate) mod env_file;
+pub(crate) mod family;
 pub mod file_limit;
 pub(crate) mod kernel;
 pub(crate) mod process;

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_state::server::{Hook, HookStep, ServerSpec};
+use leaseward_state::server::{Hook, HookStep, ServerKind, ServerSpec};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tracing::warn;
@@ -29,10 +29,11 @@ use crate::address::Addresses;
 use crate::files::{self, Files};
 use crate::hook::outcome::HookOutcome;
 use crate::hook::{Program, end_left_over};
+use crate::limits::OCF_CLEANUP_MIN;
 use crate::os::cgroup;
 use crate::os::clock::BootInstant;
 use crate::shim::protocol::{Order, Work};
-use crate::shim::{DEFAULT_PATH, launch, marks};
+use crate::shim::{DEFAULT_PATH, launch, marks, ocf};
 use mounts::MountRecord;
 
 /// The server's current deadline, which bounds work done for it. Zero cancels the work.
@@ -95,17 +96,6 @@ pub(crate) struct ServerResources {
     shim: launch::Program,
 }
 
-/// A program and how it is run.
-struct Call {
-    step: HookStep,
-    label: String,
-    argv: Vec<String>,
-    success_codes: Option<Vec<u8>>,
-    environment: BTreeMap<String, String>,
-    directory: String,
-    timeout: Duration,
-}
-
 impl ServerResources {
     /// Returns those of an order; `None` if it is for no server.
     pub(crate) fn of(order: Order, turn: Arc<Mutex<()>>, addresses: Addresses, shim: launch::Program) -> Option<Self> {
@@ -153,6 +143,7 @@ impl ServerResources {
         let ended = end_left_over(self.files.hook()).await;
         ended.map_err(|why| transient(HookStep::PostStop, format!("an earlier hook {why}")))?;
         if record.reached == SetupStage::PreStart {
+            self.stop_ocf_resource().await?;
             self.hook_if_any(HookStep::PostStop, None).await?;
             self.lower(&mut record, SetupStage::Addresses);
         }
@@ -226,12 +217,20 @@ impl ServerResources {
         let inside = |dir: &String| self.spec.mounts.iter().any(|mount| Path::new(dir).starts_with(&mount.at));
         let directory = self.spec.directory.clone().filter(|dir| !(moves && inside(dir)));
         let directory = directory.unwrap_or_else(|| "/".to_owned());
-        let (timeout, environment) = (Duration::from_millis(hook.timeout_ms), self.environment(step, until));
-        self.run(
-            Call { step, label, argv, environment, directory, timeout, success_codes: hook.success_codes() },
-            until,
-        )
-        .await?;
+        // In the other steps the file may be on a file system that is not mounted, or that hangs.
+        let reads_file =
+            matches!(step, HookStep::PreStart | HookStep::PostStart | HookStep::PreStop | HookStep::PostStop);
+        let program = Program {
+            label,
+            directory,
+            environment: self.environment(step, until),
+            timeout: Duration::from_millis(hook.timeout_ms),
+            success_codes: hook.success_codes(),
+            user: hook.user().map(str::to_owned),
+            env_file: self.spec.options().env_file.filter(|_| reads_file),
+            ..self.builtin(step, argv, until)
+        };
+        self.run(program, until).await?;
         Ok(true)
     }
 
@@ -242,20 +241,47 @@ impl ServerResources {
         argv: Vec<String>,
         until: Option<&DeadlineWatch>,
     ) -> Result<(), Failure> {
-        let mut environment = self.environment(step, until);
-        // The server's own path may lead to others.
-        environment.insert("PATH".to_owned(), DEFAULT_PATH.to_owned());
-        let (label, directory) = (argv.join(" "), "/".to_owned());
-        let timeout = Duration::from_millis(step.timeout_ms());
-        self.run(Call { step, label, argv, environment, directory, timeout, success_codes: Some(vec![0]) }, until).await
+        self.run(self.builtin(step, argv, until), until).await
     }
 
-    async fn run(&self, call: Call, until: Option<&DeadlineWatch>) -> Result<(), Failure> {
+    fn builtin(&self, step: HookStep, argv: Vec<String>, until: Option<&DeadlineWatch>) -> Program {
+        let mut environment = self.environment(step, until);
+        // The server's own path may lead to other programs.
+        environment.insert("PATH".to_owned(), DEFAULT_PATH.to_owned());
+        Program {
+            step,
+            label: argv.join(" "),
+            argv,
+            environment,
+            directory: "/".to_owned(),
+            user: None,
+            env_file: None,
+            timeout: Duration::from_millis(step.timeout_ms()),
+            log: self.log.clone(),
+            record: self.files.hook(),
+            guard: Some(self.shim.clone()),
+            success_codes: Some(vec![0]),
+        }
+    }
+
+    /// Runs the `stop` action of an OCF resource whose run ended without a successful one.
+    async fn stop_ocf_resource(&self) -> Result<(), Failure> {
+        let record = self.files.ocf();
+        if matches!(record.try_exists(), Ok(false)) {
+            return Ok(());
+        }
+        let program = Program {
+            label: format!("OCF stop (to give up, release the resource by hand and delete {})", record.display()),
+            timeout: Duration::from_millis(self.spec.stop_grace_ms).max(OCF_CLEANUP_MIN),
+            environment: BTreeMap::new(),
+            ..self.builtin(HookStep::PostStop, ocf::cleanup_command(&self.shim, &record), None)
+        };
+        self.run(program, None).await
+    }
+
+    async fn run(&self, program: Program, until: Option<&DeadlineWatch>) -> Result<(), Failure> {
         let _turn = self.turn.lock().await;
-        let Call { step, label, argv, environment, directory, timeout, success_codes } = call;
-        let (log, record) = (self.log.clone(), self.files.hook());
-        let guard = Some(self.shim.clone());
-        let program = Program { step, label, argv, environment, directory, timeout, log, record, guard, success_codes };
+        let step = program.step;
         program.run(until.cloned()).await.map_err(|failed| Failure::of(step, failed.outcome, failed.why))
     }
 
@@ -312,7 +338,7 @@ pub(crate) fn is_surrounded(spec: &ServerSpec) -> bool {
     let limited = spec.limits != leaseward_state::server::ResourceLimits::default();
     // With a state file alone an end that nobody saw is still told in it.
     let around = spec.state_file.is_some() || !spec.mounts.is_empty() || !spec.addresses.is_empty();
-    limited || around || !spec.hooks.is_empty()
+    limited || around || !spec.hooks.is_empty() || matches!(spec.options().kind, ServerKind::Ocf(_))
 }
 
 /// Returns why what is asked for can never be had as it is written.

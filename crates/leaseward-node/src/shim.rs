@@ -9,6 +9,8 @@
 //!
 //! Keep the shim minimal: restarts, health checks and policy belong to the supervisor.
 
+pub(crate) mod context;
+mod daemon;
 mod entry;
 mod exec;
 mod init;
@@ -16,7 +18,10 @@ pub(crate) mod isolate;
 mod label;
 pub(crate) mod launch;
 pub(crate) mod link;
+pub(crate) mod ocf;
 pub(crate) mod protocol;
+mod reaper;
+mod runner;
 mod serve;
 pub(crate) mod spares;
 mod start;
@@ -37,7 +42,7 @@ use crate::shim::protocol::{Order, PassedFd, Reply};
 
 pub use entry::main;
 
-pub(crate) use exec::{DEFAULT_PATH, marks};
+pub(crate) use exec::{DEFAULT_PATH, environment, marks};
 
 /// The connection to whoever started us, and its standard input, if it lent it.
 pub(super) struct Channel {

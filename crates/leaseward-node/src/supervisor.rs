@@ -9,6 +9,7 @@
 //!
 //! The caller renews leases and extends deadlines. The `fence` hook runs on the leader's node, not here.
 
+mod actions;
 mod adopt;
 mod around;
 mod entry;
@@ -16,7 +17,7 @@ pub(crate) mod health;
 mod lifecycle;
 pub(crate) mod log_rotation;
 mod owner;
-mod prepare;
+pub(crate) mod prepare;
 pub(crate) mod probe;
 pub(crate) mod restart;
 pub(crate) mod state_file;
@@ -42,6 +43,7 @@ use crate::hook::outcome::HookOutcome;
 use crate::limits::{COMMANDS_WAITING_MAX, EVENTS_WAITING_MAX, LOG_TAIL_BYTES_MAX, STUCK_LOOK, STUCK_PATIENCE};
 use crate::os::clock::BootInstant;
 use crate::os::watchdog::Watchdog;
+pub use crate::shim::context::{Exec, ExecOutput};
 use crate::{Result, files};
 use owner::{Command, ExtendTarget, Owner};
 
@@ -83,7 +85,7 @@ pub struct StartOrder {
 /// How to stop a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StopMode {
-    /// The specification's stop command, or SIGTERM; after the grace it is killed.
+    /// The specification's stop command or signal; after the grace it is killed.
     Graceful {
         /// How long it may take.
         grace: Duration,
@@ -152,7 +154,7 @@ pub enum NodeEventKind {
         /// Its main process.
         pid: u32,
     },
-    /// A check failed after good ones; or it is hung and will be killed.
+    /// A check failed after good ones; or it is hung and will be stopped.
     Unhealthy {
         /// What was seen.
         why: String,
@@ -164,6 +166,11 @@ pub enum NodeEventKind {
         /// What it means for this machine and for others.
         outcome: HookOutcome,
         /// What failed.
+        why: String,
+    },
+    /// The run failed for a reason that neither its exit status nor another event shows. [`Self::Exited`] follows.
+    Failed {
+        /// The reason.
         why: String,
     },
     /// A stop step failed. Except for `pre_stop`, the step is retried until it succeeds, and the exit is not reported
@@ -293,6 +300,14 @@ impl Supervisor {
     /// [`Error::Closed`].
     pub async fn guard(&self, watchdog: Watchdog) -> Result<()> {
         self.commands.send(Command::Guard(watchdog)).await.map_err(|_| Error::Closed)
+    }
+
+    /// Has the shims of later starts ask their server to stop `lead` before its deadline, even if the agent is dead.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub async fn stop_before_deadlines(&self, lead: Duration) -> Result<()> {
+        self.commands.send(Command::StopLead(lead)).await.map_err(|_| Error::Closed)
     }
 
     /// Starts a server and returns once it executes, its deadline armed before. Repeating an order is no error and

@@ -98,6 +98,6 @@ pub(crate) struct RunArguments {
     #[arg(long)]
     pub(crate) allow_unfenced: bool,
     /// Command to run, with its arguments. SIGTERM, SIGINT, SIGQUIT and SIGHUP are forwarded to it as SIGTERM.
-    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+    #[arg(required = true, trailing_var_arg = true)]
     pub(crate) command: Vec<OsString>,
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use leaseward_state::server::{FenceLevel, FloatingAddress, HookStep, Mount, Probe, ServerSpec};
+use leaseward_state::server::{CheckContext, FenceLevel, FloatingAddress, HookStep, Mount, Probe, Reload, ServerSpec};
 use nix::unistd::User;
 use rustix::thread::CapabilitySet;
 
@@ -14,8 +14,10 @@ use super::checkup::{Finding, State, bad, ok};
 use super::host::{nftables, privileges};
 use super::program::{self, Lookup};
 use crate::address::inspect;
+use crate::os::env_file;
 use crate::resources::mount;
 use crate::shim::DEFAULT_PATH;
+use crate::supervisor::prepare;
 
 /// Checks the user, programs, addresses and storage of a server. `interfaces` is the setting `machine.interfaces`. The
 /// fence hook is left out, because it runs on the leader. Blocks if a file system or the user database hangs.
@@ -88,7 +90,19 @@ fn user(name: &str, found: &mut Vec<Finding>) -> Option<User> {
 fn programs(spec: &ServerSpec, user: Option<&User>) -> Vec<Finding> {
     let path = spec.environment.get("PATH").map_or(DEFAULT_PATH, String::as_str);
     let lookup = Lookup { path, directory: spec.directory.as_deref().unwrap_or("/"), mounts: &spec.mounts, user };
-    let mut found = vec![lookup.check("command", &spec.command)];
+    let mut found = Vec::from_iter(prepare::program(spec).map(|program| lookup.check("command", &[program])));
+    let options = spec.options();
+    if let Some(Reload::Command(argv)) = &options.reload {
+        found.push(lookup.check("command", argv).about("reload command"));
+    }
+    if let Some(path) = options.env_file.filter(|path| !lookup.is_on_mount(Path::new(path))) {
+        // The hook may create the file.
+        let state = if spec.hooks.contains_key(&HookStep::PreStart) { State::Warning } else { State::Failed };
+        found.push(match env_file::read(Some(&path)) {
+            Ok(_) => ok("env file", path),
+            Err(why) => bad("env file", state, why, "create or correct the file on this machine"),
+        });
+    }
     if let Some(directory) = spec.directory.as_deref().map(Path::new).filter(|path| !lookup.is_on_mount(path)) {
         found.push(match directory.is_dir() {
             true => lookup.check_access("directory", directory),
@@ -104,11 +118,12 @@ fn programs(spec: &ServerSpec, user: Option<&User>) -> Vec<Finding> {
         found.push(lookup.check("command", &spec.stop_command).about("stop command"));
     }
     if let Some(Probe::Command(argv)) = spec.check.as_ref().map(|check| &check.probe) {
-        found.push(lookup.check("command", argv).about("health check"));
+        found.push(lookup.check("command", CheckContext::split(argv).1).about("health check"));
     }
     for (step, hook) in spec.hooks.iter().filter(|(step, _)| **step != HookStep::Fence) {
+        let user = hook.user().and_then(|name| self::user(name, &mut found));
         let is_mounted = !matches!(step, HookStep::Prepare | HookStep::Mount | HookStep::Unmount);
-        let lookup = Lookup { mounts: if is_mounted { lookup.mounts } else { &[] }, user: None, ..lookup };
+        let lookup = Lookup { mounts: if is_mounted { lookup.mounts } else { &[] }, user: user.as_ref(), ..lookup };
         found.push(lookup.check("hook", hook.argv()).about(step.name()));
     }
     found

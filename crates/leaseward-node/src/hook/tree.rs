@@ -87,6 +87,13 @@ impl Tree {
         self.leader.is_none_or(|leader| leader.open().map_or(true, |found| found.is_some_and(|fd| !fd.is_over())))
     }
 
+    /// Returns the processes that remain after the leader has exited, as far as they can be found.
+    pub(super) fn leftovers(mut self) -> Vec<u32> {
+        self.fell();
+        self.cgroup.take_if(|path| !path.exists());
+        self.living().unwrap_or_default().iter().map(|process| process.pid).collect()
+    }
+
     /// Looks at every process.
     fn living(&self) -> io::Result<Vec<ProcessId>> {
         let in_cgroup = self.cgroup.as_deref().map(cgroup::members).transpose()?.unwrap_or_default();

@@ -16,6 +16,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use crate::limits::REAL_TIME_PRIORITY;
+use crate::os::account::Credentials;
 use crate::os::clock::BootInstant;
 
 /// The exit code of a child whose code panicked.
@@ -105,11 +106,12 @@ pub(crate) fn watch(owned: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(unsafe { AsyncFd::register_with_interest(owned, Interest::READABLE) }?)
 }
 
-/// Has a command start as the leader of a session of its own, inside a cgroup if `procs` opens one, and in `directory`. That
+/// Has a command start as the leader of a session of its own, inside a cgroup if `procs` opens one, as `user`, and in `directory`. That
 /// comes last: while a directory does not answer, its cgroup can be killed, and the next agent finds its sockets and locks free.
 pub(crate) fn lead_a_session(
     command: &mut tokio::process::Command,
     procs: Option<OwnedFd>,
+    user: Option<Credentials>,
     directory: &str,
 ) -> io::Result<()> {
     let directory = CString::new(directory)?;
@@ -122,6 +124,9 @@ pub(crate) fn lead_a_session(
         }
         for descriptor in 3..=ours {
             leave(descriptor);
+        }
+        if let Some(user) = &user {
+            user.assume()?;
         }
         rustix::process::chdir(directory.as_c_str())?;
         Ok(())

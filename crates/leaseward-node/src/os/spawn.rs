@@ -89,7 +89,7 @@ mod tests {
         let starting = spawn((), move || {
             let mut command = Command::new("sleep");
             command.arg("0");
-            kernel::lead_a_session(&mut command, None, "/")?;
+            kernel::lead_a_session(&mut command, None, None, "/")?;
             kernel::hold_up(&mut command, held_up);
             Ok(command)
         });

@@ -8,9 +8,8 @@ use nix::sys::signal::SigSet;
 
 use crate::hook;
 use crate::os::kernel;
-use crate::shim::exec::DEFAULT_PATH;
-use crate::shim::protocol::{COMMAND_FOLLOWS, Reply, Work};
-use crate::shim::{Channel, label, serve, unfenced};
+use crate::shim::protocol::{COMMAND_FOLLOWS, KEEP_DESCRIPTORS, Reply, Work};
+use crate::shim::{Channel, label, ocf, serve, unfenced};
 
 /// A shim without its kernel timer, guarded by its own loop only. Exists to show that the attack tests notice.
 #[cfg(debug_assertions)]
@@ -18,8 +17,8 @@ const MUTANT: &str = "--mutant-without-kernel-timer";
 
 /// Runs a shim until its server is over; the code of the process `leaseward shim`.
 ///
-/// Call it first thing in `main`, in a process that has one thread and has opened nothing: every descriptor but the
-/// standard three is closed. `arguments` are those after the word `shim`. The order comes on standard input, which
+/// Call it first thing in `main`, in a process that has one thread and has opened nothing: a server's shim closes every
+/// other descriptor. `arguments` are those after the word `shim`. The order comes on standard input, which
 /// must be a UNIX socket; a shim started by hand says so and ends.
 #[must_use]
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
@@ -37,18 +36,24 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
     if threads != 1 {
         return Err(format!("the process must be single-threaded, but has {threads} threads"));
     }
-    kernel::close_inherited();
+    if !arguments.iter().take_while(|argument| *argument != COMMAND_FOLLOWS).any(|option| option == KEEP_DESCRIPTORS) {
+        kernel::close_inherited();
+    }
     kernel::default_signals();
     // All of them: what concerns us is read from a descriptor. SIGKILL cannot be blocked, which is the point.
     SigSet::all().thread_set_mask().map_err(|e| format!("block signals: {e}"))?;
     if arguments.first().is_some_and(|first| first == hook::GUARDS_A_HOOK) {
         return hook::guard();
     }
+    if let [role, record, options @ ..] = &arguments[..]
+        && role == ocf::CLEANS_UP
+    {
+        return ocf::clean_up(record.as_ref(), options.iter().any(|option| option == unfenced::OPTION));
+    }
     let (options, command_line) = parse(arguments)?;
     let mut channel = Channel::open()?;
     let order = channel.order()?;
-    if let Work::Server { spec, .. } = &order.work {
-        kernel::set_search_path(spec.environment.get("PATH").map_or(DEFAULT_PATH, String::as_str));
+    if let Work::Server { .. } = &order.work {
         let _ = label::show(&order.server);
     }
     match serve::Shim::start(order, &mut channel, command_line, options) {
@@ -76,6 +81,9 @@ pub(super) fn parse(arguments: Vec<OsString>) -> Result<(Options, Vec<CString>),
     for argument in arguments.by_ref() {
         if argument == COMMAND_FOLLOWS {
             break;
+        }
+        if argument == KEEP_DESCRIPTORS {
+            continue;
         }
         if argument == unfenced::OPTION {
             options.unfenced = true;

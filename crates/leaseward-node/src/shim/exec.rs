@@ -6,16 +6,24 @@
 //! - Only this child drops privileges. The shim and init keep the same credentials; otherwise the kernel would not
 //!   deliver the parent-death signal to init.
 
-use std::ffi::CString;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
+use std::rc::Rc;
 
+use leaseward_state::server::ServerSpec;
 use nix::fcntl::OFlag;
 use nix::sys::signal::{SigSet, SigmaskHow};
-use nix::unistd::{Gid, Uid, User};
+use nix::unistd::Pid;
 use rustix::fs::{Mode, OFlags};
 
+use crate::files;
+use crate::limits::LOG_BYTES_MAX;
+use crate::os::account::{Account, Credentials};
+use crate::os::env_file;
 use crate::os::file_limit;
 use crate::os::kernel;
 use crate::shim::protocol::{Order, Work};
@@ -24,91 +32,63 @@ use crate::shim::protocol::{Order, Work};
 pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// A program and all that it starts with, prepared before the fork.
+#[derive(Clone, Default)]
 pub(super) struct Job {
     pub(super) argv: Vec<CString>,
-    environment: Vec<CString>,
+    environment: BTreeMap<OsString, OsString>,
     directory: Option<CString>,
-    user: Option<Identity>,
-    /// Its output; the shim's own if none.
-    log: Option<File>,
+    pub(super) user: Option<Credentials>,
+    /// Its standard output and error; the shim's own if none.
+    pub(super) output: Option<[Rc<File>; 2]>,
     /// Whether it leads a session of its own.
     own_session: bool,
     /// Where it enters the cgroup of its limits.
-    entrance: Option<CString>,
-    /// How many files it may have open; as many as we if none.
+    pub(super) entrance: Option<CString>,
+    /// How many files it may have open; as many as the shim if none.
     files_open: Option<u64>,
 }
 
-struct Identity {
-    name: CString,
-    uid: Uid,
-    gid: Gid,
-}
-
 impl Job {
-    /// Returns the server's program and its stop command, if it has one.
-    pub(super) fn of(order: &Order, command_line: Vec<CString>) -> Result<(Self, Option<Self>), String> {
-        match &order.work {
-            Work::Command => {
-                let variables = std::env::vars_os().map(|(key, value)| {
-                    let mut line = key.into_encoded_bytes();
-                    line.push(b'=');
-                    line.extend(value.into_encoded_bytes());
-                    CString::new(line).map_err(|_| "a variable holds a NUL".to_owned())
-                });
-                let environment = variables.collect::<Result<_, _>>()?;
-                let job = Self {
-                    argv: command_line,
-                    environment,
-                    directory: None,
-                    user: None,
-                    log: None,
-                    own_session: false,
-                    entrance: None,
-                    files_open: None,
-                };
-                Ok((job, None))
-            }
-            Work::Server { log, spec, cgroup, files_open, .. } => {
-                let open = || {
-                    crate::files::open_log(log, crate::limits::LOG_BYTES_MAX)
-                        .map_err(|e| format!("open {}: {e}", log.display()))
-                };
-                let environment = environment(order).into_iter().map(c_string).collect::<Result<Vec<_>, _>>()?;
-                let user = spec.user.as_deref().map(identity).transpose()?.flatten();
-                let directory = c_string(spec.directory.clone().unwrap_or_else(|| "/".to_owned()))?;
-                let entrance =
-                    cgroup.as_ref().map(|path| path.join("cgroup.procs").into_os_string().into_encoded_bytes());
-                let entrance = entrance.map(CString::new).transpose().map_err(|_| "a path holds a NUL")?;
-                let job = |command: &[String], user| {
-                    Ok::<_, String>(Self {
-                        argv: command.iter().cloned().map(c_string).collect::<Result<_, _>>()?,
-                        environment: environment.clone(),
-                        directory: Some(directory.clone()),
-                        user,
-                        log: Some(open()?),
-                        own_session: true,
-                        entrance: entrance.clone(),
-                        files_open: *files_open,
-                    })
-                };
-                let stop = if spec.stop_command.is_empty() {
-                    None
-                } else {
-                    let user = spec.user.as_deref().map(identity).transpose()?.flatten();
-                    Some(job(&spec.stop_command, user)?)
-                };
-                Ok((job(&spec.command, user)?, stop))
-            }
-        }
+    /// Returns the server's program, or the guarded command.
+    pub(super) fn of(order: &Order, command_line: Vec<CString>) -> Result<Self, String> {
+        let Work::Server { log, spec, cgroup, files_open, .. } = &order.work else {
+            return Ok(Self { argv: command_line, environment: std::env::vars_os().collect(), ..Self::default() });
+        };
+        let account = Account::of(spec.user.as_deref())?;
+        let variables = environment(order, spec, &account)?;
+        let log = files::open_log(log, LOG_BYTES_MAX).map_err(|e| format!("open {}: {e}", log.display()))?;
+        let log = Rc::new(log);
+        let entrance = cgroup.as_ref().map(|path| path.join("cgroup.procs").into_os_string().into_encoded_bytes());
+        let job = Self {
+            directory: Some(c_string(spec.directory.as_deref().unwrap_or("/"))?),
+            user: account.credentials,
+            output: Some([Rc::clone(&log), log]),
+            own_session: true,
+            entrance: entrance.map(c_string).transpose()?,
+            files_open: *files_open,
+            ..Self::default()
+        };
+        job.with(&spec.command, variables)
+    }
+
+    /// Returns another program in the same context, with additional variables.
+    pub(super) fn with(
+        &self,
+        argv: &[String],
+        variables: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<Self, String> {
+        let argv = argv.iter().map(|argument| c_string(argument.as_str())).collect::<Result<_, _>>()?;
+        let mut job = Self { argv, ..self.clone() };
+        job.environment.extend(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
+        Ok(job)
     }
 
     /// Starts it. `announce` runs in the child first.
-    pub(super) fn start(&self, announce: impl FnOnce()) -> Result<i32, String> {
+    pub(super) fn start(&self, announce: impl FnOnce()) -> Result<Pid, String> {
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(|e| format!("pipe: {e}"))?;
         let child = kernel::fork(|| {
             announce();
-            let why = self.become_it();
+            let Err(why) = self.exec();
             let _ = rustix::io::write(&write, why.as_bytes());
             127
         });
@@ -117,18 +97,22 @@ impl Job {
         // The pipe closes at exec: silence is success.
         let mut why = String::new();
         let _ = File::from(read).read_to_string(&mut why);
-        if why.is_empty() { Ok(child) } else { Err(why) }
+        if why.is_empty() { Ok(Pid::from_raw(child)) } else { Err(why) }
     }
 
     /// Returns only if it failed, with the reason.
-    fn become_it(&self) -> String {
-        match self.prepare() {
-            Ok(()) => match nix::unistd::execvpe(&self.argv[0], &self.argv, &self.environment) {
-                Ok(never) => match never {},
-                Err(errno) => format!("exec {}: {}", self.argv[0].to_string_lossy(), errno.desc()),
-            },
-            Err(why) => why,
+    fn exec(&self) -> Result<Infallible, String> {
+        let program = self.argv.first().ok_or("the command is empty")?;
+        let assignment = |(name, value): (&OsString, &OsString)| {
+            c_string([name.as_encoded_bytes(), b"=", value.as_encoded_bytes()].concat())
+        };
+        let environment = self.environment.iter().map(assignment).collect::<Result<Vec<_>, _>>()?;
+        if let Some(path) = self.environment.get(OsStr::new("PATH")).and_then(|path| path.to_str()) {
+            kernel::set_search_path(path);
         }
+        self.prepare()?;
+        nix::unistd::execvpe(program, &self.argv, &environment)
+            .map_err(|errno| format!("exec {}: {}", program.to_string_lossy(), errno.desc()))
     }
 
     fn prepare(&self) -> Result<(), String> {
@@ -141,10 +125,14 @@ impl Job {
         if let Some(files) = self.files_open {
             file_limit::lower_to(files).map_err(|e| format!("limit its open files: {e}"))?;
         }
-        if let Some(log) = &self.log {
+        if let Some([stdout, stderr]) = &self.output {
+            if let Some(user) = &self.user {
+                // Opening `/dev/stdout` opens the file or pipe again, with the user's permissions.
+                let _ = [stdout, stderr].map(|stream| nix::unistd::fchown(stream, Some(user.uid), None));
+            }
             silence_stdin().map_err(|e| format!("open /dev/null: {e}"))?;
-            nix::unistd::dup2_stdout(log).map_err(step("redirect output"))?;
-            nix::unistd::dup2_stderr(log).map_err(step("redirect output"))?;
+            nix::unistd::dup2_stdout(stdout).map_err(step("redirect output"))?;
+            nix::unistd::dup2_stderr(stderr).map_err(step("redirect output"))?;
         }
         if let Some(entrance) = &self.entrance {
             enter(entrance).map_err(|e| format!("enter {}: {e}", entrance.to_string_lossy()))?;
@@ -152,9 +140,7 @@ impl Job {
         let _ = std::fs::write("/proc/self/oom_score_adj", "0");
         kernel::schedule_ordinary().map_err(|e| format!("leave the real-time class: {e}"))?;
         if let Some(user) = &self.user {
-            nix::unistd::initgroups(&user.name, user.gid).map_err(step("set groups"))?;
-            nix::unistd::setgid(user.gid).map_err(step("set group"))?;
-            nix::unistd::setuid(user.uid).map_err(step("set user"))?;
+            user.assume().map_err(step("set the user and groups"))?;
         }
         // Without a namespace, this is all that stops the main process if init and the shim are killed together. A
         // change of user clears the setting.
@@ -192,20 +178,25 @@ fn null() -> io::Result<OwnedFd> {
     file.as_fd().try_clone_to_owned()
 }
 
-/// Returns the variables of a server, `KEY=value`: a clean environment, the specification's, and ours.
-fn environment(order: &Order) -> Vec<String> {
-    let Work::Server { spec, .. } = &order.work else {
-        return Vec::new();
-    };
-    let mut all = std::collections::BTreeMap::from([("PATH".to_owned(), DEFAULT_PATH.to_owned())]);
-    if let Some(user) = &spec.user {
-        all.insert("USER".to_owned(), user.clone());
-        all.insert("LOGNAME".to_owned(), user.clone());
-    }
+/// Returns a server's variables. Reads its `env_file`, so it may block.
+pub(crate) fn environment(
+    order: &Order,
+    spec: &ServerSpec,
+    account: &Account,
+) -> Result<BTreeMap<String, String>, String> {
+    let mut all = account.variables.clone();
+    all.insert("PATH".to_owned(), DEFAULT_PATH.to_owned());
     all.extend(spec.variables());
-    // Ours last: a specification cannot pretend another token.
+    all.extend(env_file::read(spec.options().env_file.as_deref())?);
+    // Last, so that a spec cannot claim another token.
     all.extend(marks(order).map(|(key, value)| (key.to_owned(), value)));
-    all.into_iter().map(|(key, value)| format!("{key}={value}")).collect()
+    Ok(all)
+}
+
+/// Returns the variables that name the server's main process, if it has exactly one.
+pub(super) fn main_variables(main: &[Pid]) -> Vec<(String, String)> {
+    let [pid] = main else { return Vec::new() };
+    ["LEASEWARD_PID", "MAINPID"].map(|name| (name.to_owned(), pid.to_string())).into()
 }
 
 /// Returns what every process under a lease is told.
@@ -218,19 +209,6 @@ pub(crate) fn marks(order: &Order) -> [(&'static str, String); 4] {
     ]
 }
 
-/// Returns whose privileges the server takes; `None` if they are ours already.
-fn identity(name: &str) -> Result<Option<Identity>, String> {
-    let user = User::from_name(name).map_err(|e| format!("look up user `{name}`: {e}"))?;
-    let user = user.ok_or_else(|| format!("there is no user `{name}`"))?;
-    if user.uid == nix::unistd::geteuid() {
-        return Ok(None);
-    }
-    if !nix::unistd::geteuid().is_root() {
-        return Err(format!("only root may run a server as `{name}`"));
-    }
-    Ok(Some(Identity { name: c_string(user.name)?, uid: user.uid, gid: user.gid }))
-}
-
-fn c_string(text: String) -> Result<CString, String> {
+fn c_string(text: impl Into<Vec<u8>>) -> Result<CString, String> {
     CString::new(text).map_err(|_| "a text holds a NUL".to_owned())
 }

@@ -23,7 +23,7 @@ use crate::files::{self, Files, LiveRecord};
 use crate::limits::{ADOPT_WAIT, LAUNCH_WAIT, SHIM_LINGER};
 use crate::os::process::{Pidfd, ProcessId};
 use crate::shim::link::{Lines, Link};
-use crate::shim::protocol::{COMMAND_FOLLOWS, Order, PassedFd, Reply, Request, Status, Work};
+use crate::shim::protocol::{COMMAND_FOLLOWS, KEEP_DESCRIPTORS, Order, PassedFd, Reply, Request, Status, Work};
 use crate::shim::spares::Spares;
 use crate::shim::{marks, unfenced};
 
@@ -81,14 +81,19 @@ impl IdleShim {
     pub(crate) fn for_a_server(program: &Program) -> Result<Self, String> {
         let label = format!("{:<width$}", "(waits for an order)", width = NAME_BYTES_MAX);
         Self::start(program, |command| {
-            command.arg(label).env_clear().current_dir("/").stdout(Stdio::null()).stderr(Stdio::null());
+            command
+                .args([COMMAND_FOLLOWS, &label])
+                .env_clear()
+                .current_dir("/")
+                .stdout(Stdio::null())
+                .stderr(Stdio::null());
         })
     }
 
     fn for_a_command(program: &Program, order: &Order, lent: &CommandInputs) -> Result<Self, String> {
         let variables = lent.environment.iter().map(|(key, value)| (key, value));
         Self::start(program, |command| {
-            command.args(&lent.command).envs(variables).envs(marks(order));
+            command.args([KEEP_DESCRIPTORS, COMMAND_FOLLOWS]).args(&lent.command).envs(variables).envs(marks(order));
         })
     }
 
@@ -96,7 +101,7 @@ impl IdleShim {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(|e| format!("create a socket: {e}"))?;
         let mut command = Command::new(&program.exe);
         command.args(&program.arguments).args(program.unfenced.then_some(unfenced::OPTION));
-        command.arg(COMMAND_FOLLOWS).stdin(Stdio::from(OwnedFd::from(theirs)));
+        command.stdin(Stdio::from(OwnedFd::from(theirs)));
         fill(&mut command);
         // The command holds our copy of the shim's end, which would keep the connection open after the shim's death.
         let child = command.spawn().map_err(|e| format!("run {}: {e}", program.exe.display()))?;

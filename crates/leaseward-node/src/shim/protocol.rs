@@ -53,6 +53,9 @@ pub(crate) enum Work {
         /// How many files it may have open, if that is not what the shim may.
         #[serde(default)]
         files_open: Option<u64>,
+        /// How long before its deadline the shim asks the server to stop, in milliseconds; 0 for never.
+        #[serde(default)]
+        stop_lead_ms: u64,
     },
     /// The command on the shim's own command line, with the caller's terminal and environment. It is stopped when
     /// the caller goes.
@@ -121,3 +124,6 @@ pub(crate) enum PassedFd {
 
 /// Ends the shim's own options; what follows is a command, or room for a server's name, for `ps`.
 pub(crate) const COMMAND_FOLLOWS: &str = "--";
+
+/// The shim's option that passes its inherited descriptors on to a command.
+pub(crate) const KEEP_DESCRIPTORS: &str = "--keep-descriptors";

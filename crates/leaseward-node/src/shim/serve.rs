@@ -21,12 +21,12 @@ use nix::unistd::Pid;
 use super::init::{Report, STOP};
 use super::timer::KillTimer;
 use super::{Channel, unfenced};
-use crate::files::{self, ExitRecord, Files};
+use crate::files::{self, CauseRecord, ExitRecord, Files};
 use crate::limits::{CLIENTS_MAX, DEADLINE_AHEAD_MAX, LINE_BYTES_MAX};
 use crate::os::clock::BootInstant;
 use crate::os::kernel;
 use crate::os::process::Pidfd;
-use crate::shim::protocol::{Order, Reply, Request, Status};
+use crate::shim::protocol::{Order, Reply, Request, Status, Work};
 
 /// One connection; the first one is the starter's.
 struct Client {
@@ -58,6 +58,8 @@ pub(super) struct Shim {
     pub(super) exit: Option<Exit>,
     /// When a stop's grace is over.
     pub(super) kill_at: Option<BootInstant>,
+    /// When to ask the server to stop, unless its deadline is extended first.
+    pub(super) stop_at: Option<BootInstant>,
     /// The server's, given back before the end is told: the next shim need not wait for this one to be gone.
     pub(super) lock: Option<OwnedFd>,
 }
@@ -65,6 +67,7 @@ pub(super) struct Shim {
 impl Shim {
     /// Serves until every process of the server is gone.
     pub(super) fn serve(mut self, channel: Channel) -> Result<(), String> {
+        self.plan_stop();
         let mut clients = Vec::new();
         if let Some(stream) = channel.stream {
             set_nonblocking(&stream)?;
@@ -92,6 +95,14 @@ impl Shim {
                 self.accept(&mut clients)?;
             }
             let now = BootInstant::now();
+            if self.stop_at.take_if(|at| *at <= now).is_some() && self.kill_at.is_none() {
+                self.stop(self.stop_grace);
+                let why = "stopped because the agent did not renew the lease in time".to_owned();
+                let _ = self
+                    .files
+                    .as_ref()
+                    .map(|files| files::write(&files.cause(), &CauseRecord { why, is_permanent: false }));
+            }
             if self.kill_at.is_some_and(|at| at <= now) {
                 self.init_fd.kill();
                 self.kill_at = None;
@@ -111,7 +122,7 @@ impl Shim {
         let init_link = if self.init_speaks { self.init_link.as_fd() } else { nothing };
         let mut look = vec![read(self.signals.as_fd()), read(init_link), read(self.init_fd.as_fd()), read(listener)];
         look.extend(clients.iter().map(|client| read(client.stream.as_fd())));
-        let until = self.kill_at.into_iter().chain(self.timer.own_watch()).min();
+        let until = self.kill_at.into_iter().chain(self.stop_at).chain(self.timer.own_watch()).min();
         let timeout = until.map_or(PollTimeout::NONE, |at| {
             let millis = at.saturating_since(BootInstant::now()).as_millis() + 1;
             PollTimeout::try_from(millis).unwrap_or(PollTimeout::MAX)
@@ -211,7 +222,9 @@ impl Shim {
                 if deadline > BootInstant::now() + DEADLINE_AHEAD_MAX {
                     return refuse(format!("the deadline {deadline} is more than a day ahead"));
                 }
-                match self.timer.extend(deadline) {
+                let extended = self.timer.extend(deadline);
+                self.plan_stop();
+                match extended {
                     Ok(deadline) => Reply::Extended { deadline },
                     Err(error) => refuse(format!("arm the timer: {error}")),
                 }
@@ -231,6 +244,15 @@ impl Shim {
                 refuse,
             ),
             Request::Status => Reply::Status(self.status()),
+        }
+    }
+
+    /// Plans a graceful stop before the deadline, in case the agent is dead or hangs.
+    fn plan_stop(&mut self) {
+        if let Work::Server { stop_lead_ms: lead @ 1.., .. } = self.order.work {
+            let at = BootInstant(self.timer.deadline().0.saturating_sub(lead.saturating_mul(1_000_000)));
+            // If the time has passed, the agent was alive a moment ago and stops the server itself.
+            self.stop_at = Some(at).filter(|at| *at > BootInstant::now());
         }
     }
 

@@ -10,6 +10,7 @@ use std::ffi::CString;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal, kill};
@@ -22,6 +23,7 @@ use super::entry::Options;
 use super::exec::{Job, silence_stdin, silence_stdout};
 use super::init::{self, GO};
 use super::isolate::{self, Isolation, Maps};
+use super::reaper::Workload;
 use super::serve::Shim;
 use super::timer::KillTimer;
 use super::{Channel, unfenced};
@@ -43,7 +45,7 @@ impl Shim {
         let boot = boot_id().map_err(|e| format!("read the boot id: {e}"))?;
         check(&order, &boot, BootInstant::now())?;
         let timer = KillTimer::arm(order.deadline, options.kernel_timer).map_err(|e| format!("arm the timer: {e}"))?;
-        let (job, stop) = Job::of(&order, command_line)?;
+        let job = Job::of(&order, command_line)?;
         let (files, stop_grace) = match &order.work {
             Work::Server { run_dir, spec, .. } => {
                 let _ = nix::unistd::setsid();
@@ -64,7 +66,11 @@ impl Shim {
         let real_time = order.real_time && kernel::schedule_real_time().is_ok();
         // Without privilege a lock on future pages makes later allocations fail at the limit.
         let locked = order.real_time && super::lock_memory(privileged);
-        let mut listener = files.as_ref().map(listen).transpose()?;
+        let mut listener = files.as_ref().map(|files| listen(files.socket())).transpose()?;
+        let calls = files.as_ref().map(|files| listen(files.context())).transpose()?;
+        for stale in files.iter().flat_map(|files| [files.cause(), files.suspended()]) {
+            let _ = std::fs::remove_file(stale);
+        }
         let signals =
             SignalFd::with_flags(&SigSet::from(Signal::SIGTERM), SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
                 .map_err(|e| format!("watch signals: {e}"))?;
@@ -78,9 +84,10 @@ impl Shim {
             // Init's copies: with these open, the shim's death would go unseen by its clients and by init.
             drop((ours.take(), listener.take(), signals.take()));
             (channel.stream, channel.stdin) = (None, None);
+            let server = Workload { order: &order, job: &job, files: files.as_ref(), calls };
             match options.unfenced {
-                true => init::run_unfenced(&theirs, &job, stop.as_ref(), files.as_ref()),
-                false => init::run(&theirs, &job, stop.as_ref(), locked && privileged),
+                true => init::run_unfenced(&theirs, &server),
+                false => init::run(&theirs, &server, locked && privileged),
             }
         })
         .map_err(|e| format!("fork: {e}"))?;
@@ -138,6 +145,7 @@ impl Shim {
             failed: None,
             exit: None,
             kill_at: None,
+            stop_at: None,
             lock,
         })
     }
@@ -184,9 +192,8 @@ fn lock(files: &Files) -> Result<OwnedFd, String> {
     files::lock(&path).map_err(|e| format!("another shim of this server lives: lock {}: {e}", path.display()))
 }
 
-/// Listens on the server's socket; under the lock, so an old one is a dead shim's.
-fn listen(files: &Files) -> Result<UnixListener, String> {
-    let path = files.socket();
+/// Listens on one of the server's sockets; under the lock, so an old one is a dead shim's.
+fn listen(path: PathBuf) -> Result<UnixListener, String> {
     let step = |doing: &'static str| {
         let path = path.display().to_string();
         move |e: std::io::Error| format!("{doing} {path}: {e}")

@@ -197,7 +197,7 @@ impl Owner {
         if let Some(stands) = stands {
             if stands.order.boot_id != self.boot_id {
                 // A boot leaves no mount, no address and no process.
-                for path in [files.around(), files.hook()] {
+                for path in [files.around(), files.hook(), files.ocf()] {
                     let _ = fs::remove_file(path);
                 }
             } else if !ended.as_ref().is_some_and(|ended| ended.order.is_same_run(&stands.order)) {

@@ -14,9 +14,9 @@ use leaseward_state::server::{Announce, FenceLevel, HookStep};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use super::NodeEventKind;
 use super::entry::{Conclusion, Entry, Notice, State, order};
 use super::owner::Owner;
-use super::{NodeEventKind, StopMode};
 use crate::error::Error;
 use crate::files::{self, Files};
 use crate::hook::outcome::HookOutcome;
@@ -101,6 +101,7 @@ impl Owner {
             return;
         };
         entry.state = State::Over(conclusion.word);
+        (entry.restarting, entry.restarted) = (Vec::new(), Vec::new());
         for starter in entry.starters.drain(..) {
             let _ = starter.send(Err((conclusion.refuse)()));
         }
@@ -142,6 +143,7 @@ impl Owner {
         match outcome {
             Ok(()) => {
                 (*ready, entry.came_up) = (true, true);
+                entry.restarted.drain(..).for_each(|caller| drop(caller.send(Ok(()))));
                 if entry.spec.addresses.iter().any(|address| address.announce == Announce::AfterReady) {
                     self.addresses.announce(server);
                 }
@@ -149,15 +151,16 @@ impl Owner {
                 self.emit(server, NodeEventKind::Ready { pid });
             }
             // It was called off.
-            Err(_) if entry.stop.is_some() || entry.hung.is_some() => {}
+            Err(_) if entry.is_stopping() => {}
             Err(failure) => {
+                let mode = entry.graceful();
                 self.blame(server, failure);
-                self.end(server, StopMode::Force);
+                self.end(server, mode);
             }
         }
     }
 
-    /// Notes why a run failed, and tells it if a hook is to blame.
+    /// Notes why a run failed, and reports it.
     pub(super) fn blame(&mut self, server: &ServerName, failure: Failure) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
@@ -166,8 +169,9 @@ impl Owner {
         let Failure { step, outcome, why } = failure;
         warn!(%server, token = %entry.token, why, "server start step failed");
         entry.outcome = Some(outcome);
-        if let Some(step) = step {
-            self.emit(server, NodeEventKind::HookFailed { step, outcome, why });
+        match step {
+            Some(step) => self.emit(server, NodeEventKind::HookFailed { step, outcome, why }),
+            None => self.emit(server, NodeEventKind::Failed { why }),
         }
     }
 

@@ -36,6 +36,8 @@ pub(super) enum Notice {
     Down(Result<(), Failure>),
     DownDue,
     Looked(Result<(), String>, Verdict),
+    /// A daemon has started, with this main process.
+    MainProcess(u32),
     /// Init has exited, but at fence level F0 other processes may remain.
     Unproven,
     Ended {
@@ -76,6 +78,17 @@ pub(super) struct Entry {
     pub(super) greeting: bool,
     /// Whether it has been ready since it was started.
     pub(super) came_up: bool,
+    /// The ID of the current run's init.
+    pub(super) init_pid: u32,
+    /// How long before the deadline the shim asks the server to stop.
+    pub(super) stop_lead: Duration,
+    pub(super) suspended: bool,
+    /// Closes when the last call to suspend or resume the server has finished.
+    pub(super) suspension: Option<oneshot::Receiver<()>>,
+    /// Callers that asked for a restart in place, while the old process is stopping.
+    pub(super) restarting: Vec<oneshot::Sender<Result<(), String>>>,
+    /// The same callers, while the new process is starting.
+    pub(super) restarted: Vec<oneshot::Sender<Result<(), String>>>,
     pub(super) stopped: Vec<oneshot::Sender<Certificate>>,
     pub(super) starters: Vec<oneshot::Sender<Result<Started>>>,
 }
@@ -134,6 +147,12 @@ impl Entry {
             took_leave: false,
             greeting: false,
             came_up: false,
+            init_pid: 0,
+            stop_lead: Duration::ZERO,
+            suspended: false,
+            suspension: None,
+            restarting: Vec::new(),
+            restarted: Vec::new(),
             stopped: Vec::new(),
             starters: Vec::new(),
         }
@@ -148,6 +167,16 @@ impl Entry {
             State::Launching | State::Running { .. } | State::Dying | State::Ending { .. } => false,
         };
         !gone && now.saturating_since(self.deadline) > WATCHDOG_PATIENCE
+    }
+
+    /// Returns whether the current run is being stopped, for any reason.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stop.is_some() || self.hung.is_some() || !self.restarting.is_empty()
+    }
+
+    /// Returns the stop that the spec asks for.
+    pub(super) fn graceful(&self) -> StopMode {
+        StopMode::Graceful { grace: Duration::from_millis(self.spec.stop_grace_ms) }
     }
 
     pub(super) fn answer_stopped(&mut self, certificate: &Certificate) {
@@ -194,7 +223,7 @@ impl Entry {
     pub(super) fn report(&self, server: &ServerName) -> ServerReport {
         let (phase, pid) = match &self.state {
             State::Launching => (Phase::Launching, None),
-            State::Running { pid, .. } if self.stop.is_some() || self.hung.is_some() => (Phase::Stopping, Some(*pid)),
+            State::Running { pid, .. } if self.is_stopping() => (Phase::Stopping, Some(*pid)),
             State::Running { pid, ready: true, .. } => (Phase::Ready, Some(*pid)),
             State::Running { pid, .. } => (Phase::Starting, Some(*pid)),
             State::Waiting => (Phase::Waiting, None),
@@ -237,6 +266,7 @@ pub(super) fn order(config: &NodeConfig, boot_id: &str, server: &ServerName, ent
             spec: Box::new(entry.spec.clone()),
             cgroup: None,
             files_open: file_limit::before(),
+            stop_lead_ms: entry.stop_lead.as_millis() as u64,
         },
     }
 }

@@ -5,11 +5,12 @@
 
 use std::time::Duration;
 
-use leaseward_state::server::HealthCheck;
+use leaseward_state::server::{HealthCheck, Probe, ServerKind, ServerSpec};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::STARTING_PAUSE;
-use crate::supervisor::probe::{self, ProbeContext};
+use crate::supervisor::entry::Notice;
+use crate::supervisor::probe::Prober;
 
 /// What a look means.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,21 +21,24 @@ pub(crate) enum Verdict {
     Same,
     /// The first bad look after a good one.
     Ailing(String),
-    /// It must be killed; said at each bad look from then on.
+    /// It must be stopped; repeated at each failure from then on.
     Hung(String),
+    /// As [`Self::Hung`], and a restart on this machine would not help.
+    Unfit(String),
 }
 
 /// Turns a sequence of check results into verdicts.
 #[derive(Debug)]
 pub(crate) struct HealthTracker {
     misses_max: u32,
-    start_timeout: Duration,
+    /// How long failures do not count before the first success; `None` if they always count.
+    start_timeout: Option<Duration>,
     ready: bool,
     misses: u32,
 }
 
 impl HealthTracker {
-    pub(crate) fn new(check: &HealthCheck, start_timeout: Duration) -> Self {
+    pub(crate) fn new(check: &HealthCheck, start_timeout: Option<Duration>) -> Self {
         Self { misses_max: check.misses.max(1), start_timeout, ready: false, misses: 0 }
     }
 
@@ -46,18 +50,20 @@ impl HealthTracker {
                 (self.ready, self.misses) = (true, 0);
                 if news { Verdict::Good } else { Verdict::Same }
             }
-            Err(why) if !self.ready => {
-                if age < self.start_timeout {
+            Err(why) if !self.ready && self.start_timeout.is_some() => {
+                let limit = self.start_timeout.unwrap_or_default();
+                if age < limit {
                     return Verdict::Same;
                 }
                 Verdict::Hung(format!(
                     "timed out after {} ms waiting for the server to become ready: {why}",
-                    self.start_timeout.as_millis()
+                    limit.as_millis()
                 ))
             }
             Err(why) => {
                 self.misses += 1;
                 match self.misses {
+                    1 if self.misses_max == 1 => Verdict::Hung(format!("health check failed: {why}")),
                     n if n >= self.misses_max => Verdict::Hung(format!("{n} consecutive health checks failed: {why}")),
                     1 => Verdict::Ailing(why),
                     _ => Verdict::Same,
@@ -67,42 +73,77 @@ impl HealthTracker {
     }
 }
 
-/// Looks again and again until `told` says enough. `told` gets the look and its meaning. One that hangs and is left alone is
-/// looked at still: it may recover, or be left alone no longer.
-pub(crate) async fn watch(
-    check: HealthCheck,
+/// What to check of one run.
+pub(super) struct Plan {
+    check: Option<HealthCheck>,
     start_timeout: Duration,
-    scene: ProbeContext,
-    mut told: impl AsyncFnMut(Result<(), String>, Verdict) -> bool,
-) {
+    /// What init waits for before the server counts as started, if anything.
+    awaited: Option<String>,
+    /// Whether the check may fail until `start_timeout`.
+    is_warming_up: bool,
+}
+
+impl Plan {
+    /// Returns `None` if a live process is a healthy one.
+    pub(super) fn of(spec: &ServerSpec, is_ready: bool) -> Option<Self> {
+        let (kind, mut check) = (spec.options().kind, spec.check.clone());
+        let awaited = match &kind {
+            ServerKind::Simple | ServerKind::ResourcesOnly => None,
+            ServerKind::Forking { pid_file: None } => {
+                Some("the command to exit, as `type = \"forking\"` expects".to_owned())
+            }
+            ServerKind::Forking { pid_file: Some(path) } => {
+                Some(format!("the command to exit, and for {path} to name the daemon's top process"))
+            }
+            ServerKind::Ocf(resource) => {
+                let (interval_ms, timeout_ms) = (resource.monitor_interval_ms, resource.monitor_timeout_ms);
+                check = Some(HealthCheck { probe: Probe::Process, interval_ms, timeout_ms, misses: 1 });
+                Some("the OCF start action".to_owned())
+            }
+        };
+        let (start_timeout, is_warming_up) =
+            (Duration::from_millis(spec.start_timeout_ms), !is_ready && kind.has_command());
+        (check.is_some() || awaited.is_some()).then_some(Self { check, start_timeout, awaited, is_warming_up })
+    }
+}
+
+/// Checks a server until it is cancelled. A paused server that has failed is still checked, because it may recover.
+pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl AsyncFnMut(Notice)) {
     let began = Instant::now();
-    let mut patient = HealthTracker::new(&check, start_timeout);
+    while let Some(awaited) = &plan.awaited {
+        if let Ok(pid) = timeout(plan.start_timeout.max(STARTING_PAUSE), prober.started()).await {
+            notify(Notice::MainProcess(pid)).await;
+            break;
+        }
+        let why = format!("timed out after {} ms waiting for {awaited}", plan.start_timeout.as_millis());
+        notify(Notice::Looked(Err(why.clone()), Verdict::Hung(why))).await;
+    }
+    let Some(check) = plan.check else { return notify(Notice::Looked(Ok(()), Verdict::Good)).await };
+    let mut tracker = HealthTracker::new(&check, plan.is_warming_up.then_some(plan.start_timeout));
     let interval = Duration::from_millis(check.interval_ms.max(1));
-    // A server that is starting is looked at more often: nobody should be out of service for an interval's sake.
+    // A starting server is checked more often, so that it does not wait an interval to become ready.
     let mut pause = STARTING_PAUSE.min(interval);
     loop {
-        let limit = Duration::from_millis(check.timeout_ms.max(1));
-        let look = timeout(limit, probe::look(&check.probe, &scene)).await;
-        let look = look.unwrap_or_else(|_| Err(format!("health check timed out after {} ms", limit.as_millis())));
-        let verdict = patient.saw(look.clone(), began.elapsed());
-        if !told(look, verdict).await {
-            return;
-        }
-        pause = if patient.ready { interval } else { (pause * 2).min(interval) };
+        let result = prober.probe(&check).await;
+        let verdict = match tracker.saw(result.clone(), began.elapsed()) {
+            Verdict::Hung(why) if prober.failed_permanently => Verdict::Unfit(why),
+            verdict => verdict,
+        };
+        notify(Notice::Looked(result, verdict)).await;
+        pause = if tracker.ready || !plan.is_warming_up { interval } else { (pause * 2).min(interval) };
         sleep(pause).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use leaseward_state::server::Probe;
 
     use super::*;
 
     #[test]
     fn it_is_ready_once_ailing_at_the_first_miss_and_hung_at_the_last() {
         let check = HealthCheck { probe: Probe::Process, interval_ms: 1, timeout_ms: 1, misses: 3 };
-        let mut patient = HealthTracker::new(&check, Duration::from_secs(1));
+        let mut patient = HealthTracker::new(&check, Some(Duration::from_secs(1)));
         let bad = || Err("no".to_owned());
         let early = Duration::ZERO;
         assert_eq!(patient.saw(bad(), early), Verdict::Same);
@@ -114,7 +155,7 @@ mod tests {
         assert_eq!(patient.saw(bad(), early), Verdict::Ailing("no".to_owned()));
         assert_eq!(patient.saw(bad(), early), Verdict::Same);
         assert!(matches!(patient.saw(bad(), early), Verdict::Hung(_)));
-        let mut late = HealthTracker::new(&check, Duration::from_secs(1));
+        let mut late = HealthTracker::new(&check, Some(Duration::from_secs(1)));
         assert!(matches!(late.saw(bad(), Duration::from_secs(1)), Verdict::Hung(_)));
     }
 }

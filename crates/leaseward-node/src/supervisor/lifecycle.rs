@@ -6,7 +6,6 @@
 //! - A stop takes precedence over a restart.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec};
@@ -18,17 +17,18 @@ use super::entry::{Conclusion, Entry, Notice, State, check, order};
 use super::owner::Owner;
 use super::{NodeEventKind, Started, StopMode};
 use crate::error::Error;
-use crate::files::Files;
+use crate::files::{self, CauseRecord, Files};
 use crate::hook::outcome::HookOutcome;
 use crate::limits::{SHIM_LINGER, TRY_LATER_PAUSE};
 use crate::os::clock::BootInstant;
 use crate::os::process::{Pidfd, ProcessId};
 use crate::resources::{self, Failure};
+use crate::shim::context::Context;
 use crate::shim::launch::{self, Running};
 use crate::shim::protocol::{Order, Request};
-use crate::shim::{marks, unfenced};
+use crate::shim::unfenced;
 use crate::supervisor::health::{self, Verdict};
-use crate::supervisor::probe::ProbeContext;
+use crate::supervisor::probe::Prober;
 use crate::supervisor::restart::{self, Next};
 use crate::supervisor::state_file::NodeManagerState;
 
@@ -46,6 +46,11 @@ impl Owner {
             Notice::Down(outcome) => self.taken_down(server, outcome),
             Notice::DownDue => self.take_down(server),
             Notice::Looked(look, verdict) => self.looked(server, look, verdict),
+            Notice::MainProcess(main) => {
+                if let Some(State::Running { pid, .. }) = self.entries.get_mut(server).map(|entry| &mut entry.state) {
+                    *pid = main;
+                }
+            }
             Notice::Unproven => self.unproven(server),
             Notice::Ended { at, exit } => self.ended(server, at, exit),
             Notice::RestartDue => self.restart(server),
@@ -59,6 +64,8 @@ impl Owner {
         };
         let Running { status, link, over, init, shim } = running;
         let pid = status.server_pid;
+        let files = Files::of(&self.config.run_dir, server.as_str());
+        (entry.init_pid, entry.suspended) = (status.init.pid, files.suspended().exists());
         let started = Started { pid, attempt: entry.attempt, already: false };
         for starter in entry.starters.drain(..) {
             let _ = starter.send(Ok(started));
@@ -76,7 +83,6 @@ impl Owner {
         }
         let (run, stop) = (entry.run, entry.stop);
         self.emit(server, NodeEventKind::Started { pid });
-        let files = Files::of(&self.config.run_dir, server.as_str());
         let (notices, name) = (self.notices.clone(), server.clone());
         self.send_later(server, run, async move {
             if let Some(init) = &init {
@@ -95,14 +101,17 @@ impl Owner {
     }
 
     /// Has a server that executes looked at as its specification says, and in no other way any more.
-    fn look_after(&mut self, server: &ServerName) {
-        let Some(entry) = self.entries.get_mut(server) else { return };
+    pub(super) fn look_after(&mut self, server: &ServerName) {
+        let Some(entry) = self.entries.get_mut(server).filter(|entry| !entry.is_stopping()) else { return };
         let order = order(&self.config, &self.boot_id, server, entry);
         let State::Running { pid, checks, ready, .. } = &mut entry.state else { return };
         if let Some(before) = checks.take() {
             before.abort();
         }
-        let Some(check) = entry.spec.check.clone() else {
+        if entry.suspended {
+            return self.emit(server, NodeEventKind::Unhealthy { why: "suspended".to_owned() });
+        }
+        let Some(plan) = health::Plan::of(&entry.spec, *ready) else {
             let (pid, is_ready) = (*pid, *ready);
             entry.last_check = None;
             match is_ready {
@@ -112,13 +121,12 @@ impl Owner {
             }
             return;
         };
-        let scene = ProbeContext::of(&entry.spec, marks(&order), *pid);
+        let context =
+            Context { socket: Files::of(&self.config.run_dir, server.as_str()).context(), token: entry.token };
+        let prober = Prober::new(order, entry.spec.clone(), context, entry.init_pid, *pid);
         let (notices, name, run) = (self.notices.clone(), server.clone(), entry.run);
-        let start_timeout = Duration::from_millis(entry.spec.start_timeout_ms);
-        let watch = health::watch(check, start_timeout, scene, async move |look, verdict| {
-            let notice = Notice::Looked(look, verdict);
-            notices.send((name.clone(), run, notice)).await.is_ok()
-        });
+        let watch =
+            health::watch(plan, prober, async move |notice| drop(notices.send((name.clone(), run, notice)).await));
         *checks = Some(self.tasks.spawn(watch));
     }
 
@@ -142,7 +150,7 @@ impl Owner {
             }
         }
         let before = std::mem::replace(&mut entry.spec, spec);
-        if before.check != entry.spec.check {
+        if before.check != entry.spec.check || before.options().kind != entry.spec.options().kind {
             self.look_after(server);
         }
     }
@@ -175,6 +183,10 @@ impl Owner {
         let State::Running { pid, ready, .. } = entry.state else {
             return;
         };
+        if entry.is_stopping() || entry.suspended {
+            return;
+        }
+        let is_permanent = matches!(verdict, Verdict::Unfit(_));
         if verdict == Verdict::Good {
             entry.spared = false;
         }
@@ -189,18 +201,19 @@ impl Owner {
                 warn!(%server, token = %entry.token, why, "server unhealthy");
                 self.emit(server, NodeEventKind::Unhealthy { why });
             }
-            // It was asked to end, or is being killed: it need not answer any more, and has its time.
-            Verdict::Hung(_) if entry.stop.is_some() || entry.hung.is_some() => {}
-            Verdict::Hung(why) if self.held.contains(server) => {
+
+            Verdict::Hung(why) | Verdict::Unfit(why) if self.held.contains(server) => {
                 if !std::mem::replace(&mut entry.spared, true) {
                     self.emit(server, NodeEventKind::Unhealthy { why });
                 }
             }
-            Verdict::Hung(why) => {
-                warn!(%server, token = %entry.token, why, "server hung; killing it");
+            Verdict::Hung(why) | Verdict::Unfit(why) => {
+                warn!(%server, token = %entry.token, why, "health check failed; stopping the server");
+                entry.outcome = is_permanent.then_some(HookOutcome::WrongHere);
+                let mode = entry.graceful();
                 entry.hung = Some(why.clone());
                 self.emit(server, NodeEventKind::Unhealthy { why });
-                self.end(server, StopMode::Force);
+                self.end(server, mode);
             }
         }
     }
@@ -227,6 +240,13 @@ impl Owner {
         info!(%server, token = %entry.token, %exit, "server exited");
         entry.call_off();
         entry.certificate = Some(certificate.clone());
+        let cause = Files::of(&self.config.run_dir, server.as_str()).cause();
+        if !entry.is_stopping()
+            && let Ok(CauseRecord { why, is_permanent }) = files::read(&cause)
+        {
+            (entry.hung, entry.outcome) = (Some(why.clone()), is_permanent.then_some(HookOutcome::WrongHere));
+            self.emit(server, NodeEventKind::Failed { why });
+        }
         self.after_end(server, certificate);
     }
 
@@ -251,6 +271,13 @@ impl Owner {
             self.settle(server, conclude(tell, NodeManagerState::FailedMigratable));
             return;
         }
+        if !entry.restarting.is_empty() {
+            entry.restarted.append(&mut entry.restarting);
+            entry.attempt += 1;
+            return self.launch(server);
+        }
+        let last = entry.hung.clone().unwrap_or_else(|| exit.to_string());
+        entry.restarted.drain(..).for_each(|caller| drop(caller.send(Err(last.clone()))));
         let next = match entry.outcome {
             _ if self.held.contains(server) => Next::GiveUp,
             Some(HookOutcome::TryLater) => Next::Restart(TRY_LATER_PAUSE),
@@ -271,8 +298,10 @@ impl Owner {
                 });
             }
             Next::GiveUp => {
-                let last = entry.hung.clone().unwrap_or_else(|| exit.to_string());
-                let why = format!("{last}, after {} restarts in place", entry.restarts.len());
+                let why = match entry.restarts.len() {
+                    0 => last,
+                    restarts => format!("{last}, after {restarts} restarts in place"),
+                };
                 warn!(%server, token = %entry.token, why, "server failed; not restarting in place");
                 let tell = vec![exited(None), NodeEventKind::GaveUp { why, certificate }];
                 self.settle(server, conclude(tell, NodeManagerState::FailedNotRestartable));

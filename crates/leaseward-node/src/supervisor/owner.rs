@@ -12,10 +12,11 @@ use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use leaseward_state::token::FencingToken;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tracing::{error, info, warn};
 
+use super::actions::Action;
 use super::around::launch_in;
 use super::entry::{Conclusion, Entry, Notice, State, check, order};
 use super::{NodeConfig, NodeEvent, NodeEventKind, ServerReport, StartOrder, Started, StopMode};
@@ -67,6 +68,8 @@ pub(super) enum Command {
     Stuck(ServerName, oneshot::Sender<Option<String>>),
     Overdue(oneshot::Sender<Option<ServerName>>),
     Guard(Watchdog),
+    StopLead(Duration),
+    Act(ServerName, FencingToken, Action),
     Hold {
         servers: BTreeSet<ServerName>,
         answer: oneshot::Sender<()>,
@@ -108,6 +111,8 @@ pub(super) struct Owner {
     /// For whose sake the watchdog is not petted.
     overdue: Option<ServerName>,
     pub(super) runs: u64,
+    /// How long before its deadline a shim asks its server to stop.
+    stop_lead: Duration,
     events: mpsc::Sender<NodeEvent>,
     pub(super) notices: mpsc::Sender<(ServerName, u64, Notice)>,
     noticed: mpsc::Receiver<(ServerName, u64, Notice)>,
@@ -138,6 +143,7 @@ impl Owner {
             entries: BTreeMap::new(),
             seen: BTreeMap::new(),
             runs: 0,
+            stop_lead: Duration::ZERO,
             events,
             notices,
             noticed,
@@ -221,12 +227,15 @@ impl Owner {
             }
             Command::Hold { servers, answer } => {
                 self.held = servers;
+                self.resume_unpaused();
                 let _ = answer.send(());
             }
             Command::Revise { server, token, spec } => self.revise(&server, token, *spec),
             Command::Overdue(answer) => {
                 let _ = answer.send(self.late());
             }
+            Command::StopLead(lead) => self.stop_lead = lead,
+            Command::Act(server, token, action) => self.act(&server, token, action),
             Command::Guard(_) => unreachable!("the run loop handles Command::Guard"),
             Command::Stuck(server, answer) => {
                 let _ = answer.send(self.entries.get(&server).and_then(Entry::stuck));
@@ -343,6 +352,7 @@ impl Owner {
         };
         entry.run = self.runs;
         entry.state = State::Launching;
+        entry.stop_lead = self.stop_lead;
         (entry.last_check, entry.hung, entry.outcome) = (None, None, None);
         (entry.spared, entry.took_leave, entry.greeting, entry.came_up) = (false, false, false, false);
         entry.until = watch::channel(entry.deadline).0;
@@ -450,13 +460,18 @@ impl Owner {
 
     /// Asks a running server to stop, and sees to it that it does.
     pub(super) fn end(&mut self, server: &ServerName, mode: StopMode) {
-        let Some(entry) = self.entries.get(server) else {
+        let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        let State::Running { link, init, .. } = &entry.state else {
+        let State::Running { link, init, checks, .. } = &mut entry.state else {
             return;
         };
+        // A server that is stopping need not pass its check, and an OCF agent runs one action at a time.
+        checks.take().inspect(AbortHandle::abort);
         let (link, init, token) = (link.clone(), init.clone(), entry.token);
+        // `pre_stop` may need the server to respond.
+        let resume =
+            (entry.suspended && matches!(mode, StopMode::Graceful { .. })).then(|| self.set_suspended(server, false));
         let leave = matches!(mode, StopMode::Graceful { .. }).then(|| self.leave(server));
         let grace = match mode {
             StopMode::Graceful { grace } | StopMode::InTime { grace } => Some(grace),
@@ -465,6 +480,9 @@ impl Owner {
         self.tasks.spawn(async move {
             let kill = || init.iter().for_each(|init| init.kill());
             if let Some(grace) = grace {
+                if let Some(resume) = resume {
+                    let _ = resume.await;
+                }
                 if let Some(leave) = leave {
                     leave.await;
                 }

@@ -9,14 +9,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use leaseward_state::name::ServerName;
-use leaseward_state::server::{HookStep, ServerSpec};
+use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
 use leaseward_state::token::FencingToken;
 use tokio::task::JoinSet;
 
 use super::{NodeConfig, Supervisor};
 use crate::files::{self, Files};
 use crate::hook::{StandaloneHook, end_left_over};
-use crate::shim::DEFAULT_PATH;
+use crate::shim::{DEFAULT_PATH, ocf};
 
 impl Supervisor {
     /// Makes ready for a server that runs elsewhere under `token`, and may be lost there: looks for its program and
@@ -27,8 +27,9 @@ impl Supervisor {
     /// What is missing here.
     pub async fn prepare(&self, server: &ServerName, spec: &ServerSpec, token: FencingToken) -> Result<(), String> {
         let config: &Arc<NodeConfig> = &self.config;
-        let program = spec.command.first().map_or("", String::as_str);
-        if !is_executable(program, spec) {
+        if let Some(program) = program(spec)
+            && !is_executable(&program, spec)
+        {
             return Err(format!("program {program} is missing or not executable"));
         }
         for address in &spec.addresses {
@@ -69,6 +70,15 @@ impl Supervisor {
     /// Why something of it may live on.
     pub async fn end_preparation(&self, server: &ServerName) -> Result<(), String> {
         end_left_over(Files::of(&self.config.run_dir, server.as_str()).preparation()).await
+    }
+}
+
+/// Returns the program that starts a server, if it has one.
+pub(crate) fn program(spec: &ServerSpec) -> Option<String> {
+    match spec.options().kind {
+        ServerKind::Ocf(resource) => Some(ocf::program(spec, &resource)),
+        ServerKind::ResourcesOnly => None,
+        _ => Some(spec.command.first().cloned().unwrap_or_default()),
     }
 }
 

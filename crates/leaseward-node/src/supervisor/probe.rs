@@ -5,62 +5,168 @@
 //!
 //! HTTP checks do not use TLS, follow redirects (3xx is success) or inspect the body.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::process::Stdio;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use leaseward_state::server::{Probe, ServerSpec};
+use leaseward_state::server::{CheckContext, HealthCheck, Probe, ServerKind, ServerSpec};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
+use tracing::info;
 
-use crate::limits::{BEGINNING_MAX, STATUS_LINE_BYTES_MAX};
+use crate::limits::{BEGINNING_MAX, PID_FILE_POLL, STATUS_LINE_BYTES_MAX};
+use crate::os::account::Account;
+use crate::os::family;
 use crate::os::kernel;
 use crate::os::spawn::{group, spawn};
-use crate::shim::DEFAULT_PATH;
+use crate::shim::context::{Call, CallError, Context, Exec, ExecOutput};
+use crate::shim::protocol::Order;
+use crate::shim::{environment, ocf};
 
-/// The environment, directory and user for command checks.
-#[derive(Debug, Clone)]
-pub(crate) struct ProbeContext {
-    environment: BTreeMap<String, String>,
-    directory: String,
-    user: Option<String>,
-    /// Whose privileges a command takes, once somebody looked that up: it may take long. `None` if they are ours already.
-    identity: Arc<OnceLock<Option<(u32, u32)>>>,
-    /// A part of it is held while a command begins.
+/// Runs the health checks of one run of a server.
+pub(super) struct Prober {
+    server: Context,
+    host: Arc<HostContext>,
+    init_pid: u32,
+    /// The main process, as the host sees it.
+    pid: u32,
+    /// Where a command without `context` runs, once that is decided.
+    context: Option<CheckContext>,
+    /// Whether the last check failed in a way that a restart would not fix.
+    pub(super) failed_permanently: bool,
+}
+
+/// What a command check needs to run on the host.
+struct HostContext {
+    order: Order,
+    spec: ServerSpec,
+    /// The server's user and variables. They are looked up once, because that may block.
+    login: OnceLock<Account>,
+    /// A permit is held while a command is being spawned.
     beginning: Arc<Semaphore>,
 }
 
-impl ProbeContext {
-    /// Returns the server's own surroundings, for commands.
-    pub(crate) fn of(spec: &ServerSpec, marks: impl IntoIterator<Item = (&'static str, String)>, pid: u32) -> Self {
-        let mut environment = spec.variables();
-        environment.entry("PATH".to_owned()).or_insert_with(|| DEFAULT_PATH.to_owned());
-        environment.extend(marks.into_iter().map(|(key, value)| (key.to_owned(), value)));
-        environment.insert("LEASEWARD_PID".to_owned(), pid.to_string());
-        Self {
-            environment,
-            directory: spec.directory.clone().unwrap_or_else(|| "/".to_owned()),
-            user: spec.user.clone(),
-            identity: Arc::default(),
-            beginning: Arc::new(Semaphore::new(BEGINNING_MAX)),
+impl HostContext {
+    fn login(&self) -> Result<&Account, String> {
+        if let Some(known) = self.login.get() {
+            return Ok(known);
+        }
+        let account = Account::of(self.spec.user.as_deref())?;
+        let variables = environment(&self.order, &self.spec, &account)?;
+        Ok(self.login.get_or_init(|| Account { variables, ..account }))
+    }
+
+    fn directory(&self) -> &str {
+        self.spec.directory.as_deref().unwrap_or("/")
+    }
+}
+
+impl Prober {
+    pub(super) fn new(order: Order, spec: ServerSpec, server: Context, init_pid: u32, pid: u32) -> Self {
+        let context = match spec.options().kind {
+            ServerKind::Simple => None,
+            ServerKind::Forking { .. } | ServerKind::Ocf(_) => Some(CheckContext::Server),
+            ServerKind::ResourcesOnly => Some(CheckContext::Host),
+        };
+        let host =
+            HostContext { order, spec, login: OnceLock::new(), beginning: Arc::new(Semaphore::new(BEGINNING_MAX)) };
+        Self { server, host: Arc::new(host), init_pid, pid, context, failed_permanently: false }
+    }
+
+    /// Waits until a daemon or an OCF resource has started. Returns its main process, or init if it has none.
+    pub(super) async fn started(&mut self) -> u32 {
+        let main: Vec<i32> = loop {
+            match self.server.call(Call::MainProcesses).await {
+                Ok(main) => break main,
+                Err(_) => tokio::time::sleep(PID_FILE_POLL).await,
+            }
+        };
+        let init = self.init_pid;
+        let all = tokio::task::spawn_blocking(move || family::descendants(init)).await.unwrap_or_default();
+        self.pid =
+            all.iter().find(|process| main.contains(&process.pid.as_raw())).map_or(init, |process| process.listed);
+        self.pid
+    }
+
+    /// Checks once; `Err` says what failed. Cancel safe: a command is killed with its group.
+    pub(super) async fn probe(&mut self, check: &HealthCheck) -> Result<(), String> {
+        let limit = Duration::from_millis(check.timeout_ms.max(1));
+        match &check.probe {
+            Probe::Process => within(limit, self.monitor(limit)).await,
+            Probe::Tcp(address) => {
+                let connect =
+                    async { TcpStream::connect(address).await.map(drop).map_err(|e| format!("connect: {e}")) };
+                within(limit, connect).await
+            }
+            Probe::Http(url) => within(limit, get(url)).await,
+            Probe::Command(command) => {
+                let (named, argv) = CheckContext::split(command);
+                match named.or(self.context) {
+                    Some(context) => self.command(context, argv, limit).await,
+                    None => self.choose_context(argv, limit).await,
+                }
+            }
         }
     }
 
-    /// Returns whose privileges a command takes. Waits for whoever knows the users.
-    fn identity(&self) -> io::Result<Option<(u32, u32)>> {
-        let Some(name) = &self.user else { return Ok(None) };
-        if let Some(known) = self.identity.get() {
-            return Ok(*known);
+    /// Runs the `monitor` action of an OCF resource. The exit of any other server is seen without a check.
+    async fn monitor(&mut self, limit: Duration) -> Result<(), String> {
+        let Some(action) = ocf::action(&self.host.order.server, &self.host.spec, "monitor", limit) else {
+            return Ok(());
+        };
+        let output = self.server.call::<ExecOutput>(Call::Exec(Exec { is_check: true, ..action })).await;
+        let output = output.map_err(|error| format!("OCF monitor: {error}"))?;
+        self.failed_permanently = output.exit.is_some_and(ocf::is_permanent);
+        match output.exit {
+            Some(exit) if ocf::is_running(exit) => Ok(()),
+            Some(exit) => Err(output.explain(ocf::describe("monitor", exit))),
+            None => output.require_success("OCF monitor"),
         }
-        let user = nix::unistd::User::from_name(name)?;
-        let user = user.ok_or_else(|| io::Error::other(format!("user `{name}` does not exist")))?;
-        let user = (user.uid != nix::unistd::geteuid()).then(|| (user.uid.as_raw(), user.gid.as_raw()));
-        Ok(*self.identity.get_or_init(|| user))
     }
+
+    /// Runs a command in the server's context, unless it passes only on the host, as a check that was written for the
+    /// baseline release may. The first success decides for the rest of the run.
+    async fn choose_context(&mut self, argv: &[String], limit: Duration) -> Result<(), String> {
+        let mut inside = self.command(CheckContext::Server, argv, limit).await;
+        if inside.is_err() {
+            if self.command(CheckContext::Host, argv, limit).await.is_err() {
+                return inside;
+            }
+            // The server may have become ready between the two.
+            inside = self.command(CheckContext::Server, argv, limit).await;
+        }
+        if inside.is_err() {
+            info!(server = self.host.order.server, "the health check passes only on the host; running it there");
+        }
+        self.context = Some(if inside.is_ok() { CheckContext::Server } else { CheckContext::Host });
+        Ok(())
+    }
+
+    async fn command(&self, context: CheckContext, argv: &[String], limit: Duration) -> Result<(), String> {
+        let program = argv.first().ok_or("the command is empty")?;
+        within(limit, async {
+            if context == CheckContext::Server {
+                let command = Exec { is_check: true, ..Exec::new(argv.to_vec(), limit) };
+                match self.server.call::<ExecOutput>(Call::Exec(command)).await {
+                    Ok(output) => return output.require_success(program),
+                    Err(CallError::Failed(why)) => return Err(why),
+                    // The baseline release started the server.
+                    Err(CallError::NoListener) => {}
+                }
+            }
+            run_on_host(argv, &self.host, self.pid).await
+        })
+        .await
+    }
+}
+
+async fn within(limit: Duration, check: impl Future<Output = Result<(), String>>) -> Result<(), String> {
+    let late = |_| Err(format!("health check timed out after {} ms", limit.as_millis()));
+    tokio::time::timeout(limit, check).await.unwrap_or_else(late)
 }
 
 /// Returns why a probe can never succeed as it is written.
@@ -74,19 +180,6 @@ pub(crate) fn check(probe: &Probe) -> Result<(), String> {
         Probe::Http(url) => split_url(url).map(|_| ()),
         Probe::Command(command) if command.is_empty() => Err("check.command is empty".to_owned()),
         Probe::Command(_) => Ok(()),
-    }
-}
-
-/// Looks once; `Err` says what was seen. The caller bounds the time. Cancel safe: a command is killed with its group.
-pub(crate) async fn look(probe: &Probe, scene: &ProbeContext) -> Result<(), String> {
-    match probe {
-        // The process descriptor tells at once when it does not.
-        Probe::Process => Ok(()),
-        Probe::Tcp(address) => {
-            TcpStream::connect(address.as_str()).await.map(drop).map_err(|e| format!("connect: {e}"))
-        }
-        Probe::Http(url) => get(url).await,
-        Probe::Command(command) => run(command, scene).await,
     }
 }
 
@@ -136,21 +229,19 @@ impl Drop for Group {
     }
 }
 
-async fn run(command: &[String], scene: &ProbeContext) -> Result<(), String> {
+async fn run_on_host(command: &[String], scene: &Arc<HostContext>, pid: u32) -> Result<(), String> {
     let program = command.first().ok_or("the command is empty")?.clone();
     let Ok(turn) = Arc::clone(&scene.beginning).try_acquire_owned() else {
-        return Err(format!("{program}: earlier checks are blocked on the executable or on {}", scene.directory));
+        return Err(format!("{program}: earlier checks are blocked on the executable or on {}", scene.directory()));
     };
-    let (arguments, scene) = (command[1..].to_vec(), scene.clone());
+    let (arguments, scene) = (command[1..].to_vec(), Arc::clone(scene));
     let name = program.clone();
     let begun = spawn(turn, move || {
         let mut command = Command::new(name);
-        command.args(arguments).env_clear().envs(&scene.environment);
+        let login = scene.login().map_err(io::Error::other)?;
+        command.args(arguments).env_clear().envs(&login.variables).env("LEASEWARD_PID", pid.to_string());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        if let Some((uid, gid)) = scene.identity()? {
-            command.uid(uid).gid(gid);
-        }
-        kernel::lead_a_session(&mut command, None, &scene.directory)?;
+        kernel::lead_a_session(&mut command, None, login.credentials.clone(), scene.directory())?;
         Ok(command)
     });
     let mut child = begun.await.map_err(|e| format!("run {program}: {e}"))?;

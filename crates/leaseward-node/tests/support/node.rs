@@ -81,6 +81,7 @@ pub(crate) async fn words(events: &mut Receiver<NodeEvent>, last: &str) -> Vec<S
                 Some(wait) => format!("{exit}, again in {}", wait.as_millis()),
                 None => exit.to_string(),
             },
+            NodeEventKind::Failed { why } => why,
             NodeEventKind::GaveUp { .. } => "gave up".to_owned(),
             NodeEventKind::DeadlinePassed { .. } => "deadline passed".to_owned(),
             NodeEventKind::HookFailed { step, outcome, .. } => format!("{} {outcome}", step.name()),

@@ -272,9 +272,9 @@ fn a_machine_is_suspected_after_two_renewals_and_trusted_only_once_it_is_heard()
     let mut state = with_machine();
     let mut table = reigning(&Arc::new(state.clone()), at(0));
     let judged = |table: &mut Table, now| table.judge(at(now)).into_iter().map(|one| one.suspected).collect::<Vec<_>>();
-    assert_eq!(judged(&mut table, 624), [0_u64; 0], "a renewal may be on its way");
+    assert_eq!(judged(&mut table, 624), [false; 0], "a renewal may be on its way");
     assert_eq!(judged(&mut table, 625), [true]);
-    assert_eq!(judged(&mut table, 900), [0_u64; 0], "it is proposed once");
+    assert_eq!(judged(&mut table, 900), [false; 0], "it is proposed once");
     let suspect = |state: &mut State, suspected| {
         let (machine, session) = (MachineName::new("m1").expect("a name"), ONE);
         apply(state, Command::Suspect { machine, session, suspected, term: Term(1) });
@@ -283,23 +283,23 @@ fn a_machine_is_suspected_after_two_renewals_and_trusted_only_once_it_is_heard()
     let suspected = suspect(&mut state, true);
     table.follow(&suspected, at(900));
     table.judging.clear();
-    assert_eq!(judged(&mut table, 910), [0_u64; 0], "and known");
+    assert_eq!(judged(&mut table, 910), [false; 0], "and known");
     assert!(is_alive(&renew(&mut table, &suspected, at(950))));
     assert_eq!(judged(&mut table, 951), [false]);
 
     // A new leader gives it its whole time, and has not heard it.
     table.begin_reign(Some(Term(2)), None, at(1_000));
     table.follow(&suspected, at(1_000));
-    assert_eq!(judged(&mut table, 1_001), [0_u64; 0]);
+    assert_eq!(judged(&mut table, 1_001), [false; 0]);
     assert!(is_alive(&renew(&mut table, &suspected, at(1_100))));
     assert_eq!(judged(&mut table, 1_101), [false]);
     let trusted = suspect(&mut state, false);
     table.follow(&trusted, at(1_110));
     table.judging.clear();
-    assert_eq!(judged(&mut table, 1_120), [0_u64; 0]);
+    assert_eq!(judged(&mut table, 1_120), [false; 0]);
     // Whoever is being closed is not judged any more.
     assert_eq!(table.take_due(at(2_100)).0, [ONE]);
-    assert_eq!(judged(&mut table, 2_100), [0_u64; 0]);
+    assert_eq!(judged(&mut table, 2_100), [false; 0]);
 }
 
 #[derive(Debug, Clone, Default)]

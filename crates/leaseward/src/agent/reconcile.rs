@@ -134,6 +134,8 @@ struct LocalServers {
     held: Option<BTreeSet<ServerName>>,
     /// What was told last of who is connected.
     clients: BTreeMap<ServerName, Vec<Connection>>,
+    /// Why the current run of a server is failing, if an event has said so.
+    causes: BTreeMap<ServerName, String>,
     sets: Sets,
 }
 
@@ -190,6 +192,8 @@ impl Serving<'_> {
         let mut steps: JoinSet<Step> = JoinSet::new();
         let mut standing = self.keeper.standing();
         let budget = (self.config.ttl / 3).min(Duration::from_secs(1));
+        // Later than the agent's own stop, so that a shim acts only if the agent does not.
+        self.supervisor.stop_before_deadlines(budget.mul_f64(0.8)).await.ok();
         let mut gave_warning = false;
         let mut tick = Instant::now() + AGAIN;
         loop {

@@ -10,7 +10,7 @@ use leaseward_node::limits::TRY_LATER_PAUSE;
 use leaseward_node::{HookOutcome, NodeEvent, NodeEventKind};
 use leaseward_state::command::ServerReport;
 use leaseward_state::order::Action;
-use leaseward_state::server::ServerStatus;
+use leaseward_state::server::{Exit, ServerStatus};
 use leaseward_state::{Command, FencingToken, ServerName};
 use tracing::{debug, info, warn};
 
@@ -155,6 +155,17 @@ impl Serving<'_> {
             debug!(%server, %token, attempt, "ignoring the exit of an earlier run; a new run has started");
             return;
         }
+        let cause = match &what {
+            NodeEventKind::Unhealthy { why } | NodeEventKind::Failed { why } => {
+                here.causes.insert(server.clone(), why.clone())
+            }
+            NodeEventKind::HookFailed { step, why, .. } => {
+                here.causes.insert(server.clone(), format!("{}: {why}", step.name()))
+            }
+            NodeEventKind::Stuck { .. } => None,
+            _ => here.causes.remove(&server),
+        };
+        let explain = |exit: Exit| cause.map_or_else(|| exit.to_string(), |cause| format!("{cause} ({exit})"));
         let report = match what {
             NodeEventKind::Started { pid } => {
                 ServerReport::Status { status: ServerStatus::Starting { pid }, restarts: attempt }
@@ -168,13 +179,14 @@ impl Serving<'_> {
                 ServerReport::Status { status: ServerStatus::Unhealthy { pid, why }, restarts: attempt }
             }
             NodeEventKind::Exited { exit, restarts_in: Some(wait), .. } => {
-                warn!(%server, %token, %exit, ?wait, "server exited; restarting in place");
-                ServerReport::Crashed { restarts: attempt + 1, why: exit.to_string() }
+                let why = explain(exit);
+                warn!(%server, %token, why, ?wait, "server exited; restarting in place");
+                ServerReport::Crashed { restarts: attempt + 1, why }
             }
             _ if is_end && ours => return,
             NodeEventKind::Exited { exit, certificate, restarts_in: None } => {
                 here.running.remove(&server);
-                ServerReport::Dead { certificate, failure: Some(exit.to_string()) }
+                ServerReport::Dead { certificate, failure: Some(explain(exit)) }
             }
             NodeEventKind::NeverBegan { certificate } => {
                 info!(%server, %token, "the previous agent exited while starting the server");

@@ -1,0 +1,123 @@
+//! How init follows a server's main process, in the foreground or as a daemon.
+//!
+//! Invariant: a PID file counts only if it names a child of init. A stale or forged one cannot direct a signal elsewhere.
+
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::fs::OpenOptionsExt;
+
+use leaseward_state::server::{Exit, ServerKind};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::exec::main_variables;
+use super::reaper::{Event, Killed, Reaper};
+use crate::limits::{PID_FILE_HANDOVER, PID_FILE_POLL};
+use crate::os::clock::BootInstant;
+
+/// Waits for a command that stays in the foreground.
+pub(super) fn foreground(reaper: &mut Reaper<'_>, main: Pid) -> Result<Exit, Killed> {
+    reaper.is_started = true;
+    let exit = wait_for(reaper, main)?;
+    if exit == Exit::Code(0) && reaper.server.files.is_some() && !reaper.is_stopping && !reaper.children().is_empty() {
+        let why = "the command exited and left processes in the background; for a daemon, set `type = \"forking\"` or \
+                   keep it in the foreground";
+        reaper.explain(why.to_owned(), false);
+    }
+    Ok(exit)
+}
+
+/// Waits for a command that starts a daemon, and then for the daemon.
+pub(super) fn forking(reaper: &mut Reaper<'_>, launcher: Pid, pid_file: Option<String>) -> Result<Exit, Killed> {
+    let mut exit = wait_for(reaper, launcher)?;
+    reaper.main = None;
+    if reaper.is_stopping {
+        // The daemon may already run, and has not been asked.
+        ask_to_stop(reaper);
+    } else if exit != Exit::Code(0) {
+        reaper.explain(format!("the command that starts the daemon failed with {exit}"), false);
+        return Ok(exit);
+    }
+    let mut handover_until = None;
+    while has_children(reaper) {
+        match pid_file.as_deref().map(|path| read_pid_file(reaper, path)) {
+            Some(Some(main)) => {
+                reaper.is_started = true;
+                exit = wait_for(reaper, main)?;
+                reaper.main = None;
+                // A reload may have replaced the main process, as in HAProxy. A crash does not.
+                if exit != Exit::Code(0) && pid_file.as_deref().and_then(|path| read_pid_file(reaper, path)).is_none() {
+                    break;
+                }
+                handover_until = Some(BootInstant::now() + PID_FILE_HANDOVER);
+                continue;
+            }
+            Some(None) if handover_until.is_some_and(|until| until < BootInstant::now()) => break,
+            Some(None) => {}
+            None => reaper.is_started = true,
+        }
+        match reaper.next(pid_file.as_ref().map(|_| PID_FILE_POLL))? {
+            Event::Exited(_, last) if handover_until.is_none() => exit = last,
+            Event::Stop => ask_to_stop(reaper),
+            Event::Exited(..) | Event::Idle => {}
+        }
+    }
+    if !reaper.is_started {
+        let why = "the command left no daemon running; the daemon failed, or runs outside the fence";
+        reaper.explain(why.to_owned(), false);
+    }
+    Ok(exit)
+}
+
+/// A scan misses a daemon that forks and exits during it, so an empty result is confirmed.
+fn has_children(reaper: &Reaper<'_>) -> bool {
+    (0..3).any(|_| !reaper.children().is_empty())
+}
+
+fn wait_for(reaper: &mut Reaper<'_>, main: Pid) -> Result<Exit, Killed> {
+    reaper.main = Some(main);
+    loop {
+        match reaper.next(None)? {
+            Event::Exited(pid, exit) if pid == main => return Ok(exit),
+            Event::Stop => ask_to_stop(reaper),
+            Event::Exited(..) | Event::Idle => {}
+        }
+    }
+}
+
+/// Returns the child of init that the first line of a PID file names.
+fn read_pid_file(reaper: &Reaper<'_>, path: &str) -> Option<Pid> {
+    // The server's user may have replaced the file with a FIFO or a link to a device.
+    std::fs::metadata(path).ok().filter(|file| file.is_file())?;
+    let mut head = Vec::new();
+    File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path).ok()?.take(32).read_to_end(&mut head).ok()?;
+    let pid = Pid::from_raw(String::from_utf8_lossy(&head).split_whitespace().next()?.parse().ok()?);
+    reaper.children().contains(&pid).then_some(pid)
+}
+
+/// Returns the processes that get the server's signals now. After a reload, the old main process may still be draining.
+pub(super) fn current_main(reaper: &Reaper<'_>) -> Vec<Pid> {
+    if let Some(ServerKind::Forking { pid_file: Some(path) }) = reaper.server.spec().map(|spec| spec.options().kind)
+        && let Some(main) = read_pid_file(reaper, &path)
+    {
+        return vec![main];
+    }
+    reaper.main_processes()
+}
+
+fn ask_to_stop(reaper: &Reaper<'_>) {
+    let (mut main, spec) = (current_main(reaper), reaper.server.spec());
+    let named = spec.and_then(|spec| spec.options().stop_signal?.to_string().parse().ok());
+    let mut signal = Some(named.unwrap_or(Signal::SIGTERM));
+    if let Some(spec) = spec.filter(|spec| !spec.stop_command.is_empty()) {
+        match reaper.server.job.with(&spec.stop_command, main_variables(&main)).and_then(|job| job.start(|| ())) {
+            Ok(_) => signal = None,
+            Err(why) => eprintln!("stop command: {why}; sending the stop signal"),
+        }
+    }
+    main.extend(reaper.main.filter(|old| !main.contains(old)));
+    for pid in main {
+        // A stopped process would not act on the request.
+        let _ = (kill(pid, signal), kill(pid, Signal::SIGCONT));
+    }
+}

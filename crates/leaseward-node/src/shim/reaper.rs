@@ -1,0 +1,193 @@
+//! Init's event loop: reaps children, receives the shim's stop requests, and forks a runner for each context call.
+//!
+//! Invariant: no context call is accepted before the server has finished starting. Until then, callers wait.
+
+use std::collections::BTreeSet;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::net::UnixListener;
+use std::time::Duration;
+
+use leaseward_state::server::{Exit, ServerSpec};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::socket::{MsgFlags, recv};
+use nix::unistd::Pid;
+use rustix::process::{WaitOptions, WaitStatus};
+
+use super::exec::Job;
+use super::init::STOP;
+use super::protocol::{Order, Work};
+use super::runner;
+use crate::files::{self, CauseRecord, Files};
+use crate::limits::CONTEXT_CALLS_MAX;
+use crate::os::{family, kernel};
+
+/// What init runs. A guarded command has no files and no listener.
+pub(super) struct Workload<'a> {
+    pub(super) order: &'a Order,
+    pub(super) job: &'a Job,
+    pub(super) files: Option<&'a Files>,
+    pub(super) calls: Option<UnixListener>,
+}
+
+impl Workload<'_> {
+    pub(super) fn spec(&self) -> Option<&ServerSpec> {
+        let Work::Server { spec, .. } = &self.order.work else { return None };
+        Some(spec)
+    }
+}
+
+/// What init must react to.
+pub(super) enum Event {
+    /// A child other than a runner has exited.
+    Exited(Pid, Exit),
+    /// The shim asks the server to stop.
+    Stop,
+    /// Nothing else happened.
+    Idle,
+}
+
+/// Init must exit now: the shim is dead, or an unfenced server is being killed.
+pub(super) struct Killed;
+
+/// The state of init.
+pub(super) struct Reaper<'a> {
+    pub(super) server: &'a Workload<'a>,
+    /// Whether the server has finished starting.
+    pub(super) is_started: bool,
+    /// Whether a stop was requested.
+    pub(super) is_stopping: bool,
+    /// The main process. Without one, every child of init counts as one.
+    pub(super) main: Option<Pid>,
+    link: &'a OwnedFd,
+    signals: SignalFd,
+    runners: BTreeSet<Pid>,
+    /// Init's ID in `/proc`.
+    id: u32,
+    /// The length of the server's log before this run.
+    log_start: u64,
+}
+
+impl<'a> Reaper<'a> {
+    pub(super) fn new(link: &'a OwnedFd, server: &'a Workload<'a>, signals: &SigSet) -> nix::Result<Self> {
+        let log = server.job.output.as_ref().and_then(|[log, _]| log.metadata().ok());
+        Ok(Self {
+            server,
+            is_started: false,
+            is_stopping: false,
+            main: None,
+            link,
+            signals: SignalFd::with_flags(signals, SfdFlags::SFD_CLOEXEC)?,
+            runners: BTreeSet::new(),
+            id: family::own_id().ok_or(Errno::ENOENT)?,
+            log_start: log.map_or(0, |log| log.len()),
+        })
+    }
+
+    /// Waits for the next event. [`Event::Idle`] may come before the timeout.
+    pub(super) fn next(&mut self, timeout: Option<Duration>) -> Result<Event, Killed> {
+        while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
+            let pid = Pid::from_raw(pid.as_raw_nonzero().get());
+            if let Some(exit) = exit_of(status)
+                && !self.runners.remove(&pid)
+            {
+                return Ok(Event::Exited(pid, exit));
+            }
+        }
+        let calls = self.server.calls.as_ref().filter(|_| self.is_started);
+        let sources = [self.link.as_fd(), self.signals.as_fd()].into_iter().chain(calls.map(AsFd::as_fd));
+        let mut sources: Vec<_> = sources.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+        let _ = poll(&mut sources, timeout.and_then(|time| time.try_into().ok()).unwrap_or(PollTimeout::NONE));
+        let is_ready = |index: usize| sources.get(index).is_some_and(|source| source.any().unwrap_or(true));
+        let [asked, signalled, called] = [0, 1, 2].map(is_ready);
+        if signalled && matches!(self.signals.read_signal(), Ok(Some(got)) if got.ssi_signo == Signal::SIGUSR1 as u32) {
+            return Err(Killed);
+        }
+        if let Some(calls) = calls.filter(|_| called) {
+            self.accept(calls);
+        }
+        let mut request = [0];
+        match asked.then(|| recv(self.link.as_raw_fd(), &mut request, MsgFlags::MSG_DONTWAIT)) {
+            Some(Ok(0) | Err(Errno::ECONNRESET)) => Err(Killed),
+            Some(Ok(_)) if request[0] == STOP => {
+                self.is_stopping = true;
+                if self.server.files.is_some_and(|files| files.suspended().exists()) {
+                    self.signal_all(Signal::SIGCONT);
+                }
+                Ok(Event::Stop)
+            }
+            _ => Ok(Event::Idle),
+        }
+    }
+
+    fn accept(&mut self, calls: &UnixListener) {
+        match calls.accept() {
+            Ok((stream, _)) if self.runners.len() < CONTEXT_CALLS_MAX => {
+                let runner = kernel::fork(|| runner::serve(self, &stream));
+                self.runners.extend(runner.map(Pid::from_raw));
+            }
+            Ok(_) => {}
+            // The listener stays readable, and init has real-time priority.
+            Err(_) => std::thread::sleep(Duration::from_millis(10)),
+        }
+    }
+
+    /// Serves context calls until the shim asks the server to stop.
+    pub(super) fn serve_until_stopped(&mut self) -> Result<(), Killed> {
+        self.is_started = true;
+        while !self.is_stopping {
+            self.next(None)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the live children of init, without the runners. A daemon becomes one when its parent exits.
+    pub(super) fn children(&self) -> Vec<Pid> {
+        self.processes().filter(|process| process.is_child).map(|process| process.pid).collect()
+    }
+
+    /// Returns the processes that get the server's signals.
+    pub(super) fn main_processes(&self) -> Vec<Pid> {
+        self.main.map_or_else(|| self.children(), |main| vec![main])
+    }
+
+    /// Signals every process of the server, including those that are forked meanwhile.
+    pub(super) fn signal_all(&self, signal: Signal) {
+        let mut signalled = BTreeSet::new();
+        loop {
+            let before = signalled.len();
+            for process in self.processes().filter(|process| signalled.insert(process.pid)) {
+                let _ = nix::sys::signal::kill(process.pid, signal);
+            }
+            // Stopped processes do not fork, so one round continues them all.
+            if signalled.len() == before || signal == Signal::SIGCONT {
+                return;
+            }
+        }
+    }
+
+    fn processes(&self) -> impl Iterator<Item = family::Descendant> {
+        // A runner's copy of `runners` lacks itself and later ones, which it recognises by name.
+        let is_ours = |process: &family::Descendant| {
+            self.runners.contains(&process.pid) || process.is_child && runner::is_runner(process.listed)
+        };
+        family::descendants(self.id).into_iter().filter(move |process| !is_ours(process))
+    }
+
+    /// Records why the run is failing, with the last output of the run.
+    pub(super) fn explain(&self, why: String, is_permanent: bool) {
+        if let (Some(files), Work::Server { log, .. }, false) =
+            (self.server.files, &self.server.order.work, self.is_stopping)
+        {
+            let why = files::with_log_tail(why, log, self.log_start);
+            let _ = files::write(&files.cause(), &CauseRecord { why, is_permanent });
+        }
+    }
+}
+
+/// Returns how a process ended, or `None` if it only stopped. Uses numbers, because `Signal` lacks the real-time ones.
+pub(super) fn exit_of(status: WaitStatus) -> Option<Exit> {
+    status.exit_status().map(Exit::Code).or(status.terminating_signal().map(Exit::Signal))
+}

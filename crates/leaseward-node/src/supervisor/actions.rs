@@ -1,0 +1,204 @@
+//! Actions on a running server: run a command in its context, reload it, restart it in place, and suspend it.
+//!
+//! Invariants:
+//! - An action applies only to the token that it names, and never changes a deadline.
+//! - Only a paused server is suspended. It continues when the pause ends or it is asked to stop.
+
+use std::time::Duration;
+
+use leaseward_state::name::ServerName;
+use leaseward_state::server::{Reload, ServerSpec};
+use leaseward_state::token::FencingToken;
+use serde::de::DeserializeOwned;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{error, info};
+
+use super::Supervisor;
+use super::entry::State;
+use super::owner::{Command, Owner};
+use crate::files::{self, Files};
+use crate::limits::{CONTEXT_CALL_MARGIN, PID_FILE_POLL};
+use crate::shim::context::{Call, Context, Exec, ExecOutput};
+use crate::shim::ocf;
+use crate::{Error, Result};
+
+/// A request about a running server. Its channel is dropped if the server does not run under the token.
+pub(super) enum Action {
+    Inspect(oneshot::Sender<RunningServer>),
+    Restart(oneshot::Sender<Result<(), String>>),
+    SetSuspended(bool, oneshot::Sender<Result<(), String>>),
+}
+
+pub(super) struct RunningServer {
+    context: Context,
+    spec: ServerSpec,
+    is_paused: bool,
+}
+
+fn failed(action: &'static str, server: &ServerName) -> impl FnOnce(String) -> Error {
+    move |why| Error::Action { server: server.to_string(), action, why }
+}
+
+async fn call<T: DeserializeOwned>(context: &Context, call: Call, limit: Duration) -> Result<T, String> {
+    let response = timeout(limit.saturating_add(CONTEXT_CALL_MARGIN), context.call(call)).await;
+    response.map_err(|_| "timed out; the server may still be starting")?.map_err(|error| error.to_string())
+}
+
+impl Supervisor {
+    /// Runs a command in a server's namespaces and cgroup, with its user, variables and directory. Cancelling kills it.
+    ///
+    /// # Errors
+    /// [`Error::NotHere`]; [`Error::Action`] if the command could not be run. Its own failure is not an error.
+    pub async fn exec(&self, server: &ServerName, token: FencingToken, command: Exec) -> Result<ExecOutput> {
+        let (running, limit) = (self.act(server, token, Action::Inspect).await?, command.timeout);
+        call(&running.context, Call::Exec(command), limit).await.map_err(failed("run a command in", server))
+    }
+
+    /// Reloads a server as `how` says, or else as its spec says, or else with the OCF `reload` action.
+    ///
+    /// # Errors
+    /// [`Error::NotHere`]; [`Error::Action`] if there is no way to reload it, or the reload failed.
+    pub async fn reload(
+        &self,
+        server: &ServerName,
+        token: FencingToken,
+        how: Option<Reload>,
+        timeout: Duration,
+    ) -> Result<()> {
+        let RunningServer { context, spec, .. } = self.act(server, token, Action::Inspect).await?;
+        let reload = async {
+            let command = match how.or(spec.options().reload) {
+                Some(Reload::Signal(signal)) => return call(&context, Call::Signal(signal), timeout).await,
+                Some(Reload::Command(argv)) => Exec::new(argv, timeout),
+                None => ocf::action(server.as_str(), &spec, "reload", timeout)
+                    .ok_or("set `reload` or `reload_signal` in the server's spec")?,
+            };
+            let program = command.argv.first().cloned().unwrap_or_default();
+            call::<ExecOutput>(&context, Call::Exec(command), timeout).await?.require_success(&program)
+        };
+        reload.await.map_err(failed("reload", server))
+    }
+
+    /// Restarts a server gracefully under the same token, and waits until it is ready. This does not count as a failure.
+    /// If cancelled, the restart continues.
+    ///
+    /// # Errors
+    /// [`Error::NotHere`], also if the server is stopped meanwhile; [`Error::Action`] if the new process fails.
+    pub async fn restart_in_place(&self, server: &ServerName, token: FencingToken) -> Result<()> {
+        self.act(server, token, Action::Restart).await?.map_err(failed("restart", server))
+    }
+
+    /// Stops every process of a server with SIGSTOP. Waits briefly for [`Self::hold`] to name the server.
+    ///
+    /// # Errors
+    /// [`Error::NotHere`]; [`Error::Action`] if the server is not paused or not ready.
+    pub async fn suspend(&self, server: &ServerName, token: FencingToken) -> Result<()> {
+        let until = Instant::now() + CONTEXT_CALL_MARGIN;
+        while !self.act(server, token, Action::Inspect).await?.is_paused && Instant::now() < until {
+            sleep(PID_FILE_POLL).await;
+        }
+        let suspended = self.act(server, token, |answer| Action::SetSuspended(true, answer)).await?;
+        if suspended.is_err() {
+            let _ = self.resume(server, token).await;
+        }
+        suspended.map_err(failed("suspend", server))
+    }
+
+    /// Continues a server if it is suspended.
+    ///
+    /// # Errors
+    /// [`Error::NotHere`]; [`Error::Action`].
+    pub async fn resume(&self, server: &ServerName, token: FencingToken) -> Result<()> {
+        self.act(server, token, |answer| Action::SetSuspended(false, answer)).await?.map_err(failed("resume", server))
+    }
+
+    async fn act<T>(
+        &self,
+        server: &ServerName,
+        token: FencingToken,
+        action: impl FnOnce(oneshot::Sender<T>) -> Action,
+    ) -> Result<T> {
+        let (answer, answered) = oneshot::channel();
+        self.commands.send(Command::Act(server.clone(), token, action(answer))).await.map_err(|_| Error::Closed)?;
+        answered.await.map_err(|_| Error::NotHere { server: server.to_string() })
+    }
+}
+
+impl Owner {
+    pub(super) fn act(&mut self, server: &ServerName, token: FencingToken, action: Action) {
+        let Some(entry) = self.entries.get_mut(server).filter(|entry| entry.token == token) else { return };
+        let State::Running { ready, .. } = entry.state else { return };
+        let is_paused = self.held.contains(server);
+        match action {
+            Action::Inspect(answer) => {
+                let context = Context { socket: Files::of(&self.config.run_dir, server.as_str()).context(), token };
+                let _ = answer.send(RunningServer { context, spec: entry.spec.clone(), is_paused });
+            }
+            Action::Restart(answer) => {
+                let (was_stopping, mode) = (entry.is_stopping(), entry.graceful());
+                entry.restarting.push(answer);
+                if !was_stopping {
+                    info!(%server, %token, "restarting the server in place");
+                    self.end(server, mode);
+                }
+            }
+            Action::SetSuspended(wanted, answer) if wanted == entry.suspended => drop(answer.send(Ok(()))),
+            Action::SetSuspended(true, answer) if !is_paused || !ready || entry.is_stopping() => {
+                let why = if is_paused { "the server is starting or stopping" } else { "the server is not paused" };
+                let _ = answer.send(Err(why.to_owned()));
+            }
+            Action::SetSuspended(wanted, answer) => {
+                let change = self.set_suspended(server, wanted);
+                self.tasks.spawn(async move { drop(answer.send(change.await)) });
+            }
+        }
+    }
+
+    /// Continues the suspended servers whose pause has ended.
+    pub(super) fn resume_unpaused(&mut self) {
+        let running = self.entries.iter().filter(|(_, entry)| matches!(entry.state, State::Running { .. }));
+        let due = running.filter(|(server, entry)| entry.suspended && !self.held.contains(*server));
+        for server in due.map(|(server, _)| server.clone()).collect::<Vec<_>>() {
+            let resume = self.set_suspended(&server, false);
+            self.tasks.spawn(async move {
+                if let Err(why) = resume.await {
+                    error!(%server, why, "cannot resume the server; restart it");
+                }
+            });
+        }
+    }
+
+    /// Returns the work that suspends or continues a server. It waits for the work that was returned before.
+    pub(super) fn set_suspended(
+        &mut self,
+        server: &ServerName,
+        suspended: bool,
+    ) -> impl Future<Output = Result<(), String>> + use<> {
+        let files = Files::of(&self.config.run_dir, server.as_str());
+        let (done, is_done) = oneshot::channel();
+        let entry = self.entries.get_mut(server).map(|entry| {
+            entry.suspended = suspended;
+            (entry.token, entry.suspension.replace(is_done))
+        });
+        info!(%server, "{} the server", if suspended { "suspending" } else { "resuming" });
+        self.look_after(server);
+        async move {
+            let _done = done;
+            let Some((token, previous)) = entry else { return Ok(()) };
+            if let Some(previous) = previous {
+                let _ = previous.await;
+            }
+            // The marker tells init and the next agent that processes may be stopped.
+            let (marker, context) = (files.suspended(), Context { socket: files.context(), token });
+            if suspended {
+                files::write(&marker, &token).map_err(|e| format!("write {}: {e}", marker.display()))?;
+            }
+            let result = call(&context, Call::SetSuspended(suspended), Duration::ZERO).await;
+            if !suspended {
+                let _ = std::fs::remove_file(marker);
+            }
+            result
+        }
+    }
+}
