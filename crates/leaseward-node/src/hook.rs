@@ -96,6 +96,8 @@ pub(crate) struct Program {
     pub(crate) user: Option<String>,
     /// Overrides `environment`, except for Leaseward's own variables.
     pub(crate) env_file: Option<String>,
+    /// False for a built-in step, whose leftovers, such as a FUSE daemon, end with the teardown.
+    pub(crate) reports_leftovers: bool,
     pub(crate) timeout: Duration,
     /// The server's log, which gets its output.
     pub(crate) log: PathBuf,
@@ -149,6 +151,7 @@ impl StandaloneHook<'_> {
             guard: None,
             user: hook.user().map(str::to_owned),
             env_file: None,
+            reports_leftovers: true,
             success_codes: hook.success_codes(),
         };
         program.run(None).await.map_err(|failed| failed.why)
@@ -280,7 +283,7 @@ impl Program {
         time.dismiss_guard();
         tree.fell();
         let _ = std::fs::remove_file(&self.record);
-        if ended.is_ok() {
+        if ended.is_ok() && self.reports_leftovers {
             tokio::spawn(report_leftovers(tree, self.step, self.label.clone(), log));
         }
         let (outcome, how) = match ended {
@@ -338,7 +341,7 @@ async fn report_leftovers(tree: Tree, step: HookStep, label: String, mut log: Fi
         let pids = tree.leftovers();
         if !pids.is_empty() {
             let warning = format!(
-                "the {} step ({label}) left processes {pids:?} outside the fence, where they outlive the lease; start \
+                "the {} hook ({label}) left processes {pids:?} outside the fence, where they outlive the lease; start \
                  daemons with `type = \"forking\"` or `ocf`",
                 step.name()
             );

@@ -228,6 +228,7 @@ impl ServerResources {
             success_codes: hook.success_codes(),
             user: hook.user().map(str::to_owned),
             env_file: self.spec.options().env_file.filter(|_| reads_file),
+            reports_leftovers: true,
             ..self.builtin(step, argv, until)
         };
         self.run(program, until).await?;
@@ -256,6 +257,7 @@ impl ServerResources {
             directory: "/".to_owned(),
             user: None,
             env_file: None,
+            reports_leftovers: false,
             timeout: Duration::from_millis(step.timeout_ms()),
             log: self.log.clone(),
             record: self.files.hook(),

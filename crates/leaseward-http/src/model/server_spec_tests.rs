@@ -143,17 +143,53 @@ fn surroundings_that_cannot_be_are_refused_with_the_key() {
 }
 
 #[test]
-fn the_example_shows_every_field() {
-    let shown = include_str!("../../../../config/examples/database.toml");
-    let spec = ServerFile::from_toml(shown).expect("it is valid").to_spec().expect("a specification");
-    let written = serde_json::to_value(ServerFile::from_spec("database", &spec)).expect("JSON");
-    let document = crate::document();
-    let fields = document["components"]["schemas"]["ServerFile"]["properties"].as_object().expect("fields");
-    let missing: Vec<_> = fields
-        .keys()
-        .filter(|field| !matches!(field.as_str(), "name" | "env" | "manager" | "restart"))
-        .filter(|field| !shown.contains(&format!("{field} =")) && !shown.contains(&format!("[{field}]")))
-        .filter(|field| !shown.contains(&format!("[[{field}]]")))
-        .collect();
-    assert!(missing.is_empty(), "{missing:?} are not shown in {written}");
+fn the_reference_lists_every_key() {
+    let (reference, document) = (include_str!("../../../../docs/reference/server-spec.md"), crate::document());
+    for schema in ["ServerFile", "CheckFile", "OcfFile"] {
+        for key in document["components"]["schemas"][schema]["properties"].as_object().expect("keys").keys() {
+            assert!(reference.contains(&format!("| `{key}` |")) || reference.contains(&format!("[{key}]")), "{key}");
+        }
+    }
+}
+
+#[test]
+fn options_are_shown_as_they_were_written() {
+    for text in [
+        "command = ['a']\ntype = 'forking'\npid_file = '/p'\nstop_signal = 'SIGQUIT'\nreload_signal = 'SIGHUP'",
+        "command = ['a']\nenv_file = '-/e'\nreload = ['b']\nafter = ['db']\nwith = 'db'\nenv.A = 'b'",
+        "ocf = { agent = 'heartbeat:Dummy', params.a = 'b', monitor_interval = '1s', monitor_timeout = '2s' }",
+        "command = ['a']\nhooks.pre_start = { command = ['/b'], user = 'u', success_codes = [0], timeout = '1s' }",
+        "vips = [{ ip = '10.0.0.1', announce = 'before_start', tickle = true }]\n\
+         check = { type = 'command', command = ['a'], context = 'host', interval = '1s', timeout = '1s', misses = 1 }",
+    ] {
+        let spec = ServerFile::from_toml(text).unwrap().to_spec().unwrap();
+        assert!(spec.has_options(), "{text}");
+        let shown = ServerFile::from_spec("web", &spec).to_toml().unwrap();
+        assert_eq!(ServerFile::from_toml(&shown).unwrap().to_spec().unwrap(), spec);
+        let shown: toml::Table = toml::from_str(&shown).unwrap();
+        for (key, value) in toml::from_str::<toml::Table>(text).unwrap() {
+            assert_eq!(shown[&key], value);
+        }
+    }
+}
+
+#[test]
+fn contradictory_options_are_refused_with_the_key() {
+    for (text, why) in [
+        ("user = 'a'", "`command` needs a program"),
+        ("command = ['a']\npid_file = '/p'", "`pid_file` needs"),
+        ("command = ['a']\ntype = 'forking'\npid_file = 'p'", "absolute"),
+        ("command = ['a']\nenv_file = '-e'", "absolute"),
+        ("command = ['a']\nstop_signal = 'STOP'", "use one of HUP"),
+        ("command = ['a']\nstop = ['b']\nstop_signal = 'int'", "replaces `stop_signal`"),
+        ("command = ['a']\nocf.agent = 'a:b'", "replaces `command`"),
+        ("command = ['a']\ncheck = { type = 'process', context = 'host' }", "`check.context`"),
+        ("command = ['a']\nenv = { 'leaseward=options' = '{}' }", "must not contain"),
+        ("ocf.agent = 'a:../../bin/sh'", "`ocf.agent`"),
+        ("ocf = { agent = 'a:b', params.c = [1] }", "`ocf.params.c`"),
+        ("vips = [{ ip = '10.0.0.1' }]\nstop = ['a']", "need a `command`"),
+    ] {
+        let problem = ServerFile::from_toml(text).expect_err(text);
+        assert!(problem.detail.contains(why), "{text}: {}", problem.detail);
+    }
 }

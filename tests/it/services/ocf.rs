@@ -1,0 +1,87 @@
+//! OCF resources, with the agents of Debian's `resource-agents` package.
+
+use leaseward_tests::site::Site;
+use leaseward_tests::{free_port, is_root};
+
+use super::{ONE_TRY, apply, apply_until, event, site, site_with, write};
+
+/// Returns a site for an agent that needs root and these programs.
+async fn site_for(agent: &str, programs: &[&str]) -> Option<Site> {
+    if !is_root() {
+        eprintln!("left out: heartbeat:{agent} needs root");
+        return None;
+    }
+    site_with(&[&[format!("/usr/lib/ocf/resource.d/heartbeat/{agent}").as_str()], programs].concat()).await
+}
+
+fn resource(agent: &str, params: &str) -> String {
+    format!(
+        "env.HA_RSCTMP = '@/'\n[ocf]\nagent = 'ocf:heartbeat:{agent}'\nmonitor_interval = '300ms'\n[ocf.params]\n{params}"
+    )
+}
+
+#[tokio::test]
+async fn a_daemon_of_anything_is_monitored_and_never_outlives_its_lease() {
+    let Some(mut site) = site_for("anything", &[]).await else { return };
+    site.join("m2", "member").await;
+    // Ignores the stop signal, and holds a lock for as long as it lives.
+    write(&site, "daemon", "trap '' TERM; exec 9>lock; flock -n 9 || touch twice; echo >>starts; exec sleep 600");
+    let params = "binfile = '/bin/sh'\ncmdline_options = 'daemon'\nworkdir = '@/'\npidfile = '@/pid'";
+    apply(&site, "s", &format!("candidates = ['m2', 'n1']\n{}", resource("anything", params)));
+    site.until("test -s starts").await;
+    site.works("leaseward server exec s -- sh -c 'kill -9 $(cat pid)' || true");
+    event(&site, "s", "OCF monitor failed with exit 1").await;
+    site.until("test $(wc -l <starts) = 2 && leaseward server ls | grep -w running").await;
+    site.kill("m2");
+    site.until("test $(wc -l <starts) = 3").await;
+    site.works("test ! -e twice");
+}
+
+#[tokio::test]
+async fn pgsql_starts_postgresql_and_stops_it_cleanly() {
+    let Some(site) = site_for("pgsql", &["/usr/lib/postgresql", "/usr/bin/psql"]).await else { return };
+    let (bin, port) = (site.works("ls -d /usr/lib/postgresql/*/bin | tail -1"), free_port());
+    site.works(&format!("chmod 755 .; install -do postgres db; runuser -u postgres -- {bin}/initdb -NA trust db/data"));
+    let params = format!(
+        "pgctl = '{bin}/pg_ctl'\npgdata = '@/db/data'\nconfig = '@/db/data/postgresql.conf'\npgport = {port}\n\
+         pghost = '127.0.0.1'\nstart_opt = '-p {port} -k @/db'\nsocketdir = '@/db'\nlogfile = '@/db/log'"
+    );
+    apply(&site, "db", &resource("pgsql", &params));
+    assert_eq!(site.works(&format!("psql -h 127.0.0.1 -p {port} -U postgres -Atc 'select 42'")), "42");
+    site.works(&format!("leaseward server stop db; {bin}/pg_controldata db/data | grep 'state: *shut down'"));
+}
+
+#[tokio::test]
+async fn symlink_is_released_even_after_a_kill() {
+    let Some(site) = site_with(&["/usr/lib/ocf/resource.d/heartbeat/symlink"]).await else { return };
+    apply(&site, "s", &resource("symlink", "link = '@/link'\ntarget = '@/log'"));
+    site.works("rm link");
+    event(&site, "s", "OCF monitor failed with exit 7 (not running)").await;
+    site.until("test -L link").await;
+    site.works("leaseward server kill s; test ! -L link");
+    // Neither error can be fixed by a restart, and neither leaves the server stuck.
+    for (name, agent, cause) in [("a", "symlink", "(not configured)"), ("b", "missing", "cannot run the OCF agent")] {
+        apply_until(&site, name, &format!("restart.cluster = 1\n{}", resource(agent, "")), cause).await;
+        site.works(&format!("leaseward wait server/{name}=failed"));
+        assert!(!site.works(&format!("leaseward events --for server/{name}")).contains("restarted in place"));
+    }
+}
+
+#[tokio::test]
+async fn exit_codes_and_timeouts_follow_the_ocf_api() {
+    let site = site().await;
+    site.works("mkdir -p resource.d/test; echo : >start; echo 'exit 190' >monitor; echo 'exit 1' >stop");
+    let record = "echo $1 $OCF_RESOURCE_INSTANCE $OCF_RESKEY_CRM_meta_timeout $OCF_RESKEY_CRM_meta_interval >>calls";
+    write(&site, "agent", &format!("#!/bin/sh\n{record}\n. ./$1"));
+    site.works("install agent resource.d/test");
+    let spec = format!("{ONE_TRY}\nenv.OCF_ROOT = '@/'\nocf.agent = 'test:agent'");
+    apply(&site, "s", &spec);
+    // The lease is held until `stop` succeeds.
+    site.works("leaseward --no-wait server stop s; leaseward wait server/s=stuck");
+    site.works("echo : >stop; leaseward wait server/s=stopped");
+    assert_eq!(site.works("uniq calls"), "start s 60000 0\nmonitor s 20000 10000\nstop s 30000 0");
+
+    site.works("echo 'sleep 600' >start");
+    apply_until(&site, "slow", &format!("start_timeout = '1s'\n{spec}"), "waiting for the OCF start action").await;
+    site.until("grep '^stop slow' calls").await;
+}

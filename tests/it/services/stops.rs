@@ -1,0 +1,35 @@
+//! A server is stopped gracefully when there is time, and the events say why.
+
+use super::{apply, apply_until, event, site};
+
+const TRAPS: &str = r#"command = ['sh', '-c', 'trap "echo term >>steps; exit" TERM; touch up; sleep 600 & wait']
+hooks.pre_stop.command = ['/bin/sh', '-c', 'echo $0 >>steps']"#;
+
+#[tokio::test]
+async fn a_check_added_by_apply_counts_at_once_and_its_failure_stops_gracefully() {
+    let site = site().await;
+    let spec = format!("start_timeout = '1h'\n{TRAPS}");
+    apply(&site, "s", &spec);
+    site.until("test -e up").await;
+    let spec = format!("{spec}\ncheck = {{ type = 'command', command = ['false'], interval = '50ms' }}");
+    apply_until(&site, "s", &spec, "restarted in place: 3 consecutive health checks failed").await;
+    assert_eq!(site.works("cat steps"), "pre_stop\nterm");
+}
+
+#[tokio::test]
+async fn a_server_without_an_agent_gets_the_stop_signal_before_its_deadline() {
+    let mut site = site().await;
+    apply(&site, "s", TRAPS);
+    site.until("test -e up").await;
+    site.kill("n1");
+    site.until("grep -x term steps").await;
+}
+
+#[tokio::test]
+async fn a_failed_post_start_is_named() {
+    let site = site().await;
+    let hook = "hooks.post_start.command = ['/bin/sh', '-c', 'until [ -e up ]; do sleep 0.1; done; echo why; exit 1']";
+    apply_until(&site, "s", &format!("{TRAPS}\n{hook}"), "restarted in place: post_start: /bin/sh: exit 1").await;
+    event(&site, "s", "output: why").await;
+    site.works("grep -x term steps; leaseward explain server/s | grep post_start");
+}
