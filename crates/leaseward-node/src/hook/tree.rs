@@ -88,9 +88,9 @@ impl Tree {
     }
 
     /// Returns the processes that remain after the leader has exited, as far as they can be found.
-    pub(super) fn leftovers(mut self) -> Vec<u32> {
+    pub(super) fn leftovers(&self) -> Vec<u32> {
         self.fell();
-        self.cgroup.take_if(|path| !path.exists());
+
         self.living().unwrap_or_default().iter().map(|process| process.pid).collect()
     }
 

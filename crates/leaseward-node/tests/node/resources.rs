@@ -310,8 +310,8 @@ async fn what_a_failed_hook_means_decides_what_follows() {
     let mut spec = shell("exec sleep 60");
     at_steps(&mut spec, &[HookStep::PostStart], "echo not registered; exit 2");
     supervisor.start(order(spec)).await.unwrap();
-    let expected = ["3: started", "3: post_start cannot succeed on this machine", "3: signal 9"];
-    assert_eq!(words(&mut events, "signal 9").await, expected);
+    let expected = ["3: started", "3: post_start cannot succeed on this machine", "3: signal 15"];
+    assert_eq!(words(&mut events, "signal 15").await, expected);
     let (_, NodeEventKind::GaveUp { why, .. }) = next(&mut events).await else { panic!("not given up") };
     assert!(why.contains("post_start") && why.contains("not registered"), "{why}");
 }

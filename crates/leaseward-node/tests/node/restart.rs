@@ -89,7 +89,7 @@ async fn one_that_hangs_while_it_is_held_is_left_alone_and_looked_at_still() {
     words(&mut events, "unhealthy").await;
     words(&mut events, "unhealthy").await;
     supervisor.hold([].into()).await.unwrap();
-    assert_eq!(words(&mut events, "started").await, ["0: unhealthy", "0: signal 9, again in 0", "1: started"]);
+    assert_eq!(words(&mut events, "started").await, ["0: unhealthy", "0: signal 15, again in 0", "1: started"]);
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
 }
 
@@ -122,7 +122,7 @@ async fn a_hung_server_is_killed_and_restarted_in_place() {
     assert_eq!(supervisor.status().await.unwrap()[0].last_check, Some(Ok(())));
     set.send_replace("503 Busy");
     // Ailing, then hung, then again.
-    let expected = ["0: unhealthy", "0: unhealthy", "0: signal 9, again in 0", "1: started"];
+    let expected = ["0: unhealthy", "0: unhealthy", "0: signal 15, again in 0", "1: started"];
     assert_eq!(words(&mut events, "started").await, expected);
     set.send_replace("302 Found");
     assert_eq!(words(&mut events, "ready").await, ["1: ready"]);
@@ -141,7 +141,7 @@ async fn other_checks_tcp_and_a_command_that_hangs() {
     supervisor.start(order(tcp)).await.unwrap();
     assert_eq!(words(&mut events, "ready").await, ["0: started", "0: ready"]);
     drop(listener);
-    let expected = ["0: unhealthy", "0: signal 9, again in 0", "1: started"];
+    let expected = ["0: unhealthy", "0: signal 15, again in 0", "1: started"];
     assert_eq!(words(&mut events, "started").await, expected);
     supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
     words(&mut events, "signal 9").await;

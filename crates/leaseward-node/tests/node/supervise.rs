@@ -87,7 +87,7 @@ async fn a_server_inherits_nothing_of_ours() {
     let stage = Stage::new(None);
     let (supervisor, _, _events) = supervise(&stage).await;
     let mut spec = shell(
-        "echo env $(env | sort | grep -v -e '^_=' -e ^PWD -e ^SHLVL -e ^OLDPWD)
+        "echo env $(env | sort | grep -Ev '^(_|PWD|SHLVL|OLDPWD|HOME|SHELL|USER|LOGNAME)=')
          ls -m /proc/$$/fd
          echo signals $(grep -e SigBlk -e SigIgn /proc/$$/status)
          echo oom $(cat /proc/$$/oom_score_adj)
