@@ -51,7 +51,7 @@ function facts(set, found, own, policy) {
 
 /** What it said, in full. @param {any} found @param {any} policy */
 function pane(found, policy) {
-  const programs = ["check", "reload"].filter((what) => policy[what]).map((what) => `${what}: ${policy[what].command.join(" ")}`);
+  const programs = ["check", "reload"].filter((what) => policy[what]).map((what) => `${what}: ${hookText(policy[what])}`);
   return [
     found.running && [h("h2", {}, "Running hook"), h("p", {}, `${found.running.what} since ${found.running.since} (${ago(found.running.since, Date.now())}), timeout ${found.running.timeout}`), h("pre", {}, found.running.command)],
     found.why && [h("h2", {}, found.version ? `Details for v${found.version}` : "Details"), h("pre", { "data-why": true }, found.why)],
@@ -74,4 +74,10 @@ function commands(set, found) {
 function happened(set, own) {
   if (own.length === 0) return null;
   return [h("h2", {}, "Recent events"), story(own.slice(-EVENTS_LISTED).reverse(), "Recent events"), same(`leaseward events --for config/${quoted(set)}`)];
+}
+
+/** Describes a hook of a policy. @param {any} hook */
+function hookText({ command, signal, restart, server, user }) {
+  const action = command?.join(" ") ?? signal ?? (restart ? "restart" : "reload");
+  return [action, server && `(server ${server})`, user && `(user ${user})`].filter(Boolean).join(" ");
 }

@@ -8,6 +8,7 @@
 //! The content itself and the members' disks are handled by `leaseward-sync`.
 
 pub mod delta;
+pub mod hook;
 pub mod program;
 pub mod render_inputs;
 pub mod rollout;

@@ -324,3 +324,6 @@ pub const RESOLVED_WITHIN: Duration = Duration::from_secs(1);
 
 /// How often a missing set directory is checked. Its machine may be out of a load balancer meanwhile.
 pub const GONE_LOOK_EACH: Duration = Duration::from_secs(1);
+
+/// A process that outlives its hook by this long is reported. Helpers that are about to exit are not.
+pub(crate) const SURVIVORS_AFTER: Duration = Duration::from_secs(1);

@@ -5,10 +5,14 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::Code;
+use leaseward_state::ServerName;
+use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
+use leaseward_state::server::SignalName;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::added_keys::with_added_keys;
 use super::{Duration, Problem, Time};
 use crate::suggest;
 
@@ -62,16 +66,60 @@ pub struct SetPolicy {
     pub keep_versions: u32,
 }
 
+with_added_keys! {
 /// A hook that members run for a config set.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, expecting = "a program as { command = [\"nginx\", \"-t\"], timeout = \"10s\" }")]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "SetHookKeys", into = "SetHookKeys")]
 pub struct SetHookFile {
     /// The program and its arguments. No shell.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
     /// Time after which the hook and its child processes are killed.
     #[serde(default = "hook_timeout")]
     #[schema(value_type = String, example = "30s")]
     pub timeout: Duration,
+}
+
+#[serde(deny_unknown_fields, expecting = "a program as { command = [\"nginx\", \"-t\"], timeout = \"10s\" }")]
+struct SetHookKeys adds ActionKeys {
+    /// The user who runs `command`. Default: the user of `server`, or else of the agent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    user: Option<String>,
+    /// For `reload`: reload this server, in its context and only where it runs. Without `command`, `signal` or
+    /// `restart`, the server's spec says how.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    server: Option<String>,
+    /// With `server`: send it this signal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    signal: Option<SignalName>,
+    /// With `server`: restart it in place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    restart: Option<bool>,
+}
+}
+
+impl TryFrom<SetHookKeys> for SetHookFile {
+    type Error = String;
+
+    fn try_from(keys: SetHookKeys) -> Result<Self, String> {
+        let ((file, keys), mut action) = (keys.split(), HookAction::default());
+        action.server = keys.server.map(ServerName::new).transpose().map_err(|error| format!("`server`: {error}"))?;
+        (action.argv, action.user) = (file.command, keys.user);
+        (action.signal, action.restart) = (keys.signal, keys.restart == Some(true));
+        Ok(Self { command: action.stored(), timeout: file.timeout })
+    }
+}
+
+impl From<SetHookFile> for SetHookKeys {
+    fn from(file: SetHookFile) -> Self {
+        let HookAction { argv, user, server, signal, restart, .. } = HookAction::read(&file.command);
+        let server = server.map(|name| name.to_string());
+        Self::join(
+            SetHookFile { command: argv, ..file },
+            ActionKeys { user, server, signal, restart: restart.then_some(true) },
+        )
+    }
 }
 
 fn hook_timeout() -> Duration {
@@ -251,13 +299,19 @@ impl SetPolicy {
     /// # Errors
     /// A [`Problem`]: LW0103 with a suggestion for an unknown key, LW0101 for a wrong value. The detail names the line.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
-        toml::from_str(text).map_err(|error| {
+        let policy: Self = toml::from_str(text).map_err(|error| {
             let line = error.span().map(|span| text[..span.start.min(text.len())].matches('\n').count() + 1);
             let place = line.map_or_else(String::new, |line| format!("line {line}: "));
             let mut problem = suggest::problem(error.message(), Code::Invalid);
             problem.detail = format!("{place}{}", problem.detail);
             Box::new(problem)
-        })
+        })?;
+        for (name, hook) in [("check", &policy.check), ("reload", &policy.reload)] {
+            if let Some(hook) = hook {
+                HookAction::read(&hook.command).validate(name).map_err(super::server_spec::invalid)?;
+            }
+        }
+        Ok(policy)
     }
 
     /// Writes the TOML form. A key that has no value stands in a comment at its top, with an example.
@@ -268,7 +322,7 @@ impl SetPolicy {
         let text = toml::to_string_pretty(self).map_err(|error| super::server_spec::invalid(error.to_string()))?;
         let examples = [
             (self.check.is_none(), r#"check = { command = ["nginx", "-t"], timeout = "30s" }"#),
-            (self.reload.is_none(), r#"reload = { command = ["nginx", "-s", "reload"], timeout = "30s" }"#),
+            (self.reload.is_none(), r#"reload = { server = "web", command = ["nginx", "-s", "reload"] }"#),
             (self.key.is_none(), r#"key = "FINGERPRINT""#),
             (self.owner.is_none(), r#"owner = "user:group""#),
             (self.quota.is_none(), "quota = 100000000"),

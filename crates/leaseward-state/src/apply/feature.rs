@@ -32,6 +32,9 @@ impl Command {
             Self::PutServer { spec, .. } if spec.hooks.values().any(|hook| hook.success_codes().is_some()) => {
                 HOOK_SUCCESS_CODES
             }
+            Self::PutSet { spec, .. } if spec.check.iter().chain(&spec.reload).any(|hook| hook.has_options()) => {
+                SERVER_OPTIONS
+            }
             Self::Atomic { commands, .. } => commands.iter().map(Self::feature_level).max().unwrap_or(0),
             _ => 0,
         }

@@ -92,7 +92,7 @@ pub enum Layout {
 /// A program that a member runs for a set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetHook {
-    /// The program and its arguments. No shell.
+    /// The program and its arguments, after any settings that [`SetHook::action`] reads. No shell.
     pub command: Vec<String>,
     /// It is killed, with everything it started, after so many milliseconds.
     pub timeout_ms: u64,
@@ -167,9 +167,7 @@ impl SetSpec {
         let refuse = |why: String| Err(Refusal::Invalid(why));
         for (name, hook) in [("check", &self.check), ("reload", &self.reload)] {
             let Some(hook) = hook else { continue };
-            if hook.command.first().is_none_or(String::is_empty) {
-                return refuse(format!("`{name}.command` must name a program"));
-            }
+            hook.action().validate(name).map_err(Refusal::Invalid)?;
             if hook.timeout_ms == 0 || hook.timeout_ms > HOOK_MS_MAX {
                 return refuse(format!("`{name}.timeout` must be between 1 ms and {} s", HOOK_MS_MAX / 1000));
             }

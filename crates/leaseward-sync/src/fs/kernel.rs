@@ -2,15 +2,19 @@
 //!
 //! Invariant: every function is safe to call with any arguments.
 
-#![expect(unsafe_code, reason = "file handles, the allocator and tokio's descriptors have no safe wrapper")]
+#![expect(unsafe_code, reason = "file handles, pre_exec, the allocator and tokio's descriptors have no safe wrapper")]
 
 use std::ffi::CString;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::process::Command;
 
 use nix::libc;
+use nix::unistd::{Gid, Uid, setgid, setgroups, setuid};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -50,4 +54,19 @@ pub(crate) fn release_free_memory() {
     unsafe {
         libc::malloc_trim(0);
     }
+}
+
+/// Makes a command run with these IDs. The standard library cannot set supplementary groups.
+pub(crate) fn run_as(command: &mut Command, user: Uid, group: Gid, groups: Vec<Gid>) {
+    let switch = move || Ok(setgroups(&groups).and_then(|()| setgid(group)).and_then(|()| setuid(user))?);
+    // SAFETY: the closure only makes system calls, and does not allocate.
+    unsafe { command.pre_exec(switch) };
+}
+
+/// Sets a command's soft `RLIMIT_LOCKS`, if the hard limit allows it.
+pub(crate) fn limit_locks(command: &mut Command, soft: u32) {
+    let limit = Rlimit { current: Some(soft.into()), ..getrlimit(Resource::Locks) };
+    let set = move || setrlimit(Resource::Locks, limit).or(Ok(()));
+    // SAFETY: the closure only makes a system call, and does not allocate.
+    unsafe { command.pre_exec(set) };
 }

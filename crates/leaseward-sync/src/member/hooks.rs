@@ -8,8 +8,10 @@
 //! - In that namespace an overlay discards the check's writes, because unchanged files share inodes with the live tree.
 //! - If the agent crashes, the next agent kills the orphaned hook.
 
+mod account;
 mod left;
 mod shield;
+mod survivors;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,6 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use leaseward_state::access::OUTPUT_FOLLOWS;
+use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::spec::SetHook;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
@@ -26,6 +29,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 pub(crate) use left::end_left;
 
 use crate::limits::{AWAITED_LOOK_EACH, OUTPUT_BYTES_MAX, SAID_WITHIN};
+use crate::member::servers::{ServerReload, Servers};
 
 /// What stands for the new tree in a command.
 const TREE: &str = "{tree}";
@@ -50,6 +54,36 @@ impl Run<'_> {
         self.hook.command.iter().any(|word| word.contains(TREE))
     }
 
+    /// Returns the hook's action with `{tree}` expanded.
+    fn action(&self) -> HookAction {
+        let (mut action, tree) = (self.hook.action(), self.tree.display().to_string());
+        action.argv.iter_mut().for_each(|word| *word = word.replace(TREE, &tree));
+        action
+    }
+
+    /// Runs a reload, in the context of its server if it names one. Blocks, on a blocking thread of the runtime.
+    pub(crate) fn reload(&self, servers: &dyn Servers) -> Result<(), String> {
+        let action = self.action();
+        let Some(server) = action.server.clone() else { return self.to_end() };
+        let paths = ["LEASEWARD_TREE", "LEASEWARD_TARGET"].map(|key| (key, self.target.display().to_string()));
+        let variables = self.environment.clone().into_iter().chain(paths);
+        let environment = variables.map(|(key, value)| (key.to_owned(), value)).collect();
+        let (name, timeout) = (action.to_string(), Duration::from_millis(self.hook.timeout_ms));
+        let reloading = servers.reload(ServerReload { server, action, environment, timeout });
+        tokio::runtime::Handle::current().block_on(reloading).map_err(|why| {
+            let (why, output) = why.split_once(OUTPUT_FOLLOWS).unwrap_or((&why, ""));
+            self.failure(&name, why, output)
+        })
+    }
+
+    fn failure(&self, name: &str, why: &str, output: &str) -> String {
+        match (output.is_empty(), self.is_secret) {
+            (true, _) => format!("{name}: {why}"),
+            (false, false) => format!("{name}: {why}{OUTPUT_FOLLOWS}{output}"),
+            (false, true) => format!("{name}: {why}; output not shown because the set is encrypted"),
+        }
+    }
+
     /// Runs it to its end, or until its time is over. Blocks.
     ///
     /// # Errors
@@ -62,7 +96,7 @@ impl Run<'_> {
     pub(crate) fn as_long_as(&self, is_awaited: &dyn Fn() -> bool) -> Result<bool, String> {
         let tree = self.tree.display().to_string();
         let names_tree = self.names_tree();
-        let argv: Vec<String> = self.hook.command.iter().map(|word| word.replace(TREE, &tree)).collect();
+        let HookAction { argv, user, .. } = self.action();
         let (program, arguments) = argv.split_first().ok_or("the hook's command is empty")?;
         let mut command = Command::new(program);
         command
@@ -78,6 +112,8 @@ impl Run<'_> {
         command.process_group(0);
         let (output, write) = std::io::pipe().map_err(|error| error.to_string())?;
         let errors = write.try_clone().map_err(|error| error.to_string())?;
+        account::apply(&mut command, user.as_deref(), &write)?;
+        let mark = survivors::Mark::new(&mut command);
         command.stdout(write).stderr(errors);
         let note = left::ProcessRecord::write(self.state_dir, &mut command);
         let is_check = self.tree != self.target;
@@ -96,18 +132,13 @@ impl Run<'_> {
         let outcome = child.and_then(|child| wait(child, within, is_awaited, &note));
         drop(note);
         drop(place);
+        let name = argv.join(" ");
+        mark.warn_about_survivors(self.environment.get("LEASEWARD_SET").cloned().unwrap_or_default(), name.clone());
         let said = match outcome {
             Ok(has_ended) => return Ok(has_ended),
             Err(_) => said.last(),
         };
-        outcome.map_err(|why| {
-            let name = argv.join(" ");
-            match (said.is_empty(), self.is_secret) {
-                (true, _) => format!("{name}: {why}"),
-                (false, false) => format!("{name}: {why}{OUTPUT_FOLLOWS}{said}"),
-                (false, true) => format!("{name}: {why}; output not shown because the set is encrypted"),
-            }
-        })
+        outcome.map_err(|why| self.failure(&name, &why, &said))
     }
 
     /// Starts it where nothing that it writes to the set stays, and the set's own path is the new tree if that is to be shown there. The

@@ -20,6 +20,7 @@ mod prepare;
 pub(crate) mod render;
 mod running;
 mod secrets;
+pub mod servers;
 mod task;
 pub mod template;
 
@@ -42,6 +43,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
 use self::cache::MemoryBudget;
+use self::servers::{NoServers, Servers};
 use self::task::{ReloadMarker, SetTask, TaskState};
 use crate::format::secret::Keys;
 use crate::fs::place::resolved;
@@ -342,9 +344,24 @@ impl Member {
         gate: Arc<dyn Gate>,
         reports: mpsc::Sender<Report>,
     ) -> Self {
+        Self::spawn_with_servers(config, wanted, source, gate, Arc::new(NoServers), reports)
+    }
+
+    /// As [`Member::spawn`], on a machine with servers that a set's `reload.server` can name.
+    ///
+    /// # Panics
+    /// Outside of a tokio runtime.
+    pub fn spawn_with_servers(
+        config: MemberConfig,
+        wanted: watch::Receiver<Wanted>,
+        source: Arc<dyn Source>,
+        gate: Arc<dyn Gate>,
+        servers: Arc<dyn Servers>,
+        reports: mpsc::Sender<Report>,
+    ) -> Self {
         let (stop, stopped) = oneshot::channel();
         let room = Arc::new(MemoryBudget::default());
-        let task = tokio::spawn(run(config, wanted, source, gate, reports, stopped, Arc::clone(&room)));
+        let task = tokio::spawn(run(config, wanted, source, (gate, servers), reports, stopped, Arc::clone(&room)));
         Self { stop, task, room }
     }
 
@@ -367,7 +384,7 @@ async fn run(
     config: MemberConfig,
     mut wanted: watch::Receiver<Wanted>,
     source: Arc<dyn Source>,
-    gate: Arc<dyn Gate>,
+    (gate, servers): (Arc<dyn Gate>, Arc<dyn Servers>),
     reports: mpsc::Sender<Report>,
     mut stopped: oneshot::Receiver<()>,
     room: Arc<MemoryBudget>,
@@ -401,6 +418,7 @@ async fn run(
                     reserve: config.reserve_bytes,
                     room: Arc::clone(&room),
                     gate: Arc::clone(&gate),
+                    servers: Arc::clone(&servers),
                     facts: Arc::clone(&facts),
                     keys: Arc::clone(&keys),
                     filler: config.filler.clone(),

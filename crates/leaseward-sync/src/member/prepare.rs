@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::fetch::{Failure, Fetch, blocking, fetch_now};
 use super::running::Running;
+use super::servers::Servers;
 use super::{Blob, Source, WantedVersion, task::OpenSet};
 use crate::EncodedManifest;
 use crate::error::{Error, Result};
@@ -75,6 +76,7 @@ pub(crate) struct Member {
     pub(crate) facts: Arc<Facts>,
     pub(crate) keys: Arc<Keys>,
     pub(crate) filler: Option<Filler>,
+    pub(crate) servers: Arc<dyn Servers>,
     pub(crate) running: Running,
     pub(crate) state_dir: PathBuf,
 }

@@ -27,7 +27,7 @@ pub(crate) struct Running {
 impl Running {
     /// Says that this program runs, until what is returned is dropped.
     pub(crate) fn begin(&self, step: SetStep, hook: &SetHook) -> Guard<'_> {
-        let mut command = hook.command.join(" ");
+        let mut command = hook.action().to_string();
         if command.len() > COMMAND_BYTES_SHOWN {
             command.truncate(command.floor_char_boundary(COMMAND_BYTES_SHOWN));
             command.push('…');

@@ -34,6 +34,7 @@ use super::disk::Disk;
 use super::fetch::{Failure, blocking};
 use super::inotify::Watch;
 use super::prepare::PreparedVersion;
+use super::servers::Servers;
 use super::{Claims, Gate, Report, Source, Turn, Wanted, WantedSet, WantedVersion, live_at, secrets};
 use crate::error::{Error, Result};
 use crate::format::secret::Keys;
@@ -72,6 +73,7 @@ pub(crate) struct SetTask {
     pub(crate) wanted: watch::Receiver<Wanted>,
     pub(crate) source: Arc<dyn Source>,
     pub(crate) gate: Arc<dyn Gate>,
+    pub(crate) servers: Arc<dyn Servers>,
     pub(crate) reports: mpsc::Sender<Report>,
     pub(crate) facts: Arc<Facts>,
     pub(crate) keys: Arc<Keys>,

@@ -8,6 +8,7 @@ use leaseward_http::model::{ConfigSetList, LayoutWord, Policy, Problem, ServerLi
 use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_node::doctor::{directory, host, program, server};
 use leaseward_state::Code;
+use leaseward_state::config::hook::HookAction;
 use leaseward_state::server::{FenceLevel, HookStep, ServerSpec};
 use leaseward_sync::Owners;
 use rustix::thread::CapabilitySet;
@@ -178,8 +179,16 @@ fn check_set(policy: &SetPolicy, target: Option<PathBuf>) -> Vec<Finding> {
             || target.as_ref().is_some_and(|target| std::path::Path::new(program).starts_with(target))
     };
     for (step, hook) in [("check", &policy.check), ("reload", &policy.reload)] {
-        let hook = hook.as_ref().filter(|hook| !hook.command.first().is_some_and(is_in_set));
-        found.extend(hook.map(|hook| program::check("hook", &hook.command).about(step)));
+        // A server's reload runs only where that server does, with its PATH and mounts.
+        let action = hook.as_ref().map(|hook| HookAction::read(&hook.command));
+        let Some(action) = action.filter(|action| action.server.is_none()) else { continue };
+        if !action.argv.first().is_some_and(is_in_set) {
+            found.push(program::check("hook", &action.argv).about(step));
+        }
+        if let Some(user) = action.user.filter(|user| Owners::find(user).is_err()) {
+            let fact = format!("user {user} does not exist");
+            found.push(bad("user", State::Failed, fact, "create the user, or correct `user`").about(step));
+        }
     }
     if policy.check.as_ref().is_some_and(|hook| !hook.command.iter().any(|word| word.contains(TREE))) {
         found.push(host::privileges(&format!("a check hook without {TREE}"), CapabilitySet::SYS_ADMIN));

@@ -112,6 +112,7 @@ impl SetTask {
             facts: Arc::clone(&self.facts),
             keys: Arc::clone(&self.keys),
             filler: self.filler.clone(),
+            servers: Arc::clone(&self.servers),
             running: Running::default(),
             state_dir: self.dirs.state_dir.clone(),
         }

@@ -177,7 +177,8 @@ fn load(member: &Member, disk: &Disk, version: u64, before: u64) -> Result<(), S
     let target = disk.target();
     let (environment, is_secret) = (environment(&member.set, version, before), member.spec.key.is_some());
     let _running = member.running.begin(SetStep::Reload, hook);
-    Run { hook, environment, target: &target, tree: &target, state_dir: &member.state_dir, is_secret }.to_end()
+    Run { hook, environment, target: &target, tree: &target, state_dir: &member.state_dir, is_secret }
+        .reload(&*member.servers)
 }
 
 /// Returns the version that a switch may be taken back to. After one that could not be ended that is what it noted: what was live

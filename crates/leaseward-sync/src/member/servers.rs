@@ -1,0 +1,42 @@
+//! The interface through which a set's reload reaches a server on this machine.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::pin::Pin;
+use std::time::Duration;
+
+use leaseward_state::ServerName;
+use leaseward_state::config::hook::HookAction;
+
+/// A reload of a server, requested after the set's files have switched.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ServerReload {
+    /// The server.
+    pub server: ServerName,
+    /// How to reload it. `{tree}` is already expanded.
+    pub action: HookAction,
+    /// The hook's variables.
+    pub environment: BTreeMap<String, String>,
+    /// The hook's timeout.
+    pub timeout: Duration,
+}
+
+/// A reload in progress. In an error, a program's output follows [`leaseward_state::access::OUTPUT_FOLLOWS`].
+pub type Reloading<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
+
+/// The servers on this machine.
+pub trait Servers: Debug + Send + Sync + 'static {
+    /// Reloads a server in bounded time. Succeeds without effect if the server does not run here.
+    fn reload(&self, reload: ServerReload) -> Reloading<'_>;
+}
+
+/// A machine that runs no servers.
+#[derive(Debug)]
+pub(super) struct NoServers;
+
+impl Servers for NoServers {
+    fn reload(&self, _: ServerReload) -> Reloading<'_> {
+        Box::pin(async { Ok(()) })
+    }
+}
