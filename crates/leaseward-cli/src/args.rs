@@ -79,9 +79,13 @@ pub(crate) struct Global {
     /// Print the output again after every change, until interrupted.
     #[arg(short, long, global = true)]
     pub(crate) watch: bool,
-    /// Time limit for a request, and for waiting on its result.
+    /// Time limit for a request, and for waiting on its result. If it is not set, waits are extended by the timeouts
+    /// of the servers and hooks involved.
     #[arg(long, global = true, env = "LEASEWARD_TIMEOUT", default_value = "10s", value_parser = crate::duration::parse)]
     pub(crate) timeout: Duration,
+    /// Whether `timeout` comes from the command line or the environment.
+    #[arg(skip)]
+    pub(crate) is_timeout_given: bool,
     /// Read consistency: linearizable, leader (same as linearizable) or stale (the responding node's local state).
     #[arg(long, global = true, env = "LEASEWARD_CONSISTENCY", default_value = "linearizable")]
     pub(crate) consistency: String,

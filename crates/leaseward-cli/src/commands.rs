@@ -19,6 +19,7 @@ pub(crate) mod remote;
 pub(crate) mod run;
 pub(crate) mod server;
 pub(crate) mod setup;
+mod specs;
 pub(crate) mod status;
 pub(crate) mod token;
 pub(crate) mod version;

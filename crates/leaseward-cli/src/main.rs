@@ -89,6 +89,7 @@ fn arguments() -> Arguments {
     let is_overruled =
         from("context") == Some(ValueSource::CommandLine) && from("addr") == Some(ValueSource::EnvVariable);
     let mut arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    arguments.global.is_timeout_given = from("timeout") != Some(ValueSource::DefaultValue);
     if is_overruled {
         arguments.global.addr = None;
         // It goes with that address.

@@ -86,6 +86,15 @@ impl Session {
         Ok(Self { api, output, global })
     }
 
+    /// Returns a session whose waits are longer by `extra`, unless the user set a timeout. Requests keep their limit.
+    pub(crate) async fn extended(&self, extra: impl Future<Output = Duration>) -> Self {
+        let mut global = self.global.clone();
+        if !global.is_timeout_given && !global.no_wait {
+            global.timeout = global.timeout.saturating_add(extra.await);
+        }
+        Self { api: self.api.clone(), output: self.output.clone(), global }
+    }
+
     /// Shows something once, or again after every change with `--watch`.
     pub(crate) async fn show<F>(&self, mut once: impl FnMut() -> F) -> Result<(), Diagnostic>
     where
@@ -195,7 +204,7 @@ impl Session {
         }
         let late =
             Diagnostic::new(Code::TimedOut, format!("timed out after {:?} waiting for {what}", self.global.timeout))
-                .hint("--timeout 1m      wait longer");
+                .hint(format!("--timeout {}m      wait longer", self.global.timeout.as_secs().div_ceil(30).max(1)));
         Err(match unanswered {
             Some(why) => late.why(why),
             None => late,

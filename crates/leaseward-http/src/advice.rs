@@ -1,21 +1,27 @@
 //! Warnings about risky configuration. `status` shows them, but they do not make a cluster degraded.
 
+pub(crate) mod delegation;
+
 use std::collections::BTreeMap;
 
 use leaseward_raft::Replica;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::State;
+use leaseward_state::config::spec::SetSpec;
 use leaseward_state::policy::VOTERS_MIN_DEFAULT;
-use leaseward_state::server::{HookStep, ServerSpec};
+use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
 use leaseward_state::tls::Enrolment;
 
 pub(crate) fn all(replica: &Replica, state: &State, nodes: usize) -> Vec<String> {
     let hooks = state.servers().filter_map(|(name, server)| fence_hook_warning(name.as_str(), &server.spec));
+    let servers = || state.servers().map(|(name, server)| (name.as_str(), &server.spec));
+    let reloads = state.sets().filter_map(|(name, set)| reload_warning(name.as_str(), &set.spec, servers()));
     open_access_warning(replica)
         .into_iter()
         .chain(shrinking_warning(state, nodes))
         .chain(hooks)
+        .chain(reloads)
         .chain(tls_warnings(replica, state))
         .collect()
 }
@@ -81,6 +87,31 @@ pub fn fence_hook_warning(server: &str, spec: &ServerSpec) -> Option<String> {
             "the fence hook of server {server} counts exit code 4 as proof, which many programs use for a \
             failure; set `success_codes = [0]`"
         )
+    })
+}
+
+/// Returns a warning if a set's reload cannot reach its server. `servers` are all of the cluster's, by name.
+#[must_use]
+pub fn reload_warning<'a>(
+    set: &str,
+    policy: &SetSpec,
+    mut servers: impl Iterator<Item = (&'a str, &'a ServerSpec)>,
+) -> Option<String> {
+    let action = policy.reload.as_ref()?.action();
+    let Some(server) = &action.server else {
+        let (server, _) = servers.find(|(_, spec)| spec.needs_sets.iter().any(|needed| needed == set))?;
+        return Some(format!(
+            "the reload of config/{set} runs outside server {server}, and also where that server is not running; \
+             run `leaseward config policy {set} reload.server={server}`"
+        ));
+    };
+    let Some(options) = servers.find(|(name, _)| *name == server.as_str()).map(|(_, spec)| spec.options()) else {
+        return Some(format!(
+            "config/{set} reloads server {server}, which is not defined; apply its spec, or correct `reload.server`"
+        ));
+    };
+    (action.uses_own_reload() && options.reload.is_none() && !matches!(options.kind, ServerKind::Ocf(_))).then(|| {
+        format!("config/{set} cannot reload server {server}; add `reload` or `reload_signal` to the server's spec")
     })
 }
 

@@ -29,7 +29,8 @@ mod server;
 pub mod suggest;
 mod view;
 
-pub use advice::{fence_hook_warning, open_access_warning};
+pub use advice::delegation::delegation_warning;
+pub use advice::{fence_hook_warning, open_access_warning, reload_warning};
 pub use api::Api;
 pub use content::{Backup, Base, Content, ContentError, Ready};
 pub use extract::can_be_tried;

@@ -44,6 +44,9 @@ pub const RENEWALS_MAX: usize = 4_096;
 /// Maximum duration of a long poll. Proxies rarely wait longer.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
 
+/// Default time limit of a command that runs in a server's context.
+pub const ACTION_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Added to [`WAIT_MAX`] to give the timeout of a request that sets none.
 pub const REQUEST_WITHIN: Duration = Duration::from_secs(30);
 

@@ -22,6 +22,7 @@ mod policy;
 mod problem;
 mod resources;
 mod server;
+mod server_action;
 mod server_file;
 mod server_options;
 mod server_spec;
@@ -51,6 +52,7 @@ pub use policy::{BeginPause, Pause, Policy};
 pub use problem::Problem;
 pub use resources::{AnnounceFile, HookFile, LimitsFile, MountFile, VipFile};
 pub use server::{Heir, Server, ServerFailure, ServerHealth, ServerList, ServerOutput, ServerPhase, Wanted};
+pub use server_action::{ExecCommand, ExecResult};
 pub use server_file::{CheckFile, CheckKind, Fence, ManagerFile, RestartFile, ServerFile};
 pub use set_policy::{
     DrainWord, DriftWord, LayoutWord, PinView, Resync, RolloutFile, RolloutView, SetHookFile, SetPolicy, SteerRollout,

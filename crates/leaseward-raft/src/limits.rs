@@ -267,6 +267,12 @@ pub const ASKED_ABOUT_WITHIN: Duration = Duration::from_secs(3);
 /// Timeout of an agent query. Longer than [`ASKED_ABOUT_WITHIN`], because the agent may be polling a lost node.
 pub const PRINTED_WITHIN: Duration = Duration::from_secs(5);
 
+/// How long an agent waits for an action before it reports it as pending. Well below [`PRINTED_WITHIN`].
+pub const ACTION_POLL: Duration = Duration::from_secs(2);
+
+/// After this long without a successful poll, both sides give up an action. It allows for two lost polls.
+pub const ACTION_ABANDONED_AFTER: Duration = Duration::from_secs(15);
+
 /// Server logs in one query result, in bytes: about two thousand lines, too little to delay other responses.
 pub const PRINTED_BYTES_MAX: usize = 256 << 10;
 

@@ -47,6 +47,21 @@ pub const REPORTS_WAITING_MAX: usize = 4_096;
 /// How long a server waits for the newest version of a config set before it starts with an older local one.
 pub const SETS_WITHIN: Duration = Duration::from_secs(10);
 
+/// How often a config reload checks whether a starting server is ready.
+pub(crate) const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a config reload waits for a server to start. `start_timeout` usually ends the wait, but not during a pause.
+pub(crate) const RELOAD_START_WAIT_MAX: Duration = Duration::from_secs(3600);
+
+/// How long an announced kill holds back a graceful stop: enough for a commit during an election.
+pub(crate) const KILL_CONFIRMED_WITHIN: Duration = Duration::from_secs(15);
+
+/// Operators' commands that run on one machine at a time. Their polls must fit in a node's queue of agent queries.
+pub(crate) const COMMANDS_RUNNING_MAX: usize = 16;
+
+/// Results of finished actions that an agent keeps for repeated requests: 16 MiB of output at worst.
+pub(crate) const ACTION_RESULTS_KEPT: usize = 32;
+
 /// Maximum bytes that an SSH login may print before Leaseward's own output.
 pub const NOISE_BYTES_MAX: usize = 64 << 10;
 

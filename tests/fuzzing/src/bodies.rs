@@ -38,6 +38,7 @@ pub const BODIES: &[Body] = bodies! {
     Cordon: r#"{"reason":"disk","for":"10m","quarantine":true}"#;
     CreateToken: r#"{"secret_hash":"00","roles":["admin","config:app"],"ttl":"30d","by":"me"}"#;
     CreateJoinToken: r#"{"secret_hash":"00","role":"member","machine":"alfa","replace":true,"ttl":"1h"}"#;
+    ExecCommand: r#"{"command":["id","-u"],"timeout":"5s"}"#;
     InitCa: r#"{"ca":{"certificate":"c","key":"k"},"cert_ttl":"30d"}"#;
     RenewCertificates: r#"{"name":"alfa"}"#;
     RequireTls: r#"{"force":true,"restrict_reads":true}"#;

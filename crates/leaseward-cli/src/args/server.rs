@@ -42,6 +42,37 @@ pub(crate) enum ServerCommand {
         /// Name of the server.
         name: String,
     },
+    /// Kill a server at once and keep it stopped.
+    ///
+    /// Skips the pre_stop hook and the grace period, and cuts short a stop in progress. This is not counted as a failure.
+    #[command(after_help = "Examples:\n  leaseward server kill pay-1 --dry-run\n  leaseward server kill pay-1 --yes")]
+    Kill {
+        /// Name of the server.
+        name: String,
+    },
+    /// Run a command in a running server's context.
+    ///
+    /// The command has the server's namespaces, user, environment and working directory, and no standard input. When it
+    /// ends, its exit code and the last 256 KiB of each output stream are passed on. It is killed after one minute, or
+    /// after --timeout (at most 10m).
+    #[command(after_help = "Examples:\n  \
+            leaseward server exec pay-1 -- id\n  \
+            leaseward server exec pay-1 --timeout 5m -- sh -c 'echo $LEASEWARD_MACHINE'")]
+    Exec {
+        /// Name of the server.
+        name: String,
+        /// The program and its arguments.
+        #[arg(last = true, required = true)]
+        command: Vec<String>,
+    },
+    /// Reload a running server with its `reload` command, `reload_signal` or OCF agent.
+    ///
+    /// A reload command is killed after one minute, or after --timeout (at most 10m).
+    #[command(after_help = "Examples:\n  leaseward server reload pay-1\n  leaseward server reload pay-1 --dry-run")]
+    Reload {
+        /// Name of the server.
+        name: String,
+    },
     /// Restart a server on its current machine.
     #[command(
         after_help = "Examples:\n  leaseward server restart pay-1 --dry-run\n  leaseward server restart pay-1 --yes"
@@ -74,7 +105,7 @@ pub(crate) enum ServerCommand {
         /// Name of the server.
         name: String,
     },
-    /// Suspend automatic restarts and moves of a server.
+    /// Turn off automatic restarts and moves of a server.
     #[command(after_help = "Examples:\n  \
             leaseward server pause pay-1 -m \"debugging\" --for 2h\n  \
             leaseward server pause pay-1 -m \"debugging\" --dry-run")]
@@ -88,7 +119,23 @@ pub(crate) enum ServerCommand {
         #[arg(long = "for", value_name = "DURATION", value_parser = crate::duration::parse)]
         lasting: Option<Duration>,
     },
-    /// Resume automatic restarts and moves of a paused server.
+    /// Pause a server and freeze its processes.
+    ///
+    /// The server keeps its lease, addresses and mounts, but serves no clients until `server resume`.
+    #[command(after_help = "Examples:\n  \
+            leaseward server suspend pay-1 -m \"disk snapshot\" --for 5m --yes\n  \
+            leaseward server suspend pay-1 --dry-run")]
+    Suspend {
+        /// Name of the server.
+        name: String,
+        /// Reason for the suspension.
+        #[arg(short, long, default_value = "suspended")]
+        message: String,
+        /// Resume automatically after this duration, such as 5m. Maintenance mode postpones that.
+        #[arg(long = "for", value_name = "DURATION", value_parser = crate::duration::parse)]
+        lasting: Option<Duration>,
+    },
+    /// Resume a paused or suspended server.
     #[command(after_help = "Examples:\n  leaseward server resume pay-1\n  leaseward server resume pay-1 --dry-run")]
     Resume {
         /// Name of the server.

@@ -8,6 +8,7 @@ use reqwest::Method;
 use serde::Serialize;
 
 use crate::api::route::Route;
+use crate::commands::specs::Specs;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Column, column, field, note, wide};
 use crate::session::Session;
@@ -48,7 +49,8 @@ pub(crate) async fn ask(
     if session.global.no_wait {
         return printer::object(&session.output, &operation, &columns());
     }
-    follow(session, operation.id.0).await
+    let session = session.extended(async { Specs::fetch(session).await.operation_time(&operation) }).await;
+    follow(&session, operation.id.0).await
 }
 
 /// Waits for the end of an operation and shows its steps on stderr.

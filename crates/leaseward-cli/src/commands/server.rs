@@ -1,12 +1,18 @@
 //! `leaseward server`: defines, controls and inspects servers.
 
+mod actions;
+
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, stdin};
 use std::path::Path;
 
 use leaseward::ServerName;
-use leaseward_http::model::{BeginPause, History, Server, ServerFile, ServerList, ServerOutput, ServerPhase};
+use leaseward_http::model::{
+    BeginPause, History, Server, ServerFile, ServerList, ServerOutput, ServerPhase, SetPolicy,
+};
 use leaseward_state::Code;
+use leaseward_state::config::spec::SetSpec;
+use leaseward_state::server::ServerSpec;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -14,6 +20,7 @@ use crate::api::route::Route;
 use crate::args::ServerCommand;
 use crate::commands::agent::agent_config;
 use crate::commands::operation;
+use crate::commands::specs::{Specs, stop_time};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Column, Output, column, content_line, field, line, note, wide};
 use crate::session::Session;
@@ -32,7 +39,18 @@ fn columns() -> Vec<Column> {
         wide("STATUS", |server| field(server, "status")),
         wide("CANDIDATES", |server| field(server, "spec.candidates")),
         wide("WORST CASE", |server| field(server, "worst_case")),
+        wide("TYPE", |server| kind(&server["spec"])),
+        wide("AFTER", |server| field(server, "spec.after")),
+        wide("WITH", |server| field(server, "spec.with")),
     ]
+}
+
+fn kind(spec: &Value) -> String {
+    match spec["ocf"]["agent"].as_str() {
+        Some(agent) => format!("ocf:{agent}"),
+        None if spec["command"].is_null() => "resources".to_owned(),
+        None => spec["type"].as_str().unwrap_or("simple").to_owned(),
+    }
 }
 
 fn sign(phase: &str) -> &'static str {
@@ -77,6 +95,20 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
         ServerCommand::Stop { name } => {
             let what = format!("This stops {name} until you start it again.");
             operation::ask_first(session, to(&name, "stop")?, NOTHING, &what).await
+        }
+        ServerCommand::Kill { name } => {
+            let what = format!("This kills {name} without a clean shutdown. It stays stopped until you start it.");
+            operation::ask_first(session, to(&name, "kill")?, NOTHING, &what).await
+        }
+        ServerCommand::Exec { name, command } => actions::exec(session, &name, command).await,
+        ServerCommand::Reload { name } => actions::reload(session, &name).await,
+        ServerCommand::Suspend { name, message, lasting } => {
+            let route = to(&name, "suspend")?;
+            session.confirm(&format!("This freezes {name} and interrupts its service until it is resumed."))?;
+            let ask = BeginPause { reason: message, lasting: lasting.map(Into::into) };
+            let _: Value = api.call(Method::POST, route, Some(&ask)).await?;
+            note!("✓ {name} suspended: `leaseward server resume {name}` continues it");
+            Ok(())
         }
         ServerCommand::Restart { name } => {
             let what = format!("This restarts {name} and interrupts its service.");
@@ -211,29 +243,35 @@ async fn runs(session: &Session, name: &str, is_new: impl Fn(&Server) -> bool) -
     if session.global.no_wait {
         return Ok(());
     }
+    let mut last_failure = None;
     session
-        .until(&format!("server {name} to start"), || async {
+        .until(&format!("server {name} to start"), async || {
             let server = get(session, name).await?;
+            last_failure = server.failures.last().map(|failure| failure.why.clone());
             if server.phase == ServerPhase::Failed {
                 return Err(Diagnostic::new(Code::ServerFailed, format!("{name} failed: {}", server.status)).exit(1));
             }
             Ok(server.phase == ServerPhase::Running && is_new(&server))
         })
-        .await?;
+        .await
+        .map_err(|error| match last_failure.filter(|_| error.code == Code::TimedOut) {
+            Some(why) => error.map_what(|what| format!("{what}; its last failure: {why}")),
+            None => error,
+        })?;
     note!("✓ {name} is running");
     Ok(())
 }
 
 async fn apply(session: &Session, file: &Path, force: bool) -> Result<(), Diagnostic> {
     let (name, spec) = open(file)?;
-    if let Some(warning) = spec.to_spec().ok().and_then(|spec| leaseward_http::fence_hook_warning(&name, &spec)) {
-        note!("warning: {warning}");
-    }
     let before = match get(session, &name).await {
         Ok(server) => Some(server).filter(|server| is_restarted(server, &spec)),
         Err(error) if error.code == Code::NotFound => None,
         Err(error) => return Err(error),
     };
+    if let Ok(spec) = spec.to_spec() {
+        warn_about(session, &name, &spec).await;
+    }
     if before.is_some() && stdin().is_terminal() {
         session.confirm(&format!("Applying the changed spec restarts {name}."))?;
     }
@@ -242,12 +280,30 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<(), Diagno
     let server: Server = session.api.call(Method::PUT, route, Some(&spec)).await?;
     note!("✓ {name} version {}", server.version);
     if server.wanted == leaseward_http::model::Wanted::Running {
+        let stop = before.as_ref().and_then(|old| old.spec.to_spec().ok()).map(|old| stop_time(&old));
+        let extra = async { Specs::fetch(session).await.restart_time(&name).saturating_add(stop.unwrap_or_default()) };
+        let session = &session.extended(extra).await;
         // What runs still is the process of before: it says nothing of the one that is asked for. A control script names none.
         let named = before.filter(|before| before.pid != Some(0));
         let old = named.map(|before| (before.token, before.pid));
         runs(session, &name, |server| old != Some((server.token, server.pid))).await?;
     }
     Ok(())
+}
+
+/// Prints warnings about a spec, and about the reloads of its config sets.
+async fn warn_about(session: &Session, name: &str, spec: &ServerSpec) {
+    let mut warnings =
+        vec![leaseward_http::fence_hook_warning(name, spec), leaseward_http::delegation_warning(name, spec)];
+    for set in &spec.needs_sets {
+        let Ok(route) = Route::set(set) else { continue };
+        let Ok(policy) = session.api.get::<SetPolicy>(route.then("policy")).await else { continue };
+        let policy = SetSpec::from(&policy);
+        if policy.reload.as_ref().and_then(|hook| hook.action().server).is_none_or(|server| server.as_str() == name) {
+            warnings.push(leaseward_http::reload_warning(set, &policy, [(name, spec)].into_iter()));
+        }
+    }
+    warnings.iter().flatten().for_each(|warning| note!("warning: {warning}"));
 }
 
 /// Returns whether a server runs, and would be started anew to be as a file says.

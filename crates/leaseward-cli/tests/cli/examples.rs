@@ -18,6 +18,10 @@ const BEFORE: &[(&str, &str)] = &[
         "leaseward lease release batch/nightly --token $(leaseward lease get batch/nightly -o field=.token)",
     ),
     ("leaseward server start", "leaseward server stop pay-1"),
+    (
+        "leaseward server reload",
+        "mkdir -p new; (cat pay-1.toml; echo 'reload = [\"true\"]') >new/pay-1.toml; leaseward server apply -f new/pay-1.toml",
+    ),
     ("leaseward server rm", "leaseward server stop pay-1"),
     ("leaseward machine resume", "leaseward machine cordon m2 -m x"),
     ("leaseward server resume", "leaseward server pause pay-1 -m x"),

@@ -49,6 +49,9 @@ pub(super) fn page(code: &str) -> Page {
             (422, "no spare failover capacity", false, "lower `weight`, add a machine, or set force=true")
         }
         Some(Code::AgentUnreachable) => (504, "machine unreachable", true, "check the machine: leaseward machine get"),
+        Some(Code::ServerActionFailed) => {
+            (409, "server action failed", false, "check the server: leaseward server get")
+        }
         Some(Code::Unauthenticated) => (
             401,
             "authentication required",

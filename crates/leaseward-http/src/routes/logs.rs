@@ -72,12 +72,10 @@ async fn printed(
             let output = ServerOutput { server: server.to_string(), machine: machine.to_string(), lines };
             Ok(At(state.revision(), Json(output)))
         }
-        Some(AgentQueryResult::NotHere | AgentQueryResult::Tree(_) | AgentQueryResult::Pieces(_)) => {
-            Err(problem::of(Code::NotFound, format!("{server} has no logs on {machine}")).into())
-        }
         Some(AgentQueryResult::Failed { code, why }) => {
             Err(problem::with_code(&code, format!("{machine}: {why}")).into())
         }
+        Some(_) => Err(problem::of(Code::NotFound, format!("{server} has no logs on {machine}")).into()),
         None => Err(unheard(format!("timed out after {} s waiting for its agent", PRINTED_WITHIN.as_secs())).into()),
     }
 }

@@ -19,6 +19,7 @@ pub(crate) mod operations;
 pub(crate) mod patches;
 pub(crate) mod policy;
 pub(crate) mod publish;
+mod server_actions;
 pub(crate) mod servers;
 pub(crate) mod sessions;
 pub(crate) mod tls;

@@ -40,6 +40,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(resume))
         .routes(routes!(incidents))
         .merge(super::logs::routes())
+        .merge(super::server_actions::routes())
 }
 
 /// Options for defining a server.
@@ -86,7 +87,12 @@ async fn get(
     Ok(At(state.revision(), tagged(StatusCode::OK, found.version, object)))
 }
 
-fn shown(api: &Api, server: &ServerName, committed: Revision, status: StatusCode) -> Result<At<Response>, Fault> {
+pub(super) fn shown(
+    api: &Api,
+    server: &ServerName,
+    committed: Revision,
+    status: StatusCode,
+) -> Result<At<Response>, Fault> {
     let state = api.after(committed, "the change")?;
     let found = state.server(server).ok_or_else(|| not_found("server", server))?;
     Ok(At(state.revision(), tagged(status, found.version, view::server(&state, server, found))))
@@ -299,7 +305,7 @@ async fn pause(
     set_pause(&api, &server, &write, Some(Pause { why: body.reason, until: body.lasting.map(from_now(&api)) })).await
 }
 
-/// Resumes a paused server.
+/// Resumes a paused or suspended server.
 #[utoipa::path(
     post, path = "/v1/servers/{name}/resume", params(("name" = String, Path)), responses((status = 200, body = Server))
 )]
@@ -317,6 +323,7 @@ async fn set_pause(api: &Api, server: &str, write: &Write, pause: Option<Pause>)
     let server: ServerName = name(server)?;
     let command = Command::Pause { server: server.clone(), pause };
     let (revision, _) = api.commit(write, 0, Vec::new(), command).await?;
+    super::server_actions::thaw(api, write, &server, revision).await?;
     shown(api, &server, revision, StatusCode::OK)
 }
 

@@ -26,7 +26,7 @@ use crate::stored::{Entry, LogPosition, Membership, StoredMembership, Vote};
 use crate::tls::tokens::Secret;
 use crate::types::{NodeId, NodeInfo};
 
-pub use self::agent::{AgentQuery, AgentQueryKind, AgentQueryResult};
+pub use self::agent::{ActionRequest, AgentQuery, AgentQueryKind, AgentQueryResult, ServerAction};
 pub use self::security::{EnrolRequest, Issued};
 #[doc(hidden)]
 pub use self::{

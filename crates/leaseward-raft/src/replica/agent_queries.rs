@@ -6,7 +6,7 @@
 //! Invariants:
 //! - Queries and results never enter the log.
 //! - A query is redelivered until it is answered or times out, so it reaches an agent that reconnects or changes
-//!   nodes.
+//!   nodes. An action is delivered once, because the agent keeps polling while it runs; its sender repeats it.
 //! - Queries, results and waiting times are bounded.
 
 use std::collections::BTreeMap;
@@ -32,8 +32,15 @@ pub(crate) struct AgentQueries {
 
 struct Waiting {
     machine: MachineName,
-    question: AgentQuery,
+    /// `None` once an action has been delivered.
+    question: Option<AgentQuery>,
     answer: Option<oneshot::Sender<AgentQueryResult>>,
+}
+
+impl Waiting {
+    fn deliver(&mut self) -> Option<AgentQuery> {
+        self.question.take_if(|query| matches!(query.about, AgentQueryKind::Act(_))).or_else(|| self.question.clone())
+    }
 }
 
 impl Default for AgentQueries {
@@ -58,7 +65,7 @@ impl AgentQueries {
                 let why = format!("too many agent queries are pending at this node (limit {QUESTIONS_WAITING_MAX})");
                 return Some(AgentQueryResult::Failed { code: FULL.into(), why });
             }
-            let question = AgentQuery { id, about };
+            let question = Some(AgentQuery { id, about });
             waiting.insert(id, Waiting { machine, question, answer: Some(send) });
         }
         let _withdraw = Withdraw { questions: self, id };
@@ -72,8 +79,11 @@ impl AgentQueries {
         let found = async {
             loop {
                 changed.borrow_and_update();
-                let found =
-                    self.waiting().values().find(|waiting| waiting.machine == *machine).map(|of| of.question.clone());
+                let found = self
+                    .waiting()
+                    .values_mut()
+                    .filter(|waiting| waiting.machine == *machine)
+                    .find_map(Waiting::deliver);
                 if found.is_some() || changed.changed().await.is_err() {
                     return found;
                 }

@@ -12,6 +12,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::agent::kills::Kills;
 use crate::agent::readiness::Readiness;
 use crate::error::{Error, Result};
 
@@ -64,6 +65,7 @@ impl AgentHandle {
 
 /// The agent's side of its handles.
 pub(crate) struct Requests {
+    pub(super) kills: Kills,
     shared: Arc<Shared>,
     outcome: watch::Sender<Option<Result<(), String>>>,
     /// When the reconcile loop last began an iteration; `None` while the agent is outside that loop.
@@ -74,7 +76,12 @@ impl Requests {
     pub(super) fn new(readiness: Arc<Readiness>) -> Self {
         let shared =
             Shared { readiness, hand_over: CancellationToken::new(), probed: Notify::new(), responded: Notify::new() };
-        Self { shared: Arc::new(shared), outcome: watch::Sender::new(None), iteration: watch::Sender::new(None) }
+        Self {
+            kills: Kills::default(),
+            shared: Arc::new(shared),
+            outcome: watch::Sender::new(None),
+            iteration: watch::Sender::new(None),
+        }
     }
 
     pub(super) fn handle(&self) -> AgentHandle {

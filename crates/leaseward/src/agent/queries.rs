@@ -1,4 +1,4 @@
-//! Answers agent queries for this machine's server logs and config files.
+//! Answers agent queries for this machine's server logs and config files, and passes on actions.
 //!
 //! Invariants:
 //! - Queries have their own connection, and never delay renewals, orders or content.
@@ -19,9 +19,11 @@ use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use leaseward_sync::member::MemberConfig;
 use leaseward_sync::patterns::Patterns;
 use leaseward_sync::{Scanned, scan_some};
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::debug;
 
+use crate::agent::actions::Actions;
 use crate::client::Client;
 
 /// A node that has not answered for so much longer than it may take is lost.
@@ -31,8 +33,15 @@ const LATE: Duration = Duration::from_millis(500);
 const AGAIN: Duration = Duration::from_millis(250);
 
 /// Answers questions to a machine, one after the other, until it is dropped.
-pub(crate) async fn answer(client: Client, machine: MachineName, log_dir: PathBuf, sets: MemberConfig) {
-    let mut here = QueryHandler { log_dir, sets, scanned: BTreeMap::new() };
+pub(crate) async fn answer(
+    client: Client,
+    machine: MachineName,
+    log_dir: PathBuf,
+    sets: MemberConfig,
+    mut actions: Actions,
+) {
+    let mut polls = JoinSet::new();
+    let mut here = QueryHandler { agent: actions.agent().to_owned(), log_dir, sets, scanned: BTreeMap::new() };
     loop {
         let question = match client.question(&machine, ASKED_ABOUT_WITHIN + LATE).await {
             Ok(Some(question)) => question,
@@ -43,6 +52,12 @@ pub(crate) async fn answer(client: Client, machine: MachineName, log_dir: PathBu
                 continue;
             }
         };
+        if let AgentQueryKind::Act(request) = &question.about {
+            while polls.try_join_next().is_some() {}
+            let (client, id, result) = (client.clone(), question.id, actions.poll(request));
+            polls.spawn(async move { client.answered(id, result.await).await });
+            continue;
+        }
         let look = tokio::task::spawn_blocking(move || {
             let told = here.look(question.about);
             (here, told)
@@ -60,6 +75,8 @@ pub(crate) async fn answer(client: Client, machine: MachineName, log_dir: PathBu
 
 /// Answers queries from this machine's log and config directories.
 struct QueryHandler {
+    /// The ID of this agent process.
+    agent: String,
     log_dir: PathBuf,
     sets: MemberConfig,
     /// What was asked for last of each set: its pieces are asked for next.
@@ -69,6 +86,8 @@ struct QueryHandler {
 impl QueryHandler {
     fn look(&mut self, about: AgentQueryKind) -> AgentQueryResult {
         match about {
+            _ if about == AgentQueryKind::identify() => AgentQueryResult::Lines(vec![self.agent.clone()]),
+            AgentQueryKind::Act(_) => failed(Code::Internal, "an action was handled as a query".to_owned()),
             AgentQueryKind::Printed { server, lines } => printed(&self.log_dir, &server, lines),
             AgentQueryKind::Tree { set, ignore, only, xattrs } => self.tree(set, &ignore, only.as_deref(), xattrs),
             AgentQueryKind::Pieces { set, digests } => self.pieces(&set, &digests),

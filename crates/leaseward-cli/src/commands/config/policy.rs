@@ -12,6 +12,7 @@ use toml::Value;
 use super::monitor::rollout_line;
 use crate::api::route::Route;
 use crate::args::RolloutAction;
+use crate::commands::specs::Specs;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note};
 use crate::session::{Session, person};
@@ -75,6 +76,9 @@ pub(super) async fn policy(
         // Scripts are not asked.
         if stdin().is_terminal() && !session.global.yes { session.confirm(&what)? } else { note!("{what}") }
     }
+    if policy.reload.is_some() {
+        Specs::fetch(session).await.warn_about_reload(set, &policy);
+    }
     let condition = match version {
         0 => ("If-None-Match", "*".to_owned()),
         version => ("If-Match", format!("\"v{version}\"")),
@@ -98,7 +102,7 @@ fn assign(table: &mut toml::Table, pair: &str) -> Result<(), Diagnostic> {
         .ok()
         .and_then(|mut table| table.remove("v"))
         // A user's number is a word like his name.
-        .filter(|value| key != "owner" || !value.is_integer())
+        .filter(|value| !matches!(key, "owner" | "check.user" | "reload.user") || !value.is_integer())
         .unwrap_or_else(|| Value::String(text.to_owned()));
     let mut at = table;
     let mut parts = key.split('.').peekable();

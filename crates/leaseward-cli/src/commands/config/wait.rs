@@ -15,6 +15,8 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::api::route::Route;
 use crate::commands::config::monitor::rollout_line;
+use crate::commands::config::query::policy;
+use crate::commands::specs::Specs;
 use crate::commands::wait::{absent, was_taken_back};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::note;
@@ -61,6 +63,10 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
     if session.global.no_wait {
         return Ok(());
     }
+    let policy = policy(session, set).await.unwrap_or_default();
+    let specs = if policy.reload.is_some() { Specs::fetch(session).await } else { Specs::default() };
+    specs.warn_about_reload(set, &policy);
+    let session = &session.extended(async { specs.rollout_step_time(&policy) }).await;
     let (told, spread) = (RefCell::new(ProgressReporter::default()), RefCell::new(RolloutState::GoesOn));
     let (moved, patience) = (Cell::new(Instant::now()), Cell::new(session.global.timeout));
     let next = Cell::new(Instant::now());

@@ -2,7 +2,8 @@
 
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
-use leaseward_state::{ServerName, SetName};
+use leaseward_state::server::Exit;
+use leaseward_state::{FencingToken, Revision, ServerName, SetName};
 use serde::{Deserialize, Serialize};
 
 /// A pending query to a machine's agent.
@@ -42,6 +43,76 @@ pub enum AgentQueryKind {
         /// The digests of the chunks.
         digests: Vec<Digest>,
     },
+    /// Starts an action, or polls for its result. Only for an agent that answered [`AgentQueryKind::identify`].
+    Act(Box<ActionRequest>),
+}
+
+impl AgentQueryKind {
+    /// Returns the query for the ID of the agent's process, which comes back as one line.
+    ///
+    /// It has the form of a request for no chunks, so an agent that cannot decode actions still answers, with another
+    /// kind of result.
+    #[must_use]
+    pub fn identify() -> Self {
+        Self::Pieces { set: SetName::new("agent-id").expect("the name is valid"), digests: Vec::new() }
+    }
+}
+
+/// An operator's action on one instance of a server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActionRequest {
+    /// The log entry that authorized the action. Requests with the same ID share one run.
+    pub id: Revision,
+    /// The only agent process that may start the action.
+    pub agent: String,
+    /// False if another agent process may already have started it.
+    pub may_start: bool,
+    /// The server.
+    pub server: ServerName,
+    /// The fencing token of the instance.
+    pub token: FencingToken,
+    /// What to do.
+    pub action: ServerAction,
+}
+
+/// What an [`ActionRequest`] does. Sent by position, so new variants go at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServerAction {
+    /// Runs a command in the server's context.
+    Exec {
+        /// The program and its arguments.
+        argv: Vec<String>,
+        /// The command is killed after this many milliseconds.
+        timeout_ms: u64,
+    },
+    /// Reloads the server as its spec says.
+    Reload {
+        /// A reload command is killed after this many milliseconds.
+        timeout_ms: u64,
+    },
+    /// Freezes a paused server.
+    Suspend,
+    /// Continues a frozen server.
+    Resume,
+    /// Holds back a graceful stop, because [`ServerAction::Kill`] follows.
+    AnnounceKill,
+    /// Kills a server whose stop is committed.
+    Kill,
+}
+
+impl ServerAction {
+    /// Returns the action's name for logs. It omits arguments, which may be secret.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Exec { .. } => "exec",
+            Self::Reload { .. } => "reload",
+            Self::Suspend => "suspend",
+            Self::Resume => "resume",
+            Self::AnnounceKill => "announce_kill",
+            Self::Kill => "kill",
+        }
+    }
 }
 
 /// An agent's result for a query.
@@ -62,4 +133,19 @@ pub enum AgentQueryResult {
     Tree(SharedBytes),
     /// Blobs in their stored form.
     Pieces(Vec<(Digest, SharedBytes)>),
+    /// The action is still running.
+    Pending,
+    /// The action succeeded.
+    Done,
+    /// The command of [`ServerAction::Exec`] has ended.
+    Output {
+        /// How it ended; `None` if it timed out.
+        exit: Option<Exit>,
+        /// The end of its standard output.
+        stdout: SharedBytes,
+        /// The end of its standard error.
+        stderr: SharedBytes,
+        /// Whether earlier output was discarded.
+        truncated: bool,
+    },
 }

@@ -1,0 +1,132 @@
+//! Derives waiting times and warnings from the cluster's server specs.
+//!
+//! Both are advisory, so specs that cannot be read are left out and never fail a command.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use leaseward::limits::DRAINED_WITHIN;
+use leaseward_http::model::{Operation, ServerList, SetPolicy};
+use leaseward_state::config::spec::SetSpec;
+use leaseward_state::server::{HookStep, ServerSpec};
+
+use crate::output::printer::note;
+use crate::session::Session;
+
+/// The spec and the machine of each server, by name.
+#[derive(Default)]
+pub(super) struct Specs(BTreeMap<String, (ServerSpec, Option<String>)>);
+
+impl Specs {
+    pub(super) async fn fetch(session: &Session) -> Self {
+        let servers = session.api.list::<ServerList>("/v1/servers").await.into_iter().flat_map(|list| list.items);
+        Self(
+            servers
+                .filter_map(|it| Some((it.name, (it.spec.to_spec().ok()?, it.machine.or(it.last_machine)))))
+                .collect(),
+        )
+    }
+
+    /// Returns how long an operation may take within the specs' timeouts.
+    pub(super) fn operation_time(&self, operation: &Operation) -> Duration {
+        let name = operation.subject.split_once('/').map_or("", |(_, name)| name);
+        match operation.verb.as_str() {
+            "stop" => self.total([name], stop_time),
+            // A failed move is rolled back.
+            "move" => self.restart_time(name).saturating_mul(2),
+            "drain" => {
+                let here = self.0.iter().filter(|(_, (_, machine))| machine.as_deref() == Some(name));
+                self.total(here.map(|(name, _)| name.as_str()), cycle_time).saturating_add(DRAINED_WITHIN)
+            }
+            // A start may have to wait for a stop.
+            _ => self.restart_time(name),
+        }
+    }
+
+    /// Returns how long it may take to stop and start a server and those linked to it.
+    pub(super) fn restart_time(&self, name: &str) -> Duration {
+        self.total([name], cycle_time)
+    }
+
+    /// Returns how long a rollout may show no progress. A failed reload runs again for the previous version.
+    pub(super) fn rollout_step_time(&self, policy: &SetPolicy) -> Duration {
+        let set = SetSpec::from(policy);
+        let hooks = [&set.check, &set.reload, &set.reload].into_iter().flatten().map(|hook| {
+            let server = hook.action().server.and_then(|name| self.0.get(name.as_str()));
+            Duration::from_millis(hook.timeout_ms) + server.map_or(Duration::ZERO, |(spec, _)| cycle_time(spec))
+        });
+        hooks.sum::<Duration>() + Duration::from_millis(set.rollout.bake_ms)
+    }
+
+    /// Warns if a set's reload cannot reach its server.
+    pub(super) fn warn_about_reload(&self, set: &str, policy: &SetPolicy) {
+        let servers = self.0.iter().map(|(name, (spec, _))| (name.as_str(), spec));
+        if let Some(warning) = leaseward_http::reload_warning(set, &policy.into(), servers) {
+            note!("warning: {warning}");
+        }
+    }
+
+    /// Adds up the times of these servers and of all that `after` or `with` links to them, in either direction.
+    fn total<'a>(&self, names: impl IntoIterator<Item = &'a str>, time: fn(&ServerSpec) -> Duration) -> Duration {
+        let mut links = Vec::new();
+        for (name, (spec, _)) in &self.0 {
+            let options = spec.options();
+            links.extend(options.after.iter().chain(&options.with).map(|other| [name.clone(), other.to_string()]));
+        }
+        let mut group: BTreeSet<String> = names.into_iter().map(str::to_owned).collect();
+        while let Some(at) = links.iter().position(|link| link.iter().any(|name| group.contains(name))) {
+            group.extend(links.swap_remove(at));
+        }
+        let times = group.iter().filter_map(|name| self.0.get(name)).map(|(spec, _)| time(spec));
+        times.fold(Duration::ZERO, Duration::saturating_add)
+    }
+}
+
+/// Returns how long a graceful stop may take.
+pub(super) fn stop_time(spec: &ServerSpec) -> Duration {
+    Duration::from_millis(spec.stop_grace_ms) + hook_time(spec, true)
+}
+
+fn cycle_time(spec: &ServerSpec) -> Duration {
+    // The wait for config has the same limit as the start itself.
+    let waits = if spec.needs_sets.is_empty() { 1 } else { 2 };
+    stop_time(spec) + hook_time(spec, false) + Duration::from_millis(spec.start_timeout_ms) * waits
+}
+
+fn hook_time(spec: &ServerSpec, stop_side: bool) -> Duration {
+    let hooks = spec.hooks.iter().filter(|(step, _)| step.is_stop_side() == stop_side);
+    let times = hooks.map(|(step, hook)| {
+        let runs = match step {
+            HookStep::Mount | HookStep::Unmount => spec.mounts.len().max(1),
+            HookStep::AddressAdd | HookStep::AddressDel => spec.addresses.len().max(1),
+            _ => 1,
+        };
+        Duration::from_millis(hook.timeout_ms.saturating_mul(runs as u64))
+    });
+    times.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use leaseward_http::model::ServerFile;
+
+    use super::*;
+
+    #[test]
+    fn waits_cover_hooks_and_linked_servers() {
+        let servers = [
+            ("db", "hooks.pre_stop = { command = ['/bin/true'], timeout = '1s' }"),
+            ("app", "with = 'db'"),
+            ("web", "after = ['app']"),
+            ("other", ""),
+        ];
+        let specs = Specs(BTreeMap::from(servers.map(|(name, more)| {
+            let text = format!("command = ['true']\nstart_timeout = '10s'\nstop_grace = '1s'\n{more}");
+            (name.to_owned(), (ServerFile::from_toml(&text).unwrap().to_spec().unwrap(), None))
+        })));
+        assert_eq!(["db", "web", "other"].map(|name| specs.restart_time(name).as_secs()), [34, 34, 11]);
+        assert_eq!(specs.total(["app"], stop_time).as_secs(), 4);
+        let policy = SetPolicy::from_toml("reload = { server = 'other', restart = true, timeout = '5s' }").unwrap();
+        assert_eq!(specs.rollout_step_time(&policy).as_secs(), 32);
+    }
+}

@@ -1,0 +1,202 @@
+//! Routes that act on a server's processes: exec, reload, kill and suspend.
+
+mod instance;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use leaseward_raft::limits::ACTION_POLL;
+use leaseward_raft::net::wire::{AgentQueryResult, ServerAction};
+use leaseward_state::limits::SPEC_BYTES_MAX;
+use leaseward_state::policy::Pause;
+use leaseward_state::server::{Exit, ServerStatus, Wanted};
+use leaseward_state::{Code, Command, Revision, ServerName};
+use serde::Deserialize;
+use tokio::time::timeout;
+use utoipa::IntoParams;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use self::instance::{Instance, Ticket};
+use crate::api::Api;
+use crate::extract::{Body, NoParams, Params, Write, name};
+use crate::limits::{ACTION_TIMEOUT, WAIT_MAX};
+use crate::model::{BeginPause, Duration, ExecCommand, ExecResult, Operation, Server};
+use crate::problem;
+use crate::response::{At, Fault};
+use crate::routes::operations::accepted;
+use crate::routes::policy::from_now;
+use crate::routes::servers::shown;
+
+pub(super) fn routes() -> OpenApiRouter<Api> {
+    OpenApiRouter::new().routes(routes!(exec)).routes(routes!(reload)).routes(routes!(kill)).routes(routes!(suspend))
+}
+
+fn timeout_ms(given: Option<Duration>) -> Result<u64, Fault> {
+    let (timeout, max) = (given.unwrap_or(ACTION_TIMEOUT.into()), Duration::from(WAIT_MAX));
+    if timeout.millis() == 0 || timeout > max {
+        return Err(problem::of(Code::Invalid, format!("`timeout` must be between 1ms and {max}")).into());
+    }
+    Ok(timeout.millis())
+}
+
+/// Runs a command in a server's context, and returns its output.
+///
+/// The command has the server's namespaces, user, environment and working directory. The status is 200 whatever its
+/// exit code. It runs at most once per `Idempotency-Key`.
+#[utoipa::path(
+    post, path = "/v1/servers/{name}/exec", params(("name" = String, Path)), request_body = ExecCommand,
+    responses((status = 200, body = ExecResult))
+)]
+async fn exec(
+    State(api): State<Api>,
+    Path(server): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Body(body): Body<ExecCommand>,
+) -> Result<At<Json<ExecResult>>, Fault> {
+    write.without_condition()?;
+    let (server, argv, timeout_ms) = (name(&server)?, body.command, timeout_ms(body.timeout)?);
+    let line = argv.join(" ");
+    if argv.first().is_none_or(String::is_empty) || line.len() > SPEC_BYTES_MAX || line.contains('\0') {
+        let why = format!("`command` must name a program, and have at most {SPEC_BYTES_MAX} bytes and no NUL");
+        return Err(problem::of(Code::Invalid, why).into());
+    }
+    let state = api.read_now().await?;
+    let instance = Instance::find(&api, &write, &state, &server, "exec").await?;
+    drop(state);
+    let ticket = instance.record(&write).await?;
+    let output = instance.run(ticket, ServerAction::Exec { argv, timeout_ms }).await?;
+    let AgentQueryResult::Output { exit, stdout, stderr, truncated } = output else {
+        return Err(problem::of(Code::Internal, "the agent returned no output for the command").into());
+    };
+    let result = ExecResult {
+        machine: instance.machine.to_string(),
+        token: instance.token.into(),
+        exit_code: exit.map(|exit| match exit {
+            Exit::Code(code) => code,
+            Exit::Signal(signal) => signal.saturating_add(128),
+            // SIGKILL, together with the server.
+            Exit::Unseen => 137,
+        }),
+        stdout_base64: BASE64_STANDARD.encode(stdout),
+        stderr_base64: BASE64_STANDARD.encode(stderr),
+        truncated,
+    };
+    Ok(At(ticket.id, Json(result)))
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct ReloadParams {
+    /// Time after which a reload command is killed. Default: 1m. Maximum: 10m.
+    #[serde(default)]
+    #[param(value_type = Option<String>)]
+    timeout: Option<Duration>,
+}
+
+/// Reloads a server with its `reload` command, its `reload_signal` or its OCF agent.
+#[utoipa::path(
+    post, path = "/v1/servers/{name}/reload", params(("name" = String, Path), ReloadParams),
+    responses((status = 200, body = Server))
+)]
+async fn reload(
+    State(api): State<Api>,
+    Path(server): Path<String>,
+    Params(params): Params<ReloadParams>,
+    write: Write,
+) -> Result<At<Response>, Fault> {
+    write.without_condition()?;
+    let (server, timeout_ms) = (name(&server)?, timeout_ms(params.timeout)?);
+    let state = api.read_now().await?;
+    let instance = Instance::find(&api, &write, &state, &server, "reload").await?;
+    drop(state);
+    let ticket = instance.record(&write).await?;
+    instance.run(ticket, ServerAction::Reload { timeout_ms }).await?;
+    shown(&api, &server, ticket.id, StatusCode::OK)
+}
+
+/// Kills a server and keeps it stopped.
+///
+/// There is no `pre_stop` hook and no grace period, and a stop in progress is cut short. It is not counted as a failure.
+#[utoipa::path(
+    post, path = "/v1/servers/{name}/kill", params(("name" = String, Path)), responses((status = 202, body = Operation))
+)]
+async fn kill(
+    State(api): State<Api>,
+    Path(server): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+) -> Result<At<Response>, Fault> {
+    write.without_condition()?;
+    let (server, state): (ServerName, _) = (name(&server)?, api.read_now().await?);
+    let stop =
+        || api.commit(&write, 1, Vec::new(), Command::SetWanted { server: server.clone(), wanted: Wanted::Stopped });
+    // A repeated request must spare a server that was started again.
+    let stopped_at = api.kept(&write, 1, &state).map(|kept| kept.revision);
+    let has_target = state.server(&server).is_some_and(|found| {
+        found.assignment().is_some_and(|at| {
+            stopped_at.is_none_or(|stopped| found.wanted == Wanted::Stopped && at.token.revision() < stopped)
+        })
+    });
+    if write.dry_run || !has_target {
+        return accepted(&api, stop().await?.0);
+    }
+    let instance = Instance::find(&api, &write, &state, &server, "kill").await?;
+    // Both steps are safe to repeat.
+    instance.run(Ticket { may_start: true, ..instance.record(&write).await? }, ServerAction::AnnounceKill).await?;
+    let (id, _) = stop().await?;
+    instance.run(Ticket { id, may_start: true }, ServerAction::Kill).await?;
+    accepted(&api, id)
+}
+
+/// Pauses a server and freezes its processes, until the pause ends.
+///
+/// The server keeps its lease, addresses and mounts.
+#[utoipa::path(
+    post, path = "/v1/servers/{name}/suspend", params(("name" = String, Path)), request_body = BeginPause,
+    responses((status = 200, body = Server))
+)]
+async fn suspend(
+    State(api): State<Api>,
+    Path(server): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Body(body): Body<BeginPause>,
+) -> Result<At<Response>, Fault> {
+    write.without_condition()?;
+    let (server, state): (ServerName, _) = (name(&server)?, api.read_now().await?);
+    let instance = Instance::find(&api, &write, &state, &server, "suspend").await?;
+    let ticket = instance.record(&write).await?;
+    let pause = |step, pause| api.commit(&write, step, Vec::new(), Command::Pause { server: server.clone(), pause });
+    let (revision, _) = pause(1, Some(Pause { why: body.reason, until: body.lasting.map(from_now(&api)) })).await?;
+    if let Err(fault) = instance.run(ticket, ServerAction::Suspend).await {
+        pause(2, state.server(&server).and_then(|found| found.paused.clone())).await?;
+        return Err(fault);
+    }
+    // The agent's report follows through the log.
+    let mut published = api.replica.published();
+    timeout(ACTION_POLL, published.wait_for(|now| is_suspended(&now.state, &server))).await.ok();
+    shown(&api, &server, revision, StatusCode::OK)
+}
+
+fn is_suspended(state: &leaseward_state::State, server: &ServerName) -> bool {
+    let status = state.server(server).and_then(|found| found.assignment()).map(|at| &at.status);
+    matches!(status, Some(ServerStatus::Unhealthy { why, .. }) if why == "suspended")
+}
+
+/// Continues a suspended server whose pause ended at revision `id`. Its agent does that unasked, except in maintenance
+/// mode, where every server stays paused.
+pub(super) async fn thaw(api: &Api, write: &Write, server: &ServerName, id: Revision) -> Result<(), Fault> {
+    let state = api.after(id, "the change")?;
+    let in_maintenance =
+        state.server(server).is_some_and(|found| found.paused.is_none() && state.pause_of(found).is_some());
+    if in_maintenance && is_suspended(&state, server) {
+        let instance = Instance::find(api, write, &state, server, "resume").await?;
+        instance.run(Ticket { id, may_start: true }, ServerAction::Resume).await?;
+    }
+    Ok(())
+}

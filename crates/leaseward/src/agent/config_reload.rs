@@ -1,0 +1,91 @@
+//! Carries out a config set's `reload.server` on this machine.
+//!
+//! Invariants:
+//! - A process that may have read the old files is reloaded, and only once it is ready.
+//! - A process that starts after the switch reads the new files, and is left alone.
+
+use leaseward_node::supervisor::Phase;
+use leaseward_node::{Error, Exec, ExecOutput, Supervisor};
+use leaseward_state::access::OUTPUT_FOLLOWS;
+use leaseward_state::server::{Exit, Reload};
+use leaseward_state::{FencingToken, ServerName};
+use leaseward_sync::limits::OUTPUT_BYTES_MAX;
+use leaseward_sync::member::servers::{Reloading, ServerReload, Servers};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::limits::{RELOAD_POLL_INTERVAL, RELOAD_START_WAIT_MAX};
+
+/// Reloads the servers of this machine's supervisor.
+#[derive(Debug)]
+pub(super) struct Reloader {
+    pub(super) supervisor: Supervisor,
+    /// Cancelled when the agent stops.
+    pub(super) stop: CancellationToken,
+}
+
+impl Servers for Reloader {
+    fn reload(&self, reload: ServerReload) -> Reloading<'_> {
+        Box::pin(async move {
+            let ServerReload { server, action, environment, timeout, .. } = reload;
+            let Some(token) = self.bounded(self.outdated(&server)).await?.map_err(|error| error.to_string())? else {
+                return Ok(());
+            };
+            if self.supervisor.is_suspended(&server, token).await {
+                return Err("the server is suspended; resume it, then run `leaseward config sync`".to_owned());
+            }
+            let outcome = if action.restart {
+                self.bounded(self.supervisor.restart_in_place(&server, token)).await?
+            } else if action.argv.is_empty() {
+                self.supervisor.reload(&server, token, action.signal.map(Reload::Signal), timeout).await
+            } else {
+                let mut exec = Exec::new(action.argv, timeout).env(environment);
+                if let Some(user) = action.user {
+                    exec = exec.user(user);
+                }
+                match self.supervisor.exec(&server, token, exec).await {
+                    Ok(output) => return verdict(&output),
+                    Err(error) => Err(error),
+                }
+            };
+            match outcome {
+                Ok(()) | Err(Error::NotHere { .. }) => Ok(()),
+                Err(error) => Err(error.to_string()),
+            }
+        })
+    }
+}
+
+impl Reloader {
+    /// Returns the token of the process that predates this call, once it is ready. `None` if there is none, or it ends.
+    async fn outdated(&self, server: &ServerName) -> Result<Option<FencingToken>, Error> {
+        let mut first = None;
+        loop {
+            let all = self.supervisor.status().await?;
+            let Some(now) = all.iter().find(|report| report.server == *server) else { return Ok(None) };
+            match now.phase {
+                _ if *first.get_or_insert((now.token, now.attempt)) != (now.token, now.attempt) => return Ok(None),
+                Phase::Stopping | Phase::Waiting | Phase::Over => return Ok(None),
+                Phase::Launching | Phase::Starting => sleep(RELOAD_POLL_INTERVAL).await,
+                Phase::Ready => return Ok(Some(now.token)),
+            }
+        }
+    }
+
+    async fn bounded<T>(&self, start: impl Future<Output = T>) -> Result<T, &'static str> {
+        let outcome = self.stop.run_until_cancelled(timeout(RELOAD_START_WAIT_MAX, start)).await;
+        outcome.ok_or("the agent is stopping")?.map_err(|_| "timed out waiting for the server to start")
+    }
+}
+
+fn verdict(output: &ExecOutput) -> Result<(), String> {
+    let why = match output.exit {
+        Some(Exit::Code(0)) => return Ok(()),
+        Some(exit) => exit.to_string(),
+        None => "timed out and was killed".to_owned(),
+    };
+    let both = [&output.stdout[..], &output.stderr].join(&b'\n');
+    let text = String::from_utf8_lossy(&both[both.len().saturating_sub(OUTPUT_BYTES_MAX)..]);
+    let lines: Vec<_> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    Err(if lines.is_empty() { why } else { format!("{why}{OUTPUT_FOLLOWS}{}", lines.join(" | ")) })
+}
