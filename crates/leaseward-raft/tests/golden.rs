@@ -267,10 +267,12 @@ fn the_wire() {
         RpcResponse::Set(_), RpcResponse::Digest(_),
         RpcResponse::Issued(_), RpcResponse::AuthorityKey(_), RpcResponse::PlaintextCallers(_), RpcResponse::Address(_));
     check_enum!("about", samples::about(), AgentQueryKind:
-        AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. });
+        AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. },
+        AgentQueryKind::Act(_));
     check_enum!("told", samples::told(), AgentQueryResult:
         AgentQueryResult::Lines(_), AgentQueryResult::NotHere, AgentQueryResult::Failed { .. },
-        AgentQueryResult::Tree(_), AgentQueryResult::Pieces(_));
+        AgentQueryResult::Tree(_), AgentQueryResult::Pieces(_), AgentQueryResult::Pending, AgentQueryResult::Done,
+        AgentQueryResult::Output { .. });
     check_enum!("outcome", samples::outcomes(), Outcome:
         Outcome::Committed { .. }, Outcome::NotLeader, Outcome::Unknown, Outcome::Overloaded(_));
     check_enum!("appended", samples::appended(), Appended:

@@ -6,10 +6,13 @@
 //! - An agent restarted within the same boot resumes its session and adopts the live shims. Otherwise it stops the
 //!   servers of earlier runs, and collects proofs of their death, before it opens a new session.
 
+mod actions;
 mod config;
+mod config_reload;
 pub(crate) mod drain_slots;
 mod hand_over;
 mod handle;
+mod kills;
 pub(crate) mod queries;
 pub mod readiness;
 pub(crate) mod reconcile;
@@ -200,12 +203,15 @@ impl Agent {
             let readiness = Arc::clone(&self.config.readiness);
             let drained = tokio::spawn(Arc::clone(&readiness).follow(self.client.another(), machine.clone()));
             let gate = Arc::new(DrainSlots::new(self.client.another(), machine.clone(), readiness));
-            let answering = tokio::spawn(queries::answer(self.client.another(), machine, log_dir, sync_config.clone()));
+            let actions = actions::Actions::new(self.supervisor.clone(), self.requests.kills.clone());
+            let answering =
+                tokio::spawn(queries::answer(self.client.another(), machine, log_dir, sync_config.clone(), actions));
             let source = Arc::new(FromVoters::of(&self.client).beside(self.config.blobs.clone()));
             sync_config.facts = Facts { machine: self.config.machine.to_string(), labels: self.config.labels.clone() };
             sync_config.keys = self.config.keys.clone();
             sync_config.filler = self.config.filler.clone();
-            let member = Member::spawn(sync_config, wanted_sets, source, gate, sync_reports);
+            let servers = Arc::new(config_reload::Reloader { supervisor: self.supervisor.clone(), stop: stop.clone() });
+            let member = Member::spawn_with_servers(sync_config, wanted_sets, source, gate, servers, sync_reports);
             // A reload may take longer than the session lives: servers are renewed until it is over.
             let (told, stop, renewed) = (stop, CancellationToken::new(), self.config.renewed_while_stopping);
             let put_away = tokio::spawn({
@@ -229,10 +235,10 @@ impl Agent {
             // Its events end after it: then a watchdog that nobody needs any more is asleep.
             let Self { supervisor, mut events, .. } = self;
             drop(supervisor);
+            answering.abort();
             while events.recv().await.is_some() {}
             put_away.await.ok();
             reporter.abort();
-            answering.abort();
             drained.abort();
         })
     }

@@ -34,6 +34,7 @@ pub(super) struct RunningServer {
     context: Context,
     spec: ServerSpec,
     is_paused: bool,
+    is_suspended: bool,
 }
 
 fn failed(action: &'static str, server: &ServerName) -> impl FnOnce(String) -> Error {
@@ -105,6 +106,11 @@ impl Supervisor {
         suspended.map_err(failed("suspend", server))
     }
 
+    /// Returns whether a server runs under this token and is suspended.
+    pub async fn is_suspended(&self, server: &ServerName, token: FencingToken) -> bool {
+        self.act(server, token, Action::Inspect).await.is_ok_and(|running| running.is_suspended)
+    }
+
     /// Continues a server if it is suspended.
     ///
     /// # Errors
@@ -133,7 +139,12 @@ impl Owner {
         match action {
             Action::Inspect(answer) => {
                 let context = Context { socket: Files::of(&self.config.run_dir, server.as_str()).context(), token };
-                let _ = answer.send(RunningServer { context, spec: entry.spec.clone(), is_paused });
+                let _ = answer.send(RunningServer {
+                    context,
+                    spec: entry.spec.clone(),
+                    is_paused,
+                    is_suspended: entry.suspended,
+                });
             }
             Action::Restart(answer) => {
                 let (was_stopping, mode) = (entry.is_stopping(), entry.graceful());

@@ -136,10 +136,29 @@ pub(crate) fn answers() -> Vec<RpcResponse> {
 }
 
 pub(crate) fn about() -> Vec<AgentQueryKind> {
+    use leaseward_raft::net::wire::{ActionRequest, ServerAction};
+    let act = |action| {
+        let (id, token) = (Revision(9), leaseward_state::FencingToken(7));
+        AgentQueryKind::Act(Box::new(ActionRequest {
+            id,
+            agent: "a".into(),
+            may_start: true,
+            server: server(),
+            token,
+            action,
+        }))
+    };
     vec![
         AgentQueryKind::Printed { server: server(), lines: 10 },
         AgentQueryKind::Tree { set: set(), ignore: vec!["*.pid".into()], only: Some(vec!["a".into()]), xattrs: true },
         AgentQueryKind::Pieces { set: set(), digests: vec![Digest([5; 32])] },
+        AgentQueryKind::identify(),
+        act(ServerAction::Exec { argv: vec!["id".into()], timeout_ms: 5 }),
+        act(ServerAction::Reload { timeout_ms: 5 }),
+        act(ServerAction::Suspend),
+        act(ServerAction::Resume),
+        act(ServerAction::AnnounceKill),
+        act(ServerAction::Kill),
     ]
 }
 
@@ -152,6 +171,9 @@ pub(crate) fn told() -> Vec<AgentQueryResult> {
         failed,
         AgentQueryResult::Tree(vec![2].into()),
         pieces,
+        AgentQueryResult::Pending,
+        AgentQueryResult::Done,
+        AgentQueryResult::Output { exit: None, stdout: vec![1].into(), stderr: vec![2].into(), truncated: true },
     ]
 }
 

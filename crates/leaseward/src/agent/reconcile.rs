@@ -36,6 +36,7 @@ use tracing::{debug, info, warn};
 
 use crate::agent::config::AgentConfig;
 use crate::agent::handle::Requests;
+use crate::agent::kills::Kill;
 use crate::client::Client;
 use crate::client::keepalive::{Keeper, SessionStatus};
 use sets::{SetAvailability, Sets};
@@ -289,6 +290,14 @@ impl Serving<'_> {
         self.hold(view, here, steps);
         self.prepare(view, here, steps);
         for order in &view.orders {
+            if let Some(kill) = self.requests.kills.overriding(order) {
+                if kill == Kill::Confirmed {
+                    here.starting.remove(&order.server);
+                    here.busy.remove(&order.server);
+                    self.stop(here, steps, &order.server, order.token, StopMode::Force, true);
+                }
+                continue;
+            }
             // What is being brought up may take long: a stop calls it off.
             let overtakes = !matches!(order.action, Action::Run { .. } | Action::Prepare { .. })
                 && here.starting.get(&order.server) == Some(&order.token);
