@@ -30,3 +30,16 @@ pub const QUARANTINED_PERCENT_MAX: usize = 25;
 
 /// Planning rounds after which a dry run stops, in case it never converges.
 pub const FORESEEN_ROUNDS_MAX: usize = 1_000;
+
+/// How long another machine must have been better before a server leaves an unusable link. A failed switch takes all
+/// links, and their reports arrive one by one.
+pub const LINK_SETTLE: Duration = Duration::from_millis(300);
+
+/// The same for an impaired link. Machines probe a shared gateway at different moments.
+pub const IMPAIRED_SETTLE: Duration = Duration::from_secs(2);
+
+/// The shortest backoff between placements of a server that keeps failing. Each attempt writes to the log.
+pub const BACKOFF_MIN: Duration = Duration::from_millis(100);
+
+/// The shortest window in which failures count towards that backoff, in milliseconds.
+pub const BACKOFF_WINDOW_MIN_MS: u64 = 60_000;

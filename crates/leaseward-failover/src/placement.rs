@@ -3,16 +3,22 @@
 //! Invariant: the result is a pure function of the state and of the current plan's earlier assignments, so it is
 //! the same on every node.
 
+mod fitness;
+mod ranking;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use leaseward_state::config::{MemberSync, SyncState};
-use leaseward_state::machine::{Cordon, MachineProfile};
+use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{
-    Cause, Failure, FenceLevel, HookStep, ManagerKind, Placement, Readiness, ResourceLimits, Server, ServerSpec, Wanted,
+    Failure, FenceLevel, HookStep, ManagerKind, Placement, ResourceLimits, Server, ServerSpec, Wanted,
 };
 use leaseward_state::{MachineName, ServerName, SetName, State, UnixMillis};
+
+pub(crate) use fitness::check_joining;
+pub use ranking::{Ranking, move_objection, rank};
 
 /// Why a machine cannot run a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -145,7 +151,15 @@ impl Load {
     #[must_use]
     pub fn at(state: &State, now: UnixMillis) -> Self {
         let mut load = Self::default();
+        let mut joining = Vec::new();
         for (name, server) in state.servers() {
+            if server.assignment().is_none()
+                && should_run(server)
+                && let Some(home) = home(state, name)
+            {
+                joining.push((name, server, home));
+                continue;
+            }
             let next = match &server.placement {
                 Placement::Assigned(at) => {
                     let left = at.at.0.saturating_add(server.spec.start_timeout_ms).saturating_sub(now.0);
@@ -166,7 +180,16 @@ impl Load {
             // They have their place; whoever waited for their starts, and they for his, would wait for ever.
             if let Some(next) = next.filter(|_| server.wanted == Wanted::Running) {
                 load.add(&next.machine, name, server.spec.weight, false);
-                load.machines.entry(next.machine.clone()).or_default().coming.insert(name.clone());
+                // Its prerequisite may need the start slot, or never start.
+                if state.start_blocker(name).is_none() {
+                    load.machines.entry(next.machine.clone()).or_default().coming.insert(name.clone());
+                }
+            }
+        }
+        // Members start one after another, and the later ones must still find room.
+        for (name, server, home) in joining {
+            if check_joining(state, &load, (name, server), home).err().is_none_or(|why| !why.is_lasting()) {
+                load.add(home, name, server.spec.weight, false);
             }
         }
         load
@@ -206,133 +229,83 @@ impl Load {
         }
     }
 
-    /// Returns what a machine carries besides this server.
-    fn besides(&self, machine: &MachineName, name: &ServerName, server: &Server) -> MachineLoad {
-        let mut carried = self.machines.get(machine).cloned().unwrap_or_default();
-        if carried.servers.remove(name) {
-            carried.weight = carried.weight.saturating_sub(server.spec.weight);
+    /// Keeps room on a machine for the members of a server's group.
+    pub(crate) fn reserve_group(&mut self, state: &State, machine: &MachineName, name: &ServerName) {
+        for (name, server) in state.group(name).into_iter().filter(|(_, server)| should_run(server)) {
+            self.add(machine, name, server.spec.weight, false);
         }
-        carried.coming.remove(name);
-        carried
+    }
+
+    /// Frees the room that is kept for a server.
+    fn release(&mut self, (name, server): Member<'_>) {
+        for carried in self.machines.values_mut() {
+            if carried.servers.remove(name) {
+                carried.weight = carried.weight.saturating_sub(server.spec.weight);
+            }
+        }
+    }
+
+    /// Returns the weight that a machine carries besides these servers.
+    fn weight_besides(&self, machine: &MachineName, members: &[Member<'_>]) -> u32 {
+        let Some(carried) = self.machines.get(machine) else { return 0 };
+        let there = members.iter().filter(|(name, _)| carried.servers.contains(*name));
+        there.fold(carried.weight, |weight, (_, server)| weight.saturating_sub(server.spec.weight))
     }
 }
 
-/// Returns where a server could go now.
+/// A server and its name.
+pub(crate) type Member<'a> = (&'a ServerName, &'a Server);
+
+pub(crate) fn should_run(server: &Server) -> bool {
+    server.wanted == Wanted::Running && !matches!(server.placement, Placement::Failed { .. })
+}
+
+/// Returns the servers that a machine must suit: this one, and the members of its group that should run.
+pub(crate) fn members<'a>(state: &'a State, name: &'a ServerName, server: &'a Server) -> Vec<Member<'a>> {
+    let mut group = state.group(name);
+    group.retain(|(other, server)| *other == name || should_run(server));
+    match group.iter_mut().find(|(other, _)| *other == name) {
+        Some(own) => own.1 = server,
+        None => group.push((name, server)),
+    }
+    group
+}
+
+/// Returns the machine on which a server's group runs and is to stay.
+pub(crate) fn home<'a>(state: &'a State, name: &ServerName) -> Option<&'a MachineName> {
+    let (_, server) = state.group(name).into_iter().find(|(_, server)| server.is_staying())?;
+    Some(&server.assignment()?.machine)
+}
+
+/// Returns the candidates whose order counts for a group: those of the first member that has its own.
+pub(crate) fn preferred<'a>(state: &'a State, members: &[Member<'a>]) -> Option<&'a [MachineName]> {
+    let (_, server) = members.iter().find(|(_, server)| !server.spec.candidates.is_empty()).or(members.first())?;
+    candidates(state, server)
+}
+
+/// Returns whether the links that these servers would use on a machine have no fault at all.
+pub(crate) fn has_sound_links(state: &State, members: &[Member<'_>], machine: &MachineName) -> bool {
+    members.iter().all(|(_, server)| state.link_fault(machine, &server.spec).is_none())
+}
+
+/// Returns how often a server failed on a machine within `restart.per`.
+pub(crate) fn failures_on(state: &State, server: &Server, machine: &MachineName) -> usize {
+    let window = state.now().0.saturating_sub(server.spec.restart.per_ms);
+    let own = server.failures.iter().filter(|failure| failure.at.0 >= window && !failure.machine_lost);
+    own.filter(|failure| failure.machine == *machine).count()
+}
+
+/// Returns the failure of a server's latest instance, unless its machine was lost.
+pub(crate) fn last_failure(server: &Server) -> Option<&Failure> {
+    server.failures.last().filter(|last| Some(last.token) == server.last_token && !last.machine_lost)
+}
+
+/// Returns where a server could go now, together with its group.
+///
+/// A machine with a faulty link appears as [`Unfit::Cordoned`]. [`rank`] gives the precise reasons.
 #[must_use]
 pub fn choose(state: &State, load: &Load, name: &ServerName, server: &Server) -> Choice {
-    let is_there = |machine: &MachineName| server.assignment().is_some_and(|at| at.machine == *machine);
-    let in_vain = |machine: &MachineName| {
-        lacked_sets(state, &server.spec, machine).find(|set| !is_there(machine) && !comes(state, set, machine))
-    };
-    let choice = choose_by(state, load, name, server, &in_vain);
-    let is_nowhere = choice.fit.is_empty() && !choice.unfit.values().any(Unfit::is_passing);
-    if is_nowhere && server.assignment().is_none() && choice.unfit.values().any(|why| matches!(why, Unfit::Set(_))) {
-        // An agent may have a copy that the cluster has forgotten. Nothing that runs is stopped for that hope.
-        return choose_by(state, load, name, server, &|_| None);
-    }
-    choice
-}
-
-/// `in_vain` names a config set that the server would wait for in vain on a machine.
-fn choose_by(
-    state: &State,
-    load: &Load,
-    name: &ServerName,
-    server: &Server,
-    in_vain: &dyn Fn(&MachineName) -> Option<SetName>,
-) -> Choice {
-    let mut choice = Choice::default();
-    // Someone said where to, or the machine is back: it has everything the server needs at hand.
-    let sent = match &server.placement {
-        Placement::Unplaced { next: Some(next) } => Some(&next.machine),
-        _ => None,
-    };
-    let first = match &server.placement {
-        Placement::Expired(expired) => Some(&expired.machine),
-        _ => sent,
-    };
-    let listed = candidates(state, server);
-    let names: Vec<MachineName> =
-        listed.map_or_else(|| state.machines().map(|(name, _)| name.clone()).collect(), <[MachineName]>::to_vec);
-    // It was there already, and is to stay.
-    let stays = match &server.placement {
-        Placement::Unplaced { next: Some(next) } if matches!(next.cause, Cause::Restarted | Cause::RolledBack) => sent,
-        _ => None,
-    };
-    let pinned = sent.or(server.last_machine.as_ref()).filter(|_| !server.spec.migrates);
-    for machine in names {
-        let fit = match pinned.filter(|pinned| **pinned != machine) {
-            Some(pinned) => Err(Unfit::Pinned(pinned.clone())),
-            None if stays == Some(&machine) => fitness(state, load, name, server, &machine, |cordon| !cordon.drains),
-            None => fitness(state, load, name, server, &machine, |_| false),
-        };
-        let fit = match (fit, in_vain(&machine)) {
-            (Ok(()) | Err(Unfit::Busy(_) | Unfit::FailedThere(_) | Unfit::Suspected), Some(set)) => {
-                Err(Unfit::Set(set))
-            }
-            (fit, _) => fit,
-        };
-        match fit {
-            Ok(()) => choice.fit.push(machine),
-            Err(why) => {
-                choice.unfit.insert(machine, why);
-            }
-        }
-    }
-    match listed {
-        Some(listed) => {
-            for (machine, _) in state.machines().filter(|(machine, _)| !listed.contains(machine)) {
-                choice.unfit.insert(machine.clone(), Unfit::NotCandidate);
-            }
-        }
-        // The lightest first; the sort is stable and names ascend, so that every member chooses alike.
-        None => choice.fit.sort_by_key(|machine| load.besides(machine, name, server).weight),
-    }
-    if choice.fit.is_empty() && !choice.unfit.values().any(Unfit::is_passing) {
-        // Better where it failed than nowhere: its budget in the whole cluster still holds.
-        let failed = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::FailedThere(_)));
-        choice.fit = failed.map(|(machine, _)| machine.clone()).collect();
-    }
-    if choice.fit.is_empty() && !choice.unfit.values().any(Unfit::is_passing) {
-        // And better where it may be lost once more.
-        let may = |machine: &&MachineName| {
-            let is_better_than_none = |cordon: &Cordon| cordon.quarantine || stays == Some(*machine);
-            fitness(state, load, name, server, machine, is_better_than_none).is_ok() && in_vain(machine).is_none()
-        };
-        let cordoned = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Cordoned(_)));
-        choice.fit = cordoned.map(|(machine, _)| machine).filter(may).cloned().collect();
-    }
-    let window = state.now().0.saturating_sub(server.spec.restart.per_ms);
-    let is_recent = |failure: &&Failure| failure.at.0 >= window && !failure.machine_lost;
-    let failed = server.failures.last().filter(is_recent).is_some_and(|last| Some(last.token) == server.last_token);
-    if sent.is_none() && failed {
-        // What is wrong there may be right elsewhere.
-        let times = |machine: &MachineName| {
-            server.failures.iter().filter(is_recent).filter(|failure| failure.machine == *machine).count()
-        };
-        choice.fit.sort_by_key(times);
-        let is_untried = |(machine, why): (&MachineName, &Unfit)| matches!(why, Unfit::Busy(_)) && times(machine) == 0;
-        let is_down = matches!(server.placement, Placement::Unplaced { .. });
-        if is_down && choice.fit.first().is_some_and(|best| times(best) > 0) && choice.unfit.iter().any(is_untried) {
-            // It waits for one that is busy rather than use up its budget where it fails.
-            let failed = |machine: MachineName| (Unfit::FailedThere(times(&machine) as u32), machine);
-            choice.unfit.extend(choice.fit.drain(..).map(failed).map(|(why, machine)| (machine, why)));
-        }
-    }
-    if let Some(heir) = server.heir()
-        && let Some(place) = choice.fit.iter().position(|machine| *machine == heir.machine)
-    {
-        match heir.readiness {
-            Readiness::Ready => choice.fit[..=place].rotate_right(1),
-            Readiness::Preparing => {}
-            // Something is missing there; where nothing else is left, it may have come since.
-            Readiness::Lacking(_) => choice.fit[place..].rotate_left(1),
-        }
-    }
-    if let Some(place) = first.and_then(|first| choice.fit.iter().position(|machine| machine == first)) {
-        choice.fit[..=place].rotate_right(1);
-    }
-    choice
+    rank(state, load, name, server).choice
 }
 
 /// Returns whether a server could not start on a machine at once, for want of a config set.
@@ -402,59 +375,6 @@ pub fn able(spec: &ServerSpec, profile: &MachineProfile) -> Result<(), Unfit> {
     }
     if let Some(free) = profile.capacity.filter(|capacity| *capacity < spec.weight) {
         return Err(Unfit::Full { free, weight: spec.weight });
-    }
-    Ok(())
-}
-
-fn fitness(
-    state: &State,
-    load: &Load,
-    server_name: &ServerName,
-    server: &Server,
-    name: &MachineName,
-    passes: impl Fn(&Cordon) -> bool,
-) -> Result<(), Unfit> {
-    let machine = state.machine(name).ok_or(Unfit::Unknown)?;
-    if machine.session.is_none() {
-        return Err(Unfit::NotConnected);
-    }
-    if machine.suspected.is_some() {
-        return Err(Unfit::Suspected);
-    }
-    if let Some(cordon) = machine.cordoned.as_ref().filter(|cordon| !passes(cordon)) {
-        return Err(Unfit::Cordoned(cordon.why.clone()));
-    }
-    able(&server.spec, &machine.profile)?;
-    let carried = load.besides(name, server_name, server);
-    let apart = |other: &&ServerName| {
-        server.spec.apart_from.contains(other)
-            || state.server(other).is_some_and(|other| other.spec.apart_from.contains(server_name))
-    };
-    if let Some(other) = carried.servers.iter().find(apart) {
-        return Err(Unfit::Apart(other.clone()));
-    }
-    if let Some(capacity) = machine.profile.capacity {
-        let (free, weight) = (capacity.saturating_sub(carried.weight), server.spec.weight);
-        if weight > free {
-            return Err(Unfit::Full { free, weight });
-        }
-    }
-    let window = state.now().0.saturating_sub(server.spec.restart.per_ms);
-    let failed = server
-        .failures
-        .iter()
-        .filter(|failure| failure.machine == *name && failure.at.0 >= window && !failure.machine_lost)
-        .count();
-    if failed > server.spec.restart.in_place as usize {
-        return Err(Unfit::FailedThere(failed as u32));
-    }
-    // Last: what passes by itself is said only where nothing else is in the way.
-    let slots = machine.profile.start_slots;
-    // One that runs had better go on until those that were sent there before are up.
-    let before = if server.assignment().is_some() { carried.coming.len() } else { 0 };
-    let awaits = awaits_set(state, &server.spec, name);
-    if slots > 0 && load.in_the_way(&carried.starting, server_name, awaits) as usize + before >= slots as usize {
-        return Err(Unfit::Busy(slots));
     }
     Ok(())
 }

@@ -4,17 +4,21 @@
 //! since its machine's session ended. The leader measures that period on its own clock, from when it observed the
 //! end, and a new leader starts over. Policy limits can only lengthen the wait.
 
+mod backoff;
+mod group;
 mod relocate;
+mod round;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_state::command::Assign;
-use leaseward_state::server::{Cause, Expired, Failure, FenceProof, Placement, Server, Wanted};
+use leaseward_state::server::{Cause, Expired, Failure, FenceProof, Placement, Server};
 use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Term, UnixMillis};
 
 use crate::limits::{BRAKE_WINDOW, LOST_TOGETHER_MS};
-use crate::placement::{Load, Unfit, awaits_set, choose};
+use crate::placement::Load;
+use round::Round;
 
 #[doc(hidden)]
 pub use LeaderObservations as Observed;
@@ -24,7 +28,8 @@ pub use LeaderObservations as Observed;
 pub struct LeaderObservations {
     /// When it first saw that an assignment was over.
     pub expired: BTreeMap<(ServerName, FencingToken), Duration>,
-    /// Since when a server could return to the first of its candidates.
+    /// Since when a server could return to the first of its candidates. An entry with the server's own machine says
+    /// since when it could leave a faulty link.
     pub could_return: BTreeMap<ServerName, (MachineName, Duration)>,
     /// Its wall clock: for what people gave a time of day.
     pub wall: UnixMillis,
@@ -39,7 +44,7 @@ impl LeaderObservations {
             .servers()
             .filter_map(|(name, server)| match &server.placement {
                 Placement::Expired(expired) => Some(((name.clone(), expired.token), now)),
-                _ => None,
+                _ => backoff::failed_token(server).map(|token| ((name.clone(), token), now)),
             })
             .collect();
         self.expired.retain(|key, _| expired.contains_key(key));
@@ -78,62 +83,24 @@ impl Plan {
 #[must_use]
 pub fn plan(state: &State, observed: &LeaderObservations, now: Duration, term: Term) -> Plan {
     let mut plan = Plan::default();
-    let mut load = Load::at(state, observed.wall);
     relocate::ends(state, observed, &mut plan, term);
     relocate::quarantine(state, observed, &mut plan, term);
-    let brake = brake(state, observed, now);
+    let (load, brake) = (Load::at(state, observed.wall), brake(state, observed, now));
+    let mut round = Round { state, observed, now, term, brake, load, plan };
     let mut servers: Vec<_> = state.servers().collect();
-    // Higher priority first, then names, so that every member plans alike.
-    servers.sort_by_key(|(name, server)| (-i64::from(server.spec.priority), (*name).clone()));
+    // Higher priority first. Then prerequisites, so that a drain interrupts their dependents only once. The sort is
+    // stable and names ascend, so every node plans alike.
+    servers.sort_by_cached_key(|(name, server)| (Reverse(server.spec.priority), state.prerequisites(name).len()));
+    let mut planned_groups = BTreeSet::new();
     for (name, server) in servers {
-        let fence = match &server.placement {
-            Placement::Unplaced { .. } => None,
-            Placement::Expired(expired) => match fenced(observed, now, name, server, expired) {
-                Fenced::Yes(proof) => Some(proof),
-                Fenced::In(left) => {
-                    plan.look_again(left);
-                    plan.waiting
-                        .insert(name.clone(), format!("waiting for the grace period: {} ms left", left.as_millis()));
-                    continue;
-                }
-                Fenced::Never => {
-                    plan.waiting.insert(
-                        name.clone(),
-                        format!("the instance on {} is not fenced, and no grace period is set", expired.machine),
-                    );
-                    continue;
-                }
-            },
-            Placement::Assigned(assignment) => {
-                relocate::of_assigned(state, observed, &mut load, &mut plan, name, server, assignment, now, term);
-                continue;
-            }
-            Placement::Failed { .. } => continue,
-        };
-        match server.wanted {
-            Wanted::Running => {
-                // One that was sent somewhere was stopped for that: nobody wants it down until the pause ends.
-                let is_sent = matches!(&server.placement, Placement::Unplaced { next: Some(_) });
-                if let Some(pause) = state.pause_of(server).filter(|_| !is_sent) {
-                    plan.waiting.insert(name.clone(), format!("paused: {}", pause.why));
-                    continue;
-                }
-                if let (Some((why, left)), Placement::Expired(_)) = (&brake, &server.placement) {
-                    plan.look_again(*left);
-                    plan.waiting.insert(name.clone(), why.clone());
-                    continue;
-                }
-                place(state, &mut load, &mut plan, name, server, fence, term);
-            }
-            Wanted::Stopped => {
-                if let Placement::Expired(expired) = &server.placement {
-                    let (server, token) = (name.clone(), expired.token);
-                    plan.commands.push(Command::Settle { server, token, fence, term });
-                }
-            }
+        let group = state.group(name);
+        match group.first() {
+            None => round.single((name, server)),
+            Some((root, _)) if planned_groups.insert(*root) => round.group(&group),
+            Some(_) => {}
         }
     }
-    plan
+    round.plan
 }
 
 /// Returns why servers that should run somewhere, or leave the machine where they are, cannot do so now, by name. Those that wait for the
@@ -148,7 +115,7 @@ pub fn waits(state: &State) -> BTreeMap<ServerName, String> {
 }
 
 /// Says why none of these machines takes a server.
-fn nowhere<'a>(unfit: impl Iterator<Item = (&'a MachineName, &'a Unfit)>) -> String {
+fn nowhere<'a>(unfit: impl Iterator<Item = (&'a MachineName, String)>) -> String {
     let reasons: Vec<_> = unfit.map(|(machine, why)| format!("{machine}: {why}")).collect();
     if reasons.is_empty() { "no machine is available".to_owned() } else { reasons.join("; ") }
 }
@@ -220,61 +187,6 @@ pub fn was_lost_with_most(state: &State, at: UnixMillis) -> bool {
 
 fn are_together(one: UnixMillis, other: UnixMillis) -> bool {
     one.0.abs_diff(other.0) <= LOST_TOGETHER_MS
-}
-
-fn place(
-    state: &State,
-    load: &mut Load,
-    plan: &mut Plan,
-    name: &ServerName,
-    server: &Server,
-    fence: Option<FenceProof>,
-    term: Term,
-) {
-    // One that was sent somewhere was stopped for that: it worked, whatever happened before.
-    let is_sent = matches!(&server.placement, Placement::Unplaced { next: Some(_) });
-    if let Some(why) = exhausted(state, server).or_else(|| poison(state, server)).filter(|_| !is_sent) {
-        if let Placement::Expired(expired) = &server.placement {
-            plan.commands.push(Command::Settle { server: name.clone(), token: expired.token, fence, term });
-        } else {
-            plan.commands.push(Command::GiveUp { server: name.clone(), why, term });
-        }
-        return;
-    }
-    let choice = choose(state, load, name, server);
-    let awaits = choice.fit.first().is_some_and(|machine| awaits_set(state, &server.spec, machine));
-    let most = state.policy().concurrent_starts;
-    if most > 0 && load.starting_besides(name, awaits) >= most {
-        plan.waiting.insert(name.clone(), format!("the limit of {most} concurrent starts has been reached"));
-        plan.look_when_one_is_late(load);
-        return;
-    }
-    if choice.unfit.values().any(|why| matches!(why, Unfit::Busy(_))) {
-        plan.look_when_one_is_late(load);
-    }
-    if let Placement::Unplaced { next: Some(next) } = &server.placement
-        && next.cause != Cause::Drained
-        && let Some(why) = choice.unfit.get(&next.machine).filter(|why| why.is_passing())
-    {
-        // Somebody named it. Who only has to leave goes where there is room.
-        plan.waiting.insert(name.clone(), format!("{}: {why}", next.machine));
-        return;
-    }
-    let place = choice.fit.first().and_then(|machine| Some((machine, state.machine(machine)?.session?)));
-    let Some((machine, session)) = place else {
-        plan.waiting.insert(name.clone(), nowhere(choice.unfit.iter()));
-        return;
-    };
-    load.give(state, machine, name, server);
-    plan.commands.push(Command::Assign(Assign {
-        server: name.clone(),
-        machine: machine.clone(),
-        session,
-        after: server.last_token,
-        fence,
-        cause: cause(server),
-        term,
-    }));
 }
 
 /// Returns why a server has used up its budget of failures in the whole cluster, if it has.

@@ -66,6 +66,12 @@ pub fn foresee_deaths(state: &State, machines: &[MachineName]) -> Vec<Prediction
     copy.settle(state)
 }
 
+/// Returns the state as it would be directly after a command, unless that is refused.
+pub(crate) fn state_after(state: &State, command: Command) -> Option<State> {
+    let mut copy = DryRun::of(state);
+    (!matches!(copy.apply(command), Reply::Refused(_))).then_some(copy.state)
+}
+
 /// The leader's commands of the copy carry it.
 const TERM: Term = Term(u64::MAX);
 
@@ -107,7 +113,29 @@ impl DryRun {
         }
         let names = before.servers().map(|(name, _)| name).chain(self.state.servers().map(|(name, _)| name));
         let names: std::collections::BTreeSet<_> = names.cloned().collect();
+        self.add_related_waits(before);
         names.into_iter().filter_map(|name| self.difference(before, &name)).collect()
+    }
+
+    /// Lengthens each wait by those for the server's group and prerequisites.
+    fn add_related_waits(&mut self, before: &State) {
+        let own = self.waits.clone();
+        let mut names: Vec<_> = own.keys().collect();
+        names.sort_by_cached_key(|name| self.state.prerequisites(name).len());
+        for name in names {
+            let group = self.state.group(name).into_iter().filter_map(|(member, _)| own.get(member).copied());
+            // An orderly stop precedes those of the prerequisites. Lost servers are fenced at the same time.
+            let machine = before.server(name).and_then(|server| self.state.machine(&server.assignment()?.machine));
+            let stop = own[name].filter(|_| machine.is_some_and(|machine| machine.session.is_some())).unwrap_or(0);
+            let prerequisites = self.state.prerequisites(name).into_iter().filter_map(|(other, server)| {
+                let wait = self.waits.get(other)?;
+                let start = last_start_ms(before, other).unwrap_or(server.spec.start_timeout_ms);
+                Some(wait.map(|wait| wait.saturating_add(start).saturating_add(stop)))
+            });
+            let longest =
+                group.chain(prerequisites).chain([own[name]]).try_fold(0, |longest, wait| Some(wait?.max(longest)));
+            self.waits.insert(name.clone(), longest);
+        }
     }
 
     /// Every machine does what it is ordered to: starts succeed, stops prove the death.
@@ -124,6 +152,7 @@ impl DryRun {
                 let report = match order.action {
                     Action::Prepare { .. } => continue,
                     Action::Run { .. } if self.is_up(&order.server) => continue,
+                    Action::Run { .. } if self.state.stop_blocker(&order.server).is_some() => continue,
                     Action::Run { .. } => {
                         ServerReport::Status { status: ServerStatus::Running { pid: 0 }, restarts: 0 }
                     }

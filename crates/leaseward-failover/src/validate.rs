@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use leaseward_state::server::{Server, ServerSpec};
-use leaseward_state::{MachineName, ServerName, State};
+use leaseward_state::{Command, MachineName, ServerName, State};
 
-use crate::placement::{Unfit, able};
+use crate::placement::{Unfit, able, candidates, members};
+use crate::predict::state_after;
 
 #[doc(hidden)]
 pub use UnsatisfiableSpec as Misfit;
@@ -63,6 +64,9 @@ pub fn misfit(state: &State, name: &ServerName, spec: &ServerSpec) -> Option<Uns
     if fit.is_empty() && !unfit.is_empty() && state.machines().next().is_some() {
         return Some(UnsatisfiableSpec::Nowhere(unfit));
     }
+    if let Some(unfit) = group_misfit(state, name, spec, &fit) {
+        return Some(UnsatisfiableSpec::Nowhere(unfit));
+    }
     let others = |server: &ServerName| *server != *name;
     let before = state.server(name).map(|server| &server.spec);
     let known_before = before.is_some_and(|before| without_one(state, &fit, others, Some(before)).is_some());
@@ -71,6 +75,31 @@ pub fn misfit(state: &State, name: &ServerName, spec: &ServerSpec) -> Option<Uns
         return None;
     }
     without_one(state, &fit, others, Some(spec))
+}
+
+/// Returns why no machine of `pool` could ever run the server's whole group, if none could.
+fn group_misfit(
+    state: &State,
+    name: &ServerName,
+    spec: &ServerSpec,
+    pool: &BTreeSet<MachineName>,
+) -> Option<BTreeMap<MachineName, Unfit>> {
+    if pool.is_empty() || (spec.options().with.is_none() && state.group(name).is_empty()) {
+        return None;
+    }
+    let state =
+        &state_after(state, Command::PutServer { server: name.clone(), spec: spec.clone().into(), if_version: None })?;
+    let members = members(state, name, state.server(name)?);
+    let weight = members.iter().map(|(_, server)| server.spec.weight).fold(0, u32::saturating_add);
+    let obstacle = |machine: &MachineName| {
+        let profile = &state.machine(machine)?.profile;
+        let of_member = members.iter().find_map(|(_, server)| match candidates(state, server) {
+            Some(listed) if !listed.contains(machine) => Some(Unfit::NotCandidate),
+            _ => able(&server.spec, profile).err(),
+        });
+        of_member.or(profile.capacity.filter(|free| *free < weight).map(|free| Unfit::Full { free, weight }))
+    };
+    pool.iter().map(|machine| Some((machine.clone(), obstacle(machine)?))).collect()
 }
 
 /// Returns the machines that the specification speaks of.

@@ -100,7 +100,7 @@ fn commands() {
         PutPolicy { .. }, Relocate { .. }, Quarantine { .. }, ProveDead { .. }, EndPauses { .. },
         NoteVoters { .. }, Suspect { .. }, Prepare { .. }, ReportPrepared { .. }, PutSet { .. }, PinSet { .. }, Resync { .. },
         SteerRollout { .. }, StepRollout { .. }, ReportProgram { .. }, ChangeToken { .. }, ReportSyncUnder { .. },
-        As { .. }, Tls(_), Note(_));
+        As { .. }, Tls(_), Note(_), ReportNetwork { .. });
     check("request", &samples::requests());
 }
 
@@ -127,9 +127,14 @@ fn parts_of_commands() {
     check_enum!("probe", samples::probes(), Probe: Probe::Process, Probe::Tcp(_), Probe::Http(_), Probe::Command(_));
     use FenceLevel::{F0, F1, F2, F3, F4, F5};
     check_enum!("fence_level", vec![F0, F1, F2, F3, F4, F5], FenceLevel: F0, F1, F2, F3, F4, F5);
-    use Cause::{Crashed, Drained, FailedBack, MachineLost, MachineRestarted, Moved, Restarted, RolledBack, Started};
-    check_enum!("cause", vec![Started, MachineLost, MachineRestarted, Crashed, Moved, Restarted, Drained, FailedBack, RolledBack], Cause:
-        Started, MachineLost, MachineRestarted, Crashed, Moved, Restarted, Drained, FailedBack, RolledBack);
+    use Cause::{
+        Crashed, Dependency, Drained, FailedBack, Grouped, MachineLost, MachineRestarted, Moved, NetworkLost,
+        Restarted, RolledBack, Started,
+    };
+    check_enum!("cause", vec![Started, MachineLost, MachineRestarted, Crashed, Moved, Restarted, Drained, FailedBack,
+        RolledBack, NetworkLost, Grouped, Dependency], Cause:
+        Started, MachineLost, MachineRestarted, Crashed, Moved, Restarted, Drained, FailedBack, RolledBack,
+        NetworkLost, Grouped, Dependency);
     check_enum!("wanted", vec![Wanted::Running, Wanted::Stopped], Wanted: Wanted::Running, Wanted::Stopped);
     check_enum!("manager_kind", vec![ManagerKind::Agent, ManagerKind::Ssh], ManagerKind:
         ManagerKind::Agent, ManagerKind::Ssh);
@@ -193,12 +198,12 @@ fn records_and_their_names() {
         RecordKey::Meta, RecordKey::Machine(_), RecordKey::Session(_), RecordKey::Lease(_), RecordKey::Server(_),
         RecordKey::Set(_), RecordKey::Version(..), RecordKey::Sync(..), RecordKey::Answer(_), RecordKey::Ledger(..),
         RecordKey::Policy, RecordKey::Program(_), RecordKey::Access, RecordKey::Forgotten(_), RecordKey::InitialLevel,
-        RecordKey::Tls, RecordKey::Enrolment(_), RecordKey::Audit(_));
+        RecordKey::Tls, RecordKey::Enrolment(_), RecordKey::Audit(_), RecordKey::Network(_));
     check_enum!("record", samples::tls::all_records(), Record:
         Record::Meta(_), Record::Machine(_), Record::Session(_), Record::Lease(_), Record::Server(_), Record::Set(_),
         Record::Version(_), Record::Sync(_), Record::Answer(_), Record::Ledger(_), Record::Policy(_),
         Record::Program(_), Record::Access(_), Record::SyncUnder(..), Record::Forgotten(_), Record::InitialLevel(_),
-        Record::Tls(_), Record::Enrolment(_), Record::Audit(_), Record::SessionOf(..));
+        Record::Tls(_), Record::Enrolment(_), Record::Audit(_), Record::SessionOf(..), Record::Network(..));
     check_enum!("placement", samples::placements(), Placement:
         Placement::Unplaced { .. }, Placement::Assigned(_), Placement::Expired(_), Placement::Failed { .. });
     check_enum!("lease_state", samples::lease_states(), LeaseState: LeaseState::Held(_), LeaseState::Delayed { .. });
@@ -220,7 +225,7 @@ fn records_and_their_names() {
         Event::MachineSuspected { .. }, Event::ServerPrepared { .. }, Event::SetDefined { .. }, Event::SetPinned { .. },
         Event::RolloutChanged { .. }, Event::Restored { .. }, Event::ProgramReported { .. },
         Event::TokenChanged { .. },
-        Event::TlsChanged { .. }, Event::Requested(_));
+        Event::TlsChanged { .. }, Event::Requested(_), Event::NetworkChanged { .. });
     check_enum!("readiness", samples::readinesses(), Readiness:
         Readiness::Preparing, Readiness::Ready, Readiness::Lacking(_));
 }

@@ -10,6 +10,7 @@ pub mod feature;
 mod lease;
 mod lost_content;
 mod machine;
+mod network;
 mod policy;
 mod program;
 mod restore;
@@ -140,6 +141,9 @@ impl State {
             Command::ReportProgram { session, step, report } => self.report_program(*session, *step, report, events),
             Command::ChangeToken { name, token, by } => self.change_token(name, token.as_deref(), by, events),
             Command::As { principal, command } => self.apply_as(principal, command, term, events),
+            Command::ReportNetwork { machine, session, sequence, report } => {
+                self.report_network(machine, *session, *sequence, report, events)
+            }
             Command::Tls(change) => self.change_tls(change, events),
             Command::Note(action) => {
                 events.push(Event::Requested(action.clone()));

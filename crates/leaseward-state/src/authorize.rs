@@ -61,6 +61,7 @@ impl State {
             Command::OpenMachine(open) => is(&open.machine),
             Command::ReportSync { machine, .. }
             | Command::ReportSyncUnder { machine, .. }
+            | Command::ReportNetwork { machine, .. }
             | Command::ReportPrepared { machine, .. } => is(machine),
             Command::ReportServer { server, token, .. } => {
                 matches!(who, Principal::Member(_)) && self.machine_of(server, *token).is_none_or(is)

@@ -21,6 +21,7 @@ use crate::config::spec::SetSpec;
 use crate::lease::Grant;
 use crate::machine::Cordon;
 use crate::name::{LeaseName, MachineName, ServerName, SetName, TokenName};
+use crate::network::NetworkReport;
 use crate::policy::{Pause, Policy};
 use crate::refusal::Refusal;
 use crate::server::{Destination, FenceProof, ServerSpec, Wanted};
@@ -436,6 +437,17 @@ pub enum Command {
     /// Records an administrative request that acts outside the state, such as a membership change. Only nodes may
     /// propose it.
     Note(Action),
+    /// Replaces a machine's network report.
+    ReportNetwork {
+        /// The machine.
+        machine: MachineName,
+        /// Its session, with which the report ends.
+        session: SessionId,
+        /// Grows within a session, so that a delayed report cannot replace a later one.
+        sequence: u64,
+        /// The machine's network problems.
+        report: Box<NetworkReport>,
+    },
 }
 
 /// The result of applying a command.

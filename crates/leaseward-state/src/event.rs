@@ -312,6 +312,15 @@ pub enum Event {
     },
     /// An operator requested an action that has no event of its own.
     Requested(Action),
+    /// A machine reported a change in a network that floating addresses use.
+    NetworkChanged {
+        /// The machine.
+        machine: MachineName,
+        /// A description of the change.
+        text: String,
+        /// Whether the change is a reason for servers to leave.
+        outage: bool,
+    },
 }
 
 /// What became of a rollout.
@@ -342,6 +351,7 @@ impl Event {
             Self::MachineCordoned { .. }
             | Self::MachineRemoved { .. }
             | Self::MachineConfirmedDead { .. }
+            | Self::NetworkChanged { .. }
             | Self::MachineSuspected { .. } => "machine",
             Self::ServerDefined { .. }
             | Self::ServerRemoved { .. }
@@ -383,6 +393,7 @@ impl Event {
             Self::MachineCordoned { machine, .. }
             | Self::MachineRemoved { machine }
             | Self::MachineConfirmedDead { machine, .. }
+            | Self::NetworkChanged { machine, .. }
             | Self::MachineSuspected { machine, .. } => machine.to_string(),
             Self::ServerDefined { server, .. }
             | Self::ServerRemoved { server }

@@ -144,3 +144,15 @@ pub const CERTIFICATE_LIFETIME_MS: std::ops::RangeInclusive<u64> = 10_000..=365 
 
 /// How long a join token is kept after its expiry, in milliseconds, so that its use gets a precise error.
 pub const JOIN_TOKEN_KEPT_MS: u64 = 86_400_000;
+
+/// Faults, routes or alerts in one network report. Every voter keeps each machine's report in memory.
+pub const NETWORK_ENTRIES_MAX: usize = 256;
+
+/// Bytes of one interface name or alert in a network report.
+pub const NETWORK_TEXT_BYTES_MAX: usize = 256;
+
+/// Servers that `with` may join. Planning a group takes time quadratic in its size.
+pub const GROUP_MEMBERS_MAX: usize = 32;
+
+/// An instance that was ready and lasted this long ends a series of failures, in milliseconds.
+pub const STABLE_AFTER_MS: u64 = 10_000;

@@ -67,7 +67,7 @@ impl State {
             .filter_map(|(name, server)| match &server.placement {
                 Placement::Assigned(assignment) if assignment.machine == *machine => {
                     let stop = server.wanted == Wanted::Stopped || assignment.moving.is_some();
-                    let action = if stop {
+                    let action = if stop && self.stop_blocker(name).is_none() {
                         Action::Stop { grace_ms: server.spec.stop_grace_ms }
                     } else {
                         let (version, spec) = (server.version, Box::new(server.spec.clone()));

@@ -24,6 +24,7 @@ use crate::lease::Lease;
 use crate::limits::{ANSWER_KEPT_MS, ANSWERS_KEPT_MAX, NAMED_ANSWER_KEPT_MS};
 use crate::machine::Machine;
 use crate::name::{LeaseName, MachineName, ServerName, SetName};
+use crate::network::NetworkReport;
 use crate::policy::Policy;
 use crate::server::Server;
 use crate::session::{Owner, Session};
@@ -73,6 +74,8 @@ pub enum RecordKey {
     Enrolment(Digest),
     /// An administrative write.
     Audit(Revision),
+    /// A machine's network report.
+    Network(MachineName),
 }
 
 /// A record. Grows at the end only: it is stored by position.
@@ -118,6 +121,8 @@ pub enum Record {
     Audit(Arc<AuditRecord>),
     /// A session with the principal that opened it.
     SessionOf(SessionRecord, Arc<Principal>),
+    /// A machine's network report, with its sequence number.
+    Network(u64, Arc<NetworkReport>),
 }
 
 /// The numbers of the whole state.
@@ -246,6 +251,10 @@ impl State {
             RecordKey::InitialLevel => Record::InitialLevel(self.initial_level?),
             RecordKey::Tls => self.stores_tls().then(|| Record::Tls(self.tls.clone()))?,
             RecordKey::Enrolment(key) => Record::Enrolment(self.enrolments.get(key)?.clone()),
+            RecordKey::Network(machine) => {
+                let (sequence, report) = self.networks.get(machine)?.clone();
+                Record::Network(sequence, report)
+            }
             RecordKey::Audit(revision) => Record::Audit(self.audit.get(revision)?.clone()),
         })
     }
@@ -274,6 +283,7 @@ impl State {
             .chain(self.stores_tls().then_some(RecordKey::Tls))
             .chain(self.enrolments.keys().copied().map(RecordKey::Enrolment))
             .chain(self.audit.keys().copied().map(RecordKey::Audit))
+            .chain(self.networks.keys().cloned().map(RecordKey::Network))
     }
 
     fn stores_tls(&self) -> bool {
@@ -333,6 +343,7 @@ impl State {
                     state.leases.insert(name, lease);
                 }
                 (RecordKey::Server(name), Record::Server(server)) => {
+                    state.relations.set(&name, &server.spec.options());
                     state.servers.insert(name, server);
                 }
                 (RecordKey::Set(name), Record::Set(set)) => {
@@ -382,6 +393,9 @@ impl State {
                 }
                 (RecordKey::Audit(revision), Record::Audit(record)) => {
                     state.audit.insert(revision, record);
+                }
+                (RecordKey::Network(machine), Record::Network(sequence, report)) => {
+                    state.networks.insert(machine, (sequence, report));
                 }
                 (key, _) => return Err(InconsistentState(format!("{key:?} holds a record of another kind"))),
             }

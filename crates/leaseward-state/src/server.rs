@@ -278,6 +278,12 @@ pub enum Cause {
     FailedBack,
     /// It could not be started where it was moved to.
     RolledBack,
+    /// Its machine lost the network of one of its floating addresses, or of its group's.
+    NetworkLost,
+    /// It follows another member of its group.
+    Grouped,
+    /// A server that it starts after was interrupted.
+    Dependency,
 }
 
 /// What a machine says of a server that it runs.

@@ -20,10 +20,12 @@ use crate::config::rollout::{Pin, Rollout};
 use crate::config::spec::SetSpec;
 use crate::config::{Digest, MemberSync, Version};
 use crate::event::{Event, RecordedEvent};
+use crate::group::Relations;
 use crate::lease::Lease;
 use crate::limits::LEDGER_MAX;
 use crate::machine::Machine;
 use crate::name::{LeaseName, MachineName, ServerName, SetName};
+use crate::network::NetworkReport;
 use crate::policy::{Pause, Policy};
 use crate::record::{RecordKey, StoredReply};
 use crate::server::Server;
@@ -149,6 +151,10 @@ pub struct State {
     /// What each session waits for. Not stored: it follows from the waiters.
     pub(crate) waits: OrdMap<SessionId, OrdSet<LeaseName>>,
     pub(crate) servers: OrdMap<ServerName, Arc<Server>>,
+    /// Not stored: it follows from the specs.
+    pub(crate) relations: Relations,
+    /// The latest report of each machine's session, with its sequence number.
+    pub(crate) networks: OrdMap<MachineName, (u64, Arc<NetworkReport>)>,
     pub(crate) sets: OrdMap<SetName, ConfigSet>,
     pub(crate) forgotten: OrdMap<SetName, ForgottenSet>,
     /// Bytes of all kept versions of all sets, each counted whole. Not stored: it follows from the versions.

@@ -1,4 +1,4 @@
-//! Plans drains, failbacks, failover preparation, machine quarantine and the end of expired pauses.
+//! Plans drains, failbacks, moves off faulty links, failover preparation, quarantine and the end of expired pauses.
 //!
 //! Invariant: a running server is moved only if another machine can take it now, and never while it is paused. A
 //! drain moves one server at a time off each machine.
@@ -7,22 +7,27 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_state::machine::{Cordon, Machine};
-use leaseward_state::server::{
-    Assignment, Cause, Destination, Failback, FailoverTarget, Placement, Readiness, Server, Wanted,
-};
+use leaseward_state::network::Severity;
+use leaseward_state::server::{Assignment, Cause, Failback, FailoverTarget, Placement, Readiness, Server, Wanted};
 use leaseward_state::{Command, MachineName, ServerName, State, Term, UnixMillis};
 
-use super::{LeaderObservations, Plan, nowhere, was_lost_with_most};
-use crate::limits::{CLOCK_AGAIN, QUARANTINED_PERCENT_MAX};
-use crate::placement::{Load, candidates, choose};
+use super::{LeaderObservations, Plan, Round, group, nowhere, was_lost_with_most};
+use crate::limits::{CLOCK_AGAIN, IMPAIRED_SETTLE, LINK_SETTLE, QUARANTINED_PERCENT_MAX};
+use crate::placement::{Load, Member, Unfit, choose, has_sound_links, members, preferred, rank};
 
-/// Notes since when servers could return.
+/// Notes since when servers could fail back, or leave a faulty link.
 pub(super) fn look(observed: &mut LeaderObservations, state: &State, now: Duration) {
     let load = Load::of(state);
     let could: Vec<_> = state
         .servers()
-        .filter(|(_, server)| matches!(server.spec.failback, Failback::AutoAfter(_)))
-        .filter_map(|(name, server)| Some((name.clone(), better_place(state, &load, name, server)?)))
+        .filter_map(|(name, server)| {
+            let machine = match (outage(state, server), server.spec.failback) {
+                (Some(_), _) if has_better_link(state, &load, name, server) => server.assignment()?.machine.clone(),
+                (None, Failback::AutoAfter(_)) => better_place(state, &load, name, server)?,
+                _ => return None,
+            };
+            Some((name.clone(), machine))
+        })
         .collect();
     observed.could_return.retain(|name, (machine, _)| could.iter().any(|(other, to)| other == name && to == machine));
     for (name, machine) in could {
@@ -34,15 +39,18 @@ pub(super) fn look(observed: &mut LeaderObservations, state: &State, now: Durati
 #[must_use]
 pub(super) fn better_place(state: &State, load: &Load, name: &ServerName, server: &Server) -> Option<MachineName> {
     let assignment = server.assignment().filter(|assignment| assignment.ready && assignment.moving.is_none())?;
-    let list = candidates(state, server)?;
+    let members = members(state, name, server);
+    let list = preferred(state, &members)?;
     let first = list.first().filter(|first| **first != assignment.machine)?;
     // Where it failed lately it does not go without need: each try would cost it a piece of its budget.
-    let window = state.now().0.saturating_sub(server.spec.restart.cluster_per_ms);
-    if server
-        .failures
-        .iter()
-        .any(|failure| failure.machine == *first && failure.at.0 >= window && !failure.machine_lost)
-    {
+    let failed_there = |(_, server): &Member<'_>| {
+        let window = state.now().0.saturating_sub(server.spec.restart.cluster_per_ms);
+        server
+            .failures
+            .iter()
+            .any(|failure| failure.machine == *first && failure.at.0 >= window && !failure.machine_lost)
+    };
+    if members.iter().any(failed_there) || !has_sound_links(state, &members, first) {
         return None;
     }
     could_go(state, load, name, server, first).then(|| first.clone())
@@ -105,111 +113,129 @@ pub(super) fn quarantine(state: &State, observed: &LeaderObservations, plan: &mu
     }
 }
 
-/// Its machine is not heard: whoever would get the server makes ready, while the old copy's time runs out.
-fn prepare(
-    state: &State,
-    load: &mut Load,
-    plan: &mut Plan,
-    name: &ServerName,
-    server: &Server,
-    assignment: &Assignment,
-    term: Term,
-) {
+/// Has the failover target prepare while the lease of a suspected machine runs out.
+fn prepare(round: &mut Round<'_>, (name, server): Member<'_>, assignment: &Assignment) {
     if !server.spec.migrates {
         return;
     }
-    let choice = choose(state, load, name, server);
-    let known = server.heir();
-    let stays = |heir: &FailoverTarget| heir.readiness != Readiness::Preparing || choice.fit.contains(&heir.machine);
-    if known.is_some_and(stays) {
+    let state = round.state;
+    let choice = choose(state, &round.load, name, server);
+    let stays = |heir: &FailoverTarget| {
+        let link = state.link_fault(&heir.machine, &server.spec);
+        let has_link = link.is_none_or(|link| link.fault.severity() == Severity::Unproven);
+        (heir.readiness != Readiness::Preparing && has_link) || choice.fit.contains(&heir.machine)
+    };
+    if server.heir().is_some_and(stays) {
         return;
     }
-    let Some(machine) = choice.fit.first().filter(|machine| **machine != assignment.machine) else { return };
-    load.give(state, machine, name, server);
-    let (server, token, machine) = (name.clone(), assignment.token, machine.clone());
-    plan.commands.push(Command::Prepare { server, token, machine, term });
+    let Some(to) = choice.fit.first().filter(|machine| **machine != assignment.machine) else { return };
+    let members = members(state, name, server);
+    let is_planned = |command: &Command| matches!(command, Command::Prepare { server, .. } if members.iter().any(|(member, _)| *member == server));
+    if round.plan.commands.last().is_some_and(is_planned) {
+        return;
+    }
+    for (name, server) in members {
+        let Some(at) = server.assignment().filter(|at| at.machine == assignment.machine) else { continue };
+        round.load.give(state, to, name, server);
+        round.plan.commands.push(Command::Prepare {
+            server: name.clone(),
+            token: at.token,
+            machine: to.clone(),
+            term: round.term,
+        });
+    }
 }
 
-/// Moves a server that runs, if it should be elsewhere.
-#[expect(clippy::too_many_arguments, reason = "the whole of what a plan looks at")]
-pub(super) fn of_assigned(
-    state: &State,
-    observed: &LeaderObservations,
-    load: &mut Load,
-    plan: &mut Plan,
-    name: &ServerName,
-    server: &Server,
-    assignment: &Assignment,
-    now: Duration,
-    term: Term,
-) {
-    if server.wanted != Wanted::Running || assignment.moving.is_some() {
+/// Moves a running server with its group, if it should be elsewhere.
+pub(super) fn of_assigned(round: &mut Round<'_>, member: Member<'_>) {
+    let (state, (name, server)) = (round.state, member);
+    let Some(at) = server.assignment().filter(|at| server.wanted == Wanted::Running && at.moving.is_none()) else {
         return;
-    }
-    let machine = state.machine(&assignment.machine);
-    let draining = machine.and_then(|machine| machine.cordoned.as_ref()).filter(|cordon| cordon.drains);
-    if let Some(pause) = state.pause_of(server) {
-        if draining.is_some() {
-            plan.waiting.insert(name.clone(), format!("paused: {}", pause.why));
-        }
-        return;
-    }
-    if machine.is_some_and(|machine| machine.suspected.is_some()) {
-        prepare(state, load, plan, name, server, assignment, term);
-        return;
-    }
-    let relocate = |machine: MachineName, cause: Cause| {
-        let to = Destination {
-            machine,
-            cause,
-            back_to: Some(assignment.machine.clone()).filter(|_| cause == Cause::FailedBack),
-        };
-        Command::Relocate { server: name.clone(), token: assignment.token, to, term }
     };
-    if draining.is_some() {
-        let under_way = is_leaving(state, &assignment.machine) || plan_moves_from(state, plan, &assignment.machine);
-        let choice = choose(state, load, name, server);
-        match choice.fit.first() {
-            _ if !server.spec.migrates => {
-                plan.waiting.insert(name.clone(), "automatic migration is disabled: move or stop the server".into());
-            }
-            // It is its turn next.
-            _ if under_way => {}
-            Some(to) => {
-                load.give(state, to, name, server);
-                plan.commands.push(relocate(to.clone(), Cause::Drained));
-            }
-            None => {
-                let others = choice.unfit.iter().filter(|(machine, _)| **machine != assignment.machine);
-                plan.waiting.insert(name.clone(), nowhere(others));
-            }
+    let machine = state.machine(&at.machine);
+    let is_draining = machine.and_then(|machine| machine.cordoned.as_ref()).is_some_and(|cordon| cordon.drains);
+    let outage = outage(state, server);
+    let must_leave = is_draining || outage.is_some();
+    let pause = state.pause_of(server).map(|pause| format!("paused: {}", pause.why));
+    if let Some(why) = pause.or_else(|| group::pause(state, &state.group(name))) {
+        if must_leave {
+            round.wait(name, why);
         }
+    } else if machine.is_some_and(|machine| machine.suspected.is_some()) {
+        prepare(round, member, at);
+    } else if must_leave && !server.spec.migrates {
+        round.wait(name, "automatic migration is disabled: move or stop the server".into());
+    } else if let Some(severity) = outage {
+        leave_link(round, member, &at.machine, severity);
+    } else if is_draining {
+        drain(round, member, &at.machine);
+    } else if let Failback::AutoAfter(stable_ms) = server.spec.failback
+        && let Some((to, since)) = round.observed.could_return.get(name)
+        && is_due(round, *since + Duration::from_millis(stable_ms))
+        // This plan may have given the room to others.
+        && could_go(state, &round.load, name, server, to)
+    {
+        round.relocate(member, to, Cause::FailedBack);
+    }
+}
+
+fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
+    if round.now < due {
+        round.plan.look_again(due - round.now);
+    }
+    round.now >= due
+}
+
+fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) {
+    if is_leaving(round.state, from) || plan_moves_from(round.state, &round.plan, from) {
         return;
     }
-    let Failback::AutoAfter(stable_ms) = server.spec.failback else { return };
-    let Some((to, since)) = observed.could_return.get(name) else { return };
-    let due = *since + Duration::from_millis(stable_ms);
-    if now >= due {
-        // Others may have been given to it meanwhile, in this plan, too.
-        if !could_go(state, load, name, server, to) {
-            return;
-        }
-        load.give(state, to, name, server);
-        plan.commands.push(relocate(to.clone(), Cause::FailedBack));
-    } else {
-        plan.look_again(due - now);
+    let ranking = rank(round.state, &round.load, name, server);
+    match ranking.choice.fit.first() {
+        Some(to) => round.relocate((name, server), to, Cause::Drained),
+        None => round.wait(name, nowhere(ranking.reasons().filter(|(machine, _)| *machine != from))),
+    }
+}
+
+/// Returns the severity of a link fault that a running server should leave.
+fn outage(state: &State, server: &Server) -> Option<Severity> {
+    let link = state.link_fault(&server.assignment()?.machine, &server.spec)?;
+    Some(link.fault.severity()).filter(|severity| *severity > Severity::Unproven)
+}
+
+/// Returns whether a machine with sound links could take a server, at the latest when it has a free start slot.
+fn has_better_link(state: &State, load: &Load, name: &ServerName, server: &Server) -> bool {
+    let (choice, members) = (choose(state, load, name, server), members(state, name, server));
+    let busy = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Busy(_))).map(|(machine, _)| machine);
+    choice.fit.iter().chain(busy).any(|machine| has_sound_links(state, &members, machine))
+}
+
+fn leave_link(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName, severity: Severity) {
+    let state = round.state;
+    let (ranking, members) = (rank(state, &round.load, name, server), members(state, name, server));
+    let Some(to) = ranking.choice.fit.iter().find(|machine| has_sound_links(state, &members, machine)) else {
+        let recovering = ranking.choice.fit.iter().map(|machine| (machine, "its link has just recovered".to_owned()));
+        let others = recovering.chain(ranking.reasons()).filter(|(machine, _)| *machine != from);
+        round.plan.look_when_one_is_late(&round.load);
+        return round.wait(name, format!("no machine is better: {}", nowhere(others)));
+    };
+    let since = round.observed.could_return.get(name).map_or(round.now, |(_, since)| *since);
+    if is_due(round, since + if severity == Severity::Unusable { LINK_SETTLE } else { IMPAIRED_SETTLE }) {
+        round.relocate((name, server), to, Cause::NetworkLost);
     }
 }
 
 /// Whether a server is on its way off a draining machine: it stops there, or is not up elsewhere yet.
 fn is_leaving(state: &State, machine: &MachineName) -> bool {
-    state.servers().any(|(_, server)| match &server.placement {
+    state.servers().any(|(name, server)| match &server.placement {
         Placement::Assigned(at) if at.machine == *machine => at.moving.is_some(),
         // It was stopped on its way: it stays where it is, which is nowhere.
         _ if server.wanted == Wanted::Stopped => false,
         Placement::Assigned(at) => at.cause == Cause::Drained && !at.ready,
         Placement::Unplaced { next: Some(next) } => {
-            next.cause == Cause::Drained && server.last_machine.as_ref() == Some(machine)
+            next.cause == Cause::Drained
+                && server.last_machine.as_ref() == Some(machine)
+                && state.start_blocker(name).is_none()
         }
         _ => false,
     })

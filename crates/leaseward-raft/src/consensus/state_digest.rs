@@ -54,6 +54,7 @@ fn of_record(state: &State, key: &RecordKey) -> u64 {
         | Record::Forgotten(_)
         | Record::SessionOf(..)
         | Record::Tls(_)
+        | Record::Network(..)
         | Record::Enrolment(_)
         | Record::InitialLevel(_) => checksum(&(key, &record)),
         Record::Audit(audit) => checksum(&(key, audit.number, &audit.principal)),

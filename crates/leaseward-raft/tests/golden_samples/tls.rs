@@ -6,6 +6,7 @@ use leaseward_raft::net::wire::{EnrolRequest, Issued, RpcRequest, RpcResponse};
 use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::audit::{Action, AuditRecord, Principal};
 use leaseward_state::config::Digest;
+use leaseward_state::network::{LinkFault, NetworkReport, Route};
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::tls::*;
 use leaseward_state::{Command, Event, Refusal, Revision, SessionId, UnixMillis};
@@ -84,10 +85,25 @@ pub(crate) fn changes() -> Vec<TlsChange> {
     ]
 }
 
+fn network() -> NetworkReport {
+    use LinkFault::{Down, Flapping, Missing, NoCarrier, NoGateway, NoSubnet, Recovering};
+    let faults = [Missing, Down, NoCarrier, NoSubnet, NoGateway, Flapping, Recovering];
+    NetworkReport {
+        faults: ('a'..).map(String::from).zip(faults).collect(),
+        routes: vec![Route { network: [10, 0, 0, 1].into(), prefix: 24, interface: "a".into(), lost: true }],
+        alerts: vec!["w".into()],
+    }
+}
+
 pub(crate) fn all_commands() -> Vec<Command> {
+    let report =
+        Command::ReportNetwork { machine: machine(), session: SessionId(3), sequence: 4, report: network().into() };
     let wrapped = Command::EndSession { session: SessionId(3) }.by(Principal::Node(machine()));
-    [super::commands(), vec![wrapped, Command::Tls(Box::new(TlsChange::AdvanceRotation)), Command::Note(action())]]
-        .concat()
+    [
+        super::commands(),
+        vec![wrapped, Command::Tls(Box::new(TlsChange::AdvanceRotation)), Command::Note(action()), report],
+    ]
+    .concat()
 }
 
 pub(crate) fn all_refusals() -> Vec<Refusal> {
@@ -97,8 +113,16 @@ pub(crate) fn all_refusals() -> Vec<Refusal> {
 }
 
 pub(crate) fn all_record_keys() -> Vec<RecordKey> {
-    [super::record_keys(), vec![RecordKey::Tls, RecordKey::Enrolment(Digest([7; 32])), RecordKey::Audit(Revision(1))]]
-        .concat()
+    [
+        super::record_keys(),
+        vec![
+            RecordKey::Tls,
+            RecordKey::Enrolment(Digest([7; 32])),
+            RecordKey::Audit(Revision(1)),
+            RecordKey::Network(machine()),
+        ],
+    ]
+    .concat()
 }
 
 pub(crate) fn all_records() -> Vec<Record> {
@@ -120,12 +144,21 @@ pub(crate) fn all_records() -> Vec<Record> {
             actions: vec![action()],
         })),
         Record::SessionOf(session, principal.into()),
+        Record::Network(4, network().into()),
     ]);
     all
 }
 
 pub(crate) fn all_events() -> Vec<Event> {
-    [super::events(), vec![Event::TlsChanged { text: "t".into() }, Event::Requested(action())]].concat()
+    [
+        super::events(),
+        vec![
+            Event::TlsChanged { text: "t".into() },
+            Event::Requested(action()),
+            Event::NetworkChanged { machine: machine(), text: "t".into(), outage: true },
+        ],
+    ]
+    .concat()
 }
 
 pub(crate) fn all_asks() -> Vec<RpcRequest> {

@@ -41,7 +41,7 @@ fn allowed(name: &str) -> String {
         // The samples' session and server do not exist. Other tests cover their owners.
         "EndSession" => "n1 n2 m1 m2 READERS",
         "ReportServer" => "n1 n2 m1 m2",
-        "OpenMachine" | "ReportSync" | "ReportSyncUnder" | "ReportPrepared" => "n1 n2 m1",
+        "OpenMachine" | "ReportSync" | "ReportSyncUnder" | "ReportPrepared" | "ReportNetwork" => "n1 n2 m1",
         "Acquire" | "AcquireOpening" | "Withdraw" | "Release" | "Atomic" => "n1 n2 holder operator admin",
         "Publish" | "Resync" | "SteerRollout" => "n1 n2 publisher operator admin",
         "Revoke" | "Cordon" | "RemoveMachine" | "PutServer" | "RemoveServer" | "SetWanted" | "Move" | "Restart"

@@ -27,6 +27,7 @@ impl Command {
             Self::Tls(_) | Self::Note(_) => PRINCIPALS,
             Self::ChangeToken { token: Some(token), .. } if token.roles.contains(&Role::Metrics) => PRINCIPALS,
             Self::AcquireOpening { .. } | Self::ChangeToken { .. } => 1,
+            Self::ReportNetwork { .. } => SERVER_OPTIONS,
             Self::ReportSyncUnder { .. } => REPORTS_NAME_TERMS,
             Self::PutServer { spec, .. } if spec.has_options() => SERVER_OPTIONS,
             Self::PutServer { spec, .. } if spec.hooks.values().any(|hook| hook.success_codes().is_some()) => {

@@ -156,6 +156,9 @@ impl State {
             machine.losses.drain(..surplus);
         }
         machine.modified = revision;
+        if self.networks.remove(name).is_some() {
+            self.touched.insert(RecordKey::Network(name.clone()));
+        }
         self.touched.insert(RecordKey::Machine(name.clone()));
     }
 

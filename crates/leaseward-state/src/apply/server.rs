@@ -1,5 +1,6 @@
 //! Defines, starts, stops, assigns and moves servers, and records fencing proofs.
 
+mod group;
 mod reports;
 mod validate;
 
@@ -17,8 +18,8 @@ use crate::name::{MachineName, ServerName};
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
 use crate::server::{
-    Assignment, Cause, Destination, Expired, FenceEarned, FenceProof, Placement, Server, ServerSpec, ServerStatus,
-    Wanted,
+    Assignment, Cause, Destination, Expired, FenceEarned, FenceProof, Placement, Server, ServerOptions, ServerSpec,
+    ServerStatus, Wanted,
 };
 use crate::state::State;
 use crate::token::{FencingToken, Revision};
@@ -42,6 +43,7 @@ impl State {
         if known.is_none() && self.servers.len() >= SERVERS_MAX {
             return Err(Refusal::TooMany { what: "servers".into(), max: SERVERS_MAX as u64 });
         }
+        let relations = self.relations_with(name, spec)?;
         let server = match known {
             Some(server) => Server { spec: spec.clone(), version, modified: self.revision, ..Server::clone(server) },
             None => Server {
@@ -60,6 +62,10 @@ impl State {
             },
         };
         let machine = server.assignment().map(|assignment| assignment.machine.clone());
+        // A stop may be waiting because of the old relations, or have to wait because of the new ones.
+        self.wake_prerequisites(name);
+        self.relations = relations;
+        self.wake_prerequisites(name);
         self.servers.insert(name.clone(), Arc::new(server));
         self.touched.insert(RecordKey::Server(name.clone()));
         if let Some(machine) = machine {
@@ -77,6 +83,7 @@ impl State {
     ) -> Outcome {
         let server = self.known_server(name)?;
         check_version(name, Some(server), if_version)?;
+        self.check_unreferenced(name)?;
         if let Placement::Assigned(_) | Placement::Expired(_) = server.placement {
             return Err(Refusal::InUse {
                 kind: "server".into(),
@@ -85,6 +92,7 @@ impl State {
             });
         }
         self.servers.remove(name);
+        self.relations.set(name, &ServerOptions::default());
         self.touched.insert(RecordKey::Server(name.clone()));
         events.push(Event::ServerRemoved { server: name.clone() });
         Ok(Reply::Done)
@@ -138,6 +146,14 @@ impl State {
         if !server.spec.candidates.is_empty() && !server.spec.candidates.contains(to) {
             return Err(in_use("the target machine is not one of its candidates"));
         }
+        let group = self.group(name);
+        for (member, Server { spec, wanted, .. }) in &group {
+            if *wanted == Wanted::Running && !spec.candidates.is_empty() && !spec.candidates.contains(to) {
+                return Err(in_use(&format!("the target machine is not a candidate of {member}, which moves with it")));
+            }
+        }
+        let origin = group.iter().find_map(|(_, member)| Some(member.assignment()?.machine.clone()));
+        let back_to = origin.filter(|origin| rollback && origin != to);
         let mut server = server.clone();
         let mut next = Destination { machine: to.clone(), cause: Cause::Moved, back_to: None };
         match &mut server.placement {
@@ -161,6 +177,7 @@ impl State {
             Placement::Failed { .. } => return Err(in_use("the server failed too often: start it again first")),
         }
         events.push(Event::ServerMoving { server: name.clone(), to: to.clone(), cause: Cause::Moved });
+        self.move_group(name, &Destination { machine: to.clone(), cause: Cause::Grouped, back_to }, events);
         Ok(Reply::Done)
     }
 
@@ -194,6 +211,10 @@ impl State {
         if server.wanted != Wanted::Running || self.pause_of(&server).is_some() {
             return Err(outdated("the server is stopped or paused"));
         }
+        let is_paused = |(_, member): &(_, &Server)| member.wanted == Wanted::Running && member.paused.is_some();
+        if to.cause != Cause::Dependency && self.group(name).iter().any(is_paused) {
+            return Err(outdated("a member of its group is paused"));
+        }
         let is_there = self.machines.get(&to.machine).is_some_and(|machine| machine.session.is_some());
         match &mut server.placement {
             Placement::Assigned(assignment) if assignment.token == token && assignment.moving.is_none() && is_there => {
@@ -203,6 +224,9 @@ impl State {
                 self.orders_changed(&from);
                 let (machine, cause) = (to.machine.clone(), to.cause);
                 events.push(Event::ServerMoving { server: name.clone(), to: machine, cause });
+                if from != to.machine {
+                    self.move_group(name, to, events);
+                }
                 Ok(Reply::Done)
             }
             _ => Err(outdated("the assignment has changed, or the target machine is not connected")),
@@ -222,6 +246,11 @@ impl State {
         let machine = self.machines.get(&assign.machine).ok_or_else(|| no_machine(&assign.machine))?;
         if machine.session != Some(assign.session) {
             return Err(outdated("the machine's session has changed"));
+        }
+        if let Some(other) =
+            self.start_blocker(&assign.server).or_else(|| self.group_blocker(&assign.server, &assign.machine))
+        {
+            return Err(outdated(&format!("the server must wait for {other}")));
         }
         let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
         let fence = match &server.placement {
@@ -278,6 +307,7 @@ impl State {
             cause: assign.cause,
             fence,
         });
+        self.restart_dependents(&assign.server, events);
         Ok(reply)
     }
 
@@ -400,6 +430,11 @@ impl State {
 
     pub(super) fn put(&mut self, name: &ServerName, mut server: Server) {
         server.modified = self.revision;
+        self.wake_prerequisites(name);
+        // Whether its own stop waits depends on its status.
+        if let Some(at) = server.assignment().filter(|_| !server.is_staying() && !self.dependents(name).is_empty()) {
+            self.orders_changed(&at.machine);
+        }
         self.servers.insert(name.clone(), Arc::new(server));
         self.touched.insert(RecordKey::Server(name.clone()));
     }

@@ -54,6 +54,7 @@ impl Command {
             Self::As { command, .. } => command.name(),
             Self::Tls(_) => "tls",
             Self::Note(_) => "note",
+            Self::ReportNetwork { .. } => "report_network",
         }
     }
 
@@ -105,6 +106,7 @@ impl Command {
             | Self::Release { .. }
             | Self::ReportServer { .. }
             | Self::ReportPrepared { .. }
+            | Self::ReportNetwork { .. }
             | Self::ReportSync { .. }
             | Self::ReportSyncUnder { .. }
             | Self::ReportProgram { .. } => true,

@@ -4,12 +4,14 @@
 //! - A report applies only to the instance that its fencing token identifies.
 //! - A failure is counted once, however often it is reported.
 
+use std::collections::BTreeSet;
+
 use super::cut;
 use crate::apply::Outcome;
 use crate::command::{Reply, ServerReport};
 use crate::event::Event;
 use crate::lease::GrantEnd;
-use crate::limits::{CLIENTS_KEPT_MAX, FAILURES_KEPT_MAX};
+use crate::limits::{CLIENTS_KEPT_MAX, FAILURES_KEPT_MAX, STABLE_AFTER_MS};
 use crate::name::ServerName;
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
@@ -87,6 +89,10 @@ impl State {
                     return;
                 }
                 events.push(reported(status));
+                if matches!((&assignment.status, status), (ServerStatus::Running { pid: old }, ServerStatus::Starting { pid }) if old != pid)
+                {
+                    self.restart_dependents(name, events);
+                }
                 assignment.status = status.clone();
                 assignment.restarts = *restarts;
                 if matches!(status, ServerStatus::Running { .. }) {
@@ -101,6 +107,7 @@ impl State {
                     return;
                 }
                 events.push(reported(&status));
+                self.restart_dependents(name, events);
                 self.count_failure(&mut server, &assignment, restarts.saturating_sub(1), why, false);
                 assignment.status = status;
                 assignment.restarts = *restarts;
@@ -187,6 +194,15 @@ impl State {
             why: cut(why),
             machine_lost,
         });
+        let was_stable = assignment.ready && self.now.0.saturating_sub(assignment.at.0) >= STABLE_AFTER_MS;
+        let policy = &server.spec.restart;
+        if was_stable && policy.cluster == 0 && policy.in_place == 0 && server.spec.has_options() {
+            // Only repeated failures on a machine cause a backoff. The latest of each keeps the machines' turns.
+            let mut seen = BTreeSet::new();
+            server.failures.reverse();
+            server.failures.retain(|failure| failure.machine_lost || seen.insert(failure.machine.clone()));
+            server.failures.reverse();
+        }
         let surplus = server.failures.len().saturating_sub(FAILURES_KEPT_MAX);
         server.failures.drain(..surplus);
     }

@@ -1,0 +1,142 @@
+//! Checks whether one machine suits a server and the rest of its group.
+//!
+//! Invariant: lasting obstacles are checked first, for all members. So a machine that is rejected for past failures or
+//! busy start slots has no other obstacle.
+
+use std::fmt;
+
+use leaseward_state::machine::Cordon;
+use leaseward_state::network::Severity;
+use leaseward_state::server::{Placement, Server};
+use leaseward_state::{MachineName, ServerName, State};
+
+use super::{Load, Member, Unfit, able, awaits_set, candidates, failures_on};
+
+/// Why a machine is unfit, with the text for reasons that [`Unfit`] cannot express.
+pub(crate) struct Rejection {
+    pub(crate) why: Unfit,
+    pub(super) detail: Option<String>,
+}
+
+impl Rejection {
+    /// Returns whether neither a short wait nor another attempt can help.
+    pub(crate) fn is_lasting(&self) -> bool {
+        !self.why.is_passing() && !matches!(self.why, Unfit::FailedThere(_))
+    }
+}
+
+impl From<Unfit> for Rejection {
+    fn from(why: Unfit) -> Self {
+        Self { why, detail: None }
+    }
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.detail {
+            Some(detail) => f.write_str(detail),
+            None => self.why.fmt(f),
+        }
+    }
+}
+
+/// A server to place.
+#[derive(Clone, Copy)]
+pub(super) struct Request<'a> {
+    pub(super) state: &'a State,
+    pub(super) load: &'a Load,
+    pub(super) subject: Member<'a>,
+    /// The servers that the machine must suit, including the subject.
+    pub(super) members: &'a [Member<'a>],
+    /// An operator's move overrides `auto_migrate = false`.
+    pub(super) by_operator: bool,
+}
+
+/// Checks whether a server can start where its group already runs. A cordon does not keep it from its group.
+pub(crate) fn check_joining(
+    state: &State,
+    load: &Load,
+    subject: Member<'_>,
+    home: &MachineName,
+) -> Result<(), Rejection> {
+    Request { state, load, subject, members: &[subject], by_operator: false }.check(home, |_| true, Severity::Impaired)
+}
+
+/// Returns the only machine for a server that does not migrate.
+fn pin(server: &Server) -> Option<&MachineName> {
+    let sent = match &server.placement {
+        Placement::Unplaced { next } => next.as_ref(),
+        _ => server.assignment().and_then(|at| at.moving.as_ref()),
+    };
+    sent.map(|to| &to.machine).or(server.last_machine.as_ref()).filter(|_| !server.spec.migrates)
+}
+
+impl Request<'_> {
+    /// Checks a machine, ignoring the cordons that `passes` accepts and link faults up to `tolerated`.
+    pub(super) fn check(
+        &self,
+        name: &MachineName,
+        passes: impl Fn(&Cordon) -> bool,
+        tolerated: Severity,
+    ) -> Result<(), Rejection> {
+        let Self { state, load, members, subject: (subject_name, subject), .. } = *self;
+        self.each(|(_, server)| {
+            if candidates(state, server).is_some_and(|listed| !listed.contains(name)) {
+                return Err(Unfit::NotCandidate.into());
+            }
+            let pinned = pin(server).filter(|pinned| *pinned != name && !self.by_operator);
+            pinned.map_or(Ok(()), |pinned| Err(Unfit::Pinned(pinned.clone()).into()))
+        })?;
+        let machine = state.machine(name).ok_or(Unfit::Unknown)?;
+        if machine.session.is_none() {
+            return Err(Unfit::NotConnected.into());
+        }
+        if machine.suspected.is_some() {
+            return Err(Unfit::Suspected.into());
+        }
+        if let Some(cordon) = machine.cordoned.as_ref().filter(|cordon| !passes(cordon)) {
+            return Err(Unfit::Cordoned(cordon.why.clone()).into());
+        }
+        let carried = load.machines.get(name);
+        self.each(|(member, server)| {
+            able(&server.spec, &machine.profile)?;
+            if let Some(link) = state.link_fault(name, &server.spec).filter(|link| link.fault.severity() > tolerated) {
+                return Err(Rejection { why: Unfit::Cordoned(link.to_string()), detail: Some(link.to_string()) });
+            }
+            let apart = |other: &&ServerName| {
+                server.spec.apart_from.contains(other)
+                    || state.server(other).is_some_and(|other| other.spec.apart_from.contains(member))
+            };
+            let other = carried.and_then(|carried| carried.servers.iter().filter(apart).find(|other| *other != member));
+            other.map_or(Ok(()), |other| Err(Unfit::Apart(other.clone()).into()))
+        })?;
+        if let Some(capacity) = machine.profile.capacity {
+            let free = capacity.saturating_sub(load.weight_besides(name, members));
+            let weight = members.iter().map(|(_, server)| server.spec.weight).fold(0, u32::saturating_add);
+            if weight > free {
+                return Err(Unfit::Full { free, weight }.into());
+            }
+        }
+        self.each(|(_, server)| match failures_on(state, server, name) as u32 {
+            failed if failed > server.spec.restart.in_place => Err(Unfit::FailedThere(failed).into()),
+            _ => Ok(()),
+        })?;
+        let slots = machine.profile.start_slots;
+        let Some(carried) = carried.filter(|_| slots > 0) else { return Ok(()) };
+        // A running server keeps running until those that were sent there before it are up.
+        let coming = carried.coming.iter().filter(|other| members.iter().all(|(member, _)| member != other));
+        let before = if subject.assignment().is_some() { coming.count() } else { 0 };
+        let starting = load.in_the_way(&carried.starting, subject_name, awaits_set(state, &subject.spec, name));
+        if starting as usize + before >= slots as usize { Err(Unfit::Busy(slots).into()) } else { Ok(()) }
+    }
+
+    /// Checks every member, and names the rejected one unless it is the subject.
+    fn each(&self, check: impl Fn(Member<'_>) -> Result<(), Rejection>) -> Result<(), Rejection> {
+        self.members.iter().try_for_each(|member| {
+            check(*member).map_err(|rejection| match member.0 == self.subject.0 {
+                true => rejection,
+                false => Rejection { detail: Some(format!("for {} in its group: {rejection}", member.0)), ..rejection },
+            })
+        })
+    }
+}

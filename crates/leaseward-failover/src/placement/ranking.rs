@@ -1,0 +1,186 @@
+//! Orders the machines that suit a server, and falls back on poor ones when there are no others.
+
+use std::collections::BTreeMap;
+
+use leaseward_state::machine::Cordon;
+use leaseward_state::network::Severity;
+use leaseward_state::server::{Cause, Placement, Readiness, Server, Wanted};
+use leaseward_state::{MachineName, ServerName, SetName, State};
+
+use super::fitness::{Rejection, Request};
+use super::{Choice, Load, Unfit, comes, failures_on, has_sound_links, lacked_sets, last_failure, members, preferred};
+
+/// A [`Choice`] whose reasons also cover links and groups.
+#[derive(Debug, Clone, Default)]
+pub struct Ranking {
+    /// The machines. One that is only a last resort is both fit and unfit.
+    pub choice: Choice,
+    details: BTreeMap<MachineName, String>,
+}
+
+impl Ranking {
+    /// Returns the unfit machines with their reasons, by name.
+    pub fn reasons(&self) -> impl Iterator<Item = (&MachineName, String)> {
+        let unfit = self.choice.unfit.iter();
+        unfit.map(|(machine, why)| (machine, self.details.get(machine).cloned().unwrap_or_else(|| why.to_string())))
+    }
+}
+
+/// Returns where a server could go now, together with its group.
+#[must_use]
+pub fn rank(state: &State, load: &Load, name: &ServerName, server: &Server) -> Ranking {
+    let members = &members(state, name, server);
+    let request = Request { state, load, subject: (name, server), members, by_operator: false };
+    let ranking = rank_request(request);
+    if !is_nowhere(&ranking.choice) {
+        return ranking;
+    }
+    // Room that is kept for a dependent is useless while this server has none.
+    let mut waiting: Vec<_> = members.iter().flat_map(|(member, _)| state.dependents(member)).collect();
+    waiting.retain(|(_, dependent)| dependent.assignment().is_none());
+    if waiting.is_empty() {
+        return ranking;
+    }
+    let mut load = load.clone();
+    waiting.into_iter().for_each(|dependent| load.release(dependent));
+    rank_request(Request { load: &load, ..request })
+}
+
+/// Returns why an operator's move would stop a server or its group without being able to start it on `to`.
+#[must_use]
+pub fn move_objection(state: &State, name: &ServerName, to: &MachineName) -> Option<String> {
+    let server = state.server(name)?;
+    let members = &members(state, name, server);
+    let would_stop = |server: &Server| {
+        server.wanted == Wanted::Running
+            && server.assignment().is_some_and(|at| at.machine != *to && at.moving.is_none())
+    };
+    let subject = [(name, server)].into_iter().chain(members.iter().copied()).find(|(_, server)| would_stop(server))?;
+    let ranking = rank_request(Request { state, load: &Load::of(state), subject, members, by_operator: true });
+    ranking.choice.unfit.get(to).filter(|why| !why.is_passing() && **why != Unfit::Unknown)?;
+    ranking.reasons().find(|(machine, _)| *machine == to).map(|(_, why)| why)
+}
+
+fn is_nowhere(choice: &Choice) -> bool {
+    choice.fit.is_empty() && !choice.unfit.values().any(Unfit::is_passing)
+}
+
+fn rank_request(request: Request<'_>) -> Ranking {
+    let Request { state, members, subject: (_, server), .. } = request;
+    let missing_set = |machine: &MachineName| {
+        let mut arriving =
+            members.iter().filter(|(_, server)| server.assignment().is_none_or(|at| at.machine != *machine));
+        arriving
+            .find_map(|(_, server)| lacked_sets(state, &server.spec, machine).find(|set| !comes(state, set, machine)))
+    };
+    let mut ranking = select(request, &missing_set);
+    let lacks_set = || ranking.choice.unfit.values().any(|why| matches!(why, Unfit::Set(_)));
+    if is_nowhere(&ranking.choice) && server.assignment().is_none() && lacks_set() {
+        // An agent may have a copy that the cluster has forgotten. No running server is stopped on that chance.
+        ranking = select(request, &|_| None);
+    }
+    order(request, &mut ranking.choice);
+    ranking
+}
+
+/// Separates fit from unfit machines. `missing_set` names a config set that a machine lacks and will not get.
+fn select(request: Request<'_>, missing_set: &dyn Fn(&MachineName) -> Option<SetName>) -> Ranking {
+    let Request { state, load, members, subject: (_, server), .. } = request;
+    let Ranking { mut choice, mut details } = Ranking::default();
+    let listed = preferred(state, members);
+    let names =
+        listed.map_or_else(|| state.machines().map(|(name, _)| name.clone()).collect(), <[MachineName]>::to_vec);
+    let stays = |machine: &MachineName| match &server.placement {
+        Placement::Unplaced { next: Some(next) } => {
+            next.machine == *machine && matches!(next.cause, Cause::Restarted | Cause::RolledBack | Cause::Dependency)
+        }
+        _ => false,
+    };
+    for machine in names {
+        let rejection = request.check(&machine, |cordon| stays(&machine) && !cordon.drains, Severity::Unproven).err();
+        let set = missing_set(&machine).filter(|_| !rejection.as_ref().is_some_and(Rejection::is_lasting));
+        match set.map(|set| Unfit::Set(set).into()).or(rejection) {
+            None => choice.fit.push(machine),
+            Some(Rejection { why, detail }) => {
+                details.extend(detail.map(|detail| (machine.clone(), detail)));
+                choice.unfit.insert(machine, why);
+            }
+        }
+    }
+    match listed {
+        Some(listed) => {
+            for (machine, _) in state.machines().filter(|(machine, _)| !listed.contains(machine)) {
+                choice.unfit.insert(machine.clone(), Unfit::NotCandidate);
+            }
+        }
+        // The lightest first. The sort is stable and names ascend, so every node chooses alike.
+        None => choice.fit.sort_by_key(|machine| load.weight_besides(machine, members)),
+    }
+    if is_nowhere(&choice) {
+        // Better where it failed than nowhere: its cluster-wide budget still applies.
+        let failed = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::FailedThere(_)));
+        choice.fit = failed.map(|(machine, _)| machine.clone()).collect();
+    }
+    if is_nowhere(&choice) {
+        // Then a quarantined machine or, for a server that is not running, an impaired link.
+        let tolerated = if server.assignment().is_none() { Severity::Impaired } else { Severity::Unproven };
+        let may = |machine: &&MachineName| {
+            let passes = |cordon: &Cordon| cordon.quarantine || stays(machine);
+            let is_retry = |why| matches!(why, Unfit::FailedThere(_)) && !has_sound_links(state, members, machine);
+            request.check(machine, passes, tolerated).err().is_none_or(|rejection| is_retry(rejection.why))
+                && missing_set(machine).is_none()
+        };
+        let cordoned = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Cordoned(_)));
+        choice.fit = cordoned.map(|(machine, _)| machine).filter(may).cloned().collect();
+    }
+    Ranking { choice, details }
+}
+
+/// Applies the preferences, weakest first.
+fn order(request: Request<'_>, choice: &mut Choice) {
+    let Request { state, members, subject: (_, server), .. } = request;
+    if members.iter().any(|(_, server)| !server.spec.addresses.is_empty()) {
+        choice.fit.sort_by_cached_key(|machine| !has_sound_links(state, members, machine));
+    }
+    let sent = match &server.placement {
+        Placement::Unplaced { next: Some(next) } => Some(&next.machine),
+        _ => None,
+    };
+    let times = |machine: &MachineName| failures_on(state, server, machine);
+    if sent.is_none() && last_failure(server).is_some_and(|last| times(&last.machine) > 0) {
+        choice.fit.sort_by_key(times);
+        if server.spec.restart.cluster == 0 {
+            // It never gives up, so it tries the machines in turn.
+            let latest = |machine: &MachineName| {
+                server.failures.iter().rposition(|failure| failure.machine == *machine && !failure.machine_lost)
+            };
+            choice.fit.sort_by_key(latest);
+        }
+        let is_untried = |(machine, why): (&MachineName, &Unfit)| matches!(why, Unfit::Busy(_)) && times(machine) == 0;
+        let is_down = matches!(server.placement, Placement::Unplaced { .. });
+        if is_down && choice.fit.first().is_some_and(|best| times(best) > 0) && choice.unfit.iter().any(is_untried) {
+            // It waits for a busy machine rather than use up its budget where it fails.
+            let failed = |machine: MachineName| (Unfit::FailedThere(times(&machine) as u32), machine);
+            choice.unfit.extend(choice.fit.drain(..).map(failed).map(|(why, machine)| (machine, why)));
+        }
+    }
+    let targets = members.iter().filter_map(|(_, server)| server.heir());
+    if let Some(target) = targets.max_by_key(|target| matches!(target.readiness, Readiness::Lacking(_)))
+        && let Some(place) = choice.fit.iter().position(|machine| *machine == target.machine)
+    {
+        match target.readiness {
+            Readiness::Ready => choice.fit[..=place].rotate_right(1),
+            Readiness::Preparing => {}
+            // It stays a last resort, because what it lacked may have arrived since.
+            Readiness::Lacking(_) => choice.fit[place..].rotate_left(1),
+        }
+    }
+    // A machine that has come back has everything that the server needs.
+    let first = match &server.placement {
+        Placement::Expired(expired) => Some(&expired.machine),
+        _ => sent,
+    };
+    if let Some(place) = first.and_then(|first| choice.fit.iter().position(|machine| machine == first)) {
+        choice.fit[..=place].rotate_right(1);
+    }
+}

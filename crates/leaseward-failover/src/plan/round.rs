@@ -1,0 +1,220 @@
+//! One round of planning: starts, stops and moves each server or group in turn.
+//!
+//! Invariants:
+//! - A server starts only while its prerequisites run.
+//! - A member of a group starts only when no other member can be alive on another machine.
+
+use std::time::Duration;
+
+use leaseward_state::command::Assign;
+use leaseward_state::server::{Cause, Destination, FenceProof, Placement, Wanted};
+use leaseward_state::{Command, MachineName, ServerName, State, Term};
+
+use super::group::{self, Verdict};
+use super::{Fenced, LeaderObservations, Plan, backoff, cause, exhausted, fenced, nowhere, poison, relocate};
+use crate::placement::{Load, Member, Unfit, awaits_set, check_joining, home, rank, should_run};
+
+pub(super) struct Round<'a> {
+    pub(super) state: &'a State,
+    pub(super) observed: &'a LeaderObservations,
+    pub(super) now: Duration,
+    pub(super) term: Term,
+    pub(super) brake: Option<(String, Duration)>,
+    pub(super) load: Load,
+    pub(super) plan: Plan,
+}
+
+impl Round<'_> {
+    pub(super) fn single(&mut self, member: Member<'_>) {
+        if member.1.assignment().is_none() {
+            self.unassigned(member, &mut None);
+        } else if !self.order_stop(member) {
+            relocate::of_assigned(self, member);
+        }
+    }
+
+    pub(super) fn group(&mut self, members: &[Member<'_>]) {
+        let held = match group::judge(self.state, &self.load, members) {
+            Verdict::Move(member, to, cause) => return self.relocate(member, &to, cause),
+            Verdict::Wait(why) => Some(why),
+            Verdict::Stay => None,
+        };
+        let before = self.plan.commands.len();
+        for member in members {
+            relocate::of_assigned(self, *member);
+            if matches!(self.plan.commands[before..].last(), Some(Command::Relocate { .. })) {
+                return;
+            }
+        }
+        let mut home = members.first().and_then(|(name, _)| home(self.state, name)).cloned();
+        for &(name, server) in members {
+            self.order_stop((name, server));
+            if let Some(why) = held.as_ref().filter(|_| should_run(server)) {
+                self.plan.look_when_one_is_late(&self.load);
+                self.wait(name, why.clone());
+            } else {
+                self.unassigned((name, server), &mut home);
+            }
+        }
+    }
+
+    pub(super) fn wait(&mut self, name: &ServerName, why: String) {
+        self.plan.waiting.insert(name.clone(), why);
+    }
+
+    /// Moves a running server with its group, or restarts it if `to` is its own machine.
+    pub(super) fn relocate(&mut self, (name, server): Member<'_>, to: &MachineName, cause: Cause) {
+        let Some(at) = server.assignment() else { return };
+        if at.machine != *to {
+            self.load.give(self.state, to, name, server);
+            self.load.reserve_group(self.state, to, name);
+        }
+        let back_to = (cause == Cause::FailedBack).then(|| at.machine.clone());
+        let to = Destination { machine: to.clone(), cause, back_to };
+        self.plan.commands.push(Command::Relocate { server: name.clone(), token: at.token, to, term: self.term });
+    }
+
+    /// Stops a server whose prerequisite is down or due to stop, and returns whether it did.
+    fn order_stop(&mut self, (name, server): Member<'_>) -> bool {
+        let Some(at) = server.assignment() else { return false };
+        if !server.is_staying() {
+            if let Some(dependent) = self.state.stop_blocker(name) {
+                self.wait(name, format!("waiting for {dependent} to stop first"));
+            }
+            return false;
+        }
+        let must_stop = self.state.prerequisites(name).iter().any(|(_, other)| !other.is_staying())
+            && self.state.pause_of(server).is_none();
+        if must_stop {
+            self.relocate((name, server), &at.machine, Cause::Dependency);
+        }
+        must_stop
+    }
+
+    /// Plans a server that has no machine. `home` is its group's machine, which the first placed member decides.
+    fn unassigned(&mut self, member: Member<'_>, home: &mut Option<MachineName>) {
+        if let Err(why) = self.try_start(member, home) {
+            self.wait(member.0, why);
+        }
+    }
+
+    fn try_start(&mut self, (name, server): Member<'_>, home: &mut Option<MachineName>) -> Result<(), String> {
+        let (state, term) = (self.state, self.term);
+        let (expired, is_sent) = match &server.placement {
+            Placement::Unplaced { next } => (None, next.is_some()),
+            Placement::Expired(expired) => (Some(expired), false),
+            Placement::Assigned(_) | Placement::Failed { .. } => return Ok(()),
+        };
+        let fence = self.proof((name, server))?;
+        let settle = || {
+            expired.map(|old| Command::Settle { server: name.clone(), token: old.token, fence: fence.clone(), term })
+        };
+        if server.wanted == Wanted::Stopped {
+            self.plan.commands.extend(settle());
+            return Ok(());
+        }
+        // A server that was sent somewhere was stopped only for that, so neither a pause nor old failures keep it down.
+        if let Some(pause) = state.pause_of(server).filter(|_| !is_sent) {
+            return Err(format!("paused: {}", pause.why));
+        }
+        if let (Some((why, left)), Some(_)) = (&self.brake, expired) {
+            self.plan.look_again(*left);
+            return Err(why.clone());
+        }
+        if let Some(why) = exhausted(state, server).or_else(|| poison(state, server)).filter(|_| !is_sent) {
+            self.plan.commands.push(settle().unwrap_or(Command::GiveUp { server: name.clone(), why, term }));
+            return Ok(());
+        }
+        if let Some(prerequisite) = state.start_blocker(name) {
+            // This wait may be long, and the server should not look unfenced meanwhile.
+            if let Some((old, proof)) = expired.filter(|old| old.fence.is_none()).zip(fence) {
+                self.plan.commands.push(Command::ProveDead { server: name.clone(), token: old.token, proof, term });
+            }
+            return Err(format!("waiting for {prerequisite} to run first"));
+        }
+        for member in state.group(name) {
+            self.proof(member).map_err(|why| format!("{} in its group: {why}", member.0))?;
+        }
+        let machine = self.pick((name, server), home.as_ref())?;
+        if let Some(member) = state.group_blocker(name, &machine) {
+            return Err(format!("waiting for {member} in its group to stop"));
+        }
+        self.back_off((name, server), &machine)?;
+        let session = state.machine(&machine).and_then(|machine| machine.session);
+        let session = session.ok_or_else(|| format!("{machine}: {}", Unfit::NotConnected))?;
+        self.load.give(state, &machine, name, server);
+        if home.replace(machine.clone()).is_none() {
+            self.load.reserve_group(state, &machine, name);
+        }
+        let (after, cause) = (server.last_token, cause(server));
+        self.plan.commands.push(Command::Assign(Assign {
+            server: name.clone(),
+            machine,
+            session,
+            after,
+            fence,
+            cause,
+            term,
+        }));
+        Ok(())
+    }
+
+    /// Returns the proof that an expired instance is dead, or why there is none yet.
+    fn proof(&mut self, (name, server): Member<'_>) -> Result<Option<FenceProof>, String> {
+        let Placement::Expired(expired) = &server.placement else { return Ok(None) };
+        match fenced(self.observed, self.now, name, server, expired) {
+            Fenced::Yes(proof) => Ok(Some(proof)),
+            Fenced::In(left) => {
+                self.plan.look_again(left);
+                Err(format!("waiting for the grace period: {} ms left", left.as_millis()))
+            }
+            Fenced::Never => {
+                Err(format!("the instance on {} is not fenced, and no grace period is set", expired.machine))
+            }
+        }
+    }
+
+    /// Returns the machine on which a server can start now.
+    fn pick(&mut self, (name, server): Member<'_>, home: Option<&MachineName>) -> Result<MachineName, String> {
+        let ranking = rank(self.state, &self.load, name, server);
+        let best = home.or(ranking.choice.fit.first());
+        let awaits = best.is_some_and(|machine| awaits_set(self.state, &server.spec, machine));
+        let most = self.state.policy().concurrent_starts;
+        if most > 0 && self.load.starting_besides(name, awaits) >= most {
+            self.plan.look_when_one_is_late(&self.load);
+            return Err(format!("the limit of {most} concurrent starts has been reached"));
+        }
+        if let Some(home) = home {
+            return match check_joining(self.state, &self.load, (name, server), home) {
+                Err(rejection) if !matches!(rejection.why, Unfit::FailedThere(_)) => {
+                    self.plan.look_when_one_is_late(&self.load);
+                    Err(format!("its group runs on {home}: {rejection}"))
+                }
+                _ => Ok(home.clone()),
+            };
+        }
+        if ranking.choice.unfit.values().any(|why| matches!(why, Unfit::Busy(_))) {
+            self.plan.look_when_one_is_late(&self.load);
+        }
+        // A server waits for a machine that was chosen for it. One that only had to leave takes any.
+        if let Placement::Unplaced { next: Some(next) } = &server.placement
+            && !matches!(next.cause, Cause::Drained | Cause::NetworkLost)
+            && let Some(why) = ranking.choice.unfit.get(&next.machine).filter(|why| why.is_passing())
+        {
+            return Err(format!("{}: {why}", next.machine));
+        }
+        best.cloned().ok_or_else(|| nowhere(ranking.reasons()))
+    }
+
+    fn back_off(&mut self, (name, server): Member<'_>, machine: &MachineName) -> Result<(), String> {
+        let Some(token) = backoff::failed_token(server) else { return Ok(()) };
+        let since = self.observed.expired.get(&(name.clone(), token)).copied().unwrap_or(self.now);
+        let delay = backoff::delay(self.state, server, machine);
+        let left = (since + delay).saturating_sub(self.now);
+        if left.is_zero() {
+            return Ok(());
+        }
+        self.plan.look_again(left);
+        Err(format!("it keeps failing: backing off for {} ms before trying {machine}", delay.as_millis()))
+    }
+}
