@@ -4,6 +4,7 @@ pub(crate) mod describe;
 pub(crate) mod explain;
 pub(crate) mod history;
 pub(crate) mod operation;
+mod position;
 pub(crate) mod prediction;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ use leaseward_state::config::rollout::{Pin, Rollout};
 use leaseward_state::config::{DriftedPath, SetStep, SyncState, Version};
 use leaseward_state::lease::{Lease, LeaseState};
 use leaseward_state::machine::Machine;
+use leaseward_state::network::{FaultyLink, Severity};
 use leaseward_state::policy::{Pause, Policy};
 use leaseward_state::server::{
     FailoverTarget, FenceEarned, HookStep, Placement, Readiness, Server, ServerStatus, Wanted,
@@ -139,6 +141,12 @@ pub(crate) fn status(status: &ServerStatus) -> (String, Option<u32>) {
     }
 }
 
+/// Returns the machine and the fault, if a server runs on a link that it should leave.
+pub(crate) fn link_outage<'a>(state: &'a State, server: &'a Server) -> Option<(&'a MachineName, FaultyLink<'a>)> {
+    let machine = &server.assignment()?.machine;
+    Some((machine, state.link_fault(machine, &server.spec).filter(|link| link.fault.severity() > Severity::Unproven)?))
+}
+
 /// Returns a pause as the API shows it.
 pub(crate) fn pause(pause: &Pause) -> model::Pause {
     model::Pause { reason: pause.why.clone(), until: pause.until.map(Into::into) }
@@ -182,6 +190,11 @@ pub fn server(state: &State, name: &ServerName, server: &Server) -> model::Serve
         }
         Placement::Expired(expired) => (format!("instance on {} is not proven dead yet", expired.machine), None),
         Placement::Failed { why } => (why.clone(), None),
+    };
+    let words = match (link_outage(state, server), state.start_blocker(name)) {
+        (Some((_, link)), _) => format!("{words}, but {link}"),
+        (_, Some(other)) if phase(server) == ServerPhase::Unplaced => format!("waiting for {other} to run first"),
+        _ => words,
     };
     let target = match &server.placement {
         Placement::Unplaced { next } => next.as_ref(),

@@ -194,6 +194,15 @@ fn warnings(state: &ClusterState, voters: &[Node], others: &[Node]) -> Vec<Strin
         warnings.push(format!("machine {name} is quarantined: {why}"));
     }
     for (name, server) in state.servers() {
+        if let Some((machine, link)) = view::link_outage(state, server) {
+            warnings.push(format!("server {name} may be unreachable on {machine}: {link}"));
+        }
+    }
+    for (machine, report) in state.network_reports() {
+        let faults = state.service_faults(machine, report).into_values().map(|link| link.to_string());
+        warnings.extend(faults.chain(report.alerts.clone()).map(|text| format!("machine {machine}: {text}")));
+    }
+    for (name, server) in state.servers() {
         if let Some(at) = server.assignment().filter(|at| at.fence.level == FenceLevel::F0) {
             warnings.push(format!(
                 "server {name} is on {}, which cannot guarantee to stop it in time (fence level F0)",
@@ -212,7 +221,11 @@ fn warnings(state: &ClusterState, voters: &[Node], others: &[Node]) -> Vec<Strin
             ServerPhase::Fencing => {
                 warnings.push(format!("server {name} is waiting for proof that its last instance is dead"));
             }
-            ServerPhase::Unplaced => warnings.push(format!("server {name} has no machine")),
+            phase @ (ServerPhase::Unplaced | ServerPhase::Fenced) => match state.start_blocker(name) {
+                Some(other) => warnings.push(format!("server {name} is waiting for {other} to run first")),
+                None if phase == ServerPhase::Unplaced => warnings.push(format!("server {name} has no machine")),
+                None => {}
+            },
             _ => {}
         }
     }

@@ -145,6 +145,11 @@ fn of_state(page: &mut Exposition, state: &ClusterState) {
     page.gauge("leaseward_leases", "Leases by state", labelled("state", leases));
     page.gauge("leaseward_servers", "Servers by phase", labelled("phase", servers));
     page.gauge("leaseward_machines", "Machines by state", labelled("state", machines));
+    let problems = state
+        .network_reports()
+        .map(|(machine, report)| state.service_faults(machine, report).len() + report.alerts.len());
+    let about = "Faulty service links, address conflicts and flushed network fences";
+    page.gauge("leaseward_network_problems", about, [("", problems.sum::<usize>())]);
     page.gauge(
         "leaseward_answers_kept",
         "Responses cached to deduplicate retries",

@@ -27,6 +27,7 @@ pub fn describe(recorded: &RecordedEvent) -> EventRecord {
         Event::MachineCordoned { .. }
         | Event::MachineRemoved { .. }
         | Event::MachineConfirmedDead { .. }
+        | Event::NetworkChanged { .. }
         | Event::MachineSuspected { .. } => of_machine(&recorded.event),
         Event::PolicyChanged { version } => {
             (format!("cluster policy updated to v{version}"), json!({ "event": "policy_changed", "version": version }))
@@ -112,6 +113,9 @@ fn of_machine(event: &Event) -> (String, Value) {
         Event::MachineSuspected { machine, suspected: false } => {
             (format!("{machine} is reachable again"), json!({ "event": "suspected", "suspected": false }))
         }
+        Event::NetworkChanged { machine, text, outage } => {
+            (format!("{machine}: {text}"), json!({ "event": "network", "outage": outage }))
+        }
         Event::MachineRemoved { machine } => (format!("{machine} removed"), json!({ "event": "removed" })),
         Event::MachineConfirmedDead { machine, by } => {
             (format!("{machine} confirmed dead by {by}"), json!({ "event": "confirmed_dead", "by": by }))
@@ -132,6 +136,9 @@ pub(crate) fn cause_word(cause: Cause) -> &'static str {
         Cause::Drained => "drained",
         Cause::FailedBack => "failed_back",
         Cause::RolledBack => "rolled_back",
+        Cause::NetworkLost => "network_lost",
+        Cause::Grouped => "grouped",
+        Cause::Dependency => "dependency",
     }
 }
 
@@ -305,6 +312,9 @@ fn of_server(event: &Event) -> (String, Value) {
             let text = match cause {
                 Cause::Restarted => format!("{server} is being restarted on {to}"),
                 Cause::Drained => format!("{server} is moving to {to} because its machine is draining"),
+                Cause::NetworkLost => format!("{server} is moving to {to} because its machine lost a service network"),
+                Cause::Grouped => format!("{server} is moving to {to} with its group"),
+                Cause::Dependency => format!("{server} is stopping until the servers in its `after` run again"),
                 Cause::FailedBack => format!("{server} is failing back to {to}"),
                 _ => format!("{server} is moving to {to}"),
             };

@@ -4,7 +4,7 @@
 //! Invariant: an explanation states only what those inputs show. It does not guess values that only the leader's clock
 //! knows, such as the remaining grace period, or anything that a machine never reported.
 
-use leaseward_failover::placement::{Choice, Load, choose};
+use leaseward_failover::placement::{Choice, Load, Ranking, rank};
 use leaseward_failover::plan::waits;
 use leaseward_state::lease::LeaseState;
 use leaseward_state::server::{Cause, Expired, Placement, Readiness, Server, ServerStatus, Wanted};
@@ -58,8 +58,9 @@ impl Explanation {
 
 /// Explains a server: why it is where it is, or why it does not run.
 pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: Option<&str>) -> Explanation {
-    let choice = choose(state, &Load::of(state), name, server);
-    let mut says = begin(state, "server", name.as_str(), sentence(name, server, &choice));
+    let ranking = rank(state, &Load::of(state), name, server);
+    let (choice, wait) = (&ranking.choice, waits(state).remove(name));
+    let mut says = begin(state, "server", name.as_str(), sentence(name, server, choice));
     match &server.placement {
         Placement::Assigned(assignment) => {
             says.because(match assignment.cause {
@@ -72,6 +73,9 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: 
                 Cause::Drained => "its previous machine was drained",
                 Cause::FailedBack => "its first candidate was available long enough for failback",
                 Cause::RolledBack => "the server failed to start on the target of a move",
+                Cause::NetworkLost => "its previous machine lost a service network",
+                Cause::Grouped => "the server moved with its group",
+                Cause::Dependency => "a server that it starts after was interrupted",
             });
             match &assignment.status {
                 ServerStatus::Unhealthy { why, .. } => says.because(format!("health check failed: {why}")),
@@ -80,10 +84,15 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: 
                 _ => {}
             }
             let cordon = state.machine(&assignment.machine).and_then(|machine| machine.cordoned.as_ref());
-            if cordon.is_some_and(|cordon| cordon.drains)
-                && let Some(why) = waits(state).get(name)
-            {
-                says.because(format!("{} is draining, but the server cannot move: {why}", assignment.machine));
+            if let Some((machine, link)) = view::link_outage(state, server) {
+                says.because(format!("clients may not reach it on {machine}: {link}"));
+            }
+            match wait {
+                Some(why) if server.is_staying() && cordon.is_some_and(|cordon| cordon.drains) => {
+                    says.because(format!("{} is draining, but the server cannot move: {why}", assignment.machine));
+                }
+                Some(why) => says.because(why),
+                None => {}
             }
             if assignment.restarts > 0 {
                 says.because(format!("in-place restarts under this token: {}", assignment.restarts));
@@ -92,7 +101,13 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: 
         Placement::Unplaced { .. } if server.wanted == Wanted::Stopped => {
             says.because("an operator stopped the server");
         }
-        Placement::Unplaced { .. } => unplaced(&mut says, &choice, leader),
+        Placement::Unplaced { .. } => match wait {
+            // A pause and the unfit machines are listed below.
+            Some(why) if leader.is_some() && state.pause_of(server).is_none() && !choice.fit.is_empty() => {
+                says.because(why)
+            }
+            _ => unplaced(&mut says, choice, leader),
+        },
         Placement::Expired(expired) => ended(&mut says, server, expired, leader),
         Placement::Failed { why } => says.because(why.as_str()),
     }
@@ -116,8 +131,9 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: 
         );
         says.fact(&failure.machine, text);
     }
-    places(&mut says, server, &choice);
-    server_hints(&mut says, name, server, &choice);
+    relations(&mut says, state, name, server);
+    places(&mut says, server, &ranking);
+    server_hints(&mut says, state, name, server, choice);
     says
 }
 
@@ -234,8 +250,31 @@ fn suspicion(says: &mut Explanation, state: &State, server: &Server) {
     }
 }
 
+/// Lists the related servers, and the network alerts of the server's machine.
+fn relations(says: &mut Explanation, state: &State, name: &ServerName, server: &Server) {
+    let related = [
+        ("shares its machine", state.group(name)),
+        ("starts before it", state.prerequisites(name)),
+        ("starts after it", state.dependents(name)),
+    ];
+    for (relation, others) in related {
+        for (other, found) in others.into_iter().filter(|(other, _)| *other != name) {
+            let place = found.assignment().map_or_else(String::new, |at| format!(" on {}", at.machine));
+            says.fact(other, format!("{relation}; {}{place}", view::phase(found).as_str()));
+        }
+    }
+    if let Some(other) = state.start_blocker(name).filter(|_| server.assignment().is_none()) {
+        says.hint(format!("leaseward explain server/{other}"), "see why this prerequisite is not running");
+    }
+    let at = server.assignment().map(|at| &at.machine).filter(|_| !server.spec.addresses.is_empty());
+    if let Some((machine, report)) = state.network_reports().find(|(machine, _)| Some(*machine) == at) {
+        report.alerts.iter().for_each(|alert| says.fact(machine, alert));
+    }
+}
+
 /// What each machine is to the server.
-fn places(says: &mut Explanation, server: &Server, choice: &Choice) {
+fn places(says: &mut Explanation, server: &Server, ranking: &Ranking) {
+    let choice = &ranking.choice;
     let runs_at = match &server.placement {
         Placement::Assigned(assignment) => Some(&assignment.machine),
         _ => None,
@@ -245,12 +284,12 @@ fn places(says: &mut Explanation, server: &Server, choice: &Choice) {
             says.fact(machine, "eligible");
         }
     }
-    for (machine, why) in choice.unfit.iter().filter(|(machine, _)| Some(*machine) != runs_at) {
+    for (machine, why) in ranking.reasons().filter(|(machine, _)| Some(*machine) != runs_at) {
         says.fact(machine, format!("not eligible: {why}"));
     }
 }
 
-fn server_hints(says: &mut Explanation, name: &ServerName, server: &Server, choice: &Choice) {
+fn server_hints(says: &mut Explanation, state: &State, name: &ServerName, server: &Server, choice: &Choice) {
     match &server.placement {
         Placement::Failed { .. } => {
             says.hint(format!("leaseward server start {name}"), "clear its failures and retry");
@@ -260,7 +299,9 @@ fn server_hints(says: &mut Explanation, name: &ServerName, server: &Server, choi
         }
         Placement::Unplaced { .. } => {
             for (machine, why) in &choice.unfit {
-                if matches!(why, leaseward_failover::placement::Unfit::Cordoned(_)) {
+                if matches!(why, leaseward_failover::placement::Unfit::Cordoned(_))
+                    && state.machine(machine).is_some_and(|machine| machine.cordoned.is_some())
+                {
                     says.hint(format!("leaseward machine resume {machine}"), "allow servers on the machine again");
                 }
             }

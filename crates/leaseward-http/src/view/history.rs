@@ -4,21 +4,28 @@
 
 use leaseward_failover::plan::was_lost_with_most;
 use leaseward_state::event::RecordedEvent;
-use leaseward_state::server::{FenceProof, ServerStatus, Wanted};
+use leaseward_state::server::{Cause, FenceProof, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, ServerName, State, UnixMillis};
 
 use crate::model::{Duration, History, Incident, Phase};
 use crate::view;
 use crate::view::describe::{cause_word, describe, proof};
+use crate::view::position::Position;
 
 /// Returns the interruptions of a server that the ledger remembers, oldest first.
 pub(crate) fn of(state: &State, name: &ServerName) -> History {
-    let (mut items, mut open, mut at) = (Vec::new(), None::<OpenIncident>, None::<MachineName>);
+    let mut position = Position::initial(state, name);
+    let (mut items, mut open, mut at) = (Vec::new(), None::<OpenIncident>, position.machine.cloned());
     let mut is_wanted = true;
+    let mut link_outage = None;
     // What others did while its machine was not heard, and nothing was lost yet.
     let mut early: Vec<&RecordedEvent> = Vec::new();
     for recorded in state.ledger() {
+        position.advance(name, &recorded.event);
         match &recorded.event {
+            Event::NetworkChanged { machine, outage: true, .. } if Some(machine) == at.as_ref() => {
+                link_outage = Some(recorded)
+            }
             Event::MachineSuspected { machine, suspected } if Some(machine) == at.as_ref() => {
                 early.clear();
                 early.extend(suspected.then_some(recorded));
@@ -40,13 +47,22 @@ pub(crate) fn of(state: &State, name: &ServerName) -> History {
             }
             Event::ServerRemoved { .. } => (open, is_wanted) = (None, true),
             _ if !is_wanted => {}
+            event if open.is_none() && position.is_idle_move(event) => {}
             event => {
+                let is_link_lost = matches!(event, Event::ServerMoving { cause: Cause::NetworkLost, .. });
+                if is_link_lost || matches!(event, Event::ServerExpired { .. }) {
+                    // The failure interrupts the server, not the move that had not begun yet.
+                    open = open.filter(|open| open.broken.is_some());
+                }
                 let mut incident = open.take().or_else(|| {
                     let mut begun = OpenIncident::begin(recorded, at.as_ref())?;
                     begun.is_longer = begun.silent_ms.is_some() && was_lost_with_most(state, recorded.at);
                     begun.take_early(&early);
                     Some(begun)
                 });
+                if let Some(incident) = incident.as_mut().filter(|_| is_link_lost) {
+                    incident.blame_link(link_outage);
+                }
                 let ended = incident.as_mut().is_some_and(|incident| incident.take(recorded));
                 match incident {
                     Some(incident) if ended => items.push(incident.close(name)),
@@ -54,6 +70,7 @@ pub(crate) fn of(state: &State, name: &ServerName) -> History {
                 }
                 if let Event::ServerAssigned { machine, .. } = event {
                     early.clear();
+                    link_outage = None;
                     at = Some(machine.clone());
                 }
             }
@@ -131,6 +148,19 @@ impl OpenIncident {
         }
     }
 
+    /// Attributes the incident to a link, even if a health check noticed the outage first.
+    fn blame_link(&mut self, report: Option<&RecordedEvent>) {
+        cause_word(Cause::NetworkLost).clone_into(&mut self.incident.cause);
+        let Some(report) = report else { return };
+        self.began = self.began.min(report.at);
+        (self.incident.began, self.broken, self.is_told) = (self.began.into(), Some(self.began), true);
+        self.phase("link", report.at, describe(report).text);
+        self.incident.phases.sort_by_key(|phase| phase.at.unix_millis());
+        for phase in &mut self.incident.phases {
+            phase.after = Duration::from_millis(phase.at.unix_millis().abs_diff(self.incident.began.unix_millis()));
+        }
+    }
+
     fn phase(&mut self, name: &str, at: UnixMillis, text: String) {
         let after = Duration::from_millis(at.0.saturating_sub(self.began.0));
         self.incident.phases.push(Phase { name: name.to_owned(), at: at.into(), after, text });
@@ -151,7 +181,9 @@ impl OpenIncident {
             Event::ServerAssigned { machine, fence, .. } => {
                 if let Some(how @ FenceProof::Grace(ms)) = fence {
                     self.grace_ms = *ms;
-                    self.phase("fenced", at, format!("instance fenced: {}", proof(how)));
+                    if self.incident.phases.last().is_none_or(|last| last.name != "fenced") {
+                        self.phase("fenced", at, format!("instance fenced: {}", proof(how)));
+                    }
                 }
                 self.decided.get_or_insert(at);
                 self.incident.to = Some(machine.to_string());

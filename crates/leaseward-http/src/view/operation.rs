@@ -8,11 +8,12 @@ use std::cell::LazyCell;
 
 use leaseward_failover::plan::waits;
 use leaseward_state::event::RecordedEvent;
-use leaseward_state::server::{Cause, Placement, ServerStatus, Wanted};
+use leaseward_state::server::{Cause, Placement, Server, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, Revision, ServerName, State, UnixMillis};
 
 use crate::model::{Duration, Operation, OperationPhase, OperationStep, OperationWait};
 use crate::view::describe::describe;
+use crate::view::position::Position;
 
 /// The action that an operation performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,6 +101,13 @@ fn find(state: &State, id: Revision) -> Option<Operation> {
     let mut events = state.events_after(before)?.take_while(|recorded| recorded.revision == id);
     let (request, asked) = events.find_map(|recorded| Some((recorded, Action::of(&recorded.event)?)))?;
     let mut story = Progress { steps: vec![step(request)], ..Progress::default() };
+    // Later events say nothing about a request that changed nothing.
+    let was_so = match asked {
+        Action::Start(server) | Action::Move(server, _) => Position::after(state, server, id).is_settled(),
+        Action::Stop(server) => Position::after(state, server, id).machine.is_none(),
+        Action::Restart(..) | Action::Drain(_) => false,
+    };
+    story.end = was_so.then(|| (OperationPhase::Done, String::new()));
     for recorded in state.events_after(id)? {
         if story.end.is_some() {
             break;
@@ -281,11 +289,17 @@ fn is_so(state: &State, asked: Action<'_>) -> bool {
             matches!(placement(server), Some(Placement::Unplaced { next: Some(next) }) if next.machine == *to)
         }
         Action::Move(server, to) | Action::Restart(server, to) => runs(server).as_ref() == Some(to),
-        Action::Drain(machine) => !state.servers().any(|(_, server)| match &server.placement {
+        Action::Drain(machine) => !state.servers().any(|(name, server)| match &server.placement {
             Placement::Assigned(at) => at.machine == *machine || (at.cause == Cause::Drained && !at.ready),
             Placement::Expired(expired) => expired.machine == *machine,
             Placement::Unplaced { next } => {
-                server.wanted == Wanted::Running && next.as_ref().is_some_and(|next| next.cause == Cause::Drained)
+                // A server whose prerequisite needs an operator will not start as part of the drain.
+                let is_off = |other: &Server| {
+                    other.wanted == Wanted::Stopped || matches!(other.placement, Placement::Failed { .. })
+                };
+                server.wanted == Wanted::Running
+                    && next.as_ref().is_some_and(|next| next.cause == Cause::Drained)
+                    && !state.prerequisites(name).iter().any(|(_, other)| is_off(other))
             }
             Placement::Failed { .. } => false,
         }),

@@ -338,3 +338,22 @@ async fn what_is_not_as_usual_is_a_warning() {
     assert!(warnings().await.contains("server pay: exited; cleanup is stuck at unmount: /srv is busy"));
     assert_eq!(cluster.get("/v1/servers/pay").await.ok(200)["phase"], "stuck");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_that_interrupts_nothing_does_not_claim_the_next_failover() {
+    for request in ["move?to=m1", "failback", "start", "move?to=m2"] {
+        let (cluster, first, second, token) = running().await;
+        let operation = ask(cluster.request("POST", &format!("/v1/servers/pay/{request}"))).await.ok(202);
+        let pending = cluster.get("/v1/servers/pay/history").await.ok(200);
+        assert_eq!(texts(&pending, "items", "cause").len(), usize::from(request == "move?to=m2"), "{request}");
+        let close = Command::CloseSessions { sessions: vec![first], term: cluster.nodes[0].leading().unwrap() };
+        cluster.nodes[0].propose_internal(close.into()).await.unwrap();
+        let next = assign(&cluster, "pay", ("m2", second), Some(token.0), Some(FenceProof::Grace(100))).await;
+        says(&cluster, next, ServerStatus::Running { pid: 8 }).await;
+        let history = cluster.get("/v1/servers/pay/history").await.ok(200);
+        assert_eq!(texts(&history, "items", "cause"), ["machine_lost"], "{request}");
+        let later = cluster.get(&format!("/v1/operations/{}", operation["id"].as_str().unwrap())).await.ok(200);
+        assert_eq!(later["phase"], "done", "{request}");
+        assert!(operation["phase"] != "done" || later == operation, "{later}");
+    }
+}

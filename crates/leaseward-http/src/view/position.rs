@@ -1,0 +1,79 @@
+//! Follows a server through the event history, to recognise requests that asked for what was already the case.
+
+use leaseward_state::server::{Cause, Placement, ServerStatus, Wanted};
+use leaseward_state::{Event, MachineName, Revision, ServerName, State};
+
+/// Where a server was at some point of the history.
+#[derive(Default)]
+pub(super) struct Position<'a> {
+    /// The machine of its instance, if it had one.
+    pub(super) machine: Option<&'a MachineName>,
+    is_running: bool,
+    is_leaving: bool,
+}
+
+impl<'a> Position<'a> {
+    /// Returns the position before the oldest kept event, which may be later than the server's assignment.
+    pub(super) fn initial(state: &'a State, name: &ServerName) -> Self {
+        let is_running = |status: &_| matches!(status, ServerStatus::Running { .. });
+        let first = state.ledger().find_map(|recorded| match &recorded.event {
+            Event::ServerAssigned { server, .. } if server == name => Some((None, false)),
+            Event::ServerReported { server, machine, status, .. } if server == name => {
+                let was_starting = matches!(status, ServerStatus::Preparing { .. } | ServerStatus::Starting { .. });
+                Some((Some(machine), !was_starting && !is_running(status)))
+            }
+            Event::ServerExpired { server, machine, .. } | Event::ServerStopped { server, machine, .. }
+                if server == name =>
+            {
+                Some((Some(machine), true))
+            }
+            _ => None,
+        });
+        let (machine, is_running) = first.unwrap_or_else(|| match state.server(name).map(|server| &server.placement) {
+            Some(Placement::Assigned(at)) => (Some(&at.machine), is_running(&at.status)),
+            Some(Placement::Expired(expired)) => (Some(&expired.machine), false),
+            _ => (None, false),
+        });
+        Self { machine, is_running, is_leaving: false }
+    }
+
+    /// Returns the position directly after an entry.
+    pub(super) fn after(state: &'a State, name: &ServerName, revision: Revision) -> Self {
+        let mut position = Self::initial(state, name);
+        for recorded in state.ledger().take_while(|recorded| recorded.revision <= revision) {
+            position.advance(name, &recorded.event);
+        }
+        position
+    }
+
+    pub(super) fn advance(&mut self, name: &ServerName, event: &'a Event) {
+        match event {
+            Event::ServerAssigned { server, machine, .. } if server == name => {
+                *self = Self { machine: Some(machine), ..Self::default() }
+            }
+            Event::ServerReported { server, status, .. } if server == name => {
+                self.is_running = matches!(status, ServerStatus::Running { .. })
+            }
+            Event::ServerStopped { server, .. } | Event::ServerFenced { server, .. } if server == name => {
+                *self = Self::default()
+            }
+            Event::ServerExpired { server, .. } | Event::ServerWanted { server, wanted: Wanted::Stopped }
+                if server == name =>
+            {
+                self.is_leaving = true
+            }
+            Event::ServerMoving { server, .. } if server == name && !self.is_idle_move(event) => self.is_leaving = true,
+            _ => {}
+        }
+    }
+
+    /// Returns whether the event is a move that stops no instance.
+    pub(super) fn is_idle_move(&self, event: &Event) -> bool {
+        matches!(event, Event::ServerMoving { to, cause: Cause::Moved, .. } if self.machine.is_none_or(|at| at == to))
+    }
+
+    /// Returns whether the server was running, with no stop ahead.
+    pub(super) fn is_settled(&self) -> bool {
+        self.is_running && !self.is_leaving
+    }
+}
