@@ -151,6 +151,8 @@ pub(crate) struct Machine {
     pub(crate) watchdog_timeout: DurationSetting,
     /// Interfaces of floating addresses by subnet.
     pub(crate) interfaces: BTreeMap<String, String>,
+    /// The gateway to probe, by interface.
+    pub(crate) gateways: BTreeMap<String, std::net::IpAddr>,
     /// Sockets and proofs of running servers; best on a tmpfs.
     pub(crate) run_dir: Option<PathBuf>,
     /// Parent directory of config sets.
@@ -178,6 +180,7 @@ impl Default for Machine {
             watchdog: None,
             watchdog_timeout: DurationSetting(Duration::from_secs(10)),
             interfaces: BTreeMap::new(),
+            gateways: BTreeMap::new(),
             run_dir: None,
             config_dir: None,
             targets: BTreeMap::new(),

@@ -11,9 +11,10 @@
 //! - A lifetime exceeds the server's deadline by at most the kernel's one-second granularity.
 //! - Nothing is announced after the server's deadline or the release of the address.
 //!
-//! Out of scope: clouds that ignore announcements (use a hook); link carrier loss, which makes a probe find no holder;
-//! and two machines probing at once, which the lease rules out.
+//! Out of scope: clouds that ignore announcements (use a hook), and two machines probing at once, which the lease
+//! rules out.
 
+mod alerts;
 mod announcer;
 mod claim;
 mod connections;
@@ -21,6 +22,9 @@ mod error;
 mod frame;
 pub(crate) mod inspect;
 mod link;
+mod link_health;
+mod monitor;
+mod neighbours;
 mod netlink;
 mod nft;
 mod record;
@@ -35,6 +39,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use leaseward_state::name::ServerName;
 use leaseward_state::server::FloatingAddress;
+use tokio::sync::Notify;
 use tokio::task::{AbortHandle, spawn_blocking};
 
 use announcer::AnnounceGate;
@@ -61,6 +66,8 @@ struct Inner {
     records: Records,
     subnets: Vec<Subnet>,
     state: Mutex<State>,
+    /// Wakes the monitor.
+    changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -73,6 +80,9 @@ struct State {
     connections: BTreeMap<ServerName, Vec<Connection>>,
     /// When nobody answered to an address last, of those that are kept an eye on.
     free: BTreeMap<IpAddr, BootInstant>,
+    alerts: BTreeMap<alerts::Subject, alerts::Alert>,
+    /// The interfaces whose gateways do not answer.
+    silent_gateways: BTreeSet<String>,
 }
 
 /// An address that this machine has claimed.
@@ -104,7 +114,8 @@ impl Addresses {
             subnet
         };
         let subnets = interfaces.iter().filter_map(subnet).collect();
-        let inner = Inner { records: Records::new(record_dir), subnets, state: Mutex::default() };
+        let inner =
+            Inner { records: Records::new(record_dir), subnets, state: Mutex::default(), changed: Notify::new() };
         Self { inner: Arc::new(inner) }
     }
 
@@ -243,10 +254,11 @@ impl Addresses {
             return Ok(false);
         };
         self.let_go(ip);
-        if record.network_fence
-            && let Err(error) = nft::close(ip).await
-        {
-            tracing::warn!(%ip, %error, "failed to block the address in the network fence");
+        if record.network_fence {
+            match nft::close(ip).await {
+                Ok(was_missing) => self.note_fence(was_missing),
+                Err(error) => tracing::warn!(%ip, %error, "failed to block the address in the network fence"),
+            }
         }
         let was_here = remove_and_prove(ip).await?;
         if record.network_fence
@@ -275,11 +287,13 @@ impl Addresses {
         let new = HeldAddress { record: record.clone(), gate: Arc::new(AnnounceGate::closed()), herald: None };
         let holding = state.holdings.entry(record.ip).or_insert(new);
         holding.record = record;
+        self.inner.changed.notify_one();
         Arc::clone(&holding.gate)
     }
 
     fn let_go(&self, ip: IpAddr) {
         let holding = self.state().holdings.remove(&ip);
+        self.inner.changed.notify_one();
         if let Some(holding) = holding {
             holding.gate.close();
             if let Some(herald) = holding.herald {

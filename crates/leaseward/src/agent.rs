@@ -10,6 +10,7 @@ mod config;
 pub(crate) mod drain_slots;
 mod hand_over;
 mod handle;
+mod network;
 pub(crate) mod queries;
 pub mod readiness;
 pub(crate) mod reconcile;
@@ -18,6 +19,7 @@ pub(crate) mod resume;
 pub(crate) mod session;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -117,6 +119,7 @@ pub struct Agent {
     events: mpsc::Receiver<NodeEvent>,
     profile: MachineProfile,
     requests: Arc<Requests>,
+    gateways: BTreeMap<String, IpAddr>,
 }
 
 impl Agent {
@@ -172,8 +175,15 @@ impl Agent {
             };
             info!(machine = %config.machine, fence = %profile.fence, adopted = adopted.len(), "agent started");
             let requests = Arc::new(Requests::new(Arc::clone(&config.readiness)));
-            Ok((Self { config, client, boot_id, run_mark, supervisor, events, profile, requests }, adopted))
+            let gateways = BTreeMap::new();
+            Ok((Self { config, client, boot_id, run_mark, supervisor, events, profile, requests, gateways }, adopted))
         })
+    }
+
+    /// Sets the gateway to probe on each interface. Floating addresses leave an interface whose gateway does not answer.
+    #[must_use]
+    pub fn with_gateways(self, gateways: BTreeMap<String, IpAddr>) -> Self {
+        Self { gateways, ..self }
     }
 
     /// Returns a handle for use while [`Agent::run`] runs.
@@ -247,6 +257,10 @@ impl Agent {
         stop: &CancellationToken,
     ) {
         let mut told = BTreeMap::new();
+        let (publish, network) = watch::channel(None);
+        let mut monitor = JoinSet::new();
+        monitor.spawn(network::monitor(self.supervisor.addresses().clone(), self.gateways.clone(), publish));
+        let inherited = SavedSession::load(&self.memory_path(), &self.boot_id).map(|saved| saved.session());
         let (specs, session) = loop {
             let (keeper, incarnation) = tokio::select! {
                 session = self.session(&mut adopted, reports) => session,
@@ -256,6 +270,10 @@ impl Agent {
                     break (adopted.into_iter().map(|server| (server.server, server.spec)).collect(), None);
                 }
             };
+            let (client, machine, session) = (self.client.another(), self.config.machine.clone(), keeper.session());
+            let mut reporter = JoinSet::new();
+            reporter
+                .spawn(network::Reporter { client, machine, session }.run(network.clone(), inherited == Some(session)));
             let serving = Serving {
                 config: &self.config,
                 client: &self.client,

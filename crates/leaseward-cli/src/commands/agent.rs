@@ -102,16 +102,19 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
             sleep(AGENT_STOPS_WITHIN).await;
         };
         tokio::select! {
-                    opened = opening => {
-                        let (agent, adopted) = opened.expect("opening the agent does not panic")?;
-                        if voter.is_none() { tasks.spawn(enrolment::keep_current(client.clone(), tls.clone())); }
-        tasks.spawn(book.keep(client));
-                        handle = Some(agent.handle());
-                        let stop = stop.clone();
-                        machine = Some(tokio::spawn(async move { agent.run(adopted, stop).await }));
-                    }
-                    () = late => warn!("shutdown requested before the agent finished starting"),
+            opened = opening => {
+                let (agent, adopted) = opened.expect("opening the agent does not panic")?;
+                let agent = agent.with_gateways(settings.machine.gateways.clone());
+                if voter.is_none() {
+                    tasks.spawn(enrolment::keep_current(client.clone(), tls.clone()));
                 }
+                tasks.spawn(book.keep(client));
+                handle = Some(agent.handle());
+                let stop = stop.clone();
+                machine = Some(tokio::spawn(async move { agent.run(adopted, stop).await }));
+            }
+            () = late => warn!("shutdown requested before the agent finished starting"),
+        }
     }
     if tls.credentials().is_some()
         && let Err(error) = credentials::protect_data(&settings)

@@ -65,7 +65,8 @@ impl Addresses {
         };
         self.record(&record, releases)?;
         let fenced: Vec<IpAddr> = record.network_fence.then_some(ip).into_iter().collect();
-        if let Err(error) = lend(&[AddressAssignment { ip, interface: link.index, is_new }], &fenced, until).await {
+        if let Err(error) = lend(self, &[AddressAssignment { ip, interface: link.index, is_new }], &fenced, until).await
+        {
             let is_foreign = is_new && errno(&error) == Some(libc::EEXIST);
             if is_new {
                 self.undo(&record, is_foreign).await;
@@ -121,7 +122,7 @@ impl Addresses {
                 fenced.push(ip);
             }
         }
-        lend(&loans, &fenced, until).await?;
+        lend(self, &loans, &fenced, until).await?;
         for loan in &loans {
             let Some(holding) = held.iter().find(|holding| holding.record.ip == loan.ip) else { continue };
             holding.gate.open_until(until);
@@ -196,7 +197,12 @@ struct AddressAssignment {
 
 /// Gives addresses their lifetimes, the fence first. The kernel counts from their arrival, so they are shorter by what
 /// the way may take, and what took longer is handed over again, shorter still.
-async fn lend(loans: &[AddressAssignment], fenced: &[IpAddr], until: BootInstant) -> Result<(), AddressError> {
+async fn lend(
+    owner: &Addresses,
+    loans: &[AddressAssignment],
+    fenced: &[IpAddr],
+    until: BootInstant,
+) -> Result<(), AddressError> {
     let (mut loans, mut allowance) = (loans.to_vec(), ADDRESS_HANDOVER_MAX);
     while let Some(first) = loans.first() {
         let asked = BootInstant::now();
@@ -205,7 +211,7 @@ async fn lend(loans: &[AddressAssignment], fenced: &[IpAddr], until: BootInstant
             return Err(AddressError::Late { ip: first.ip });
         }
         if !fenced.is_empty() {
-            nft::allow(fenced, left).await?;
+            owner.note_fence(nft::allow(fenced, left).await?);
         }
         let round = loans.clone();
         let lent = blocking(move || hand_over_all(&round, left)).await;

@@ -15,6 +15,7 @@ const NOBODY: Mac = Mac([0; 6]);
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
+const SOURCE_LINK_ADDRESS: u8 = 1;
 const TARGET_LINK_ADDRESS: u8 = 2;
 
 /// Length of an Ethernet header, of an IPv6 header, and of a solicitation without options.
@@ -37,8 +38,30 @@ impl fmt::Display for Mac {
 pub(super) fn probe(own: Mac, ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => arp(own, 1, Ipv4Addr::UNSPECIFIED, NOBODY, ip),
-        IpAddr::V6(ip) => solicitation(own, ip),
+        IpAddr::V6(ip) => solicitation(own, Ipv6Addr::UNSPECIFIED, ip),
     }
+}
+
+/// Returns an ordinary request for the hardware address of `ip`; none if the families differ.
+pub(super) fn query(own: Mac, source: IpAddr, ip: IpAddr) -> Option<Vec<u8>> {
+    match (source, ip) {
+        (IpAddr::V4(source), IpAddr::V4(ip)) => Some(arp(own, 1, source, NOBODY, ip)),
+        (IpAddr::V6(source), IpAddr::V6(ip)) => Some(solicitation(own, source, ip)),
+        _ => None,
+    }
+}
+
+/// Returns the sender of an ARP frame.
+pub(super) fn arp_claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
+    let ip: [u8; 4] = frame.get(28..32)?.try_into().ok()?;
+    Some((ip.into(), arp_sender(frame, ip.into())?))
+}
+
+/// Returns the target of an ICMPv6 message that is a neighbour advertisement with a hardware address.
+pub(super) fn advertised_claim(message: &[u8]) -> Option<(IpAddr, Mac)> {
+    let ip: [u8; 16] = message.get(8..NEIGHBOUR)?.try_into().ok()?;
+    let is_one = message[0] == ADVERTISEMENT && message.get(NEIGHBOUR..NEIGHBOUR + 2)? == [TARGET_LINK_ADDRESS, 1];
+    is_one.then_some((ip.into(), mac_at(message, NEIGHBOUR + 2)?))
 }
 
 /// Returns the frames that tell everybody that `own` has `ip` now.
@@ -78,13 +101,17 @@ fn arp_sender(frame: &[u8], ip: Ipv4Addr) -> Option<Mac> {
     (of_ethernet && frame.get(28..32)? == ip.octets()).then_some(mac_at(frame, 22)?)
 }
 
-/// As in duplicate address detection: from nobody, so that the holder answers to all.
-fn solicitation(own: Mac, ip: Ipv6Addr) -> Vec<u8> {
+/// With an unspecified source, as in duplicate address detection, the holder answers to all nodes.
+fn solicitation(own: Mac, source: Ipv6Addr, ip: Ipv6Addr) -> Vec<u8> {
     let [.., a, b, c] = ip.octets();
     let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
     let mut message = vec![SOLICITATION, 0, 0, 0, 0, 0, 0, 0];
     message.extend(ip.octets());
-    neighbour(own, Mac([0x33, 0x33, 0xff, a, b, c]), Ipv6Addr::UNSPECIFIED, group, message)
+    if !source.is_unspecified() {
+        message.extend([SOURCE_LINK_ADDRESS, 1]);
+        message.extend(own.0);
+    }
+    neighbour(own, Mac([0x33, 0x33, 0xff, a, b, c]), source, group, message)
 }
 
 fn advertisement(own: Mac, ip: Ipv6Addr) -> Vec<u8> {

@@ -25,7 +25,11 @@ pub(crate) fn address(
     let links = Links::read().map_err(failed("list the machine's addresses"))?;
     let subnets: Vec<_> = interfaces.iter().filter_map(|(subnet, name)| Subnet::parse(subnet, name)).collect();
     let link = links.choose(ip, address.interface.as_deref(), &subnets)?;
-    Ok(Inspection { interface: link.name.clone(), running: link.running, in_subnet: links.in_subnet(&link.name, ip) })
+    Ok(Inspection {
+        interface: link.name.clone(),
+        running: link.fault.is_none(),
+        in_subnet: links.in_subnet(&link.name, ip),
+    })
 }
 
 /// Returns whether `text` is a valid key of `machine.interfaces`.

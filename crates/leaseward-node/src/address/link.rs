@@ -7,12 +7,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 
+use leaseward_state::network::{LinkFault, Route};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::{LinkAddr, SockaddrStorage};
 
 use super::error::AddressError;
 use super::frame::Mac;
+use super::link_health::Observation;
 
 /// An interface.
 #[derive(Debug, Clone)]
@@ -23,8 +25,8 @@ pub(super) struct Link {
     pub(super) place: LinkAddr,
     /// None where there are no neighbours to ask or tell: the loopback, and what has no ARP.
     pub(super) mac: Option<Mac>,
-    /// Whether it is up and has a carrier.
-    pub(super) running: bool,
+    /// None if it is up and has a carrier.
+    pub(super) fault: Option<LinkFault>,
 }
 
 impl Link {
@@ -60,14 +62,47 @@ impl Links {
                 let quiet = entry.flags.intersects(InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_NOARP);
                 let mac = place.addr().filter(|_| !quiet && place.halen() == 6).map(Mac);
                 let index = u32::try_from(place.ifindex()).unwrap_or_default();
-                let running = entry.flags.contains(InterfaceFlags::IFF_RUNNING);
-                read.links.insert(interface.clone(), Link { name: interface, index, place: *place, mac, running });
+                // The kernel may take a second to clear IFF_RUNNING after IFF_LOWER_UP.
+                let has_carrier = entry.flags.contains(InterfaceFlags::IFF_RUNNING | InterfaceFlags::IFF_LOWER_UP);
+                let fault = match entry.flags.contains(InterfaceFlags::IFF_UP) {
+                    true => (!has_carrier).then_some(LinkFault::NoCarrier),
+                    false => Some(LinkFault::Down),
+                };
+                read.links.insert(interface.clone(), Link { name: interface, index, place: *place, mac, fault });
             } else if let Some(ip) = entry.address.as_ref().and_then(ip_of) {
                 let prefix = entry.netmask.as_ref().and_then(ip_of).map_or(128, ones);
                 read.assigned.push(Assigned { ip, prefix, interface });
             }
         }
         Ok(read)
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&Link> {
+        self.links.get(name)
+    }
+
+    pub(super) fn has_mac(&self, mac: Mac) -> bool {
+        self.links.values().any(|link| link.mac == Some(mac))
+    }
+
+    /// Returns the address from which an interface reaches a neighbour. It is never a floating address.
+    pub(super) fn source(&self, interface: &str, to: IpAddr) -> Option<IpAddr> {
+        let own = self.assigned.iter().filter(|own| own.interface == interface && own.prefix < bits(own.ip));
+        Some(own.filter(|own| own.ip.is_ipv4() == to.is_ipv4()).min_by_key(|own| !Subnet::of(own).contains(to))?.ip)
+    }
+
+    /// Returns each interface's state and subnets, without the link-local one that they all share.
+    pub(super) fn observe(&self) -> BTreeMap<String, Observation> {
+        let observe = |link: &Link| Observation { index: link.index, fault: link.fault, ..Observation::default() };
+        let mut all: BTreeMap<_, _> = self.links.iter().map(|(name, link)| (name.clone(), observe(link))).collect();
+        for own in self.assigned.iter().filter(|own| own.prefix < bits(own.ip)) {
+            if !matches!(own.ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+                && let Some(link) = all.get_mut(&own.interface)
+            {
+                link.subnets.push(Subnet::of(own).route());
+            }
+        }
+        all
     }
 
     /// Returns the interfaces that have `ip`, whatever its prefix.
@@ -125,6 +160,10 @@ impl Subnet {
         (prefix <= bits(network)).then(|| Self { network, prefix, interface: interface.to_owned() })
     }
 
+    pub(super) fn route(&self) -> Route {
+        Route { network: self.network, prefix: self.prefix, interface: self.interface.clone(), lost: false }
+    }
+
     fn of(assigned: &Assigned) -> Self {
         Self { network: assigned.ip, prefix: assigned.prefix, interface: assigned.interface.clone() }
     }
@@ -157,7 +196,7 @@ fn ones(mask: IpAddr) -> u8 {
     number(mask).count_ones() as u8
 }
 
-fn bits(ip: IpAddr) -> u8 {
+pub(super) fn bits(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 32 } else { 128 }
 }
 

@@ -1,4 +1,4 @@
-//! Netlink requests to add an address, change its lifetime and remove it.
+//! Netlink requests to add an address, change its lifetime and remove it, and a subscription to link events.
 //!
 //! The messages are encoded here because only three are needed and a netlink crate brings about thirty dependencies. A
 //! call blocks for tens of microseconds, or longer while another process reconfigures the network.
@@ -10,12 +10,44 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::errno::Errno;
-use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket};
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, sendto, socket,
+};
+use tokio::io::unix::AsyncFd;
+
+use crate::os::kernel;
 
 const HEADER: usize = 16;
+
+/// A subscription to changes of links and addresses.
+pub(super) struct Changes(AsyncFd<OwnedFd>);
+
+impl Changes {
+    pub(super) fn subscribe() -> io::Result<Self> {
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)?;
+        let groups = libc::RTMGRP_LINK | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
+        bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups as u32))?;
+        kernel::watch(socket).map(Self)
+    }
+
+    /// Waits for a change, and discards all queued events. Cancel safe.
+    pub(super) async fn next(&self) -> io::Result<()> {
+        let mut ready = self.0.readable().await?;
+        loop {
+            match recv(self.0.as_raw_fd(), &mut [0; HEADER], MsgFlags::empty()) {
+                Ok(_) | Err(Errno::ENOBUFS | Errno::EINTR) => {}
+                Err(Errno::EAGAIN) => break,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        ready.clear_ready();
+        Ok(())
+    }
+}
 
 /// Adds an address for `seconds`.
 ///

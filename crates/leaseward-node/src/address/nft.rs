@@ -49,22 +49,29 @@ add rule arp leaseward out arp saddr ip @guarded4 arp saddr ip != @allowed4 drop
 
 /// Sets the fence up, guarding nothing: where this works, the rest does.
 pub(super) async fn check() -> Result<(), AddressError> {
-    run(SETUP).await
+    run(SETUP).await.map(drop)
 }
 
-/// Guards addresses and lets their packets through for `lifetime` from now.
-pub(super) async fn allow(ips: &[IpAddr], lifetime: Duration) -> Result<(), AddressError> {
+/// Returns whether the fence's tables exist but have lost rules.
+pub(super) async fn lacks_rules() -> bool {
+    let rules = |text: &str| text.lines().filter(|line| line.ends_with(" drop")).count();
+    let listed = (run("list table inet leaseward\n").await, run("list table arp leaseward\n").await);
+    matches!(listed, (Ok(inet), Ok(arp)) if rules(&inet) + rules(&arp) < rules(SETUP))
+}
+
+/// Guards addresses and lets their packets through for `lifetime` from now. Returns whether the fence was missing.
+pub(super) async fn allow(ips: &[IpAddr], lifetime: Duration) -> Result<bool, AddressError> {
     apply(&ips.iter().map(|ip| allowed(*ip, lifetime)).collect::<String>()).await
 }
 
-/// Stops the packets of a guarded address at once.
-pub(super) async fn close(ip: IpAddr) -> Result<(), AddressError> {
+/// Stops the packets of a guarded address at once. Returns whether the fence was missing.
+pub(super) async fn close(ip: IpAddr) -> Result<bool, AddressError> {
     apply(&closed(ip)).await
 }
 
 /// Guards an address no longer. Only for one that is not on this machine.
 pub(super) async fn forget(ip: IpAddr) -> Result<(), AddressError> {
-    apply(&forgotten(ip)).await
+    apply(&forgotten(ip)).await.map(drop)
 }
 
 fn allowed(ip: IpAddr, lifetime: Duration) -> String {
@@ -107,18 +114,18 @@ fn on_each(ip: IpAddr, lines: impl Fn(&str, u8) -> String) -> String {
 }
 
 /// Sets the fence up only where a change fails without it: the first one does, and one after somebody's flush.
-async fn apply(batch: &str) -> Result<(), AddressError> {
+async fn apply(batch: &str) -> Result<bool, AddressError> {
     match run(batch).await {
-        Err(AddressError::Nft { .. }) => run(&format!("{SETUP}{batch}")).await,
-        done => done,
+        Err(AddressError::Nft { .. }) => run(&format!("{SETUP}{batch}")).await.map(|_| true),
+        done => done.map(|_| false),
     }
 }
 
-async fn run(batch: &str) -> Result<(), AddressError> {
+async fn run(batch: &str) -> Result<String, AddressError> {
     let program = PROGRAMS.into_iter().find(|path| Path::new(path).exists()).ok_or(AddressError::NoNft)?;
     let talk = async {
         let mut command = Command::new(program);
-        command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+        command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.kill_on_drop(true).spawn()?;
         let mut input = child.stdin.take();
         if let Some(input) = &mut input {
@@ -133,7 +140,7 @@ async fn run(batch: &str) -> Result<(), AddressError> {
     };
     let output = output.map_err(failed("run nft"))?;
     if output.status.success() {
-        return Ok(());
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let words = String::from_utf8_lossy(&output.stderr);
     let why = words.lines().next().unwrap_or("no reason given").to_owned();

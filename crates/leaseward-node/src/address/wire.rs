@@ -84,7 +84,7 @@ fn send_to(socket: &OwnedFd, packet: &[u8], to: &dyn nix::sys::socket::SockaddrL
 }
 
 /// Without a protocol it hears nothing.
-fn open(link: &Link, protocol: Option<Protocol>) -> io::Result<OwnedFd> {
+pub(super) fn open(link: &Link, protocol: Option<Protocol>) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, protocol)?;
     nix::sys::socket::bind(socket.as_fd().as_raw_fd(), &link.place)?;

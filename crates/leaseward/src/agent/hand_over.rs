@@ -5,19 +5,22 @@
 //!
 //! Invariants:
 //! - Stopping a server never waits for the cluster.
+//! - A server stops after its dependents on this machine, unless its lease is about to run out.
 //! - A token is retired before its instance is reported gone.
 //! - The session ends only after the reports. Otherwise the leader would run fence hooks against this machine.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_node::supervisor::Phase;
 use leaseward_node::{StopMode, Supervisor};
 use leaseward_state::command::{OpenMachine, ServerReport};
-use leaseward_state::server::ServerSpec;
+use leaseward_state::server::{ServerSpec, ServerStatus};
 use leaseward_state::{Command, FencingToken, ServerName};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::agent::introduce;
@@ -41,11 +44,23 @@ pub(super) struct HandOver<'a> {
     specs: BTreeMap<ServerName, ServerSpec>,
     seen: BTreeSet<Instance>,
     stops: JoinSet<Result<Command, String>>,
+    /// Cancelled when there is no time left to stop in order.
+    hurry: CancellationToken,
+    /// The instances that wait for their dependents.
+    delayed: Vec<Instance>,
 }
 
 impl<'a> HandOver<'a> {
     pub(super) fn new(supervisor: &'a Supervisor, client: &'a Client, specs: BTreeMap<ServerName, ServerSpec>) -> Self {
-        Self { supervisor, client, specs, seen: BTreeSet::new(), stops: JoinSet::new() }
+        Self {
+            supervisor,
+            client,
+            specs,
+            seen: BTreeSet::new(),
+            stops: JoinSet::new(),
+            hurry: CancellationToken::new(),
+            delayed: Vec::new(),
+        }
     }
 
     /// Hands over all servers. `session` is the machine's session, if any, with the command that opened it.
@@ -54,15 +69,33 @@ impl<'a> HandOver<'a> {
         let live = servers.into_iter().filter(|server| server.phase != Phase::Over);
         self.stop(live.map(|server| (server.server, server.token)).collect());
         info!(servers = self.seen.len(), "handing over this machine's servers");
-        let Some((keeper, mut open)) = session else { return self.report().await };
+        let Some((keeper, mut open)) = session else {
+            self.hurry.cancel();
+            return self.report().await;
+        };
 
         let mut renewals = JoinSet::new();
         renewals.spawn(extend_deadlines(self.supervisor.clone(), keeper.standing()));
+        let (standing, hurry, reserve) = (keeper.standing(), self.hurry.clone(), keeper.ttl() / 3);
+        renewals.spawn(async move {
+            let spare = || standing.borrow().remaining().checked_sub(reserve);
+            while let Some(spare) = spare() {
+                sleep(spare).await;
+            }
+            hurry.cancel();
+        });
         keeper.renew_now();
         open.profile.capacity = Some(0);
         let withdraw = introduce(self.client.another(), Command::OpenMachine(open), keeper.standing(), keeper.ttl());
         let is_connected = timeout(REQUEST_WITHIN, withdraw).await.is_ok();
         if is_connected {
+            // Otherwise their dependents would be started elsewhere while they still seem to run.
+            for (server, token) in std::mem::take(&mut self.delayed) {
+                let report = ServerReport::Status { status: ServerStatus::Stopping, restarts: 0 };
+                if self.write(Command::ReportServer { server, token, report }).await.is_err() {
+                    break;
+                }
+            }
             // Servers that were assigned, but not started yet.
             self.stop(assigned(&keeper).await);
         }
@@ -79,13 +112,29 @@ impl<'a> HandOver<'a> {
 
     /// Begins to stop those instances that are not stopping yet.
     fn stop(&mut self, instances: Vec<Instance>) {
-        for (server, token) in instances.into_iter().filter(|instance| self.seen.insert(instance.clone())) {
+        let mut blockers: BTreeMap<ServerName, Vec<CancellationToken>> = BTreeMap::new();
+        let new = instances.into_iter().filter(|instance| self.seen.insert(instance.clone()));
+        let mut new: Vec<_> = new.map(|instance| (prerequisites(&self.specs, &instance.0), instance)).collect();
+        // Dependents come first, and a stop waits only for earlier ones. So outdated specs cannot cause a deadlock.
+        new.sort_by_key(|(prerequisites, _)| Reverse(prerequisites.len()));
+        for (prerequisites, (server, token)) in new {
+            let (dependents, stopped) = (blockers.remove(&server).unwrap_or_default(), self.hurry.child_token());
+            for prerequisite in prerequisites {
+                blockers.entry(prerequisite).or_default().push(stopped.clone());
+            }
+            if !dependents.is_empty() {
+                self.delayed.push((server.clone(), token));
+            }
             let spec = self.specs.get(&server);
             let grace = Duration::from_millis(spec.map_or(0, |spec| spec.stop_grace_ms));
             let hooks = spec.into_iter().flat_map(|spec| &spec.hooks).filter(|(step, _)| step.is_stop_side());
             let hooks: Duration = hooks.map(|(_, hook)| Duration::from_millis(hook.timeout_ms)).sum();
             let (supervisor, within) = (self.supervisor.clone(), grace + hooks + TEARDOWN_WITHIN);
             self.stops.spawn(async move {
+                let _stopped = stopped.drop_guard();
+                for dependent in dependents {
+                    dependent.cancelled().await;
+                }
                 retire(&supervisor, &server, token).await;
                 let report = match timeout(within, supervisor.stop(&server, token, StopMode::Graceful { grace })).await
                 {
@@ -121,6 +170,16 @@ impl<'a> HandOver<'a> {
             Err(error) => Err(format!("cannot report the stopped servers: {error}")),
         }
     }
+}
+
+/// Returns the servers that start before this one, as far as the specs on this machine tell.
+fn prerequisites(specs: &BTreeMap<ServerName, ServerSpec>, server: &ServerName) -> BTreeSet<ServerName> {
+    let (mut found, mut open) = (BTreeSet::new(), vec![server.clone()]);
+    while let Some(server) = open.pop() {
+        let after = specs.get(&server).into_iter().flat_map(|spec| spec.options().after);
+        open.extend(after.filter(|other| found.insert(other.clone())));
+    }
+    found
 }
 
 /// Returns the instances that the cluster has assigned to this session.

@@ -137,6 +137,20 @@ fn member_hands_over_its_servers_and_takes_them_again_after_a_restart() {
 }
 
 #[test]
+fn hand_over_stops_dependents_first() {
+    let (voter, member) = voter_and_member();
+    voter.apply("db", "candidates = ['m2', 'm1']", 0);
+    voter.apply("web", "after = ['db']\nwith = 'db'", 1);
+    std::thread::scope(|scope| {
+        scope.spawn(|| member.ok(HAND_OVER));
+        wait_until("db begins to stop", || voter.log("db") != "m2");
+        assert!(voter.log("web").starts_with("m2 pre_stop term post_stop"));
+    });
+    wait_until("the group moves", || voter.log("web") == "m2 pre_stop term post_stop m1");
+    assert_eq!(voter.log("db"), "m2 pre_stop term post_stop m1");
+}
+
+#[test]
 fn hand_over_without_a_quorum_stops_servers_in_order_and_says_so() {
     let (mut voter, member) = voter_and_member();
     voter.apply("pay", "candidates = ['m2']", 0);

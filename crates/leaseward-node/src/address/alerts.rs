@@ -1,0 +1,102 @@
+//! Raises and clears the alerts for address conflicts and for a flushed network fence.
+//!
+//! Invariant: a conflict is only reported. Announcing over the other host would start a fight that neither wins.
+
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use super::link::Link;
+use super::neighbours::Listener;
+use super::{Addresses, nft, read_links, wire};
+
+/// How long an alert stays visible after its cause was last seen.
+const ALERT_LASTS: Duration = Duration::from_secs(60);
+
+/// Interval at which alerts expire and the fence's rules are read.
+const REVIEW_EVERY: Duration = Duration::from_secs(5);
+
+/// What an alert is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    Fence,
+    Conflict(IpAddr),
+}
+
+#[derive(Debug)]
+pub(super) struct Alert {
+    pub(super) text: String,
+    until: Instant,
+}
+
+impl Addresses {
+    fn raise(&self, subject: Subject, text: String) {
+        let until = Instant::now() + ALERT_LASTS;
+        self.state().alerts.entry(subject).and_modify(|alert| alert.until = until).or_insert_with(|| {
+            warn!("{text}");
+            self.inner.changed.notify_one();
+            Alert { text, until }
+        });
+    }
+
+    fn relies_on_fence(&self) -> bool {
+        self.state().holdings.values().any(|held| held.record.network_fence)
+    }
+
+    /// Raises an alert if the fence had to be set up although an address relied on it.
+    pub(super) fn note_fence(&self, was_missing: bool) {
+        if was_missing && self.relies_on_fence() {
+            let text = "the network fence was flushed and has been restored; make the firewall keep the nftables \
+                        tables named leaseward";
+            self.raise(Subject::Fence, text.to_owned());
+        }
+    }
+
+    /// Reports other hosts that claim an address held on this link, until cancelled.
+    pub(super) async fn watch_conflicts(&self, link: &Link, is_ipv4: bool) -> io::Result<()> {
+        let listener = Listener::open(link, is_ipv4)?;
+        loop {
+            let (ip, mac) = listener.next().await?;
+            let is_held = self.state().holdings.get(&ip).is_some_and(|held| held.record.interface == link.name);
+            // Linux answers for an address on each of its interfaces.
+            if is_held && read_links().await.is_ok_and(|links| !links.has_mac(mac) && !links.with(ip).is_empty()) {
+                let text =
+                    format!("address conflict: {mac} also claims {ip} on {}; remove it from that host", link.name);
+                self.raise(Subject::Conflict(ip), text);
+            }
+        }
+    }
+
+    /// Repairs the fence's rules and expires alerts, until cancelled.
+    pub(super) async fn review_alerts(self) {
+        loop {
+            sleep(REVIEW_EVERY).await;
+            // A renewal notices a deleted table, but not an emptied one.
+            if self.relies_on_fence() && nft::lacks_rules().await {
+                match nft::check().await {
+                    Ok(()) => self.note_fence(true),
+                    Err(error) => warn!(%error, "cannot restore the network fence"),
+                }
+            }
+            let is_due = |(subject, alert): (&Subject, &Alert)| (alert.until <= Instant::now()).then_some(*subject);
+            let due: Vec<_> = self.state().alerts.iter().filter_map(is_due).collect();
+            for subject in due {
+                if matches!(subject, Subject::Conflict(ip) if is_contested(ip).await) {
+                    self.state().alerts.entry(subject).and_modify(|alert| alert.until = Instant::now() + ALERT_LASTS);
+                } else {
+                    self.state().alerts.remove(&subject);
+                    self.inner.changed.notify_one();
+                }
+            }
+        }
+    }
+}
+
+async fn is_contested(ip: IpAddr) -> bool {
+    let Ok(links) = read_links().await else { return false };
+    let Some(link) = links.with_alone(ip).pop() else { return false };
+    matches!(wire::holder(link, ip).await, Ok(Some(mac)) if !links.has_mac(mac))
+}

@@ -1,0 +1,172 @@
+//! Turns snapshots of the interfaces into a network report that changes rarely. Pure.
+//!
+//! Invariants:
+//! - A fault counts once it has lasted for [`DEBOUNCE`], and is cleared [`HOLD_DOWN`] after its end.
+//! - A subnet is remembered when its address vanishes, so that floating addresses still map to the failed interface.
+//! - An interface that appears later without a subnet, as a container's does, is ignored until it is needed.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use leaseward_state::limits::NETWORK_ENTRIES_MAX;
+use leaseward_state::network::{LinkFault, NetworkReport, Route};
+
+/// Ignores glitches, such as a bond that changes its active port.
+const DEBOUNCE: Duration = Duration::from_millis(100);
+
+/// Covers the time in which the ports of a restarted switch come up.
+const HOLD_DOWN: Duration = Duration::from_secs(5);
+
+/// A link is flapping after this many failures without a full hold-down between them.
+const FLAPS_MAX: u32 = 4;
+
+/// A deleted interface that was never needed is forgotten after this time.
+const FORGET_AFTER: Duration = Duration::from_secs(600);
+
+/// One interface at one moment.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Observation {
+    pub(super) index: u32,
+    pub(super) fault: Option<LinkFault>,
+    pub(super) subnets: Vec<Route>,
+    /// Whether the settings name it or it holds a floating address.
+    pub(super) needed: bool,
+}
+
+impl Observation {
+    pub(super) fn missing() -> Self {
+        Self { fault: Some(LinkFault::Missing), ..Self::default() }
+    }
+}
+
+#[derive(Default)]
+struct Tracked {
+    seen: Observation,
+    /// When it last failed or recovered.
+    since: Duration,
+    failures: u32,
+    reported: Option<LinkFault>,
+}
+
+impl Tracked {
+    fn update(&mut self, mut seen: Observation, now: Duration) {
+        if seen.fault.is_some() != self.seen.fault.is_some() {
+            self.since = now;
+            self.failures = self.failures.saturating_add(seen.fault.is_some().into());
+        }
+        // A new subnet of the same family is a renumbering, not a loss.
+        self.seen.subnets.retain(|old| seen.subnets.iter().all(|new| new.network.is_ipv4() != old.network.is_ipv4()));
+        seen.subnets.extend(self.seen.subnets.drain(..).map(|old| Route { lost: true, ..old }));
+        seen.needed |= self.seen.needed;
+        self.seen = seen;
+        let (age, is_flapping) = (now.saturating_sub(self.since), self.failures >= FLAPS_MAX);
+        match self.seen.fault {
+            None if age >= HOLD_DOWN => (self.reported, self.failures) = (None, 0),
+            _ if is_flapping && age < HOLD_DOWN => self.reported = Some(LinkFault::Flapping),
+            None => self.reported = self.reported.and(Some(LinkFault::Recovering)),
+            fault if age >= DEBOUNCE => self.reported = fault,
+            Some(_) => {}
+        }
+    }
+}
+
+/// The recent history of this machine's interfaces.
+#[derive(Default)]
+pub(super) struct LinkHealth {
+    links: BTreeMap<String, Tracked>,
+    started: bool,
+}
+
+impl LinkHealth {
+    pub(super) fn update(&mut self, mut all: BTreeMap<String, Observation>, now: Duration) {
+        self.links.retain(|name, link| {
+            link.update(all.remove(name).unwrap_or_else(Observation::missing), now);
+            let is_remembered = !link.seen.subnets.is_empty() && now < link.since + FORGET_AFTER;
+            link.seen.fault != Some(LinkFault::Missing) || link.seen.needed || is_remembered
+        });
+        for (name, seen) in all {
+            if seen.needed || !seen.subnets.is_empty() || (!self.started && seen.fault != Some(LinkFault::Down)) {
+                self.links.insert(name, Tracked { reported: seen.fault, seen, since: now, failures: 0 });
+            }
+        }
+        self.started = true;
+    }
+
+    /// Returns when the report may next change without a new observation.
+    pub(super) fn next_change(&self, now: Duration) -> Option<Duration> {
+        let unsettled = self.links.values().filter(|link| link.failures > 0 || link.reported.is_some());
+        let times = unsettled.flat_map(|link| [DEBOUNCE, HOLD_DOWN, FORGET_AFTER].map(|after| link.since + after));
+        times.filter(|at| *at > now).min()
+    }
+
+    /// Returns the report. The routes in `fixed` take precedence over the interfaces' own subnets.
+    pub(super) fn report(&self, fixed: Vec<Route>) -> NetworkReport {
+        let mut links: Vec<_> = self.links.iter().collect();
+        links.sort_by_key(|(_, link)| link.seen.index);
+        let mut own: Vec<_> = links.iter().flat_map(|(_, link)| link.seen.subnets.clone()).collect();
+        own.sort_by_key(|route| (Reverse(route.prefix), route.lost));
+        let faults = links.iter().filter_map(|(name, link)| Some(((*name).clone(), link.reported?)));
+        let faults: BTreeMap<_, _> = faults.take(NETWORK_ENTRIES_MAX).collect();
+        let all = [fixed, own].concat();
+        let faulty: Vec<_> = all.iter().filter(|route| route.lost || faults.contains_key(&route.interface)).collect();
+        let matters =
+            |route: &&Route| faulty.iter().any(|bad| bad.contains(route.network) || route.contains(bad.network));
+        let routes = all.iter().filter(matters).take(NETWORK_ENTRIES_MAX).cloned().collect();
+        NetworkReport { faults, routes, alerts: Vec::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use LinkFault::{Flapping, Missing, NoCarrier, Recovering};
+
+    use super::*;
+
+    fn link(name: &str, fault: Option<LinkFault>, prefix: Option<u8>) -> (String, Observation) {
+        let route = |prefix| Route { network: [10, 1, 0, 1].into(), prefix, interface: name.into(), lost: false };
+        (name.into(), Observation { fault, subnets: prefix.into_iter().map(route).collect(), ..Observation::default() })
+    }
+
+    fn reported(health: &mut LinkHealth, ms: u64, is_up: bool) -> Option<LinkFault> {
+        health.update([link("eth1", (!is_up).then_some(NoCarrier), Some(24))].into(), Duration::from_millis(ms));
+        health.report(Vec::new()).faults.get("eth1").copied()
+    }
+
+    #[test]
+    fn glitch_is_ignored_and_recovery_is_held_down() {
+        let health = &mut LinkHealth::default();
+        for (ms, is_up) in [(0, true), (10, false), (90, true), (200, false)] {
+            assert_eq!(reported(health, ms, is_up), None);
+        }
+        assert_eq!(health.next_change(Duration::from_millis(200)), Some(Duration::from_millis(300)));
+        assert_eq!(reported(health, 300, false), Some(NoCarrier));
+        assert_eq!(reported(health, 400, true), Some(Recovering));
+        assert_eq!(reported(health, 5_399, true), Some(Recovering));
+        assert_eq!(reported(health, 5_400, true), None);
+        assert_eq!(health.next_change(Duration::from_millis(5_400)), None);
+    }
+
+    #[test]
+    fn flapping_link_is_reported_once() {
+        let health = &mut LinkHealth::default();
+        let all: Vec<_> = (0..100).map(|step| reported(health, step * 150, step % 4 < 2)).collect();
+        assert!(all[14..].iter().all(|fault| *fault == Some(Flapping)), "{all:?}");
+        assert_eq!(reported(health, 30_000, false), Some(NoCarrier));
+    }
+
+    #[test]
+    fn deleted_interface_keeps_its_subnet_and_container_links_are_ignored() {
+        let (mut health, narrow) = (LinkHealth::default(), link("eth0", None, Some(28)));
+        health.update([narrow.clone(), link("eth1", None, Some(24))].into(), Duration::ZERO);
+        let mut at = |seconds| {
+            health.update([narrow.clone(), link("veth", Some(NoCarrier), None)].into(), Duration::from_secs(seconds));
+            health.report(Vec::new())
+        };
+        at(1);
+        let report = at(2);
+        assert_eq!(report.faults, [("eth1".into(), Missing)].into());
+        assert_eq!(report.routes.iter().map(|route| &route.interface).collect::<Vec<_>>(), ["eth0", "eth1"]);
+        assert_eq!(at(700), NetworkReport::default());
+    }
+}
