@@ -4,6 +4,7 @@
 //! figure is printed beside its target. Requires root; without it, each line reports that it was skipped.
 //! `LEASEWARD_TRIALS` sets the number of trials and `LEASEWARD_TTL` the TTL (such as `1s`).
 
+mod carrier;
 mod clients;
 mod crash;
 mod keepalived;
@@ -23,6 +24,7 @@ use tokio::runtime::Runtime;
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
+pub(crate) use carrier::carrier_loss;
 pub(crate) use clients::moved_gap;
 pub(crate) use crash::crash_in_place;
 pub(crate) use keepalived::keepalived;

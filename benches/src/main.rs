@@ -40,6 +40,7 @@ const FAILOVER: &[(&str, Bench)] = &[
     ("power-loss-leader", |runtime| failover::on_hosts(runtime, failover::power_loss_leader())),
     ("crash-in-place", |runtime| failover::on_hosts(runtime, failover::crash_in_place())),
     ("moved-gap", |runtime| failover::on_hosts(runtime, failover::moved_gap())),
+    ("carrier-loss", |runtime| failover::on_hosts(runtime, failover::carrier_loss())),
     ("keepalived", |runtime| failover::on_hosts(runtime, failover::keepalived())),
 ];
 

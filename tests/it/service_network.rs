@@ -1,1 +1,115 @@
-//! Failures of the network that carries floating addresses.
+//! Floating addresses on a network that fails while the cluster's own network works.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use leaseward_tests::hosts::outage::Timing;
+use leaseward_tests::hosts::service::{FLOATING, FLOATING_V6};
+use leaseward_tests::hosts::{CLIENT, HOSTS, Hosts, Setup, is_installed};
+
+use crate::story::victim;
+
+async fn hosts(fenced: &'static [usize]) -> Option<Hosts> {
+    let timing = Timing { profile: "default", ttl: "5s".into() };
+    let hosts = Hosts::set_up(Setup { timing, fenced, ..Setup::default() }).await?;
+    hosts.network().add_service_network();
+    Some(hosts)
+}
+
+fn apply(hosts: &Hosts, ips: &[&str], more: &str) {
+    let (file, stamps) = (hosts.dir().join("web.toml"), hosts.dir().join("stamps"));
+    let vips: String = ips.iter().map(|ip| format!("[[vips]]\nip = {ip:?}\n")).collect();
+    let command = format!("command = [{:?}, 'stamp', {stamps:?}, '--greet', '7000']", victim());
+    fs::write(&file, format!("{command}\ncandidates = {HOSTS:?}\n{more}\n{vips}")).expect("written");
+    hosts.must(&["server", "apply", "-f", &file.to_string_lossy()]);
+}
+
+async fn answers_from(hosts: &Hosts, ip: &str, host: &str) {
+    let probe = hosts.probe(SocketAddr::new(ip.parse().expect("an address"), 7000));
+    hosts.until(&format!("{host} answers"), async |_| probe.newest(0).is_some_and(|it| it.machine == host)).await;
+}
+
+async fn shows(hosts: &Hosts, command: &str, text: &str) {
+    let words: Vec<_> = command.split(' ').collect();
+    hosts.until(text, async |hosts| String::from_utf8_lossy(&hosts.cli(&words).stdout).contains(text)).await;
+}
+
+#[tokio::test]
+async fn address_leaves_a_failed_link_until_no_machine_is_better() {
+    let Some(hosts) = hosts(&[]).await else { return };
+    apply(&hosts, &[FLOATING_V6], "");
+    answers_from(&hosts, FLOATING_V6, "h1").await;
+    hosts.network().ip("h1", "link set eth1 down");
+    answers_from(&hosts, FLOATING_V6, "h2").await;
+    assert_eq!(hosts.cli(&["status"]).status.code(), Some(1));
+    shows(&hosts, "server history web", "from h1 to h2: network lost").await;
+    shows(&hosts, "server history web", "h1: eth1 is down").await;
+    let refusal = hosts.cli(&["server", "move", "web", "--to", "h1", "--yes"]).stderr;
+    assert!(String::from_utf8_lossy(&refusal).contains("h1 is not eligible: eth1 is down"));
+    hosts.network().ip("h1", "link set eth1 up");
+    shows(&hosts, "status", "machine h1: eth1 lost its own address").await;
+
+    hosts.network().ip("h2", "link del eth1");
+    answers_from(&hosts, FLOATING_V6, "h3").await;
+    let before = hosts.phase("web", "running").await;
+    hosts.network().set_service_port("h3", "down");
+    shows(&hosts, "status", "server web may be unreachable on h3: eth1 has no carrier").await;
+    shows(&hosts, "explain server/web", "no machine is better").await;
+    shows(&hosts, "explain server/web", "not eligible: eth1 does not exist").await;
+    hosts.network().set_service_port("h3", "up");
+    answers_from(&hosts, FLOATING_V6, "h3").await;
+    assert_eq!(hosts.phase("web", "running").await["token"], before["token"]);
+}
+
+#[tokio::test]
+async fn gateway_probe_notices_a_dead_path_behind_a_live_carrier() {
+    let Some(mut hosts) = hosts(&[]).await else { return };
+    apply(&hosts, &[FLOATING], "");
+    hosts.network().set_service_port("h2", "down");
+    shows(&hosts, "status", "machine h2: eth1 has no carrier").await;
+    for (host, gateway) in [(0, "10.78.0.4"), (1, "fd78::4")] {
+        let path = hosts.dir().join(format!("{}.toml", HOSTS[host]));
+        let settings = fs::read_to_string(&path).unwrap();
+        fs::write(path, format!("{settings}[machine.gateways]\neth1 = {gateway:?}\n")).unwrap();
+        hosts.kill_agent(host);
+        hosts.network().set_service_port(HOSTS[host], "up");
+        hosts.start_agent(host);
+    }
+    hosts.until("the new agent withdraws the old report", async |hosts| hosts.cli(&["status"]).status.success()).await;
+    hosts.network().set_service_port("h1", "nomaster");
+    answers_from(&hosts, FLOATING, "h2").await;
+    hosts.network().set_service_port("h1", "master br1");
+    hosts.network().set_service_port("h2", "nomaster");
+    shows(&hosts, "status", "machine h1: eth1 has just recovered").await;
+    shows(&hosts, "status", "machine h2: eth1 cannot reach its gateway").await;
+}
+
+#[tokio::test]
+async fn address_conflicts_and_a_flushed_fence_are_reported() {
+    if !is_installed("nft") {
+        return println!("left out: needs nft");
+    }
+    let Some(hosts) = hosts(&[0, 1]).await else { return };
+    let run = |host, script| {
+        assert!(hosts.network().command(host, Path::new("sh")).args(["-ec", script]).status().unwrap().success());
+    };
+    apply(&hosts, &[FLOATING, FLOATING_V6], "requires_fence = 'F3'");
+    assert_eq!(hosts.cluster().unwrap()["health"], "ok");
+    run("h1", "nft flush ruleset");
+    shows(&hosts, "status", "machine h1: the network fence was flushed").await;
+    hosts.must(&["server", "move", "web", "--to", "h2"]);
+    run("h2", "nft flush table arp leaseward");
+    shows(&hosts, "status", "machine h2: the network fence was flushed").await;
+    run("h2", "nft list table arp leaseward | grep -q drop");
+
+    // With these settings, a new hardware address makes the host announce all its addresses.
+    run(CLIENT, "cd /proc/sys/net; echo 1 >ipv4/conf/eth1/arp_notify; echo 1 >ipv6/conf/eth1/ndisc_notify");
+    hosts.network().ip(CLIENT, &format!("addr add {FLOATING} dev eth1"));
+    hosts.network().ip(CLIENT, &format!("addr add {FLOATING_V6} dev eth1 nodad"));
+    hosts.network().ip(CLIENT, "link set eth1 address 02:00:00:00:00:99");
+    for ip in [FLOATING, FLOATING_V6] {
+        shows(&hosts, "status", &format!("also claims {ip} on eth1")).await;
+    }
+    shows(&hosts, "events --for machine/h2", "address conflict: 02:00:00:00:00:99").await;
+}

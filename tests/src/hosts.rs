@@ -15,6 +15,7 @@ pub mod monitor;
 pub mod network;
 pub mod outage;
 pub mod probe;
+pub mod service;
 pub mod watch;
 
 use std::fs::{self, File};

@@ -4,7 +4,7 @@
 //! Both use the same client, equivalent networks and similar timeouts: three keepalived advertisements take about one
 //! Leaseward TTL.
 
-mod vrrp;
+pub(super) mod vrrp;
 
 use std::time::Duration;
 

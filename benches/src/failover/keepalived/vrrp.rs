@@ -57,6 +57,31 @@ pub(super) async fn measure(advert_int: &str, trials: usize, window: Duration) -
     })
 }
 
+/// Measures the time from the owner's carrier loss to the other host's first reply.
+pub(in crate::failover) async fn carrier_loss(advert_int: &str, trials: usize) -> Value {
+    if !Path::new(PROGRAM).exists() {
+        return left_out("keepalived is not installed: apt-get install keepalived");
+    }
+    let (vrrp, mut gaps) = (Vrrp::start(advert_int).await, Vec::new());
+    for trial in 0..trials {
+        let (host, knocks) = vrrp.steady().await;
+        // Spread the losses over the time between two advertisements.
+        let share = trial as f64 / trials as f64;
+        tokio::time::sleep(Duration::from_secs_f64(advert_int.parse::<f64>().expect("seconds") * share)).await;
+        let (old, cut) = (1 + host as u64, boot_ns());
+        vrrp.network.set_cable(PAIR[host], false);
+        eventually("the other host answers", async || knocks.other_than(old).is_some()).await;
+        gaps.push(between(cut, knocks.other_than(old).expect("just seen").at));
+        let log = || fs::read_to_string(vrrp.path(host, "log")).unwrap_or_default();
+        let is_faulty = || log().rfind("Entering FAULT") > log().rfind("Entering BACKUP");
+        eventually("the old owner notices", async || is_faulty()).await;
+        vrrp.network.set_cable(PAIR[host], true);
+        eventually("the old owner is a backup", async || !is_faulty()).await;
+        progress(&format!("keepalived, advert_int {advert_int}"), trial, trials, &format!("{:.0} ms", gaps[trial]));
+    }
+    json!({ "advert_int": advert_int, "first_reply": millis(&gaps) })
+}
+
 impl Vrrp {
     async fn start(advert_int: &str) -> Self {
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");

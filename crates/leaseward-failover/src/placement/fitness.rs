@@ -118,7 +118,9 @@ impl Request<'_> {
             }
         }
         self.each(|(_, server)| match failures_on(state, server, name) as u32 {
-            failed if failed > server.spec.restart.in_place => Err(Unfit::FailedThere(failed).into()),
+            failed if failed > server.spec.restart.in_place && !self.forgives(server, name) => {
+                Err(Unfit::FailedThere(failed).into())
+            }
             _ => Ok(()),
         })?;
         let slots = machine.profile.start_slots;
@@ -128,6 +130,13 @@ impl Request<'_> {
         let before = if subject.assignment().is_some() { coming.count() } else { 0 };
         let starting = load.in_the_way(&carried.starting, subject_name, awaits_set(state, &subject.spec, name));
         if starting as usize + before >= slots as usize { Err(Unfit::Busy(slots).into()) } else { Ok(()) }
+    }
+
+    /// Returns whether a server may return to a machine on which it failed. One that moves at its first failure and
+    /// has no budget to lose goes where it is sent.
+    fn forgives(&self, server: &Server, machine: &MachineName) -> bool {
+        let is_sent = matches!(&server.placement, Placement::Unplaced { next: Some(next) } if next.machine == *machine);
+        server.spec.restart.in_place == 0 && server.spec.restart.cluster == 0 && (self.by_operator || is_sent)
     }
 
     /// Checks every member, and names the rejected one unless it is the subject.

@@ -375,7 +375,7 @@ fn a_control_script_runs_only_what_is_content_with_it() {
         &expect![[r#"
             assign a to m2 (Started)
             b waits: m2: managed by a control script over SSH, but the server does not set manager = "ssh"
-            c waits: m2: its control script cannot provide the addresses, mounts, hooks or limits that the server needs
+            c waits: m2: its control script cannot provide the addresses, mounts, hooks, limits or process options in the spec
         "#]],
     );
     // An agent on the far side of ssh is an agent.

@@ -1,7 +1,12 @@
 //! Pure tests of the failover planner.
 
+mod backoff;
 mod brakes;
 mod care;
+mod groups;
+mod network;
+mod random_groups;
+mod run;
 mod sane;
 mod slots;
 mod stories;

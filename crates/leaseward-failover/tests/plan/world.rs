@@ -22,7 +22,7 @@ use leaseward_state::{
 #[derive(Clone, Default)]
 pub(crate) struct World {
     pub(crate) now: Duration,
-    state: State,
+    pub(crate) state: State,
     observed: LeaderObservations,
     clock: u64,
     instance: u128,
@@ -39,11 +39,11 @@ pub(crate) fn machines(names: &[&str]) -> Vec<MachineName> {
     names.iter().map(|name| machine(name)).collect()
 }
 
-fn machine(name: &str) -> MachineName {
+pub(crate) fn machine(name: &str) -> MachineName {
     MachineName::new(name).expect("a name")
 }
 
-fn server(name: &str) -> ServerName {
+pub(crate) fn server(name: &str) -> ServerName {
     ServerName::new(name).expect("a name")
 }
 
