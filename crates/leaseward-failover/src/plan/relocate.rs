@@ -3,6 +3,7 @@
 //! Invariant: a running server is moved only if another machine can take it now, and never while it is paused. A
 //! drain moves one server at a time off each machine.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::placement::{Load, Member, Unfit, choose, has_sound_links, members, pr
 
 /// Notes since when servers could fail back, or leave a faulty link.
 pub(super) fn look(observed: &mut LeaderObservations, state: &State, now: Duration) {
-    let load = Load::of(state);
+    let load = LazyCell::new(|| Load::of(state));
     let could: Vec<_> = state
         .servers()
         .filter_map(|(name, server)| {
