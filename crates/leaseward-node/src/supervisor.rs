@@ -285,6 +285,12 @@ impl Supervisor {
         Ok((Self { commands, config: kept, addresses }, adopted, happened))
     }
 
+    /// Returns this machine's floating addresses.
+    #[must_use]
+    pub fn addresses(&self) -> &Addresses {
+        &self.addresses
+    }
+
     /// Returns a server whose time is over, if the server itself, or what stood around it, is still there. While there is one, nobody may
     /// open the machine's watchdog: that pets it.
     ///

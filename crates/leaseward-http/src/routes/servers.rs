@@ -4,11 +4,11 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use leaseward_failover::placement::{Load, Unfit, candidates, choose};
+use leaseward_failover::placement::{Load, candidates, move_objection, rank};
 use leaseward_failover::validate::{UnsatisfiableSpec, misfit};
 use leaseward_state::command::Condition;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::{Server as StoredServer, ServerSpec, Wanted};
+use leaseward_state::server::{ServerSpec, Wanted};
 use leaseward_state::{Code, Command, MachineName, Refusal, Reply, Revision, ServerName};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -215,12 +215,8 @@ async fn relocate(
     let to: MachineName = name(&params.to)?;
     let state = api.read_now().await?;
     // It would be stopped, and started elsewhere. Sent again it is what was asked before.
-    if let Some(found) = state.server(&server).filter(|found| found.wanted == Wanted::Running)
-        && found.assignment().is_some_and(|at| at.machine != to && at.moving.is_none())
-        && api.kept(&write, 0, &state).is_none()
-        && let Some(why) = choose(&state, &Load::of(&state), &server, &by_word(found)).unfit.get(&to)
-        && !why.is_passing()
-        && *why != Unfit::Unknown
+    if api.kept(&write, 0, &state).is_none()
+        && let Some(why) = move_objection(&state, &server, &to)
     {
         let why = format!("{to} is not eligible: {why}");
         return Err(api.refused(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why }));
@@ -228,13 +224,6 @@ async fn relocate(
     let command = Command::Move { server, to, rollback: params.rollback.unwrap_or(true) };
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
     accepted(&api, revision)
-}
-
-/// Returns a server as it is when somebody says where to: then it migrates.
-fn by_word(server: &StoredServer) -> StoredServer {
-    let mut server = server.clone();
-    server.spec.migrates = true;
-    server
 }
 
 /// Restarts a server on its machine, with a new fencing token.
@@ -278,10 +267,10 @@ async fn failback(
         return Err(in_use("failback requires a list of `candidates`".into()));
     };
     let at = found.assignment().map(|at| &at.machine);
-    let choice = choose(&state, &Load::of(&state), &server, found);
-    let first = candidates.iter().find(|machine| Some(*machine) == at || choice.fit.contains(*machine));
+    let ranking = rank(&state, &Load::of(&state), &server, found);
+    let first = candidates.iter().find(|machine| Some(*machine) == at || ranking.choice.fit.contains(*machine));
     let Some(to) = first.cloned() else {
-        let why = choice.unfit.iter().map(|(machine, why)| format!("{machine}: {why}")).collect::<Vec<_>>().join("; ");
+        let why = ranking.reasons().map(|(machine, why)| format!("{machine}: {why}")).collect::<Vec<_>>().join("; ");
         return Err(in_use(format!("no candidate is eligible: {why}")));
     };
     let (revision, _) = api.commit(&write, 0, Vec::new(), Command::Move { server, to, rollback: true }).await?;
