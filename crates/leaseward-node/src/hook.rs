@@ -393,8 +393,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         std::fs::write(&path, "old\nnew\n\n  newer\n").unwrap();
-        assert_eq!(tail(&path, 4), "new | newer");
+        let tail = |from| files::with_log_tail(String::new(), &path, from).replace("; output: ", "");
+        assert_eq!(tail(4), "new | newer");
         std::fs::write(&path, "x".repeat(10_000)).unwrap();
-        assert_eq!(tail(&path, 0).len(), HOOK_TAIL_BYTES);
+        assert_eq!(tail(0).len(), crate::limits::HOOK_TAIL_BYTES);
     }
 }

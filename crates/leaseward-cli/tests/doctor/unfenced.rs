@@ -101,6 +101,19 @@ fn whole_server_is_killed_while_the_shim_or_init_survives() {
 }
 
 #[test]
+fn forking_daemon_and_exec_are_killed_with_the_server() {
+    let mut sandbox = container();
+    sandbox.start_agent();
+    sandbox.write("server", &SERVER.replace("\nexec sleep 200", ""));
+    sandbox.write("pay.toml", &format!("type = 'forking'\npid_file = '@/daemons'\n{SPEC}"));
+    sandbox.expect(0, "server apply -f pay.toml");
+    sandbox.expect(0, &format!("server exec pay -- {}", sandbox.path("server").display()));
+    wait_for("both daemons", || daemons(&sandbox).into_iter().filter(|pid| is_alive(*pid)).count() == 2);
+    sandbox.expect(0, "server stop pay --yes");
+    assert!(!daemons(&sandbox).into_iter().any(is_alive));
+}
+
+#[test]
 fn no_proof_of_death_after_both_shim_and_init_are_killed() {
     let mut sandbox = container();
     sandbox.start_agent();
