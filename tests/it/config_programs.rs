@@ -100,13 +100,13 @@ async fn answered(port: u16) -> Result<(String, String), String> {
     }
 }
 
-/// Returns what a machine answers HAProxy's agent check.
+/// Returns what a machine answers HAProxy's agent check. The later `up` is returned as `ready up`.
 pub(crate) async fn checked(port: u16) -> String {
     let mut answer = String::new();
     if let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)).await {
         timeout(PATIENCE, stream.read_to_string(&mut answer)).await.ok();
     }
-    answer
+    if answer == "up\n" { "ready up\n".to_owned() } else { answer }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,6 +10,7 @@
 //!
 //! Config sync decides when a set needs a drain. Drain slots decide which machine goes next.
 
+mod agent_check;
 mod checkers;
 mod sessions;
 
@@ -27,6 +28,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
+use self::agent_check::AgentCheck;
 use self::checkers::{Checker, Checkers};
 use self::sessions::sessions;
 use crate::client::Client;
@@ -101,6 +103,7 @@ struct ReadinessState {
     /// What is noted for the next one.
     bare: BTreeSet<SetName>,
     checkers: Checkers,
+    agent_check: AgentCheck,
 }
 
 impl Readiness {
@@ -126,6 +129,7 @@ impl Readiness {
             known_before,
             out_before: &bare | &cut_short(&data.join("sync")),
             bare,
+            agent_check: AgentCheck::new(data.join("balancers")),
             ..ReadinessState::default()
         };
         Arc::new(Self { now: Mutex::new(now), ports, asked, drained_at, introduced_at, added_at, known_at, bare_at })
@@ -325,7 +329,8 @@ impl Readiness {
     /// Answers probes until the future is dropped.
     ///
     /// `GET /readyz` and `GET /readyz?set=NAME` return 200, or 503 with the reason; an unknown set returns 404. A
-    /// connection without an HTTP request gets the agent check's `ready up` or `drain`.
+    /// connection without an HTTP request gets the agent check's `drain`, then `ready up` until that is undone, then
+    /// `up`. An agent check that sends `weight` gets `0%` or `up 100%` instead.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
         let slots = Arc::new(Semaphore::new(CHECKS_AT_ONCE));
         loop {
@@ -361,8 +366,7 @@ impl Readiness {
             None => {
                 let out = self.tell(None).is_some();
                 self.now().checkers.told(Checker::Agent(from), out);
-                // HAProxy's words: a drained server goes on with the sessions that it has.
-                if out { "drain\n".to_owned() } else { "ready up\n".to_owned() }
+                self.now().agent_check.reply(from, line, out).to_owned()
             }
             Some(path) => {
                 let set = path.split_once("?set=").map(|(_, set)| set);
