@@ -1,4 +1,6 @@
-//! Runs the sample hooks in `config/hooks` with a real shell and fakes of the programs that they call.
+//! Runs the sample hooks through failures that are hard to cause in the programs that they call, using fakes.
+//!
+//! `tests/it/recipes/hooks.rs` and `tests/vm/nfs` run them against the real programs.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 use std::os::unix::fs::PermissionsExt;
@@ -49,22 +51,6 @@ impl Bench {
 }
 
 #[test]
-fn postgresql_is_ready_when_it_takes_writes() {
-    let bench = Bench::new();
-    bench.fake("bin/pg_isready", "[ -e $state ] || { touch $state; exit 1; }").fake("bin/psql", "echo f");
-    let (code, calls) = bench.run("postgresql-ready", &["5433", "post_start"], &[("SERVER_IP", "192.0.2.7")]);
-    let ready = "pg_isready -q -h 192.0.2.7 -p 5433";
-    assert_eq!((code, calls[..2].to_vec()), (0, vec![ready.to_owned(), ready.to_owned()]));
-    bench.fake("bin/psql", "echo t").fake("bin/sleep", "");
-    let (code, calls) = bench.run("postgresql-ready", &["post_start"], &[]);
-    assert_eq!((code, calls[0].as_str()), (6, "pg_isready -q -h 127.0.0.1 -p 5432"));
-    std::fs::remove_file(bench.path("bin/psql")).unwrap();
-    if !Path::new("/usr/bin/psql").exists() {
-        assert_eq!(bench.run("postgresql-ready", &["post_start"], &[]).0, 2);
-    }
-}
-
-#[test]
 fn nfs_is_mounted_from_the_first_that_answers_and_never_forced_off() {
     let bench = Bench::new();
     let table = bench.path("table");
@@ -76,7 +62,7 @@ fn nfs_is_mounted_from_the_first_that_answers_and_never_forced_off() {
     bench.fake("bin/mount", "case $5 in nfs2:*) exit 0 ;; esac; exit 32").fake("bin/umount", "exit 16");
     let (code, calls) = run("mount");
     assert_eq!((code, calls.len()), (0, 2));
-    assert!(calls[1].starts_with("mount -t nfs -o vers=4.2,hard,timeo=50 nfs2:/export/pay "), "{calls:?}");
+    assert!(calls[1].starts_with("mount -t nfs -o vers=4.2,hard,timeo=50,retry=0 nfs2:/export/pay "), "{calls:?}");
     assert_eq!(run("unmount").0, 0);
     is_there("nfs2:/export/pay");
     assert_eq!((run("mount"), run("unmount").0), ((0, vec![]), 5));
@@ -88,50 +74,6 @@ fn nfs_is_mounted_from_the_first_that_answers_and_never_forced_off() {
     std::fs::write(&table, "").unwrap();
     bench.fake("bin/mount", "exit 32");
     assert_eq!(run("mount").0, 1);
-}
-
-#[test]
-fn haproxy_is_drained_until_no_session_is_left() {
-    let bench = Bench::new();
-    bench.fake("bin/sleep", "").fake(
-        "bin/socat",
-        "read -r line; echo asked $line >> $(dirname $state)/calls
-         case $line in 'show stat') if [ -e $state ]; then now=0; else now=3; touch $state; fi
-             echo pay,FRONTEND,,,9,; echo pay,pay-1,0,0,$now,7; echo pay,BACKEND,0,0,9,9; echo ;; esac",
-    );
-    let run = |step: &str| bench.run("haproxy-drain", &["/run/admin.sock", "pay/pay-1", step], &[]);
-    let (code, calls) = run("pre_stop");
-    let asked: Vec<_> = calls.iter().filter_map(|call| call.strip_prefix("asked ")).collect();
-    assert_eq!((code, asked), (0, vec!["set server pay/pay-1 state drain", "show stat", "show stat"]));
-    let (code, calls) = run("post_start");
-    assert_eq!((code, calls.last().unwrap().as_str()), (0, "asked set server pay/pay-1 state ready"));
-    bench.fake("bin/socat", "exit 1");
-    assert_eq!(run("pre_stop").0, 1);
-}
-
-#[test]
-fn ipmi_fences_only_once_the_power_is_off() {
-    let bench = Bench::new();
-    let run = || bench.run("fence-ipmi", &["bmc-b", "fence"], &[("IPMI_PASSWORD", "secret"), ("IPMI_TRIES", "3")]);
-    bench.fake("bin/sleep", "").fake(
-        "bin/ipmitool",
-        "[ \"$IPMI_PASSWORD\" = secret ] || exit 9
-         case \"$*\" in *off) touch $state ;; *) [ -e $state ] && echo Chassis Power is off || echo Chassis Power is on ;;
-         esac",
-    );
-    let (code, calls) = run();
-    assert_eq!((code, calls.len()), (0, 3));
-    assert!(calls.iter().all(|call| !call.contains("secret")), "{calls:?}");
-    assert_eq!(run().1.len(), 1, "it is off already");
-    bench.fake("bin/ipmitool", "case \"$*\" in *off) ;; *) echo Chassis Power is on ;; esac");
-    assert_eq!(run().0, 1);
-    bench.fake(
-        "bin/ipmitool",
-        "case \"$*\" in *off) touch $state.ordered ;; *) [ -e $state.ordered ] && exit 1; echo is on ;; esac",
-    );
-    assert_eq!(run().0, 6);
-    bench.fake("bin/ipmitool", "echo invalid password; exit 1");
-    assert_eq!(run().0, 3);
 }
 
 #[test]
@@ -162,6 +104,32 @@ fn an_ocf_agent_is_started_looked_at_and_stopped() {
     assert_eq!(run("test:Fake", "prepare", good), said(2, "validate-all"));
     assert_eq!(run("test:Fake", "pre_start", "size=2"), said(3, "monitor start"));
     assert_eq!(run("test:None", "pre_start", good).0, 2);
+}
+
+#[test]
+fn ocf_accepts_a_degraded_resource_and_a_missing_validation() {
+    let bench = Bench::new();
+    let root = bench.path("ocf");
+    for (code, step, expected) in
+        [(190, "pre_start", 0), (190, "post_start", 0), (190, "post_stop", 1), (3, "prepare", 0), (3, "post_stop", 2)]
+    {
+        bench.fake("ocf/resource.d/test/Fake", &format!("exit {code}"));
+        let (actual, calls) = bench.run("ocf", &["test:Fake", step], &[("OCF_ROOT", root.to_str().unwrap())]);
+        assert_eq!((actual, calls.len()), (expected, 1), "{code} in {step}");
+    }
+}
+
+#[test]
+fn ocf_agent_is_told_its_timeout() {
+    let bench = Bench::new();
+    let root = bench.path("ocf");
+    bench.fake("ocf/resource.d/test/Fake", "echo $OCF_RESKEY_CRM_meta_timeout >$state");
+    for (parameter, step, expected) in
+        [("a=b", "post_stop", "30000"), ("a=b", "address_del", "5000"), ("CRM_meta_timeout=9000", "mount", "9000")]
+    {
+        bench.run("ocf", &["test:Fake", parameter, step], &[("OCF_ROOT", root.to_str().unwrap())]);
+        assert_eq!(std::fs::read_to_string(bench.path("state")).unwrap().trim(), expected);
+    }
 }
 
 #[test]
