@@ -1,1 +1,70 @@
-//! Labels, anti-affinity and start slots.
+//! Labels, anti-affinity, start slots and priorities, with real agents and servers.
+
+use std::fs;
+
+use leaseward_tests::{Lab, Plan, eventually};
+
+use crate::story::Story;
+
+async fn lab(settings: [&str; 3]) -> Option<Lab> {
+    let plan = Plan { voters: 1, machine_settings: settings.map(str::to_owned).into(), ..Plan::default() };
+    Some(Story::unhurried(plan).await?.lab)
+}
+
+/// Applies a server that records each of its starts.
+fn apply(lab: &Lab, name: &str, keys: &str) {
+    let script = "echo $LEASEWARD_SERVER@$LEASEWARD_MACHINE >>starts; exec sleep 600";
+    let file = lab.dir().join(format!("{name}.toml"));
+    fs::write(&file, format!("command = ['sh', '-c', '{script}']\ncwd = '{}'\n{keys}", lab.dir().display()))
+        .expect("written");
+    lab.works(&["server", "apply", "-f", file.to_str().expect("text"), "--no-wait"]);
+}
+
+async fn until_started(lab: &Lab, expected: &str) {
+    let starts = async |lab: &Lab| Some(fs::read_to_string(lab.dir().join("starts")).ok()?.trim().replace('\n', " "));
+    lab.until("the servers have started", starts, expected.to_owned()).await;
+}
+
+async fn until_explained(lab: &Lab, name: &str, reason: &str) {
+    eventually(reason, async || lab.run(&["explain", &format!("server/{name}")]).1.contains(reason)).await;
+}
+
+#[tokio::test]
+async fn labels_and_anti_affinity_hold_at_start_move_and_failover() {
+    let san = "labels = { disk = 'san' }";
+    let Some(mut lab) = lab(["labels = { disk = 'local' }", san, san]).await else { return };
+    let keys = format!("{san}\ncandidates = ['m1', 'm2', 'm3']");
+    apply(&lab, "db", &keys);
+    until_started(&lab, "db@m2").await;
+    apply(&lab, "reports", &format!("{keys}\nanti_affinity = ['db']"));
+    until_started(&lab, "db@m2 reports@m3").await;
+    for (target, reason) in [("m1", "disk"), ("m3", "reports")] {
+        let (code, _, error) = lab.run(&["server", "move", "db", "--to", target]);
+        assert!(code != Some(0) && error.contains(reason), "{error}");
+    }
+    lab.kill_machine(1);
+    let db = async || lab.get::<serde_json::Value>("/v1/servers/db").await;
+    eventually("db is lost", async || {
+        db().await.is_some_and(|db| db["phase"] != "running" && db["phase"] != "starting")
+    })
+    .await;
+    until_explained(&lab, "db", "reports").await;
+    until_started(&lab, "db@m2 reports@m3").await;
+    lab.works(&["server", "stop", "reports"]);
+    until_started(&lab, "db@m2 reports@m3 db@m3").await;
+}
+
+#[tokio::test]
+async fn start_slot_goes_to_the_highest_priority() {
+    let Some(lab) = lab(["start_slots = 1", "", ""]).await else { return };
+    for (name, priority) in [("a", 0), ("b", 1), ("c", 9), ("d", 5)] {
+        let check = format!("check = {{ type = 'command', command = ['test', '-e', '{name}.ready'] }}");
+        apply(&lab, name, &format!("candidates = ['m1']\npriority = {priority}\n{check}"));
+        until_started(&lab, "a@m1").await;
+    }
+    for (ready, starts) in [("a", "a@m1 c@m1"), ("c", "a@m1 c@m1 d@m1"), ("d", "a@m1 c@m1 d@m1 b@m1")] {
+        until_explained(&lab, "b", "start slots").await;
+        fs::write(lab.dir().join(format!("{ready}.ready")), "").expect("written");
+        until_started(&lab, starts).await;
+    }
+}
