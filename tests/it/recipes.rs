@@ -1,1 +1,101 @@
-//! The shipped examples, against the real programs.
+//! Applies the unchanged files of `config/examples`, with the real programs.
+
+mod hooks;
+mod machines;
+
+use std::process::Command;
+
+use machines::{MACHINES, Machines};
+
+const INITDB: &str = "/usr/lib/postgresql/15/bin/initdb";
+
+/// A loop device that every machine has as `/dev/mapper/db`.
+struct SharedDisk(String);
+
+impl SharedDisk {
+    fn attach(site: &Machines) -> Self {
+        site.works("truncate -s 256M disk");
+        let output = Command::new("losetup").args(["-f", "--show"]).arg(site.dir.path().join("disk")).output();
+        let disk = Self(String::from_utf8_lossy(&output.expect("losetup").stdout).trim().to_owned());
+        let name = disk.0.strip_prefix("/dev/").expect("a free loop device");
+        let add = format!("mknod /dev/{name} b $(tr : ' ' </sys/block/{name}/dev); ln -s ../{name} /dev/mapper/db");
+        for machine in MACHINES {
+            site.on(machine, &add);
+        }
+        disk
+    }
+}
+
+impl Drop for SharedDisk {
+    fn drop(&mut self) {
+        Command::new("losetup").args(["-d", &self.0]).status().ok();
+    }
+}
+
+#[tokio::test]
+async fn hello_serves_and_moves() {
+    let Some(site) = Machines::start(&["python3", "curl"]).await else { return };
+    for (command, machine) in [("apply -f hello.toml", "m1"), ("move hello --to m2", "m2")] {
+        site.works(&format!("leaseward server {command} --yes"));
+        site.until_running("hello", machine).await;
+        site.on(machine, "curl -fsI http://127.0.77.1:8080/");
+    }
+}
+
+#[tokio::test]
+async fn address_follows_a_working_nginx() {
+    let Some(site) = Machines::start(&["nginx", "curl"]).await else { return };
+    for machine in ["m1", "m2"] {
+        let config = format!("events {{}} http {{ server {{ return 200 {machine}; }} }}");
+        site.on(machine, &format!("echo '{config}' >/etc/nginx/nginx.conf; nginx"));
+    }
+    let served_by = async |machine| {
+        site.until_running("address", machine).await;
+        site.until(&format!("curl -sm1 http://10.0.0.50/ | grep {machine}")).await;
+    };
+    site.works("leaseward server apply -f address.toml");
+    served_by("m1").await;
+    site.on("m1", "nginx -s stop");
+    served_by("m2").await;
+    assert!(!site.network.has("m1", [10, 0, 0, 50].into()));
+    site.on("m1", "nginx");
+    site.on("m2", "nginx -s stop");
+    served_by("m1").await;
+    site.on("m2", "nginx");
+    site.power_off("m1");
+    served_by("m2").await;
+}
+
+#[tokio::test]
+async fn database_keeps_committed_rows_and_stops_cleanly() {
+    let Some(site) = Machines::start(&[INITDB, "psql", "mkfs.ext4"]).await else { return };
+    let _disk = SharedDisk::attach(&site);
+    let auth = "--auth-local=peer --auth-host=scram-sha-256";
+    site.on("m1", "mkfs.ext4 -q /dev/mapper/db; mkdir -p /srv/db; mount /dev/mapper/db /srv/db");
+    site.on("m1", &format!("chown postgres: /srv/db; runuser -u postgres -- {INITDB} {auth} /srv/db/data"));
+    site.on("m1", "echo 'host all all 10.0.0.0/24 scram-sha-256' >>/srv/db/data/pg_hba.conf; umount /srv/db");
+    site.write("fence", &format!("#!/bin/sh\ntest -e {}/$LEASEWARD_MACHINE.off", site.dir.path().display()));
+    for machine in MACHINES {
+        site.on(machine, "install fence /etc/leaseward/hooks");
+    }
+    site.works("leaseward server apply -f database.toml");
+    site.until_running("database", "m1").await;
+    site.on("m1", "runuser -u postgres -- psql -h /srv/db -c \"alter role postgres password 'secret'\"");
+    // As root and over TCP, which is how a spec without `user` and PGHOST runs the hook.
+    site.works("PGPASSWORD=secret SERVER_IP=10.0.0.60 /etc/leaseward/hooks/postgresql-ready post_start");
+    let psql = "PGPASSWORD=secret psql -h 10.0.0.60 -U postgres -At";
+    site.works(&format!("{psql} -c 'create table t as select 1 n'"));
+
+    site.works(&format!("({psql} -c '\\! touch idle; sleep 600') >/dev/null 2>&1 &"));
+    site.until("test -e idle").await;
+    site.works("leaseward server move database --to m2 --yes");
+    site.until_running("database", "m2").await;
+    site.works("leaseward server logs database | grep 'database system was shut down at'");
+    site.works(&format!("{psql} -c 'insert into t values (2)'"));
+
+    site.power_off("m2");
+    // The hosts share a kernel, so undo what the unmount flushes: a lost machine would not have written it.
+    site.on("m2", "cp disk lost; umount /srv/db; dd if=lost of=/dev/mapper/db bs=1M conv=fsync; touch m2.off");
+    site.until_running("database", "m1").await;
+    assert_eq!(site.works(&format!("{psql} -c 'select n from t order by n'")), "1\n2");
+}

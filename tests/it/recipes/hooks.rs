@@ -1,0 +1,112 @@
+//! Runs the sample hooks and the agent check against HAProxy, ipmitool and an OCF agent.
+
+use std::time::Duration;
+
+use leaseward::readiness::Readiness;
+
+use super::machines::Machines;
+
+/// Returns a hook's exit code.
+fn hook(site: &Machines, variables: &str, line: &str) -> String {
+    site.works(&format!("set +e; {variables} timeout 30 /etc/leaseward/hooks/{line} >>log/hooks 2>&1; echo $?"))
+}
+
+async fn start_haproxy(site: &Machines, proxies: &str) {
+    let global = "global\nmaxconn 50\nstats socket /run/admin level admin\nstats socket /run/user level user";
+    site.write("haproxy.cfg", &format!("{global}\n{proxies}"));
+    site.works("haproxy -db -f haproxy.cfg >log/haproxy 2>&1 &");
+    site.until(&stat("BACKEND")).await;
+}
+
+fn stat(pattern: &str) -> String {
+    format!("echo show stat | socat - /run/admin | grep '{pattern}'")
+}
+
+#[tokio::test]
+async fn haproxy_drain_waits_for_sessions_and_reports_refusals() {
+    let Some(site) = Machines::client(&["haproxy", "socat"]) else { return };
+    let _backend = site.network.within("client", || std::net::TcpListener::bind("127.0.0.1:81")).expect("bound");
+    start_haproxy(&site, "listen pay\nbind 127.0.0.1:80\nserver a 127.0.0.1:81").await;
+    let _session = site.network.within("client", || std::net::TcpStream::connect("127.0.0.1:80")).expect("open");
+    site.until(&stat("^pay,a,0,0,1,")).await;
+    site.works("(/etc/leaseward/hooks/haproxy-drain /run/admin pay/a pre_stop; touch drained) >log/drain 2>&1 &");
+    site.until(&stat("^pay,a,.*DRAIN")).await;
+    for refused in ["/run/user pay/a", "/run/admin pay/typo", "/run/missing pay/a"] {
+        for step in ["pre_stop", "post_start"] {
+            assert_eq!(hook(&site, "", &format!("haproxy-drain {refused} {step}")), "1");
+        }
+    }
+    site.works("test ! -e drained; echo shutdown sessions server pay/a | socat - /run/admin");
+    site.until("test -e drained").await;
+    assert_eq!(hook(&site, "", "haproxy-drain /run/admin pay/a post_start"), "0");
+    site.works(&stat("^pay,a,.*no check"));
+}
+
+#[tokio::test]
+async fn agent_check_ends_its_own_drain_but_not_an_operators() {
+    let Some(site) = Machines::client(&["haproxy", "socat"]) else { return };
+    let socket = site.network.within("client", || std::net::TcpListener::bind("127.0.0.1:7430")).expect("bound");
+    socket.set_nonblocking(true).expect("set");
+    let server = "127.0.0.1:81 agent-check agent-port 7430 agent-inter 100ms";
+    let weighted = format!("{server} agent-send \"weight\\n\"");
+    let servers = format!("server a {server}\nserver b {server}\nserver c {weighted}\nserver d {weighted}");
+    start_haproxy(&site, &format!("listen pay\nbind 127.0.0.1:80\ntimeout connect 5s\ntimeout check 5s\n{servers}"))
+        .await;
+    site.write("introduced", "");
+    // Runs a new agent for 24 s of its clock, and checks each server's administrative state and weight.
+    let run_agent = async |expected: &str| {
+        let listener = tokio::net::TcpListener::from_std(socket.try_clone().expect("cloned")).expect("registered");
+        let agent = tokio::spawn(Readiness::new(Vec::new(), true, site.dir.path()).serve(listener));
+        for _ in 0..3 {
+            tokio::time::pause();
+            tokio::time::advance(Duration::from_secs(8)).await;
+            tokio::time::resume();
+            site.works("rm -f probed; (sleep 0.2; socat -u TCP:127.0.0.1:7430 - >probed) >/dev/null 2>&1 &");
+            site.until("test -s probed").await;
+        }
+        let states = "echo show servers state | socat - /run/admin | grep pay | cut -d' ' -f7,8 | paste -sd,";
+        site.until(&format!("{states} >states; cat states; grep -x '{expected}' states")).await;
+        agent.abort();
+    };
+    site.works("touch drained; echo set server pay/d state maint | socat - /run/admin");
+    run_agent("8 1,8 1,0 0,1 0").await;
+    site.works("rm drained");
+    run_agent("0 1,0 1,0 1,1 1").await;
+    site.works("echo 'set server pay/a state maint; set server pay/b state drain' | socat - /run/admin");
+    run_agent("1 1,8 1,0 1,1 1").await;
+    site.works("touch drained");
+    run_agent(".*,0 0,1 0").await;
+    site.works("rm drained");
+    run_agent("0 1,0 1,0 1,1 1").await;
+}
+
+#[tokio::test]
+async fn ipmi_fence_succeeds_only_when_the_power_is_off() {
+    let Some(site) = Machines::client(&["ipmitool", "ipmi_sim"]) else { return };
+    site.write(
+        "lan.conf",
+        "name \"bmc\"\nset_working_mc 0x20\nstartlan 1\naddr 127.0.0.1 623\npriv_limit admin\n\
+         guid a123456789abcdefa123456789abcdef\nendlan\nchassis_control \"sh ./chassis\"\n\
+         user 2 true \"admin\" \"secret\" admin 10",
+    );
+    site.write("board", "mc_setbmc 0x20\nmc_add 0x20 0 no-device-sdrs 0x23 9 8 0x9f 0x1291 0xf02\nmc_enable 0x20");
+    site.write("chassis", "case $1 in get) echo power:$(cat power) ;; set) [ -e stuck ] || echo $3 >power ;; esac");
+    site.works("echo 1 >power; touch stuck; ipmi_sim -c lan.conf -f board -s . -n >log/bmc 2>&1 &");
+    site.until("ss -lun | grep :623").await;
+    let fence =
+        |login| hook(&site, &format!("IPMI_CIPHER=3 IPMI_TRIES=2 IPMI_PASSWORD={login}"), "fence-ipmi 127.0.0.1 fence");
+    assert_eq!(["wrong", "secret IPMI_USER=wrong", "secret"].map(fence), ["3", "3", "1"]);
+    site.works("rm stuck");
+    assert_eq!(["secret", "secret"].map(fence), ["0", "0"]);
+    assert_eq!(site.works("cat power"), "0");
+}
+
+#[test]
+fn ocf_hook_manages_a_passive_resource() {
+    let Some(site) = Machines::client(&["/usr/lib/ocf/resource.d/heartbeat/symlink"]) else { return };
+    let run =
+        |step| hook(&site, "LEASEWARD_SERVER=pay", &format!("ocf heartbeat:symlink link=/srv/a target=/run {step}"));
+    assert_eq!(["prepare", "post_start", "pre_start", "pre_start", "post_start"].map(run), ["0", "1", "0", "0", "0"]);
+    assert_eq!(site.works("readlink /srv/a"), "/run");
+    assert_eq!(["post_stop", "post_stop", "post_start"].map(run), ["0", "0", "1"]);
+}

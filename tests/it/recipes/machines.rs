@@ -1,0 +1,123 @@
+//! The cluster that the guides assume, so that shipped files run unchanged.
+//!
+//! `m1` to `m3` are 10.0.0.11 to 10.0.0.13 on `eth0`, and `client` has no agent. Each has its own `/etc`, `/dev`,
+//! `/run`, `/srv` and `/var/log`. Scripts run in a shared directory that has a copy of the examples.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use leaseward_tests::hosts::{is_installed, network::Network};
+use leaseward_tests::{PATIENCE, binary, owns_machine, print_logs_of};
+use tokio::time::{Instant, sleep};
+
+pub(super) const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
+
+const PRIVATE_PATHS: &str = "chmod 755 .; cp \"$CONFIG\"/examples/* .
+    for dir in /run /srv /var/log; do mount -t tmpfs -o mode=755 none $dir; done
+    mkdir -p /run/etc /run/work /run/dev/shm /run/dev/mapper /var/log/nginx
+    mount -t overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work none /etc
+    cp -a /dev/null /dev/zero /dev/*random /dev/std* /dev/fd /run/dev; chmod 1777 /run/dev/shm
+    mount --bind /run/dev /dev
+    mkdir -p /etc/leaseward; cp -r \"$CONFIG\"/hooks /etc/leaseward; chmod -R a+rX /etc/leaseward";
+
+pub(super) struct Machines {
+    pub(super) network: Network,
+    pub(super) dir: tempfile::TempDir,
+}
+
+impl Machines {
+    /// Returns only the host `client`, or `None` without root or one of `programs`.
+    pub(super) fn client(programs: &[&str]) -> Option<Self> {
+        if !owns_machine() || !programs.iter().all(|program| is_installed(program)) {
+            println!("left out: needs root and {programs:?}");
+            return None;
+        }
+        let mut machines = Self { network: Network::new(), dir: tempfile::tempdir().expect("a directory") };
+        machines.add("client", "10.0.0.2");
+        Some(machines)
+    }
+
+    /// As [`Self::client`], with the running cluster.
+    pub(super) async fn start(programs: &[&str]) -> Option<Self> {
+        let mut machines = Self::client(programs)?;
+        for (name, host) in MACHINES.into_iter().zip(11..) {
+            let ip = format!("10.0.0.{host}");
+            machines.add(name, &ip);
+            let join = if name == "m1" { "" } else { "'10.0.0.11:7421'" };
+            let settings = format!(
+                "[node]\nname = '{name}'\nlisten = '{ip}:7420'\npeer_listen = '{ip}:7421'\nadvertise = '{ip}'\n\
+                 data = '/run/data'\n[cluster]\njoin = [{join}]\n[tls]\nplain = true\n[log]\nformat = 'text'"
+            );
+            machines.write(&format!("{name}.toml"), &settings);
+            let agent = format!("env -u LEASEWARD_ADDR leaseward agent --config {name}.toml >log/{name} 2>&1 &");
+            machines.on(name, &agent);
+        }
+        machines.until("leaseward status | grep 'all 3 voters up'").await;
+        machines.until("for name in m1 m2 m3; do leaseward machine get $name; done").await;
+        Some(machines)
+    }
+
+    fn add(&mut self, name: &str, ip: &str) {
+        let log = self.dir.path().join("log");
+        fs::create_dir_all(&log).expect("a directory");
+        self.network.add(name, &log, &log, None);
+        self.run(name, &format!("{PRIVATE_PATHS}; ip addr add {ip}/24 dev eth0")).expect("the host is set up");
+    }
+
+    pub(super) fn write(&self, name: &str, text: &str) {
+        fs::write(self.dir.path().join(name), format!("{text}\n")).expect("written");
+    }
+
+    fn run(&self, host: &str, script: &str) -> Result<String, String> {
+        let mut shell = self.network.command(host, Path::new("sh"));
+        shell.args(["-ec", &format!("cd; {script}")]).env_clear().env("HOME", self.dir.path());
+        shell.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", binary().with_file_name("").display()));
+        shell.env("CONFIG", concat!(env!("CARGO_MANIFEST_DIR"), "/../config"));
+        // Files, because a daemon would keep a pipe open.
+        let files = [(); 2].map(|()| tempfile::NamedTempFile::new().expect("a file"));
+        shell.stdout(files[0].reopen().expect("open")).stderr(files[1].reopen().expect("open"));
+        let status = shell.env("LEASEWARD_ADDR", "10.0.0.13:7420").status().expect("a shell");
+        let [out, errors] = files.map(|file| fs::read_to_string(file).expect("text"));
+        if status.success() { Ok(out.trim().to_owned()) } else { Err(format!("{script}\n{out}{errors}")) }
+    }
+
+    /// Runs a script that must succeed, and returns its output.
+    pub(super) fn on(&self, host: &str, script: &str) -> String {
+        let output = self.run(host, script).unwrap_or_else(|why| panic!("on {host}: {why}"));
+        println!("{host}$ {script}\n{output}");
+        output
+    }
+
+    /// Runs a script on the client.
+    pub(super) fn works(&self, script: &str) -> String {
+        self.on("client", script)
+    }
+
+    /// Repeats a script on the client until it succeeds.
+    pub(super) async fn until(&self, script: &str) {
+        let deadline = Instant::now() + PATIENCE;
+        while let Err(why) = self.run("client", script) {
+            assert!(Instant::now() < deadline, "timed out: {why}");
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    pub(super) async fn until_running(&self, server: &str, machine: &str) {
+        self.until(&format!("leaseward server ls | grep '^{server} .*running *{machine}'")).await;
+        self.works("leaseward server ls");
+    }
+
+    pub(super) fn power_off(&self, machine: &str) {
+        self.network.set_cable(machine, false);
+        self.network.kill_all(machine);
+    }
+}
+
+impl Drop for Machines {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            print_logs_of(&self.dir.path().join("log"));
+        }
+    }
+}
