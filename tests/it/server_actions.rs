@@ -16,7 +16,7 @@ async fn site() -> Site {
 fn define(site: &Site, script: &str, more: &str) {
     let spec =
         format!("command = ['sh', '-c', {script:?}]\ncwd = {:?}\nrequires_fence = 'F0'\ngrace = '1s'", site.path(""));
-    fs::write(site.path("web.toml"), format!("{spec}\n{more}")).unwrap();
+    fs::write(site.path("web.toml"), format!("{spec}\n{more}")).expect("written");
 }
 
 /// Returns the directory of the set `app` on a machine.

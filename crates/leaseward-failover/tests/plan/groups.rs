@@ -80,7 +80,7 @@ fn machine_must_suit_every_member() {
             world.server("log", |spec| {
                 relate(spec, &[], Some("db"));
                 spec.candidates = machines(&["m1", "m3"]);
-            })
+            });
         },
     ];
     for obstacle in obstacles {

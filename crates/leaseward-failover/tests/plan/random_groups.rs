@@ -67,7 +67,7 @@ fn random_groups_converge() {
         let (world, dice) = (&mut World::three(), &mut Dice(seed));
         world.machine_with("m2", |profile| profile.capacity = Some(3));
         world.policy(|policy| {
-            (policy.poison_after, policy.quarantine_losses, policy.concurrent_starts) = (0, 0, dice.below(3) as u32)
+            (policy.poison_after, policy.quarantine_losses, policy.concurrent_starts) = (0, 0, dice.below(3) as u32);
         });
         for name in SERVERS {
             world.server(name, |spec| spec.restart.cluster = 0);

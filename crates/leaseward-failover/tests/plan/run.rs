@@ -9,7 +9,7 @@ use crate::world::{World, machine, server};
 
 pub(crate) fn relate(spec: &mut ServerSpec, after: &[&str], with: Option<&str>) {
     *spec = spec.clone().with_options(|options| {
-        (options.after, options.with) = (after.iter().copied().map(server).collect(), with.map(server))
+        (options.after, options.with) = (after.iter().copied().map(server).collect(), with.map(server));
     });
 }
 

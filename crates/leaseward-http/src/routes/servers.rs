@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use leaseward_failover::placement::{Load, candidates, move_objection, rank};
+use leaseward_failover::placement::{Load, Unfit, candidates, move_objection, rank};
 use leaseward_failover::validate::{UnsatisfiableSpec, misfit};
 use leaseward_state::command::Condition;
 use leaseward_state::policy::Pause;
@@ -268,7 +268,16 @@ async fn failback(
     };
     let at = found.assignment().map(|at| &at.machine);
     let ranking = rank(&state, &Load::of(&state), &server, found);
-    let first = candidates.iter().find(|machine| Some(*machine) == at || ranking.choice.fit.contains(*machine));
+    // As in a move, an operator may send an address back to a machine on which its check failed.
+    let is_forgiven = |machine: &MachineName| {
+        at.is_some()
+            && matches!(ranking.choice.unfit.get(machine), Some(Unfit::FailedThere(_)))
+            && found.spec.restart.cluster == 0
+            && move_objection(&state, &server, machine).is_none()
+    };
+    let first = candidates
+        .iter()
+        .find(|machine| Some(*machine) == at || ranking.choice.fit.contains(*machine) || is_forgiven(machine));
     let Some(to) = first.cloned() else {
         let why = ranking.reasons().map(|(machine, why)| format!("{machine}: {why}")).collect::<Vec<_>>().join("; ");
         return Err(in_use(format!("no candidate is eligible: {why}")));

@@ -104,7 +104,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server, leader: 
         Placement::Unplaced { .. } => match wait {
             // A pause and the unfit machines are listed below.
             Some(why) if leader.is_some() && state.pause_of(server).is_none() && !choice.fit.is_empty() => {
-                says.because(why)
+                says.because(why);
             }
             _ => unplaced(&mut says, choice, leader),
         },

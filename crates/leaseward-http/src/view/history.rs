@@ -24,7 +24,7 @@ pub(crate) fn of(state: &State, name: &ServerName) -> History {
         position.advance(name, &recorded.event);
         match &recorded.event {
             Event::NetworkChanged { machine, outage: true, .. } if Some(machine) == at.as_ref() => {
-                link_outage = Some(recorded)
+                link_outage = Some(recorded);
             }
             Event::MachineSuspected { machine, suspected } if Some(machine) == at.as_ref() => {
                 early.clear();

@@ -52,15 +52,15 @@ impl<'a> Position<'a> {
                 *self = Self { machine: Some(machine), ..Self::default() }
             }
             Event::ServerReported { server, status, .. } if server == name => {
-                self.is_running = matches!(status, ServerStatus::Running { .. })
+                self.is_running = matches!(status, ServerStatus::Running { .. });
             }
             Event::ServerStopped { server, .. } | Event::ServerFenced { server, .. } if server == name => {
-                *self = Self::default()
+                *self = Self::default();
             }
             Event::ServerExpired { server, .. } | Event::ServerWanted { server, wanted: Wanted::Stopped }
                 if server == name =>
             {
-                self.is_leaving = true
+                self.is_leaving = true;
             }
             Event::ServerMoving { server, .. } if server == name && !self.is_idle_move(event) => self.is_leaving = true,
             _ => {}

@@ -36,7 +36,7 @@ pub(super) fn serve(init: &Reaper<'_>, caller: &UnixStream) -> i32 {
     match receive(caller, init.server.order.token) {
         Err(why) => respond::<()>(caller, &Err(why)),
         Ok(Call::MainProcesses) => {
-            respond(caller, &Ok(current_main(init).into_iter().map(Pid::as_raw).collect::<Vec<_>>()))
+            respond(caller, &Ok(current_main(init).into_iter().map(Pid::as_raw).collect::<Vec<_>>()));
         }
         Ok(Call::Exec(command)) => respond(caller, &exec(init, command, caller, &mut streams)),
         Ok(Call::Signal(name)) => respond(caller, &signal(init, &name.to_string())),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::Outcome;
 use crate::access::Role;
 use crate::command::{Command, Reply};
+use crate::config::spec::SetHook;
 use crate::event::Event;
 use crate::feature::{HOOK_SUCCESS_CODES, PRINCIPALS, SERVER_OPTIONS};
 use crate::policy::VOTERS_MIN_DEFAULT;
@@ -33,7 +34,7 @@ impl Command {
             Self::PutServer { spec, .. } if spec.hooks.values().any(|hook| hook.success_codes().is_some()) => {
                 HOOK_SUCCESS_CODES
             }
-            Self::PutSet { spec, .. } if spec.check.iter().chain(&spec.reload).any(|hook| hook.has_options()) => {
+            Self::PutSet { spec, .. } if spec.check.iter().chain(&spec.reload).any(SetHook::has_options) => {
                 SERVER_OPTIONS
             }
             Self::Atomic { commands, .. } => commands.iter().map(Self::feature_level).max().unwrap_or(0),
