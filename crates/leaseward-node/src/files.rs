@@ -28,7 +28,8 @@ use crate::os::process::ProcessId;
 use crate::shim::protocol::Order;
 
 /// What the files are called after the dot that speak of servers and their addresses.
-pub(crate) const RECORDS: [&str; 8] = ["live", "unfenced", "exit", "around", "hook", "prepare", "token", "address"];
+pub(crate) const RECORDS: [&str; 9] =
+    ["live", "ocf", "unfenced", "exit", "around", "hook", "prepare", "token", "address"];
 
 /// Written by a shim before the server runs; deleted after the exit is recorded.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -32,6 +32,7 @@ use crate::hook::{Program, end_left_over};
 use crate::limits::OCF_CLEANUP_MIN;
 use crate::os::cgroup;
 use crate::os::clock::BootInstant;
+use crate::shim::ocf::Cleanup;
 use crate::shim::protocol::{Order, Work};
 use crate::shim::{DEFAULT_PATH, launch, marks, ocf};
 use mounts::MountRecord;
@@ -127,6 +128,7 @@ impl ServerResources {
             self.claim_addresses(until).await?;
         }
         self.note(&mut record, SetupStage::PreStart)?;
+        self.stop_ocf_resource(Cleanup::AfterKill).await?;
         self.hook_if_any(HookStep::PreStart, Some(until)).await?;
         Ok(cgroup)
     }
@@ -143,7 +145,7 @@ impl ServerResources {
         let ended = end_left_over(self.files.hook()).await;
         ended.map_err(|why| transient(HookStep::PostStop, format!("an earlier hook {why}")))?;
         if record.reached == SetupStage::PreStart {
-            self.stop_ocf_resource().await?;
+            self.stop_ocf_resource(Cleanup::AfterKill).await?;
             self.hook_if_any(HookStep::PostStop, None).await?;
             self.lower(&mut record, SetupStage::Addresses);
         }
@@ -267,7 +269,7 @@ impl ServerResources {
     }
 
     /// Runs the `stop` action of an OCF resource whose run ended without a successful one.
-    async fn stop_ocf_resource(&self) -> Result<(), Failure> {
+    pub(crate) async fn stop_ocf_resource(&self, when: Cleanup) -> Result<(), Failure> {
         let record = self.files.ocf();
         if matches!(record.try_exists(), Ok(false)) {
             return Ok(());
@@ -276,7 +278,7 @@ impl ServerResources {
             label: format!("OCF stop (to give up, release the resource by hand and delete {})", record.display()),
             timeout: Duration::from_millis(self.spec.stop_grace_ms).max(OCF_CLEANUP_MIN),
             environment: BTreeMap::new(),
-            ..self.builtin(HookStep::PostStop, ocf::cleanup_command(&self.shim, &record), None)
+            ..self.builtin(HookStep::PostStop, ocf::cleanup_command(&self.shim, &record, when), None)
         };
         self.run(program, None).await
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use imbl::{OrdMap, OrdSet};
 
 use crate::name::{MachineName, ServerName};
-use crate::server::{Server, ServerOptions, ServerStatus, Wanted};
+use crate::server::{Cause, Server, ServerOptions, ServerStatus, Wanted};
 use crate::state::State;
 
 /// Directed edges between servers.
@@ -129,9 +129,13 @@ impl State {
         if !matches!(at.status, ServerStatus::Running { .. } | ServerStatus::Unhealthy { .. }) {
             return None;
         }
-        // A paused dependent is not stopped, so the wait for it would not end.
-        let blocks =
-            |server| Server::assignment(server).is_some() && !(server.is_staying() && self.pause_of(server).is_some());
+        // Without its network the server is already out of service, and other machines must not prolong that.
+        let is_cut_off = at.moving.as_ref().is_some_and(|to| to.cause == Cause::NetworkLost);
+        let blocks = |server: &Server| {
+            server.assignment().is_some_and(|other| !is_cut_off || other.machine == at.machine)
+// A paused dependent is not stopped, so the wait for it would not end.
+&& !(server.is_staying() && self.pause_of(server).is_some())
+        };
         self.dependents(name).into_iter().find(|(_, server)| blocks(server)).map(|(name, _)| name)
     }
 

@@ -71,3 +71,15 @@ async fn a_check_sees_the_servers_processes_unless_it_needs_the_hosts() {
         apply_until(&site, name, &format!("start_timeout = '1s'\n{spec}"), "to become ready").await;
     }
 }
+
+#[tokio::test]
+async fn adopting_a_daemon_does_not_restart_its_dependents() {
+    let mut site = site().await;
+    apply(&site, "db", "type = 'forking'\ncommand = ['setsid', '-f', 'sleep', '600']");
+    apply(&site, "app", "after = ['db']\ncommand = ['sh', '-c', 'echo >>starts; exec sleep 600']");
+    site.kill("n1");
+    site.start("n1");
+    site.until("test $(leaseward events --for server/db | grep -c ': running') = 2").await;
+    site.works("leaseward wait server/app=running");
+    assert_eq!(site.works("wc -l <starts"), "1");
+}

@@ -67,13 +67,20 @@ async fn symlink_is_released_even_after_a_kill() {
     }
 }
 
-#[tokio::test]
-async fn exit_codes_and_timeouts_follow_the_ocf_api() {
+/// Returns a site with the agent `test:agent`, which records each action and runs the script of that name.
+async fn scripted_agent() -> Site {
     let site = site().await;
-    site.works("mkdir -p resource.d/test; echo : >start; echo 'exit 190' >monitor; echo 'exit 1' >stop");
     let record = "echo $1 $OCF_RESOURCE_INSTANCE $OCF_RESKEY_CRM_meta_timeout $OCF_RESKEY_CRM_meta_interval >>calls";
     write(&site, "agent", &format!("#!/bin/sh\n{record}\n. ./$1"));
-    site.works("install agent resource.d/test");
+    site.works("install -D agent resource.d/test/agent");
+    site.works("echo 'touch active' >start; echo 'test -e active || exit 7' >monitor; echo 'rm -f active' >stop");
+    site
+}
+
+#[tokio::test]
+async fn exit_codes_and_timeouts_follow_the_ocf_api() {
+    let site = scripted_agent().await;
+    site.works("echo 'exit 190' >monitor; echo 'exit 1' >stop");
     let spec = format!("{ONE_TRY}\nenv.OCF_ROOT = '@/'\nocf.agent = 'test:agent'");
     apply(&site, "s", &spec);
     // The lease is held until `stop` succeeds.
@@ -84,4 +91,41 @@ async fn exit_codes_and_timeouts_follow_the_ocf_api() {
     site.works("echo 'sleep 600' >start");
     apply_until(&site, "slow", &format!("start_timeout = '1s'\n{spec}"), "waiting for the OCF start action").await;
     site.until("grep '^stop slow' calls").await;
+}
+
+const SCRIPTED: &str = "env.OCF_ROOT = '@/'\nocf = { agent = 'test:agent', monitor_interval = '100ms' }";
+
+#[tokio::test]
+async fn start_never_follows_a_reload_or_a_failed_stop() {
+    let site = scripted_agent().await;
+    apply(&site, "s", &format!("restart.in_place = 1\n{SCRIPTED}"));
+    site.works("echo 'rm active; sleep 0.5; touch active' >reload; leaseward server reload s");
+    site.works("echo 'exit 1' >stop; rm active; leaseward wait server/s=stuck");
+    assert_eq!(site.works("grep -c ^start calls"), "1");
+}
+
+#[tokio::test]
+async fn an_agent_restart_leaves_a_paused_resource_alone() {
+    let mut site = scripted_agent().await;
+    apply(&site, "s", SCRIPTED);
+    site.works("leaseward server pause s -m repair");
+    site.kill("n1");
+    site.works("rm active; : >calls");
+    site.start("n1");
+    site.until("test $(wc -l <calls) -gt 10").await;
+    assert_eq!(site.works("cut -d' ' -f1 calls | uniq"), "monitor");
+}
+
+#[tokio::test]
+async fn a_resource_that_survives_a_reboot_is_stopped() {
+    let mut site = scripted_agent().await;
+    apply(&site, "s", SCRIPTED);
+    // The records and the resource, as a crash leaves them.
+    site.works("mkdir saved; cp n1/agent/run/s.ocf n1/agent/run/s.around saved; leaseward server stop s");
+    site.kill("n1");
+    site.works(
+        "sed -i s/$(cat /proc/sys/kernel/random/boot_id)/earlier/ saved/*; cp saved/* n1/agent/run; touch active",
+    );
+    site.start("n1");
+    site.until("test ! -e active").await;
 }

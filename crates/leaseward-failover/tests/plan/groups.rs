@@ -59,6 +59,19 @@ fn dependents_follow_a_stop_a_restart_and_a_crash() {
 }
 
 #[test]
+fn dependent_on_another_machine_does_not_delay_leaving_a_dead_link() {
+    let mut world = World::three();
+    world.server("db", |spec| add_address(spec, "10.1.0.50"));
+    world.server("app", |spec| {
+        relate(spec, &["db"], None);
+        spec.candidates = machines(&["m3"]);
+    });
+    assert_eq!(world.converge(), "+db@m1 +app@m3");
+    world.link("m1", Some(LinkFault::Down));
+    assert_eq!(world.converge(), "-db -app +db@m2 +app@m3");
+}
+
+#[test]
 fn failed_move_takes_the_whole_group_back() {
     let mut world = stack();
     world.move_to("db", "m3");

@@ -2,7 +2,7 @@
 //!
 //! This is a heuristic: it looks through common wrappers and inline shell scripts, but reads no files.
 
-use leaseward_state::server::{ServerKind, ServerSpec};
+use leaseward_state::server::{Hook, HookStep, ServerKind, ServerSpec};
 
 const DELEGATES: &str = "systemctl systemd-run service invoke-rc.d rc-service machinectl supervisorctl sv s6-svc docker \
                          docker-compose podman podman-compose nerdctl ctr crictl kubectl lxc incus virsh";
@@ -20,11 +20,17 @@ const AGENTS: &str = "docker docker-compose podman VirtualDomain";
 /// Returns a warning if a server's processes are likely to escape its fence.
 #[must_use]
 pub fn delegation_warning(server: &str, spec: &ServerSpec) -> Option<String> {
+    let hook = |step| spec.hooks.get(&step).map_or(&[][..], Hook::argv);
     let (key, program) = match spec.options().kind {
         ServerKind::Ocf(resource) => ("ocf", listed(AGENTS, resource.agent.rsplit(':').next()?)?),
-        _ => [("command", &spec.command), ("stop", &spec.stop_command)]
-            .into_iter()
-            .find_map(|(key, argv)| Some((key, delegate(argv)?)))?,
+        _ => [
+            ("command", &spec.command[..]),
+            ("stop", &spec.stop_command),
+            ("hooks.pre_start", hook(HookStep::PreStart)),
+            ("hooks.post_start", hook(HookStep::PostStart)),
+        ]
+        .into_iter()
+        .find_map(|(key, argv)| Some((key, delegate(argv)?)))?,
     };
     Some(format!(
         "`{key}` of server {server} uses {program}, whose work runs outside the fence, so the service can run on two \
@@ -76,5 +82,12 @@ mod tests {
         ] {
             assert_eq!(delegate(&argv.split(',').map(str::to_owned).collect::<Vec<_>>()), expected, "{argv}");
         }
+    }
+
+    #[test]
+    fn start_hooks_are_checked() {
+        let mut spec = ServerSpec::new(["app"]);
+        spec.hooks.insert(HookStep::PreStart, Hook { command: vec!["/bin/systemctl".into()], timeout_ms: 1 });
+        assert!(delegation_warning("web", &spec).unwrap().starts_with("`hooks.pre_start`"));
     }
 }

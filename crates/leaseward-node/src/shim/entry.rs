@@ -48,7 +48,7 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
     if let [role, record, options @ ..] = &arguments[..]
         && role == ocf::CLEANS_UP
     {
-        return ocf::clean_up(record.as_ref(), options.iter().any(|option| option == unfenced::OPTION));
+        return ocf::clean_up(record.as_ref(), options);
     }
     let (options, command_line) = parse(arguments)?;
     let mut channel = Channel::open()?;

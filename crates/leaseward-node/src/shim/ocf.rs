@@ -8,6 +8,7 @@
 //! - Above fence level F0, no action runs in the host's PID namespace, where the PID file would name another process.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
 
@@ -27,6 +28,18 @@ use crate::os::kernel;
 
 /// The shim's first argument for the role of [`clean_up`].
 pub(super) const CLEANS_UP: &str = "--ocf-stop";
+
+/// The option for [`Cleanup::AfterReboot`].
+const PROBE_FIRST: &str = "--probe-first";
+
+/// Why a resource was not stopped by its own run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cleanup {
+    /// Its processes were killed, or its `stop` action failed.
+    AfterKill,
+    /// The machine crashed. Most resources are gone, so `stop` runs only if `monitor` finds this one active.
+    AfterReboot,
+}
 
 const NOT_INSTALLED: Exit = Exit::Code(5);
 
@@ -93,18 +106,19 @@ pub(crate) fn describe(action: &str, exit: Exit) -> String {
     format!("OCF {action} failed with {exit}{meaning}")
 }
 
-/// Starts the action `start` or `stop`.
+/// Starts an action other than the recurring `monitor`.
 fn spawn(order: &Order, job: &Job, name: &str) -> Result<Pid, String> {
     let Work::Server { spec, .. } = &order.work else { return Err("not a server".to_owned()) };
     let timeout = Duration::from_millis(if name == "start" { spec.start_timeout_ms } else { spec.stop_grace_ms });
-    let command = action(&order.server, spec, name, timeout).ok_or("not an OCF resource")?;
+    let mut command = action(&order.server, spec, name, timeout).ok_or("not an OCF resource")?;
+    command.variables.insert("OCF_RESKEY_CRM_meta_interval".to_owned(), "0".to_owned());
     job.with(&command.argv, command.variables)?.start(|| ())
 }
 
 /// Runs `start`, waits for the stop request, and runs `stop`. The supervisor and the shim enforce the timeouts.
 pub(super) fn supervise(reaper: &mut Reaper<'_>) -> Result<Exit, Killed> {
     let record = reaper.server.files.ok_or(Killed)?.ocf();
-    let was_stopped = matches!(record.try_exists(), Ok(false));
+
     if let Err(error) = files::write(&record, reaper.server.order) {
         reaper.explain(format!("write {}: {error}", record.display()), false);
         return Ok(Exit::Code(1));
@@ -116,7 +130,7 @@ pub(super) fn supervise(reaper: &mut Reaper<'_>) -> Result<Exit, Killed> {
     // A failed start may have done part of its work.
     let stopped = run(reaper, "stop")?;
     // An agent that rejects its parameters in both actions has done nothing, and could never succeed in stopping.
-    if is_stopped(stopped) || was_stopped && is_permanent(started) && is_permanent(stopped) {
+    if is_stopped(stopped) || is_permanent(started) && is_permanent(stopped) {
         let _ = std::fs::remove_file(record);
     }
     Ok(if is_running(started) { stopped } else { started })
@@ -146,16 +160,19 @@ fn run(reaper: &mut Reaper<'_>, name: &str) -> Result<Exit, Killed> {
 }
 
 /// Returns the command line that runs [`clean_up`].
-pub(crate) fn cleanup_command(shim: &launch::Program, record: &Path) -> Vec<String> {
+pub(crate) fn cleanup_command(shim: &launch::Program, record: &Path, when: Cleanup) -> Vec<String> {
     let mut argv = vec![shim.exe.display().to_string()];
     argv.extend(shim.arguments.iter().map(|argument| argument.display().to_string()));
     argv.extend([CLEANS_UP.to_owned(), record.display().to_string()]);
+    argv.extend((when == Cleanup::AfterReboot).then(|| PROBE_FIRST.to_owned()));
     argv.extend(shim.unfenced.then(|| unfenced::OPTION.to_owned()));
     argv
 }
 
 /// Runs `stop` in an empty PID namespace, after the resource's processes were killed. Success removes the record.
-pub(super) fn clean_up(record: &Path, unfenced: bool) -> Result<(), String> {
+pub(super) fn clean_up(record: &Path, options: &[OsString]) -> Result<(), String> {
+    let [unfenced, probe_first] =
+        [unfenced::OPTION, PROBE_FIRST].map(|name| options.iter().any(|option| option == name));
     let order: Order = files::read(record).map_err(|e| format!("read {}: {e}", record.display()))?;
     let mut job = Job::of(&order, Vec::new())?;
     job.entrance = None;
@@ -168,6 +185,9 @@ pub(super) fn clean_up(record: &Path, unfenced: bool) -> Result<(), String> {
             let _ = isolate::mount_proc();
             // Keeps the action's own processes away from the low ID in the stale PID file.
             let _ = std::fs::write("/proc/sys/kernel/ns_last_pid", "30000");
+        }
+        if probe_first && !spawn(&order, &job, "monitor").map(reap_until).is_ok_and(is_running) {
+            return 0;
         }
         match spawn(&order, &job, "stop").map(reap_until) {
             Ok(exit) if is_stopped(exit) => return 0,

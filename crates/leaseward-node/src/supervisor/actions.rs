@@ -4,13 +4,14 @@
 //! - An action applies only to the token that it names, and never changes a deadline.
 //! - Only a paused server is suspended. It continues when the pause ends or it is asked to stop.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Reload, ServerSpec};
 use leaseward_state::token::FencingToken;
 use serde::de::DeserializeOwned;
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
 
@@ -35,6 +36,7 @@ pub(super) struct RunningServer {
     spec: ServerSpec,
     is_paused: bool,
     is_suspended: bool,
+    reloading: Arc<Mutex<()>>,
 }
 
 fn failed(action: &'static str, server: &ServerName) -> impl FnOnce(String) -> Error {
@@ -67,7 +69,8 @@ impl Supervisor {
         how: Option<Reload>,
         timeout: Duration,
     ) -> Result<()> {
-        let RunningServer { context, spec, .. } = self.act(server, token, Action::Inspect).await?;
+        let RunningServer { context, spec, reloading, .. } = self.act(server, token, Action::Inspect).await?;
+        let _reloading = reloading.lock().await;
         let reload = async {
             let command = match how.or(spec.options().reload) {
                 Some(Reload::Signal(signal)) => return call(&context, Call::Signal(signal), timeout).await,
@@ -144,6 +147,7 @@ impl Owner {
                     spec: entry.spec.clone(),
                     is_paused,
                     is_suspended: entry.suspended,
+                    reloading: Arc::clone(&entry.reloading),
                 });
             }
             Action::Restart(answer) => {

@@ -29,6 +29,8 @@ use crate::limits::{ADOPT_WAIT, DYING_AGENT_WAIT};
 use crate::os::cgroup;
 use crate::os::clock::{BootInstant, boot_id};
 use crate::os::process::Pidfd;
+use crate::resources::ServerResources;
+use crate::shim::ocf::Cleanup;
 use crate::shim::protocol::{Order, Work};
 use crate::shim::{launch, unfenced};
 use crate::{fence, resources};
@@ -87,7 +89,25 @@ impl Owner {
         }
     }
 
+    /// Stops an OCF resource that has survived a reboot. Its server may already run elsewhere.
+    async fn stop_ocf_resource_of_earlier_boot(&self, files: &Files) {
+        let Some(order) = files::read::<Order>(&files.ocf()).ok().filter(|order| order.boot_id != self.boot_id) else {
+            return;
+        };
+        // Its process IDs are those of the earlier boot.
+        let _ = fs::remove_file(files.hook());
+        let server = order.server.clone();
+        if let Some(resources) =
+            ServerResources::of(order, Arc::default(), self.addresses.clone(), self.spares.program.clone())
+            && let Err(failure) = resources.stop_ocf_resource(Cleanup::AfterReboot).await
+        {
+            error!(server, why = failure.why, "an OCF resource may have survived the reboot; stop it by hand");
+        }
+        let _ = fs::remove_file(files.ocf());
+    }
+
     async fn take_over(&mut self, files: &Files, server: &str) -> Result<Option<Adopted>> {
+        self.stop_ocf_resource_of_earlier_boot(files).await;
         let running = launch::find(files, &self.boot_id).await;
         // After the shim has answered, or is known not to: it writes this before it answers.
         let read = files::read::<LiveRecord>(&files.live());
@@ -197,7 +217,7 @@ impl Owner {
         if let Some(stands) = stands {
             if stands.order.boot_id != self.boot_id {
                 // A boot leaves no mount, no address and no process.
-                for path in [files.around(), files.hook(), files.ocf()] {
+                for path in [files.around(), files.hook()] {
                     let _ = fs::remove_file(path);
                 }
             } else if !ended.as_ref().is_some_and(|ended| ended.order.is_same_run(&stands.order)) {

@@ -83,6 +83,10 @@ pub(super) struct Entry {
     /// How long before the deadline the shim asks the server to stop.
     pub(super) stop_lead: Duration,
     pub(super) suspended: bool,
+    /// An adopted server may be paused. Until the agent says so or this time passes, a failed check does not stop it.
+    pub(super) pause_unknown_until: BootInstant,
+    /// Held during a reload, so that the OCF `monitor` action does not run at the same time.
+    pub(super) reloading: Arc<Mutex<()>>,
     /// Closes when the last call to suspend or resume the server has finished.
     pub(super) suspension: Option<oneshot::Receiver<()>>,
     /// Callers that asked for a restart in place, while the old process is stopping.
@@ -150,6 +154,8 @@ impl Entry {
             init_pid: 0,
             stop_lead: Duration::ZERO,
             suspended: false,
+            pause_unknown_until: BootInstant(0),
+            reloading: Arc::default(),
             suspension: None,
             restarting: Vec::new(),
             restarted: Vec::new(),

@@ -123,7 +123,8 @@ impl Owner {
         };
         let context =
             Context { socket: Files::of(&self.config.run_dir, server.as_str()).context(), token: entry.token };
-        let prober = Prober::new(order, entry.spec.clone(), context, entry.init_pid, *pid);
+        let prober =
+            Prober::new(order, entry.spec.clone(), context, entry.init_pid, *pid, Arc::clone(&entry.reloading));
         let (notices, name, run) = (self.notices.clone(), server.clone(), entry.run);
         let watch =
             health::watch(plan, prober, async move |notice| drop(notices.send((name.clone(), run, notice)).await));
@@ -202,7 +203,9 @@ impl Owner {
                 self.emit(server, NodeEventKind::Unhealthy { why });
             }
 
-            Verdict::Hung(why) | Verdict::Unfit(why) if self.held.contains(server) => {
+            Verdict::Hung(why) | Verdict::Unfit(why)
+                if self.held.contains(server) || BootInstant::now() < entry.pause_unknown_until =>
+            {
                 if !std::mem::replace(&mut entry.spared, true) {
                     self.emit(server, NodeEventKind::Unhealthy { why });
                 }
@@ -334,6 +337,7 @@ impl Owner {
         self.runs += 1;
         let deadline = running.status.deadline;
         let mut entry = Entry::new(entry_of.token, spec, deadline, entry_of.attempt);
+        entry.pause_unknown_until = BootInstant::now() + Duration::from_millis(entry.spec.start_timeout_ms);
         entry.run = self.runs;
         self.entries.insert(server.clone(), entry);
         self.launched(server, running);

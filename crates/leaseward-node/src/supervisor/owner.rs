@@ -227,6 +227,7 @@ impl Owner {
             }
             Command::Hold { servers, answer } => {
                 self.held = servers;
+                self.entries.values_mut().for_each(|entry| entry.pause_unknown_until = BootInstant(0));
                 self.resume_unpaused();
                 let _ = answer.send(());
             }

@@ -15,8 +15,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::Command;
-use tokio::sync::Semaphore;
-use tracing::info;
+use tokio::sync::{Mutex, Semaphore};
+use tracing::warn;
 
 use crate::limits::{BEGINNING_MAX, PID_FILE_POLL, STATUS_LINE_BYTES_MAX};
 use crate::os::account::Account;
@@ -36,6 +36,9 @@ pub(super) struct Prober {
     pid: u32,
     /// Where a command without `context` runs, once that is decided.
     context: Option<CheckContext>,
+    /// How often the command has passed on the host after failing in the server's context.
+    host_passes: u64,
+    reloading: Arc<Mutex<()>>,
     /// Whether the last check failed in a way that a restart would not fix.
     pub(super) failed_permanently: bool,
 }
@@ -66,7 +69,14 @@ impl HostContext {
 }
 
 impl Prober {
-    pub(super) fn new(order: Order, spec: ServerSpec, server: Context, init_pid: u32, pid: u32) -> Self {
+    pub(super) fn new(
+        order: Order,
+        spec: ServerSpec,
+        server: Context,
+        init_pid: u32,
+        pid: u32,
+        reloading: Arc<Mutex<()>>,
+    ) -> Self {
         let context = match spec.options().kind {
             ServerKind::Simple => None,
             ServerKind::Forking { .. } | ServerKind::Ocf(_) => Some(CheckContext::Server),
@@ -74,7 +84,16 @@ impl Prober {
         };
         let host =
             HostContext { order, spec, login: OnceLock::new(), beginning: Arc::new(Semaphore::new(BEGINNING_MAX)) };
-        Self { server, host: Arc::new(host), init_pid, pid, context, failed_permanently: false }
+        Self {
+            server,
+            host: Arc::new(host),
+            init_pid,
+            pid,
+            context,
+            host_passes: 0,
+            reloading,
+            failed_permanently: false,
+        }
     }
 
     /// Waits until a daemon or an OCF resource has started. Returns its main process, or init if it has none.
@@ -96,7 +115,10 @@ impl Prober {
     pub(super) async fn probe(&mut self, check: &HealthCheck) -> Result<(), String> {
         let limit = Duration::from_millis(check.timeout_ms.max(1));
         match &check.probe {
-            Probe::Process => within(limit, self.monitor(limit)).await,
+            Probe::Process => {
+                let _no_reload = Arc::clone(&self.reloading).lock_owned().await;
+                within(limit, self.monitor(limit)).await
+            }
             Probe::Tcp(address) => {
                 let connect =
                     async { TcpStream::connect(address).await.map(drop).map_err(|e| format!("connect: {e}")) };
@@ -128,21 +150,21 @@ impl Prober {
         }
     }
 
-    /// Runs a command in the server's context, unless it passes only on the host, as a check that was written for the
-    /// baseline release may. The first success decides for the rest of the run.
+    /// Runs a command in the server's context. Until it has passed there once, a failure is repeated on the host, where
+    /// the baseline release ran it.
     async fn choose_context(&mut self, argv: &[String], limit: Duration) -> Result<(), String> {
-        let mut inside = self.command(CheckContext::Server, argv, limit).await;
-        if inside.is_err() {
-            if self.command(CheckContext::Host, argv, limit).await.is_err() {
-                return inside;
-            }
-            // The server may have become ready between the two.
-            inside = self.command(CheckContext::Server, argv, limit).await;
+        let Err(why) = self.command(CheckContext::Server, argv, limit).await else {
+            self.context = Some(CheckContext::Server);
+            return Ok(());
+        };
+        self.command(CheckContext::Host, argv, limit)
+            .await
+            .map_err(|on_host| if self.host_passes > 0 { on_host } else { why })?;
+        self.host_passes += 1;
+        // The first time, the server may have become ready between the two.
+        if self.host_passes == 2 {
+            warn!(server = self.host.order.server, "the health check passes only on the host; set `check.context`");
         }
-        if inside.is_err() {
-            info!(server = self.host.order.server, "the health check passes only on the host; running it there");
-        }
-        self.context = Some(if inside.is_ok() { CheckContext::Server } else { CheckContext::Host });
         Ok(())
     }
 

@@ -89,8 +89,8 @@ impl State {
                     return;
                 }
                 events.push(reported(status));
-                if matches!((&assignment.status, status), (ServerStatus::Running { pid: old }, ServerStatus::Starting { pid }) if old != pid)
-                {
+                // An agent that adopts a running server reports it as starting too, but with the same count.
+                if matches!(status, ServerStatus::Starting { .. }) && *restarts > assignment.restarts {
                     self.restart_dependents(name, events);
                 }
                 assignment.status = status.clone();
