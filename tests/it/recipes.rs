@@ -99,3 +99,66 @@ async fn database_keeps_committed_rows_and_stops_cleanly() {
     site.until_running("database", "m1").await;
     assert_eq!(site.works(&format!("{psql} -c 'select n from t order by n'")), "1\n2");
 }
+
+#[tokio::test]
+async fn nginx_serves_the_newest_valid_config() {
+    let Some(site) = Machines::start(&["nginx", "curl"]).await else { return };
+    for machine in MACHINES {
+        site.on(machine, "mv /etc/nginx/sites-enabled /etc/nginx/sites-enabled.old");
+    }
+    let (publish, get) = ("leaseward config publish sites --from sites", "curl -sm1 http://10.0.0.70/");
+    site.works("mkdir sites; leaseward config policy sites --file nginx-policy.toml");
+    site.write("sites/default", r#"server { listen 80; return 200 "one\n"; }"#);
+    site.works(&format!("{publish}; leaseward server apply -f nginx.toml"));
+    assert_eq!(site.works(get), "one");
+
+    let main_process = || site.works("leaseward server exec nginx -- sh -c 'cut -d\" \" -f1,22 /proc/$MAINPID/stat'");
+    let before = main_process();
+    site.works(&format!("sed -i s/one/two/ sites/default; {publish}"));
+    site.until(&format!("{get} | grep two")).await;
+
+    site.write("sites/broken", "nonsense;");
+    site.works(&format!("! {publish} 2>&1"));
+    site.works("leaseward events | grep 'unknown directive'; leaseward wait config/sites=synced@4");
+    for machine in MACHINES {
+        assert_eq!(site.on(machine, "ls /etc/nginx/sites-enabled"), "default");
+    }
+    site.until(&format!("{get} | grep two")).await;
+    assert_eq!(main_process(), before, "a reload keeps the PID and the start time");
+
+    site.power_off("m1");
+    site.until_running("nginx", "m2").await;
+    site.until(&format!("{get} | grep two")).await;
+    site.works("leaseward server stop nginx --yes; leaseward events | grep 'nginx stopped on m2: exit 0'");
+}
+
+#[tokio::test]
+async fn group_moves_together_and_in_order() {
+    let Some(site) = Machines::start(&["/usr/bin/python3", "haproxy", "curl"]).await else { return };
+    for machine in MACHINES {
+        site.on(machine, &format!("cp proxy.cfg /etc/haproxy; mkdir /srv/www; echo {machine} >/srv/www/index.html"));
+    }
+    let served_by = async |machine| {
+        site.until_running("proxy", machine).await;
+        site.until(&format!("curl -sm1 http://10.0.0.80/ | grep -x {machine}")).await;
+    };
+    site.works("leaseward server apply -f backend.toml -f proxy.toml");
+    served_by("m1").await;
+    site.works("leaseward server move proxy --to m2 --yes");
+    served_by("m2").await;
+    site.power_off("m2");
+    served_by("m1").await;
+
+    let events = site.works("leaseward events");
+    let mut lines = events.lines();
+    for step in [
+        "proxy stopped on m1",
+        "backend on m1: stopping",
+        "backend on m2: running",
+        "proxy assigned to m2",
+        "backend on m1: running",
+        "proxy assigned to m1",
+    ] {
+        assert!(lines.any(|line| line.contains(step)), "`{step}` is missing or out of order");
+    }
+}

@@ -47,7 +47,8 @@ impl Machines {
             let join = if name == "m1" { "" } else { "'10.0.0.11:7421'" };
             let settings = format!(
                 "[node]\nname = '{name}'\nlisten = '{ip}:7420'\npeer_listen = '{ip}:7421'\nadvertise = '{ip}'\n\
-                 data = '/run/data'\n[cluster]\njoin = [{join}]\n[tls]\nplain = true\n[log]\nformat = 'text'"
+                 data = '/run/data'\n[cluster]\njoin = [{join}]\n[tls]\nplain = true\n[log]\nformat = 'text'\n\
+                 [machine.targets]\nsites = '/etc/nginx/sites-enabled'"
             );
             machines.write(&format!("{name}.toml"), &settings);
             let agent = format!("env -u LEASEWARD_ADDR leaseward agent --config {name}.toml >log/{name} 2>&1 &");
