@@ -72,7 +72,7 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
             }
             shown = operation.steps.len();
             for wait in &operation.waits {
-                let text = format!("{} is waiting: {}", wait.server, wait.why);
+                let text = describe_wait(&wait.server, &wait.why);
                 if told.insert(text.clone()) {
                     note!("  {text}");
                 }
@@ -87,7 +87,7 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
         Some(Code::TimedOut) => {
             let hint = format!("leaseward wait op/{id} --timeout 10m      keep waiting; do not repeat the request");
             let keeps = last.iter().flat_map(|operation| &operation.waits);
-            let keeps: Vec<_> = keeps.map(|wait| format!("{} is waiting: {}", wait.server, wait.why)).collect();
+            let keeps: Vec<_> = keeps.map(|wait| describe_wait(&wait.server, &wait.why)).collect();
             let status = if last.is_some() { "it was still running at the last check" } else { "its state is unknown" };
             let error = error.map_what(|what| format!("{what}; {status}")).hint_alone(hint);
             if keeps.is_empty() { error } else { error.why(keeps.join("\n        ")) }
@@ -113,4 +113,8 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
 /// The time of day of an RFC 3339 time.
 fn clock(time: &str) -> &str {
     time.split_once('T').map_or(time, |(_, clock)| clock.trim_end_matches('Z'))
+}
+
+fn describe_wait(server: &str, why: &str) -> String {
+    if why.starts_with("waiting ") { format!("{server} is {why}") } else { format!("{server} is waiting: {why}") }
 }

@@ -59,8 +59,14 @@ fn mistakes_are_named_with_their_line_and_a_suggestion() {
         "command = [\"a\"]\n[check]\ntype = \"tpc\"\n",
         expect!["LW0101 line 3: `tpc` is not one of `process`, `tcp`, `http`, `command`: did you mean `tcp`?"],
     );
-    refused("command = []", expect![[r#"LW0101 `command` needs a program, such as ["/usr/bin/pay", "--port", "80"]"#]]);
-    refused("name = \"x\"", expect!["LW0101 line 1: missing field `command`"]);
+    for text in ["command = []", "name = \"x\""] {
+        refused(
+            text,
+            expect![[
+                r#"LW0101 `command` needs a program, such as ["/usr/bin/pay", "--port", "80"]; only a spec with `vips`, `mounts` or `ocf` can omit it"#
+            ]],
+        );
+    }
     refused(
         "command = [\"a\"]\nstop_grace = \"soon\"",
         expect![

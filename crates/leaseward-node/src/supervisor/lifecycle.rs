@@ -6,6 +6,7 @@
 //! - A stop takes precedence over a restart.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec};

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A server needs a local version of each set, unless an operator pinned the current files.
-//! - An older version suffices if the newest does not arrive in time.
+//! - An older version suffices if the newest was rejected or does not arrive in time.
 //! - The wait is bounded, because the server might be able to run elsewhere.
 
 use std::collections::BTreeMap;
@@ -26,6 +26,8 @@ pub(super) struct Sets {
     applied: BTreeMap<SetName, u64>,
     /// Why no version is to be expected.
     refused: BTreeMap<SetName, String>,
+    /// The version that was rejected. Waiting for it would only prolong an outage.
+    rejected: BTreeMap<SetName, u64>,
     waiting: BTreeMap<ServerName, ConfigWait>,
 }
 
@@ -51,6 +53,7 @@ pub(super) enum SetAvailability {
 
 impl Sets {
     pub(super) fn heard_of(&mut self, report: &Report) {
+        self.rejected.remove(&report.set);
         if report.state.is_gone() {
             self.applied.remove(&report.set);
             self.refused.insert(report.set.clone(), "its directory is missing".to_owned());
@@ -60,7 +63,8 @@ impl Sets {
             self.applied.insert(report.set.clone(), report.applied);
         }
         match &report.state {
-            SyncState::Rejected { why, .. } => {
+            SyncState::Rejected { why, version } => {
+                self.rejected.insert(report.set.clone(), *version);
                 self.refused.insert(report.set.clone(), format!("the version was rejected: {why}"))
             }
             _ => self.refused.remove(&report.set),
@@ -84,6 +88,10 @@ impl Sets {
             // What a set left here that was forgotten, or is for others now, is no copy of it: the next agent would not know it either.
             let why = match (given.and(self.applied.get(&set)), self.refused.get(&set)) {
                 (Some(applied), _) if wanted.is_none_or(|wanted| wanted == *applied) => continue,
+                (Some(_), _) if self.rejected.get(&set) == wanted.as_ref() => {
+                    warn!(server = %order.server, %set, "the newest config was rejected; starting with an older version");
+                    continue;
+                }
                 // An operator answers for what stands there.
                 _ if given.is_some_and(|given| given.live.is_none() && given.staged.is_none()) => continue,
                 _ if since.elapsed() < SETS_WITHIN => None,
@@ -161,7 +169,8 @@ mod tests {
         let refused = || SyncState::Rejected { version: 4, why: "no".into() };
         assert_eq!(story(live, 4, SyncState::Drifted { paths: Vec::new(), all: 1 }).await, [Here]);
         assert_eq!(story(as_is, 0, SyncState::Disabled).await, [Here]);
-        assert_eq!(story(live, 3, refused()).await, [awaited(true), Here]);
+        assert_eq!(story(live, 3, refused()).await, [Here]);
+        assert_eq!(story(Some((Some(5), None)), 3, refused()).await, [awaited(true), Here]);
         assert_eq!(story(live, 0, refused()).await, [awaited(true), missing("the version was rejected: no")]);
         let root = DriftedPath { path: String::new(), what: "missing".into(), owner: None, at: None };
         let gone = SyncState::Drifted { paths: vec![root], all: 1 };
