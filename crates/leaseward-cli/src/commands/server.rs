@@ -82,6 +82,9 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
                 .await
         }
         ServerCommand::Apply { files, force } => {
+            if session.api.is_dry_run() && files.len() > 1 {
+                note!("warning: --dry-run predicts only the effect of the first file");
+            }
             for file in &files {
                 apply(session, file, force).await?;
             }
