@@ -263,7 +263,7 @@ async fn a_hung_server_is_started_again() {
         victim(),
         hang.to_str().expect("text")
     );
-    story.apply(&["--ignore-term"], &format!("stop_grace = \"500ms\"\n{check}"));
+    story.apply(&["--ignore-term"], &check);
     let old = story.next_life(0).await;
     let token = token_of(&story.phase("running").await);
     fs::write(&hang, "").expect("written");

@@ -59,9 +59,9 @@ async fn address_follows_a_working_nginx() {
     served_by("m2").await;
     assert!(!site.network.has("m1", [10, 0, 0, 50].into()));
     site.on("m1", "nginx");
-    site.works("leaseward server failback address");
+    site.works("leaseward server failback address --yes");
     served_by("m1").await;
-    site.works("leaseward server move address --to m2");
+    site.works("leaseward server move address --to m2 --yes");
     site.on("m2", "nginx -s stop");
     served_by("m1").await;
     site.on("m2", "nginx");

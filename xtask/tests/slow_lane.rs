@@ -38,7 +38,7 @@ fn a_failure_does_not_end_the_slow_lane_and_what_was_left_out_is_said() {
         fs::create_dir_all(dir.join(inner)).expect("a directory");
     }
     // With an etcd nobody installs one.
-    for name in ["cargo", "rustup", "etcd", "tests/install", "tests/vm/systemd"] {
+    for name in ["cargo", "rustup", "etcd", "tests/install", "tests/vm/systemd", "tests/vm/nfs"] {
         fs::write(dir.join(name), CARGO).expect("written");
         fs::set_permissions(dir.join(name), fs::Permissions::from_mode(0o755)).expect("our own");
     }
