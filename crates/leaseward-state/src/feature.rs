@@ -6,7 +6,7 @@
 //! - The level only rises, through an entry that the leader proposes after checking every node.
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 18;
+pub const FEATURE_LEVEL: u32 = 19;
 
 /// From this level on an agent's session is superseded, and its sweep believed, by those that come after the last one only
 /// ([`crate::session::Incarnation::follows`]). Earlier releases drew their instances by lot.
@@ -116,3 +116,6 @@ pub const ADDRESS_CHANGES: u32 = 17;
 
 /// From this level on, servers may have options, hooks may name a user or a server, and agents report their links.
 pub const SERVER_OPTIONS: u32 = 18;
+
+/// From this level on, the state has timers and services, and every node answers requests to watch a lease.
+pub const TIMERS_AND_SERVICES: u32 = 19;
