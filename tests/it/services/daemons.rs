@@ -28,6 +28,19 @@ async fn haproxy_is_followed_through_a_reload_that_replaces_its_process() {
 }
 
 #[tokio::test]
+async fn a_daemon_may_exit_before_its_successor_has_detached() {
+    let site = site().await;
+    write(&site, "daemon", "trap 'exit 0' TERM; echo $$ >pid; read _ <>fifo");
+    site.works("mkfifo fifo");
+    let spec = "type = 'forking'\npid_file = '@/pid'\ncommand = ['setsid', '-f', 'sh', 'daemon']\n\
+                reload = ['sh', '-c', 'kill $MAINPID; sleep 0.1; setsid -f sh daemon']";
+    apply(&site, "a", spec);
+    let old = site.works("cat pid; leaseward server reload a >&2");
+    site.until(&format!("leaseward server exec a -- sh -c 'test $MAINPID -ne {old}'")).await;
+    assert!(!site.works("leaseward events --for server/a").contains("restarted"));
+}
+
+#[tokio::test]
 async fn a_daemon_gets_its_stop_signal_with_or_without_a_pid_file() {
     let site = site().await;
     write(&site, "daemon", "trap 'touch $1.stopped; exit' USR1; sleep 0.2; echo $$ >$1.pid; sleep 600 & wait");

@@ -39,7 +39,7 @@ pub(super) fn forking(reaper: &mut Reaper<'_>, launcher: Pid, pid_file: Option<S
         return Ok(exit);
     }
     let mut handover_until = None;
-    while has_children(reaper) {
+    while has_children(reaper) || exit == Exit::Code(0) && successor_appears(reaper)? {
         match pid_file.as_deref().map(|path| read_pid_file(reaper, path)) {
             Some(Some(main)) => {
                 reaper.is_started = true;
@@ -72,6 +72,15 @@ pub(super) fn forking(reaper: &mut Reaper<'_>, launcher: Pid, pid_file: Option<S
 /// A scan misses a daemon that forks and exits during it, so an empty result is confirmed.
 fn has_children(reaper: &Reaper<'_>) -> bool {
     (0..3).any(|_| !reaper.children().is_empty())
+}
+
+/// The old daemon can exit while its successor is still a descendant of the reload command, and not yet a child of init.
+fn successor_appears(reaper: &mut Reaper<'_>) -> Result<bool, Killed> {
+    let until = BootInstant::now() + PID_FILE_HANDOVER;
+    while reaper.has_runners() && !reaper.is_stopping && BootInstant::now() < until && !has_children(reaper) {
+        reaper.next(Some(PID_FILE_POLL))?;
+    }
+    Ok(!reaper.is_stopping && has_children(reaper))
 }
 
 fn wait_for(reaper: &mut Reaper<'_>, main: Pid) -> Result<Exit, Killed> {

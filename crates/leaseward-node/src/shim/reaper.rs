@@ -143,6 +143,11 @@ impl<'a> Reaper<'a> {
         Ok(())
     }
 
+    /// Returns whether a context call may be in progress.
+    pub(super) fn has_runners(&self) -> bool {
+        !self.runners.is_empty()
+    }
+
     /// Returns the live children of init, without the runners. A daemon becomes one when its parent exits.
     pub(super) fn children(&self) -> Vec<Pid> {
         self.processes().filter(|process| process.is_child).map(|process| process.pid).collect()
