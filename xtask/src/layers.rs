@@ -5,7 +5,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("leaseward-raft", &["runtime", "storage", "tls", "net", "consensus", "replica"]),
     ("leaseward-node", &["os", "address", "shim", "resources", "supervisor", "doctor"]),
     ("leaseward-sync", &["fs", "format", "store", "install", "scan", "member"]),
-    ("leaseward", &["client", "content", "voter", "config_watch", "cluster", "agent", "remote"]),
+    ("leaseward", &["client", "timer", "content", "voter", "config_watch", "cluster", "agent", "remote"]),
     ("leaseward-http", &["view", "api", "routes", "server"]),
     ("leaseward-cli", &["output", "api", "session", "commands"]),
 ];

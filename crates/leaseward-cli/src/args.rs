@@ -18,6 +18,8 @@ mod remote;
 mod server;
 #[path = "args/setup.rs"]
 mod setup;
+#[path = "args/timer.rs"]
+mod timer;
 #[path = "args/token.rs"]
 mod token;
 
@@ -38,6 +40,7 @@ pub(crate) use self::machine::{CordonArguments, MachineCommand, MaintenanceComma
 pub(crate) use self::remote::{RemoteAgent, RemoteCommand, RemoteRun};
 pub(crate) use self::server::ServerCommand;
 pub(crate) use self::setup::{InitArguments, JoinArguments, SetupArguments};
+pub(crate) use self::timer::TimerCommand;
 pub(crate) use self::token::{TokenArguments, TokenCommand};
 
 /// Leases with fencing tokens, server failover and versioned config for a cluster of machines.
@@ -189,6 +192,9 @@ pub(crate) enum Command {
     /// Acquire, renew, release and inspect leases.
     #[command(subcommand, after_help = "Examples:\n  leaseward lease ls\n  leaseward lease get batch/nightly -o yaml")]
     Lease(LeaseCommand),
+    /// Run commands on a schedule, on one machine at a time.
+    #[command(subcommand, after_help = "Examples:\n  leaseward timer ls\n  leaseward timer history report")]
+    Timer(TimerCommand),
     /// Define and control servers: the processes that the cluster keeps running.
     #[command(subcommand, after_help = "Examples:\n  leaseward server ls -o wide\n  leaseward server stop pay-1")]
     Server(ServerCommand),

@@ -77,7 +77,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Version { .. }
         | Command::Shim { .. }
         // Everything of these goes through the API.
-        | Command::Lease(_)
+        | Command::Timer(_) | Command::Lease(_)
         | Command::Cert(_)
         | Command::Server(_)
         | Command::Machine(_)

@@ -151,6 +151,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         Command::Status => commands::status::run(session).await.map(ExitCode::from),
         Command::Events(events) => commands::events::run(session, events).await.map(ok),
         Command::Wait { condition } => commands::wait::run(session, &condition).await.map(ok),
+        Command::Timer(timer) => commands::timer::run(session, timer).await.map(ok),
         Command::Lease(lease) => commands::lease::run(session, lease).await.map(ok),
         Command::Server(server) => commands::server::run(session, server).await.map(ok),
         Command::Machine(machine) => commands::machine::run(session, machine).await.map(ok),

@@ -28,6 +28,7 @@ mod server_options;
 mod server_spec;
 mod set_policy;
 mod text;
+mod timer;
 mod tls;
 mod transaction;
 
@@ -59,6 +60,7 @@ pub use set_policy::{
     SteerWord, Unpin,
 };
 pub use text::{BadDuration, Duration, Time, Wide};
+pub use timer::{MisfirePolicy, RequestedRun, Timer, TimerAttempt, TimerFile, TimerHistory, TimerList};
 pub use tls::{
     CertificateRecord, CreateJoinToken, InitCa, JoinToken, JoinTokenList, OwnCa, RenewCertificates, RequireTls,
     RevokeCertificate, RotateCa, TlsStatus,

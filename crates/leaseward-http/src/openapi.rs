@@ -29,6 +29,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::with_openapi(Document::openapi())
         .merge(routes::leases::routes())
         .merge(routes::sessions::routes())
+        .merge(routes::timers::routes())
         .merge(routes::servers::routes())
         .merge(routes::machines::routes())
         .merge(routes::nodes::routes())

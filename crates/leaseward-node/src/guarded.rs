@@ -1,28 +1,30 @@
-//! Runs one command under a lease, for `leaseward run`.
+//! Runs one command under a lease, for `leaseward run` and timers.
 //!
 //! Invariants:
 //! - The command's process tree is dead shortly after its deadline, whatever happens to the caller.
 //!   [`Guarded::spawn_unfenced`] gives up this guarantee.
 //! - The command is asked to stop as soon as the caller disconnects.
 //! - The command inherits the caller's terminal, environment, working directory and inheritable descriptors.
+//!   With [`Guarded::spawn_captured`], it inherits none of them.
 //!
 //! There are no restarts, logs or adoption, because the command ends with its caller's connection.
 
 use std::ffi::OsString;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_state::name::{LeaseName, MachineName};
-use leaseward_state::server::{Certificate, Exit};
+use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use leaseward_state::token::FencingToken;
 use tokio::sync::watch;
 
 use crate::Result;
 use crate::error::{Error, io_error};
 use crate::os::clock::{BootInstant, boot_id};
+use crate::os::file_limit;
 use crate::os::process::Pidfd;
 use crate::shim::launch::{self, CommandInputs, Program, Running};
 use crate::shim::link::Link;
@@ -51,6 +53,19 @@ pub struct GuardOrder {
     pub real_time: bool,
 }
 
+/// The context of a command that shares nothing with its caller.
+#[derive(Debug)]
+pub struct Capture {
+    /// The user to run as. Default: the caller's.
+    pub user: Option<String>,
+    /// The working directory. Default: `/`.
+    pub directory: Option<String>,
+    /// Where its standard output and error go.
+    pub output: OwnedFd,
+    /// Whether to run at fence level F0, as [`Guarded::spawn_unfenced`] does.
+    pub unfenced: bool,
+}
+
 /// A running command. Dropping it asks the command to stop; its deadline ends it for certain.
 #[derive(Debug)]
 pub struct Guarded {
@@ -68,7 +83,7 @@ impl Guarded {
     /// # Errors
     /// [`Error::DeadlinePassed`], or [`Error::Launch`] with the reason; whatever was started of it is killed.
     pub async fn spawn(order: GuardOrder) -> Result<Self> {
-        Self::start(order, false).await
+        Self::start(order, false, None).await
     }
 
     /// As [`Self::spawn`], at fence level F0, for machines that forbid namespaces. An ordinary process kills the
@@ -77,10 +92,19 @@ impl Guarded {
     /// # Errors
     /// As [`Self::spawn`].
     pub async fn spawn_unfenced(order: GuardOrder) -> Result<Self> {
-        Self::start(order, true).await
+        Self::start(order, true, None).await
     }
 
-    async fn start(order: GuardOrder, unfenced: bool) -> Result<Self> {
+    /// As [`Self::spawn`], with the clean environment of a server, no input, and both output streams sent to
+    /// [`Capture::output`]. The command and its variables must be UTF-8.
+    ///
+    /// # Errors
+    /// As [`Self::spawn`].
+    pub async fn spawn_captured(order: GuardOrder, capture: Capture) -> Result<Self> {
+        Self::start(order, capture.unfenced, Some(capture)).await
+    }
+
+    async fn start(order: GuardOrder, unfenced: bool, capture: Option<Capture>) -> Result<Self> {
         let server = order.lease.to_string();
         if order.command.is_empty() {
             return Err(Error::BadOrder { server, why: "the command is empty".to_owned() });
@@ -89,8 +113,7 @@ impl Guarded {
             return Err(Error::DeadlinePassed { server, deadline: order.deadline });
         }
         let boot_id = boot_id().map_err(io_error("read", "/proc/sys/kernel/random/boot_id"))?;
-        let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(io_error("duplicate", "/dev/stdin"))?;
-        let lent = CommandInputs { command: order.command, environment: order.environment, stdin };
+        let (command, environment) = (order.command, order.environment);
         let program = Program { exe: order.shim_exe, arguments: order.shim_arguments, unfenced };
         let order = Order {
             server: server.clone(),
@@ -103,7 +126,16 @@ impl Guarded {
             real_time: order.real_time,
             work: Work::Command,
         };
-        let running = launch::command(&program, &order, &lent).await;
+        let running = if let Some(Capture { user, directory, output, .. }) = capture {
+            let text = |text: &OsString| text.to_string_lossy().into_owned();
+            let environment = environment.iter().map(|(name, value)| (text(name), text(value))).collect();
+            let spec = ServerSpec { environment, user, directory, ..ServerSpec::new(command.iter().map(text)) };
+            let work = Work::Captured { spec: spec.into(), files_open: file_limit::before() };
+            launch::captured(&program, &Order { work, ..order }, output).await
+        } else {
+            let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(io_error("duplicate", "/dev/stdin"))?;
+            launch::command(&program, &order, &CommandInputs { command, environment, stdin }).await
+        };
         let Running { status, link, over, init, shim } = running.map_err(|why| Error::Launch { server, why })?;
         let (tell, ended) = watch::channel(None);
         let (seen, watched) = (status.clone(), init.clone());

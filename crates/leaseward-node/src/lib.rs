@@ -39,7 +39,7 @@ pub mod supervisor;
 
 pub use error::Error;
 pub use files::live_shims;
-pub use guarded::{GuardOrder, Guarded};
+pub use guarded::{Capture, GuardOrder, Guarded};
 pub use hook::HookOutcome;
 pub use os::clock::{BootInstant, boot_id};
 pub use os::watchdog::Watchdog;

@@ -17,6 +17,7 @@ mod restore;
 mod rollout;
 mod server;
 mod session;
+mod timer;
 mod tls;
 
 use std::collections::BTreeSet;
@@ -144,6 +145,7 @@ impl State {
             Command::ReportNetwork { machine, session, sequence, report } => {
                 self.report_network(machine, *session, *sequence, report, events)
             }
+            Command::Timer(command) => self.apply_timer(command, term, events),
             Command::Tls(change) => self.change_tls(change, events),
             Command::Note(action) => {
                 events.push(Event::Requested(action.clone()));
@@ -228,6 +230,7 @@ fn check_parts(commands: &[Command]) -> Result<(), Refusal> {
         let lease = match command {
             Command::Acquire(acquire) => Some(&acquire.lease),
             Command::Release { lease, .. } => Some(lease),
+            Command::Timer(command) if command.operates_on().is_some() => None,
             Command::PutServer { .. }
             | Command::RemoveServer { .. }
             | Command::SetWanted { .. }

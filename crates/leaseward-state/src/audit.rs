@@ -135,6 +135,7 @@ impl Command {
             | Self::PinSet { set, .. }
             | Self::Resync { set, .. }
             | Self::SteerRollout { set, .. } => format!("config/{set}"),
+            Self::Timer(command) => command.operates_on().map_or("cluster".to_owned(), |name| format!("timer/{name}")),
             Self::ChangeToken { name, .. } => format!("token/{name}"),
             Self::Tls(change) => match &**change {
                 TlsChange::JoinToken(name, _) => format!("token/{name}"),

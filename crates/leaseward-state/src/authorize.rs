@@ -12,7 +12,6 @@ use crate::lease::Lease;
 use crate::name::{LeaseName, MachineName, ServerName};
 use crate::refusal::Refusal;
 use crate::server::Placement;
-use crate::session::Owner;
 use crate::state::State;
 use crate::token::{FencingToken, SessionId};
 
@@ -58,6 +57,7 @@ impl State {
                 self.may_hold(who, lease) && grant.is_none_or(|grant| self.may_use(who, grant.session))
             }
 
+            Command::Timer(command) => command.is_allowed(self, who),
             Command::OpenMachine(open) => is(&open.machine),
             Command::ReportSync { machine, .. }
             | Command::ReportSyncUnder { machine, .. }
@@ -118,9 +118,9 @@ impl State {
     /// protection.
     #[must_use]
     pub fn may_use(&self, who: &Principal, id: SessionId) -> bool {
-        match (self.session(id).map(|session| &session.owner), self.session_principals.get(&id)) {
+        match (self.session(id).map(|_| self.session_machine(id)), self.session_principals.get(&id)) {
             (None, _) => matches!(who, Principal::Member(_)) || self.grants(who, &Permission::Look),
-            (Some(Owner::Machine(machine)), _) => matches!(who, Principal::Member(own) if own == machine),
+            (Some(Some(machine)), _) => matches!(who, Principal::Member(own) if own == machine),
             (Some(_), Some(opener)) => **opener == *who,
             // It was opened through the HTTP API, or before the move to TLS.
             (Some(_), None) => self.needs_to_use(id).iter().all(|need| match need {
@@ -171,7 +171,7 @@ impl State {
 
     fn needs_to_use(&self, id: SessionId) -> Vec<Permission> {
         let leases = match self.session(id) {
-            Some(session) if matches!(session.owner, Owner::Machine(_)) => return vec![Permission::Operate],
+            Some(_) if self.session_machine(id).is_some() => return vec![Permission::Operate],
             Some(session) if !session.leases.is_empty() => Some(&session.leases),
             _ => self.waits.get(&id).filter(|awaited| !awaited.is_empty()),
         };

@@ -154,6 +154,8 @@ codes! {
     BadVariableName = "LW0376",
     /// Machine has no fencing (level F0).
     UnfencedMachine = "LW0377",
+    /// A run of a timer did not succeed.
+    TimerRunFailed = "LW0390",
     /// Authentication required.
     Unauthenticated = "LW0401",
     /// Permission denied.

@@ -25,6 +25,7 @@ use crate::network::NetworkReport;
 use crate::policy::{Pause, Policy};
 use crate::refusal::Refusal;
 use crate::server::{Destination, FenceProof, ServerSpec, Wanted};
+use crate::timer::TimerCommand;
 use crate::tls::TlsChange;
 use crate::token::{ClusterMillis, FencingToken, RequestKey, Revision, SessionId, Term, UnixMillis};
 
@@ -448,6 +449,8 @@ pub enum Command {
         /// The machine's network problems.
         report: Box<NetworkReport>,
     },
+    /// Changes timers, their workers or their runs.
+    Timer(Box<TimerCommand>),
 }
 
 /// The result of applying a command.

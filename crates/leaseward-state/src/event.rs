@@ -11,10 +11,11 @@ use crate::config::program::ProgramReport;
 use crate::config::rollout::Pin;
 use crate::lease::GrantEnd;
 use crate::machine::Cordon;
-use crate::name::{LeaseName, MachineName, ServerName, SetName, TokenName};
+use crate::name::{LeaseName, MachineName, ServerName, SetName, TimerName, TokenName};
 use crate::policy::Pause;
 use crate::server::{Cause, FenceProof, Readiness, ServerStatus, Wanted};
 use crate::session::{Owner, SessionEnd};
+use crate::timer::TimerEvent;
 use crate::token::{FencingToken, Generation, Revision, SessionId, UnixMillis};
 
 #[doc(hidden)]
@@ -321,6 +322,8 @@ pub enum Event {
         /// Whether the change is a reason for servers to leave.
         outage: bool,
     },
+    /// A timer changed.
+    Timer(TimerName, TimerEvent),
 }
 
 /// What became of a rollout.
@@ -353,6 +356,7 @@ impl Event {
             | Self::MachineConfirmedDead { .. }
             | Self::NetworkChanged { .. }
             | Self::MachineSuspected { .. } => "machine",
+            Self::Timer(..) => "timer",
             Self::ServerDefined { .. }
             | Self::ServerRemoved { .. }
             | Self::ServerWanted { .. }
@@ -395,6 +399,7 @@ impl Event {
             | Self::MachineConfirmedDead { machine, .. }
             | Self::NetworkChanged { machine, .. }
             | Self::MachineSuspected { machine, .. } => machine.to_string(),
+            Self::Timer(timer, _) => timer.to_string(),
             Self::ServerDefined { server, .. }
             | Self::ServerRemoved { server }
             | Self::ServerWanted { server, .. }

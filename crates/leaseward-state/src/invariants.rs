@@ -20,6 +20,7 @@ impl State {
         self.check_sessions()?;
         self.check_servers()?;
         self.check_machines()?;
+        self.check_timers()?;
         self.check_sets()?;
         self.check_programs()
     }

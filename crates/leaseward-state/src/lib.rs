@@ -40,13 +40,14 @@ pub mod rules;
 pub mod server;
 pub mod session;
 pub mod state;
+pub mod timer;
 pub mod tls;
 pub mod token;
 
 pub use code::Code;
 pub use command::{Command, Entry, Reply, Request};
 pub use event::Event;
-pub use name::{BadName, LeaseName, MachineName, ServerName, SetName, TokenName};
+pub use name::{BadName, LeaseName, MachineName, ServerName, SetName, TimerName, TokenName};
 pub use refusal::Refusal;
 pub use state::{Applied, State};
 pub use token::{ClusterMillis, FencingToken, Generation, RequestKey, Revision, SessionId, Term, UnixMillis};

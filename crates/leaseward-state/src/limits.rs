@@ -156,3 +156,27 @@ pub const GROUP_MEMBERS_MAX: usize = 32;
 
 /// An instance that was ready and lasted this long ends a series of failures, in milliseconds.
 pub const STABLE_AFTER_MS: u64 = 10_000;
+
+/// Timers in a cluster.
+pub const TIMERS_MAX: usize = 5_000;
+
+/// History entries that are kept for each timer.
+pub const TIMER_HISTORY_MAX: u64 = 50;
+
+/// The end of an attempt's output that is kept, in bytes.
+pub const TIMER_OUTPUT_BYTES_MAX: usize = 4096;
+
+/// The shortest interval of a timer, in milliseconds.
+pub const TIMER_INTERVAL_MS_MIN: u64 = 100;
+
+/// The longest duration in a timer spec, in milliseconds.
+pub const TIMER_DURATION_MS_MAX: u64 = 366 * 86_400_000;
+
+/// Lost or interrupted attempts after which a run is given up. It may be the run that kills its workers.
+pub const TIMER_LOSSES_MAX: u32 = 10;
+
+/// Missed runs that the misfire policy `run-all` catches up on.
+pub const TIMER_CATCH_UP_MAX: usize = 100;
+
+/// Timer commands that one agent runs at once.
+pub const TIMER_RUNS_PER_AGENT_MAX: usize = 64;

@@ -124,6 +124,34 @@ name_type!(
     /// The name of an access token, such as `ci`.
     TokenName, check_flat);
 
+name_type!(
+    /// The name of a timer, such as `invoices/nightly`.
+    TimerName, check_timer);
+
+/// The prefix of the lease that a timer's run holds.
+const TIMER_LEASES: &str = "timer/";
+
+fn check_timer(name: &str) -> Result<(), BadName> {
+    check(name)?;
+    if TIMER_LEASES.len() + name.len() > NAME_BYTES_MAX {
+        return Err(BadName { name: name.to_owned(), why: "it is longer than 122 bytes" });
+    }
+    Ok(())
+}
+
+impl TimerName {
+    /// Returns the lease that a run of the timer holds: `timer/<name>`.
+    #[must_use]
+    pub fn lease(&self) -> LeaseName {
+        LeaseName(format!("{TIMER_LEASES}{self}").into())
+    }
+
+    /// Returns the name of the timer that would use this lease.
+    pub(crate) fn of_lease(lease: &LeaseName) -> Option<Self> {
+        lease.0.strip_prefix(TIMER_LEASES).map(|name| Self(name.into()))
+    }
+}
+
 impl ServerName {
     /// Returns the lease that a server's one running copy holds: `server/<name>`.
     #[must_use]

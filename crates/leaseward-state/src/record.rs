@@ -23,12 +23,13 @@ use crate::feature::{OLDEST_ANSWERS_GO, REFUSALS_PASS};
 use crate::lease::Lease;
 use crate::limits::{ANSWER_KEPT_MS, ANSWERS_KEPT_MAX, NAMED_ANSWER_KEPT_MS};
 use crate::machine::Machine;
-use crate::name::{LeaseName, MachineName, ServerName, SetName};
+use crate::name::{LeaseName, MachineName, ServerName, SetName, TimerName};
 use crate::network::NetworkReport;
 use crate::policy::Policy;
 use crate::server::Server;
 use crate::session::{Owner, Session};
 use crate::state::{ConfigSet, ForgottenSet, MemberReport, State};
+use crate::timer::{HistoryEntry, Timer, Worker};
 use crate::tls::{Enrolment, TlsState};
 use crate::token::{ClusterMillis, Generation, RequestKey, Revision, SessionId, UnixMillis};
 
@@ -76,6 +77,12 @@ pub enum RecordKey {
     Audit(Revision),
     /// A machine's network report.
     Network(MachineName),
+    /// A timer.
+    Timer(TimerName),
+    /// An entry in a timer's history.
+    TimerEntry(TimerName, u64),
+    /// A session that runs timers.
+    TimerWorker(SessionId),
 }
 
 /// A record. Grows at the end only: it is stored by position.
@@ -123,6 +130,12 @@ pub enum Record {
     SessionOf(SessionRecord, Arc<Principal>),
     /// A machine's network report, with its sequence number.
     Network(u64, Arc<NetworkReport>),
+    /// A timer.
+    Timer(Arc<Timer>),
+    /// An entry in a timer's history.
+    TimerEntry(Arc<HistoryEntry>),
+    /// A session that runs timers.
+    TimerWorker(Arc<Worker>),
 }
 
 /// The numbers of the whole state.
@@ -251,6 +264,11 @@ impl State {
             RecordKey::InitialLevel => Record::InitialLevel(self.initial_level?),
             RecordKey::Tls => self.stores_tls().then(|| Record::Tls(self.tls.clone()))?,
             RecordKey::Enrolment(key) => Record::Enrolment(self.enrolments.get(key)?.clone()),
+            RecordKey::Timer(name) => Record::Timer(self.timers.all.get(name)?.clone()),
+            RecordKey::TimerEntry(name, number) => {
+                Record::TimerEntry(self.timers.history.get(&(name.clone(), *number))?.clone())
+            }
+            RecordKey::TimerWorker(id) => Record::TimerWorker(self.timers.workers.get(id)?.clone()),
             RecordKey::Network(machine) => {
                 let (sequence, report) = self.networks.get(machine)?.clone();
                 Record::Network(sequence, report)
@@ -284,6 +302,9 @@ impl State {
             .chain(self.enrolments.keys().copied().map(RecordKey::Enrolment))
             .chain(self.audit.keys().copied().map(RecordKey::Audit))
             .chain(self.networks.keys().cloned().map(RecordKey::Network))
+            .chain(self.timers.all.keys().cloned().map(RecordKey::Timer))
+            .chain(self.timers.history.keys().map(|(name, number)| RecordKey::TimerEntry(name.clone(), *number)))
+            .chain(self.timers.workers.keys().copied().map(RecordKey::TimerWorker))
     }
 
     fn stores_tls(&self) -> bool {
@@ -387,6 +408,13 @@ impl State {
                     state.forgotten.insert(name, set);
                 }
                 (RecordKey::InitialLevel, Record::InitialLevel(level)) => state.initial_level = Some(level),
+                (RecordKey::Timer(name), Record::Timer(timer)) => state.timers.insert(name, timer),
+                (RecordKey::TimerEntry(name, number), Record::TimerEntry(entry)) => {
+                    state.timers.history.insert((name, number), entry);
+                }
+                (RecordKey::TimerWorker(id), Record::TimerWorker(worker)) => {
+                    state.timers.workers.insert(id, worker);
+                }
                 (RecordKey::Tls, Record::Tls(tls)) => state.tls = tls,
                 (RecordKey::Enrolment(key), Record::Enrolment(enrolment)) => {
                     state.enrolments.insert(key, enrolment);

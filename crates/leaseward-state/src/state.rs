@@ -30,6 +30,7 @@ use crate::policy::{Pause, Policy};
 use crate::record::{RecordKey, StoredReply};
 use crate::server::Server;
 use crate::session::Session;
+use crate::timer::Timers;
 use crate::tls::{Enrolment, TlsState};
 use crate::token::{ClusterMillis, FencingToken, Generation, RequestKey, Revision, SessionId, UnixMillis};
 
@@ -165,6 +166,7 @@ pub struct State {
     pub(crate) answers_by_expiry: OrdMap<(ClusterMillis, RequestKey), ()>,
     pub(crate) answers_by_age: OrdMap<Revision, RequestKey>,
     pub(crate) ledger: OrdMap<(Revision, u32), Arc<RecordedEvent>>,
+    pub(crate) timers: Timers,
     pub(crate) policy: Arc<Policy>,
     pub(crate) access: Arc<Access>,
     pub(crate) tls: Arc<TlsState>,

@@ -20,6 +20,7 @@ pub(crate) mod reconcile;
 pub(crate) mod reports;
 pub(crate) mod resume;
 pub(crate) mod session;
+mod timers;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -43,6 +44,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tracing::{debug, info, warn};
 
 use crate::agent::drain_slots::DrainSlots;
@@ -123,6 +125,7 @@ pub struct Agent {
     profile: MachineProfile,
     requests: Arc<Requests>,
     gateways: BTreeMap<String, IpAddr>,
+    timers: TaskTracker,
 }
 
 impl Agent {
@@ -178,8 +181,11 @@ impl Agent {
             };
             info!(machine = %config.machine, fence = %profile.fence, adopted = adopted.len(), "agent started");
             let requests = Arc::new(Requests::new(Arc::clone(&config.readiness)));
-            let gateways = BTreeMap::new();
-            Ok((Self { config, client, boot_id, run_mark, supervisor, events, profile, requests, gateways }, adopted))
+            let (gateways, timers) = (BTreeMap::new(), TaskTracker::new());
+            Ok((
+                Self { config, client, boot_id, run_mark, supervisor, events, profile, requests, gateways, timers },
+                adopted,
+            ))
         })
     }
 
@@ -243,11 +249,13 @@ impl Agent {
                 never = probes => match never {},
             }
             // Its events end after it: then a watchdog that nobody needs any more is asleep.
-            let Self { supervisor, mut events, .. } = self;
+            let Self { supervisor, mut events, timers, .. } = self;
             drop(supervisor);
             answering.abort();
             while events.recv().await.is_some() {}
             put_away.await.ok();
+            timers.close();
+            timers.wait().await;
             reporter.abort();
             drained.abort();
         })
@@ -280,6 +288,10 @@ impl Agent {
             let mut reporter = JoinSet::new();
             reporter
                 .spawn(network::Reporter { client, machine, session }.run(network.clone(), inherited == Some(session)));
+            let timers =
+                timers::Commands { config: self.config.clone().into(), fence: self.profile.fence, parent: session };
+            let stop_timers = stop.child_token();
+            self.timers.spawn(timers.run(self.client.clone(), stop_timers.clone()));
             let serving = Serving {
                 config: &self.config,
                 client: &self.client,
@@ -293,6 +305,7 @@ impl Agent {
                 keeper: &keeper,
             };
             let ended = serving.run(&adopted, stop).await;
+            stop_timers.cancel();
             self.requests.leave_loop();
             match ended {
                 Ended::Stopped => return,

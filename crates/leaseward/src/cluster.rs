@@ -9,13 +9,14 @@ use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::tokens::Secret;
 use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
 use leaseward_raft::{Settings, Start, StartOptions};
-use leaseward_state::{Code, LeaseName};
+use leaseward_state::{Code, LeaseName, TimerName};
 use serde::de::DeserializeOwned;
 
 use crate::client::Client;
 use crate::config_watch::ConfigWatch;
 use crate::error::{Error, Result};
 use crate::limits::PROMISED_FOR;
+use crate::timer::{TimerRequest, Workers};
 use crate::voter::Voter;
 
 pub use crate::client::acquire::LeaseRequest;
@@ -30,6 +31,7 @@ pub struct Cluster {
     /// The voter inside this program, if there is one.
     voter: Option<Arc<Voter>>,
     name: String,
+    workers: Workers,
 }
 
 impl Cluster {
@@ -75,7 +77,7 @@ impl Cluster {
         let addresses = addresses.split(',').map(|address| address.trim().to_owned()).collect();
         let client = Client::with_connector(addresses, connector);
         client.learn().await?;
-        Ok(Self { client, voter: None, name: program_name() })
+        Ok(Self { client, voter: None, name: program_name(), workers: Workers::default() })
     }
 
     /// Returns a builder for a node embedded in this process.
@@ -87,7 +89,7 @@ impl Cluster {
     /// Wraps an existing client, without contacting the cluster.
     #[must_use]
     pub fn with_client(client: Client) -> Self {
-        Self { client, voter: None, name: program_name() }
+        Self { client, voter: None, name: program_name(), workers: Workers::default() }
     }
 
     /// Builds a request for the named lease. Nothing is sent until you call a method such as [`LeaseRequest::acquire`].
@@ -142,6 +144,30 @@ impl Cluster {
     /// Cancel safe: no watch is started.
     pub async fn config<T: DeserializeOwned>(&self, set: &str, file: &str) -> Result<ConfigWatch<T>> {
         ConfigWatch::start(&self.client, &self.name, set, file).await
+    }
+
+    /// Builds a request for the named timer.
+    ///
+    /// ```no_run
+    /// # async fn program(cluster: leaseward::Cluster) -> leaseward::Result<()> {
+    /// let nightly = cluster.timer("invoices/nightly").cron("0 3 * * *").time_zone("Asia/Tokyo");
+    /// nightly.run(|run| async move {
+    ///     println!("{} attempt {} token {}", run.id, run.attempt, run.token);
+    ///     Ok(())
+    /// })
+    /// .await
+    /// # }
+    /// ```
+    pub fn timer(&self, name: impl Into<String>) -> TimerRequest {
+        TimerRequest::new(self.client.clone(), self.workers.clone(), self.name.clone(), name.into())
+    }
+
+    /// Returns the names of all timers.
+    ///
+    /// # Errors
+    /// As [`Client::ask`].
+    pub async fn timers(&self) -> Result<Vec<TimerName>> {
+        crate::timer::names(&self.client).await
     }
 
     /// Returns the underlying client of the peer protocol.
@@ -283,6 +309,6 @@ impl Builder {
         addresses.extend(self.peers);
         let (client, voter) = (Client::with_connector(addresses, connector), Arc::new(voter));
         client.keep(Some(voter.clone()));
-        Ok(Cluster { client, voter: Some(voter), name })
+        Ok(Cluster { client, voter: Some(voter), name, workers: Workers::default() })
     }
 }

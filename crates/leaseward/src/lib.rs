@@ -104,6 +104,7 @@ mod content;
 mod error;
 pub mod limits;
 pub mod remote;
+pub mod timer;
 pub mod voter;
 
 pub use agent::{Agent, AgentConfig};
@@ -114,7 +115,8 @@ pub use config_watch::{ConfigVersion, ConfigWatch};
 pub use content::PreparedVersion as Ready;
 pub use content::{Arrivals, PreparedVersion, QuorumContent};
 pub use error::{Error, LeaseLost, LostReason, Result};
-pub use leaseward_state::{Code, FencingToken, LeaseName, MachineName, ServerName, SetName};
+pub use leaseward_state::{Code, FencingToken, LeaseName, MachineName, ServerName, SetName, TimerName};
+pub use timer::{Misfire, TimerHandle, TimerRequest, TimerRun};
 
 // Released paths of modules that live elsewhere.
 #[doc(hidden)]

@@ -5,6 +5,7 @@ mod audit_log;
 pub mod backup;
 pub(crate) mod fence_hook;
 pub(crate) mod rollouts;
+mod timers;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -128,6 +129,7 @@ async fn run_master(replica: Replica, content: QuorumContent, fences: PathBuf) {
     let clock = MasterClock { start: KernelClock.now() };
     tokio::select! {
         () = follow => {}
+        () = timers::run(replica.clone(), reign.clone()) => {}
         () = fence_hook::run(replica.internal(), states.clone(), reign.clone(), replica.status().name, fences) => {}
         () = adopt::run(replica.clone(), content, states.clone(), reign.clone()) => {}
         () = rollouts::run(replica.internal(), states.clone(), reign.clone()) => {}

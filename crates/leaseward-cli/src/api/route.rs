@@ -9,7 +9,7 @@ use std::fmt::{Display, Write};
 use std::str::FromStr;
 
 use leaseward_state::config::check_path;
-use leaseward_state::{BadName, Code, LeaseName, MachineName, ServerName, SetName, TokenName};
+use leaseward_state::{BadName, Code, LeaseName, MachineName, ServerName, SetName, TimerName, TokenName};
 
 use crate::output::diagnostic::Diagnostic;
 
@@ -60,6 +60,11 @@ impl Route {
     /// Returns the path of an access token.
     pub(crate) fn token(name: &str) -> Result<Self, Diagnostic> {
         Self::named::<TokenName>("/v1/tokens", name)
+    }
+
+    /// Returns the path of a timer, whose name is one segment.
+    pub(crate) fn timer(name: &str) -> Result<Self, Diagnostic> {
+        Ok(Self::from("/v1/timers").then(TimerName::new(name).map_err(|bad| refused(&bad))?))
     }
 
     /// Returns the path of a join token.

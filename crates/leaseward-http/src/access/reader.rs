@@ -14,7 +14,7 @@ use leaseward_state::{Code, SetName};
 
 use crate::access::caller::Caller;
 use crate::api::Api;
-use crate::model::{ConfigSet, ConfigVersion, FileEntry, Server};
+use crate::model::{ConfigSet, ConfigVersion, FileEntry, Server, Timer};
 use crate::problem;
 use crate::response::Fault;
 
@@ -38,6 +38,13 @@ impl FromRequestParts<Api> for Reader {
 impl Reader {
     pub(crate) fn check_logs(&self) -> Result<(), Fault> {
         self.0.as_ref().map_or(Ok(()), |(caller, _)| caller.may(&Permission::Operate))
+    }
+
+    pub(crate) fn timer(&self, mut timer: Timer) -> Timer {
+        if self.0.is_some() {
+            timer.spec.env.values_mut().for_each(|value| "(hidden)".clone_into(value));
+        }
+        timer
     }
 
     pub(crate) fn server(&self, mut server: Server) -> Server {

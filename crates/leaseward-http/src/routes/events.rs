@@ -47,7 +47,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 /// A proxy that collects an answer before it passes it on would keep every event to itself.
 const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 
-const KINDS: [&str; 7] = ["session", "lease", "machine", "server", "config", "token", "cluster"];
+const KINDS: [&str; 8] = ["session", "lease", "machine", "server", "config", "token", "cluster", "timer"];
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]

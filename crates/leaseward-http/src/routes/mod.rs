@@ -22,6 +22,7 @@ pub(crate) mod publish;
 mod server_actions;
 pub(crate) mod servers;
 pub(crate) mod sessions;
+pub(crate) mod timers;
 pub(crate) mod tls;
 pub(crate) mod tokens;
 pub(crate) mod transaction;

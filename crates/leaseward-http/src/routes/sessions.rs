@@ -155,7 +155,7 @@ async fn keep_alive(
         .lease(&lease)
         .and_then(|found| Some((found, found.grant().filter(|grant| grant.token == token)?.session)));
     let (found, session) = held.ok_or_else(|| lost(state.token(&lease)))?;
-    if state.session(session).is_some_and(|session| matches!(session.owner, Owner::Machine(_))) {
+    if state.session_machine(session).is_some() {
         return Err(problem::of(
             Code::Invalid,
             format!("lease/{lease} belongs to a machine: only its agent renews it"),

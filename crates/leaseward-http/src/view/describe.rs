@@ -16,6 +16,7 @@ use crate::view;
 pub fn describe(recorded: &RecordedEvent) -> EventRecord {
     let (text, data) = match &recorded.event {
         Event::SessionOpened { .. } | Event::SessionEnded { .. } => of_session(&recorded.event),
+        Event::Timer(name, event) => super::timer::event(name, *event),
         Event::LeaseGranted { .. } | Event::LeaseEnded { .. } | Event::LeaseQueued { .. } => of_lease(&recorded.event),
         Event::SetPublished { .. }
         | Event::SetRemoved { .. }

@@ -53,7 +53,7 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
     let (options, command_line) = parse(arguments)?;
     let mut channel = Channel::open()?;
     let order = channel.order()?;
-    if let Work::Server { .. } = &order.work {
+    if let Work::Server { .. } | Work::Captured { .. } = &order.work {
         let _ = label::show(&order.server);
     }
     match serve::Shim::start(order, &mut channel, command_line, options) {

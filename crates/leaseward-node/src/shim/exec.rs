@@ -51,13 +51,19 @@ pub(super) struct Job {
 impl Job {
     /// Returns the server's program, or the guarded command.
     pub(super) fn of(order: &Order, command_line: Vec<CString>) -> Result<Self, String> {
-        let Work::Server { log, spec, cgroup, files_open, .. } = &order.work else {
-            return Ok(Self { argv: command_line, environment: std::env::vars_os().collect(), ..Self::default() });
+        let (spec, log, cgroup, files_open) = match &order.work {
+            Work::Command => {
+                return Ok(Self { argv: command_line, environment: std::env::vars_os().collect(), ..Self::default() });
+            }
+            Work::Server { log, spec, cgroup, files_open, .. } => (spec, Some(log), cgroup, files_open),
+            Work::Captured { spec, files_open } => (spec, None, &None, files_open),
         };
         let account = Account::of(spec.user.as_deref())?;
         let variables = environment(order, spec, &account)?;
-        let log = files::open_log(log, LOG_BYTES_MAX).map_err(|e| format!("open {}: {e}", log.display()))?;
-        let log = Rc::new(log);
+        let log = Rc::new(match log {
+            Some(log) => files::open_log(log, LOG_BYTES_MAX).map_err(|e| format!("open {}: {e}", log.display()))?,
+            None => io::stderr().as_fd().try_clone_to_owned().map_err(|e| format!("redirect output: {e}"))?.into(),
+        });
         let entrance = cgroup.as_ref().map(|path| path.join("cgroup.procs").into_os_string().into_encoded_bytes());
         let job = Self {
             directory: Some(c_string(spec.directory.as_deref().unwrap_or("/"))?),

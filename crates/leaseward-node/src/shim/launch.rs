@@ -178,6 +178,11 @@ pub(crate) async fn command(program: &Program, order: &Order, lent: &CommandInpu
     Ok(IdleShim::for_a_command(program, order, lent)?.obey(order, PassedFd::Stdin, &lent.stdin).await?)
 }
 
+/// Starts a shim for a command whose output is captured, and waits until the command executes.
+pub(crate) async fn captured(program: &Program, order: &Order, output: OwnedFd) -> Result<Running, String> {
+    Ok(IdleShim::for_a_server(program)?.obey(order, PassedFd::Log, &output).await?)
+}
+
 async fn begin(ours: std::os::unix::net::UnixStream, order: &Order, unfenced: bool) -> Result<Running, LaunchFailure> {
     let failed = |what: &str, error: std::io::Error| LaunchFailure::Failed(format!("{what}: {error}"));
     let stream = ours.set_nonblocking(true).and_then(|()| UnixStream::from_std(ours));

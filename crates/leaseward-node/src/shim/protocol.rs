@@ -60,6 +60,9 @@ pub(crate) enum Work {
     /// The command on the shim's own command line, with the caller's terminal and environment. It is stopped when
     /// the caller goes.
     Command,
+    /// A command with the clean environment of a server. Its output goes to the shim's standard error, and it is
+    /// stopped when the caller goes.
+    Captured { spec: Box<ServerSpec>, files_open: Option<u64> },
 }
 
 /// A request to a shim.

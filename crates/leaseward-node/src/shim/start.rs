@@ -52,6 +52,10 @@ impl Shim {
                 (Some(Files::of(run_dir, &order.server)), Duration::from_millis(spec.stop_grace_ms))
             }
             Work::Command => (None, DEADLINE_AHEAD_MAX),
+            Work::Captured { .. } => {
+                let _ = nix::unistd::setsid();
+                (None, DEADLINE_AHEAD_MAX)
+            }
         };
         let lock = files.as_ref().map(lock).transpose()?;
         let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");

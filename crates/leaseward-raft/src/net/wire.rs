@@ -9,6 +9,7 @@
 
 mod agent;
 mod security;
+pub mod timer;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -418,6 +419,8 @@ pub enum RpcRequest {
         /// Whether the sender has passed its startup check. Only then does a leader record the addresses.
         admitted: bool,
     },
+    /// A request about timers.
+    Timers(timer::TimerQuery),
 }
 
 impl RpcRequest {
@@ -547,6 +550,8 @@ pub enum RpcResponse {
     PlaintextCallers(Vec<String>),
     /// To [`RpcRequest::Announce`]: the receiver's peer address.
     Address(String),
+    /// The response to a request about timers.
+    Timers(timer::TimerResponse),
 }
 
 /// The result of a proposal.

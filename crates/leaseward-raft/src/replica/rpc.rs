@@ -15,6 +15,7 @@ mod dispatch;
 pub(crate) mod local_users;
 mod permissions;
 mod snapshot;
+mod timers;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

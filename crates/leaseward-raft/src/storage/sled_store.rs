@@ -256,6 +256,15 @@ fn key_bytes(key: &RecordKey) -> Vec<u8> {
         }
         RecordKey::Network(name) => text(19, &[name.as_str()]),
         RecordKey::Forgotten(name) => text(14, &[name.as_str()]),
+        RecordKey::Timer(name) => text(30, &[name.as_str()]),
+        RecordKey::TimerEntry(name, number) => {
+            text(31, &[name.as_str()]);
+            out.extend_from_slice(&number.to_be_bytes());
+        }
+        RecordKey::TimerWorker(id) => {
+            text(32, &[]);
+            out.extend_from_slice(&id.0.to_be_bytes());
+        }
         RecordKey::Ledger(revision, part) => {
             text(10, &[]);
             out.extend_from_slice(&revision.0.to_be_bytes());

@@ -7,7 +7,7 @@ use crate::access::Role;
 use crate::command::{Command, Reply};
 use crate::config::spec::SetHook;
 use crate::event::Event;
-use crate::feature::{HOOK_SUCCESS_CODES, PRINCIPALS, SERVER_OPTIONS};
+use crate::feature::{HOOK_SUCCESS_CODES, PRINCIPALS, SERVER_OPTIONS, TIMERS_AND_SERVICES};
 use crate::policy::VOTERS_MIN_DEFAULT;
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
@@ -26,6 +26,7 @@ impl Command {
         match self {
             Self::As { command, .. } => command.feature_level().max(PRINCIPALS),
             Self::Tls(_) | Self::Note(_) => PRINCIPALS,
+            Self::Timer(_) => TIMERS_AND_SERVICES,
             Self::ChangeToken { token: Some(token), .. } if token.roles.contains(&Role::Metrics) => PRINCIPALS,
             Self::AcquireOpening { .. } | Self::ChangeToken { .. } => 1,
             Self::ReportNetwork { .. } => SERVER_OPTIONS,

@@ -12,11 +12,16 @@ use crate::name::LeaseName;
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::timer;
 use crate::token::{FencingToken, SessionId};
 
 impl State {
     pub(super) fn acquire(&mut self, acquire: &Acquire, events: &mut Vec<Event>) -> Outcome {
         check_acquire(acquire)?;
+        if let Some((timer, _)) = self.timer_of(&acquire.lease) {
+            let why = format!("it belongs to a timer: use `leaseward timer run {timer}`, or another name");
+            return Err(Refusal::InUse { kind: "lease".into(), name: acquire.lease.to_string(), why });
+        }
         if !self.sessions.contains_key(&acquire.session) {
             return Err(Refusal::NoSession { session: acquire.session });
         }
@@ -86,7 +91,7 @@ impl State {
         if name.server().is_some() {
             return Err(server_lease(name));
         }
-        self.end_grant(name, GrantEnd::Released, 0, events);
+        self.end_grant(name, GrantEnd::Released, self.ttl_ms(name), events);
         Ok(Reply::Done)
     }
 
@@ -122,7 +127,10 @@ impl State {
         let Some(grant) = self.leases.get(name).and_then(|lease| lease.grant()).cloned() else { return };
         self.drop_from_session(name, grant.session);
         events.push(Event::LeaseEnded { lease: name.clone(), token: grant.token, why });
+        let loses_attempt = self.end_attempt(name, timer::Outcome::Lost.into(), events);
         let delay_ms = match why {
+            // The worker has not reported, so it may run until its deadline, and then needs the grace period.
+            _ if loses_attempt && why != GrantEnd::Expired => ttl_ms + grant.lock_delay_ms,
             GrantEnd::Released => 0,
             GrantEnd::Expired => grant.lock_delay_ms,
             GrantEnd::Revoked | GrantEnd::Superseded => grant.lock_delay_ms.max(ttl_ms),

@@ -72,6 +72,7 @@ impl State {
             self.touched.insert(RecordKey::Session(*id));
             self.session_principals.remove(id);
             self.forget_program(*id);
+            self.forget_worker(*id);
             if let Owner::Machine(name) = &session.owner {
                 self.machine_lost_session(name, *id, why);
             }

@@ -1,6 +1,7 @@
 //! Classifies commands: their names, and who may propose them.
 
 use super::{Command, PublishSet};
+use crate::timer::TimerCommand;
 
 impl Command {
     /// Returns the command's name, for logs.
@@ -52,6 +53,7 @@ impl Command {
             Self::ReportProgram { .. } => "report_program",
             Self::ChangeToken { .. } => "change_token",
             Self::As { command, .. } => command.name(),
+            Self::Timer(command) => command.name(),
             Self::Tls(_) => "tls",
             Self::Note(_) => "note",
             Self::ReportNetwork { .. } => "report_network",
@@ -88,6 +90,7 @@ impl Command {
             | Self::RaiseFeatureLevel { .. } => true,
             Self::Atomic { commands, .. } => commands.iter().any(Self::is_internal),
             Self::As { command, .. } => command.is_internal(),
+            Self::Timer(command) => matches!(**command, TimerCommand::Advance { .. }),
             _ => false,
         }
     }
@@ -111,6 +114,7 @@ impl Command {
             | Self::ReportSyncUnder { .. }
             | Self::ReportProgram { .. } => true,
             Self::Atomic { commands, .. } => commands.iter().all(Self::is_of_programs),
+            Self::Timer(command) => command.operates_on().is_none() && !self.is_internal(),
             _ => false,
         }
     }
@@ -125,6 +129,7 @@ impl Command {
             Self::OpenSession { .. } | Self::OpenMachine(_) | Self::AcquireOpening { .. } => true,
             Self::Atomic { commands, .. } => commands.iter().any(Self::opens_session),
             Self::As { command, .. } => command.opens_session(),
+            Self::Timer(command) => matches!(**command, TimerCommand::OpenWorker { .. }),
             _ => false,
         }
     }

@@ -86,6 +86,7 @@ impl Shared {
             RpcRequest::View { machine, known } => active()?.view(&machine, known).await,
             RpcRequest::Drained { machine, known } => active()?.drained(&machine, known).await,
             RpcRequest::Questions { machine } => RpcResponse::Question(self.questions.next(&machine).await),
+            RpcRequest::Timers(query) => RpcResponse::Timers(active()?.answer_timers(query).await?),
             RpcRequest::Told { machine, about } => RpcResponse::Told(self.questions.ask(machine, about).await),
             RpcRequest::Answered { id, told } => {
                 self.questions.answered(id, told);

@@ -4,7 +4,6 @@
 //! on the peer port. Any of these roles can make an agent run a command. Other users read and hold leases.
 
 use leaseward_state::feature::SAFE_DEFAULTS;
-use leaseward_state::session::Owner;
 use leaseward_state::{Command, Revision, SessionId, State};
 
 use crate::net::origin::Origin;
@@ -64,6 +63,7 @@ fn is_unprivileged(state: &State, ask: &RpcRequest) -> bool {
         RpcRequest::Ping
         | RpcRequest::Status
         | RpcRequest::Full
+        | RpcRequest::Timers(_)
         | RpcRequest::ReadPoint
         | RpcRequest::View { .. }
         | RpcRequest::Drained { .. }
@@ -82,6 +82,7 @@ fn is_of_lease_holders(state: &State, command: &Command) -> bool {
         | Command::Withdraw { .. }
         | Command::Release { .. }
         | Command::ReportProgram { .. } => true,
+        Command::Timer(command) => command.is_of_library(state),
         Command::Acquire(acquire) => !is_machine(state, acquire.session),
         Command::EndSession { session } => !is_machine(state, *session),
         Command::Atomic { commands, .. } => commands.iter().all(|command| is_of_lease_holders(state, command)),
@@ -90,5 +91,5 @@ fn is_of_lease_holders(state: &State, command: &Command) -> bool {
 }
 
 fn is_machine(state: &State, session: SessionId) -> bool {
-    state.session(session).is_some_and(|session| matches!(session.owner, Owner::Machine(_)))
+    state.session_machine(session).is_some()
 }

@@ -34,6 +34,7 @@ pub(super) fn permits(state: &State, who: Option<&Principal>, request: &RpcReque
         }
         // The ID is random, and only the machine that was asked has seen it.
         RpcRequest::Answered { .. } => is_member,
+        RpcRequest::Timers(query) => super::timers::permits(state, who, query),
 
         RpcRequest::Append { .. }
         | RpcRequest::Vote { .. }

@@ -1,0 +1,62 @@
+//! Arguments of `leaseward timer`.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub(crate) enum TimerCommand {
+    /// List timers.
+    #[command(after_help = "Examples:\n  leaseward timer ls\n  leaseward timer ls -o wide")]
+    Ls,
+    /// Show a timer and its next runs.
+    #[command(after_help = "Examples:\n  leaseward timer get report\n  leaseward timer get report -o yaml")]
+    Get {
+        /// Name of the timer.
+        name: String,
+    },
+    /// Define a timer from a TOML file, or replace its spec, and print its next runs.
+    #[command(
+        after_help = "Examples:\n  leaseward timer apply -f report.toml\n  leaseward timer apply -f report.toml --dry-run"
+    )]
+    Apply {
+        /// Timer spec file; repeat for several. The name defaults to the file name without its extension.
+        #[arg(short, long = "file", required = true)]
+        files: Vec<PathBuf>,
+    },
+    /// Start a run now, wait for it and print its output.
+    ///
+    /// The run starts after the current one, also while the timer is paused. Exits with 1 if it does not succeed.
+    #[command(after_help = "Examples:\n  leaseward timer run report\n  leaseward timer run report --no-wait")]
+    Run {
+        /// Name of the timer.
+        name: String,
+    },
+    /// Stop scheduled runs. An attempt in progress continues.
+    #[command(after_help = "Examples:\n  leaseward timer pause report\n  leaseward timer pause report --dry-run")]
+    Pause {
+        /// Name of the timer.
+        name: String,
+    },
+    /// Resume scheduled runs, without catching up on the pause.
+    #[command(after_help = "Examples:\n  leaseward timer resume report\n  leaseward timer resume report --dry-run")]
+    Resume {
+        /// Name of the timer.
+        name: String,
+    },
+    /// Show the latest attempts with their exit codes and the last line of their output.
+    ///
+    /// With -o wide, also prints all output that is kept.
+    #[command(after_help = "Examples:\n  leaseward timer history report\n  leaseward timer history report -o wide")]
+    History {
+        /// Name of the timer.
+        name: String,
+    },
+    /// Delete a timer and its history, and stop an attempt in progress.
+    #[command(after_help = "Examples:\n  leaseward timer rm report\n  leaseward timer rm report --dry-run")]
+    Rm {
+        /// Name of the timer.
+        name: String,
+    },
+}

@@ -1,0 +1,207 @@
+//! `leaseward timer`: defines, runs and inspects timers.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use leaseward::timer::{Calendar, TimerSpec};
+use leaseward_http::model::{RequestedRun, Timer, TimerFile, TimerHistory, TimerList};
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::{Code, Refusal, UnixMillis};
+use reqwest::Method;
+use serde_json::Value;
+
+use crate::api::route::Route;
+use crate::args::TimerCommand;
+use crate::commands::spec_file;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Column, Output, column, field, line, note, wide};
+use crate::session::{RefreshMode, Session};
+
+/// How long `apply` waits for an agent to start its first worker before it warns.
+const WORKER_WITHIN: Duration = Duration::from_secs(2);
+
+const NO_BODY: Option<&()> = None;
+
+fn columns() -> Vec<Column> {
+    vec![
+        column("TIMER", |timer| field(timer, "name")),
+        column("SCHEDULE", |timer| match timer["spec"]["every"].as_str() {
+            Some(interval) => format!("every {interval}"),
+            None => format!("{} ({})", field(timer, "spec.cron"), field(timer, "spec.time_zone")),
+        }),
+        column("STATE", |timer| field(timer, "state")),
+        column("NEXT", |timer| timer["next_runs"][0].as_str().unwrap_or("-").to_owned()),
+        column("LAST RESULT", |timer| field(timer, "last.result")),
+        wide("RUNNING ON", |timer| field(timer, "running.worker")),
+        wide("WORKERS", |timer| field(timer, "workers")),
+        wide("WAITING FOR", |timer| field(timer, "waiting_for")),
+    ]
+}
+
+fn history_columns() -> Vec<Column> {
+    vec![
+        column("RUN", |entry| field(entry, "run_id")),
+        column("ATTEMPT", |entry| field(entry, "attempt")),
+        column("WORKER", |entry| field(entry, "worker")),
+        wide("TOKEN", |entry| field(entry, "token")),
+        wide("STARTED", |entry| field(entry, "started")),
+        column("RESULT", |entry| field(entry, "result")),
+        column("EXIT", |entry| entry["signal"].as_i64().map_or(field(entry, "exit_code"), |it| format!("signal {it}"))),
+        column("DURATION", |entry| field(entry, "duration")),
+        column("OUTPUT", |entry| match (entry["skipped_until"].as_str(), entry["skipped"].as_u64()) {
+            (Some(last), None) => format!("all runs up to {last}"),
+            (Some(last), Some(count @ 2..)) => format!("{count} runs up to {last}"),
+            _ => field(entry, "output").trim_end().lines().last().unwrap_or("-").chars().take(100).collect(),
+        }),
+    ]
+}
+
+pub(crate) async fn run(session: &Session, command: TimerCommand) -> Result<(), Diagnostic> {
+    let api = &session.api;
+    match command {
+        TimerCommand::Ls => {
+            let list = async || printer::list(&session.output, &api.list::<TimerList>("/v1/timers").await?, &columns());
+            watch(session, list).await?;
+        }
+        TimerCommand::Get { name } => watch(session, async || show(session, &get(session, &name).await?)).await?,
+        TimerCommand::History { name } => watch(session, async || history(session, &name).await).await?,
+        TimerCommand::Apply { files } => apply(session, &files).await?,
+        TimerCommand::Run { name } => run_now(session, &name).await?,
+        TimerCommand::Pause { name } => {
+            let _: Timer = api.call(Method::POST, Route::timer(&name)?.then("pause"), NO_BODY).await?;
+            note!("✓ {name} paused");
+        }
+        TimerCommand::Resume { name } => {
+            let _: Timer = api.call(Method::POST, Route::timer(&name)?.then("resume"), NO_BODY).await?;
+            note!("✓ {name} resumed");
+        }
+        TimerCommand::Rm { name } => {
+            get(session, &name).await?;
+            session.confirm(&format!("This deletes timer {name} and its history, and stops a run in progress."))?;
+            let _: Value = api.call(Method::DELETE, Route::timer(&name)?, NO_BODY).await?;
+            note!("✓ {name} deleted");
+        }
+    }
+    Ok(())
+}
+
+/// Runs have no events, so `--watch` refreshes by itself.
+async fn watch(session: &Session, once: impl AsyncFn() -> Result<(), Diagnostic>) -> Result<(), Diagnostic> {
+    session.show_moving(|| async { once().await.map(|()| RefreshMode::ByItself) }).await
+}
+
+async fn get(session: &Session, name: &str) -> Result<Timer, Diagnostic> {
+    session.api.get(Route::timer(name)?).await
+}
+
+fn is_table(session: &Session) -> bool {
+    matches!(session.output, Output::Table | Output::Wide)
+}
+
+fn show(session: &Session, timer: &Timer) -> Result<(), Diagnostic> {
+    printer::object(&session.output, timer, &columns())?;
+    if is_table(session) {
+        show_next(&timer.next_runs);
+    }
+    if let Some(what) = &timer.waiting_for {
+        note!("warning: {} waits for {what}", timer.name);
+    }
+    Ok(())
+}
+
+fn show_next(times: &[String]) {
+    if !times.is_empty() {
+        line("Next runs:");
+        times.iter().for_each(|time| line(&format!("  {time}")));
+    }
+}
+
+async fn history(session: &Session, name: &str) -> Result<(), Diagnostic> {
+    let history: TimerHistory = session.api.get(Route::timer(name)?.then("history")).await?;
+    printer::list(&session.output, &history, &history_columns())?;
+    for entry in history.items.iter().filter(|_| session.output == Output::Wide) {
+        if let (Some(attempt), Some(output)) = (entry.attempt, entry.output.as_ref().filter(|it| !it.is_empty())) {
+            line("");
+            line(&format!("{}, attempt {attempt}:", entry.run_id));
+            output.lines().for_each(|text| line(&format!("  {text}")));
+        }
+    }
+    Ok(())
+}
+
+fn read(path: &Path) -> Result<(String, TimerFile, Calendar), Diagnostic> {
+    let (stem, file): (_, TimerFile) = spec_file::read(path)?;
+    let invalid = |refusal: Refusal| Diagnostic::new(refusal.code(), format!("{}: {refusal}", path.display()));
+    let calendar = file.clone().into_spec().and_then(|spec| Calendar::new(&spec.schedule)).map_err(invalid)?;
+    let name = file.name.clone().unwrap_or(stem);
+    Route::timer(&name)?;
+    Ok((name, file, calendar))
+}
+
+async fn apply(session: &Session, paths: &[PathBuf]) -> Result<(), Diagnostic> {
+    for (name, file, calendar) in paths.iter().map(|path| read(path)).collect::<Result<Vec<_>, _>>()? {
+        if session.api.is_dry_run() {
+            note!("would apply timer {name}");
+            let next: Vec<_> =
+                calendar.after(UnixMillis(wall_millis())).take(5).map(|due| calendar.local(due)).collect();
+            if is_table(session) {
+                show_next(&next);
+            } else {
+                printer::object(&session.output, &serde_json::json!({ "name": name, "next_runs": next }), &[])?;
+            }
+            continue;
+        }
+        let mut timer: Timer = session.api.call(Method::PUT, Route::timer(&name)?, Some(&file)).await?;
+        note!("✓ {name} version {}", timer.version);
+        if timer.workers == 0 && !file.command.is_empty() && !session.global.no_wait {
+            let has_worker = async || {
+                timer = get(session, &name).await?;
+                Ok(timer.workers > 0)
+            };
+            session.until_within(WORKER_WITHIN, "a worker", has_worker).await.ok();
+        }
+        show(session, &timer)?;
+    }
+    Ok(())
+}
+
+/// Returns how long all attempts of a run may take.
+fn run_time(spec: &TimerSpec) -> Duration {
+    let attempt = Duration::from_millis(spec.timeout_ms + spec.stop_grace_ms + spec.retry_delay_ms);
+    attempt.saturating_mul(spec.retries.saturating_add(1))
+}
+
+async fn run_now(session: &Session, name: &str) -> Result<(), Diagnostic> {
+    let (timer, route) = (get(session, name).await?, Route::timer(name)?);
+    let requested: RequestedRun = session.api.call(Method::POST, route.clone().then("run"), NO_BODY).await?;
+    let id = &requested.run_id;
+    if let Some(what) = timer.waiting_for.as_deref().or(timer.running.is_some().then_some("the current run")) {
+        note!("{id} waits for {what}");
+    }
+    if session.global.no_wait {
+        return printer::object(&session.output, &requested, &history_columns()[..1]);
+    }
+    let extra = timer.spec.into_spec().ok().filter(|_| timer.workers > 0).map(|spec| run_time(&spec));
+    let mut ended = None;
+    let has_ended = async || {
+        let history: TimerHistory = session.api.get(route.clone().then("history")).await?;
+        ended = history.items.into_iter().find(|entry| entry.run_id == *id && !entry.retried);
+        Ok(ended.is_some())
+    };
+    let patient = session.extended(async { extra.unwrap_or_default() }).await;
+    patient.until(&format!("{id} to end; it is not cancelled"), has_ended).await?;
+    let last = ended.unwrap_or_default();
+    if is_table(session) {
+        printer::content(last.output.as_deref().unwrap_or_default().as_bytes());
+    } else {
+        printer::object(&session.output, &last, &[])?;
+    }
+    let exit = last.exit_code.map(|code| format!(" with exit code {code}")).unwrap_or_default();
+    let summary = format!("{id} {} on {}{exit}", last.result, last.worker.unwrap_or_default());
+    if last.result != "succeeded" {
+        let hint = format!("leaseward timer history {name} -o wide      show all attempts");
+        return Err(Diagnostic::new(Code::TimerRunFailed, summary).hint(hint).exit(1));
+    }
+    note!("✓ {summary}");
+    Ok(())
+}

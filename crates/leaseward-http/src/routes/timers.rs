@@ -1,0 +1,187 @@
+//! Routes to define, run, pause and inspect timers. A slash in a timer's name is sent as `%2F`.
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use leaseward::timer::run_id;
+use leaseward_state::timer::{Occurrence, TimerCommand};
+use leaseward_state::{Code, Reply, Revision, TimerName};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::access::reader::Reader;
+use crate::api::Api;
+use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
+use crate::model::{RequestedRun, Timer, TimerFile, TimerHistory, TimerList};
+use crate::page::Page;
+use crate::problem;
+use crate::response::{At, Fault, tagged};
+use crate::routes::ListParams;
+use crate::view::timer as view;
+
+pub(crate) fn routes() -> OpenApiRouter<Api> {
+    OpenApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(get, put, remove))
+        .routes(routes!(run))
+        .routes(routes!(pause))
+        .routes(routes!(resume))
+        .routes(routes!(history))
+}
+
+/// Lists timers.
+#[utoipa::path(get, path = "/v1/timers", params(ListParams), responses((status = 200, body = TimerList)))]
+async fn list(
+    State(api): State<Api>,
+    reader: Reader,
+    fresh: Freshness,
+    Params(params): Params<ListParams>,
+) -> Result<At<Json<TimerList>>, Fault> {
+    let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
+    let all = page.state.timers().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
+    let (timers, next_page) = page.take(&api, all, |(name, _)| name.to_string());
+    let items = timers.into_iter().map(|(name, timer)| reader.timer(view::timer(&page.state, name, timer))).collect();
+    Ok(At(page.revision, Json(TimerList { revision: page.revision.into(), items, next_page })))
+}
+
+/// Returns a timer.
+///
+/// Send a slash in its name as `%2F`.
+#[utoipa::path(
+    get, path = "/v1/timers/{name}", params(("name" = String, Path)),
+    responses((status = 200, body = Timer))
+)]
+async fn get(
+    State(api): State<Api>,
+    Path(timer): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    reader: Reader,
+    fresh: Freshness,
+) -> Result<At<Response>, Fault> {
+    let (timer, state) = (name(&timer)?, api.read(&fresh).await?);
+    let found = state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
+    Ok(At(state.revision(), tagged(StatusCode::OK, found.version, reader.timer(view::timer(&state, &timer, found)))))
+}
+
+/// Returns a timer's latest attempts and skipped runs.
+#[utoipa::path(
+    get, path = "/v1/timers/{name}/history", params(("name" = String, Path)),
+    responses((status = 200, body = TimerHistory))
+)]
+async fn history(
+    State(api): State<Api>,
+    Path(timer): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    reader: Reader,
+    fresh: Freshness,
+) -> Result<At<Json<TimerHistory>>, Fault> {
+    let (timer, state) = (name(&timer)?, api.read(&fresh).await?);
+    state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
+    let shows_output = reader.check_logs().is_ok();
+    let items = state.timer_history(&timer).map(|entry| view::entry(&timer, entry, shows_output)).collect();
+    Ok(At(state.revision(), Json(TimerHistory { items })))
+}
+
+/// Defines a timer, or replaces its spec.
+///
+/// An attempt in progress keeps the old spec.
+#[utoipa::path(
+    put, path = "/v1/timers/{name}", params(("name" = String, Path)), request_body = TimerFile,
+    responses((status = 200, body = Timer), (status = 201, body = Timer, description = "The timer was created"))
+)]
+async fn put(
+    State(api): State<Api>,
+    Path(timer): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Body(file): Body<TimerFile>,
+) -> Result<At<Response>, Fault> {
+    if file.name.as_ref().is_some_and(|name| *name != timer) {
+        return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {timer}")).into());
+    }
+    let spec = file.into_spec().map_err(|refusal| api.refused(&refusal))?;
+    change(&api, &write, &timer, |timer| TimerCommand::Put(timer, spec.into(), write.version())).await
+}
+
+/// Removes a timer and its history, and stops an attempt in progress.
+#[utoipa::path(
+    delete, path = "/v1/timers/{name}", params(("name" = String, Path)),
+    responses((status = 204))
+)]
+async fn remove(
+    State(api): State<Api>,
+    Path(timer): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+) -> Result<At<StatusCode>, Fault> {
+    let command = TimerCommand::Remove(name(&timer)?, write.version());
+    Ok(At(api.commit(&write, 0, Vec::new(), command.into()).await?.0, StatusCode::NO_CONTENT))
+}
+
+/// Requests a run outside the schedule.
+///
+/// It starts after the current run, also while the timer is paused. Requests share a run that has not started yet.
+#[utoipa::path(
+    post, path = "/v1/timers/{name}/run", params(("name" = String, Path)),
+    responses((status = 200, body = RequestedRun))
+)]
+async fn run(
+    State(api): State<Api>,
+    Path(timer): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+) -> Result<At<Json<RequestedRun>>, Fault> {
+    write.without_version()?;
+    let timer: TimerName = name(&timer)?;
+    let (revision, reply) = api.commit(&write, 0, Vec::new(), TimerCommand::Trigger(timer.clone()).into()).await?;
+    let request = if let Reply::Version(request) = reply { Revision(request) } else { revision };
+    Ok(At(revision, Json(RequestedRun { run_id: run_id(&timer, Occurrence::Manual(request)) })))
+}
+
+/// Pauses a timer.
+///
+/// An attempt in progress continues.
+#[utoipa::path(
+    post, path = "/v1/timers/{name}/pause", params(("name" = String, Path)),
+    responses((status = 200, body = Timer))
+)]
+async fn pause(
+    State(api): State<Api>,
+    Path(timer): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+) -> Result<At<Response>, Fault> {
+    write.without_version()?;
+    change(&api, &write, &timer, |timer| TimerCommand::SetPaused(timer, true)).await
+}
+
+/// Resumes a timer, without catching up on the pause.
+#[utoipa::path(
+    post, path = "/v1/timers/{name}/resume", params(("name" = String, Path)),
+    responses((status = 200, body = Timer))
+)]
+async fn resume(
+    State(api): State<Api>,
+    Path(timer): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+) -> Result<At<Response>, Fault> {
+    write.without_version()?;
+    change(&api, &write, &timer, |timer| TimerCommand::SetPaused(timer, false)).await
+}
+
+/// Commits a command and returns the changed timer.
+async fn change(
+    api: &Api,
+    write: &Write,
+    timer: &str,
+    command: impl FnOnce(TimerName) -> TimerCommand,
+) -> Result<At<Response>, Fault> {
+    let timer: TimerName = name(timer)?;
+    let (revision, _) = api.commit(write, 0, Vec::new(), command(timer.clone()).into()).await?;
+    let state = api.after(revision, "the change")?;
+    let found = state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
+    let status = if found.created == revision { StatusCode::CREATED } else { StatusCode::OK };
+    Ok(At(state.revision(), tagged(status, found.version, view::timer(&state, &timer, found))))
+}

@@ -1,0 +1,104 @@
+//! Builds the API's timers, attempts and timer events from the state.
+
+use leaseward::timer::{Calendar, run_id};
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::server::Exit;
+use leaseward_state::timer::{Attempt, HistoryEntry, Occurrence, Timer, TimerEvent};
+use leaseward_state::{State, TimerName, UnixMillis};
+use serde_json::{Value, json};
+
+use crate::model::{self, Duration, TimerAttempt};
+
+/// A run that is this many milliseconds late for no other reason points to the leader's clock.
+const OVERDUE_MS: u64 = 10_000;
+
+pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Timer {
+    let (now, calendar) = (UnixMillis(wall_millis()), Calendar::new(&timer.spec.schedule));
+    let workers = state.workers_for(name, &timer.spec).count();
+    let waiting_for = match &calendar {
+        _ if timer.running().is_some() => None,
+        Err(error) => Some(format!("a valid schedule: {error}")),
+        _ if state.token(&name.lease()).is_some() => Some(format!("the release of lease/{}", name.lease())),
+        _ if state.lease(&name.lease()).is_some() => Some("the previous attempt to be fenced".to_owned()),
+        _ if workers == 0 && timer.spec.command.is_empty() => {
+            Some("a program with a handler for it, because it has no `command`".to_owned())
+        }
+        _ if workers == 0 => Some(format!(
+            "an upgraded, uncordoned agent that matches `candidates` and `labels`, at fence level {} or above",
+            timer.spec.requires_fence
+        )),
+        _ if timer.run.is_none() && timer.next.is_some_and(|next| next.0.saturating_add(OVERDUE_MS) < now.0) => {
+            Some("a free worker, or the leader's clock to agree with the other nodes".to_owned())
+        }
+        _ => None,
+    };
+    let phase = match &timer.run {
+        Some(run) if run.ended.is_none() => "running",
+        _ if timer.paused => "paused",
+        _ if waiting_for.is_some() => "waiting",
+        Some(_) => "retrying",
+        None => "scheduled",
+    };
+    let calendar = calendar.iter().filter(|_| !timer.paused);
+    let last = state.timer_history(name).rfind(|entry| matches!(entry, HistoryEntry::Attempt { .. }));
+    model::Timer {
+        name: name.to_string(),
+        version: timer.version,
+        spec: timer.spec.as_ref().clone().into(),
+        state: phase.to_owned(),
+        paused: timer.paused,
+        waiting_for,
+        workers,
+        next_runs: calendar.flat_map(|calendar| calendar.after(now).take(5).map(|due| calendar.local(due))).collect(),
+        requested: timer.requested.map(|request| run_id(name, Occurrence::Manual(request))),
+        running: timer.running().map(|run| running(name, &run.attempt)),
+        last: last.map(|last| entry(name, last, false)),
+    }
+}
+
+fn of_run(name: &TimerName, occurrence: Occurrence, result: &str) -> TimerAttempt {
+    let due = if let Occurrence::Scheduled(due) = occurrence { Some(due.into()) } else { None };
+    TimerAttempt { run_id: run_id(name, occurrence), due, result: result.to_owned(), ..TimerAttempt::default() }
+}
+
+fn running(name: &TimerName, attempt: &Attempt) -> TimerAttempt {
+    TimerAttempt {
+        attempt: Some(attempt.number),
+        worker: Some(attempt.worker.clone()),
+        token: Some(attempt.token.into()),
+        started: Some(attempt.started.into()),
+        ..of_run(name, attempt.occurrence, "running")
+    }
+}
+
+pub(crate) fn entry(name: &TimerName, entry: &HistoryEntry, shows_output: bool) -> TimerAttempt {
+    match entry {
+        HistoryEntry::Skipped(skipped) => TimerAttempt {
+            skipped_until: Some(skipped.last.into()),
+            skipped: skipped.count,
+            ..of_run(name, Occurrence::Scheduled(skipped.first), "skipped")
+        },
+        HistoryEntry::Attempt { attempt, result, retried } => TimerAttempt {
+            result: result.outcome.as_str().to_owned(),
+            duration: result.duration_ms.map(Duration::from_millis),
+            exit_code: if let Some(Exit::Code(code)) = result.exit { Some(code) } else { None },
+            signal: if let Some(Exit::Signal(signal)) = result.exit { Some(signal) } else { None },
+            output: shows_output.then(|| result.output.clone()),
+            retried: *retried,
+            ..running(name, attempt)
+        },
+    }
+}
+
+pub(super) fn event(name: &TimerName, event: TimerEvent) -> (String, Value) {
+    let (word, detail) = match event {
+        TimerEvent::Defined(version) => ("defined", format!(" (v{version})")),
+        TimerEvent::Removed => ("removed", String::new()),
+        TimerEvent::Paused => ("paused", String::new()),
+        TimerEvent::Resumed => ("resumed", String::new()),
+        TimerEvent::Triggered => ("triggered", String::new()),
+        TimerEvent::Failing(outcome) => ("failing", format!(" (last attempt: {})", outcome.as_str())),
+        TimerEvent::Recovered => ("recovered", String::new()),
+    };
+    (format!("timer {name} {word}{detail}"), json!({ "event": word }))
+}

@@ -1,0 +1,149 @@
+//! Runs the commands of timers, each under a shim with the deadline of the worker's session.
+//!
+//! An agent opens that session only once a timer's command may run on its machine.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward_node::{BootInstant, Capture, GuardOrder, Guarded};
+use leaseward_raft::net::wire::timer::{TimerQuery, TimerResponse};
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
+use leaseward_raft::runtime::BoxedFuture;
+use leaseward_state::limits::TIMER_OUTPUT_BYTES_MAX;
+use leaseward_state::server::{Exit, FenceLevel};
+use leaseward_state::timer::{AttemptResult, Outcome, TimerCommand};
+use leaseward_state::{Command, SessionId};
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe::{Receiver, pipe};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::agent::AgentConfig;
+use crate::client::Client;
+use crate::timer::attempt::{Assignment, STOP_WITHIN};
+use crate::timer::worker::{self, Executor, POLL_WITHIN};
+use crate::timer::{check_support, run_id};
+
+/// The pause after a failed poll, and while the cluster runs an earlier release.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The timer worker for one session of the machine.
+#[derive(Clone)]
+pub(super) struct Commands {
+    pub(super) config: Arc<AgentConfig>,
+    pub(super) fence: FenceLevel,
+    pub(super) parent: SessionId,
+}
+
+impl Commands {
+    /// Runs until `stop` is cancelled and the commands have ended.
+    pub(super) async fn run(self, client: Client, stop: CancellationToken) {
+        stop.run_until_cancelled(self.until_needed(&client)).await;
+        worker::run(&client.another(), &self, self.config.ttl, &stop).await;
+    }
+
+    async fn until_needed(&self, client: &Client) {
+        let request = RpcRequest::Timers(TimerQuery::Needed(self.config.machine.clone()));
+        loop {
+            let is_supported = check_support(client).await.is_ok();
+            match if is_supported { client.ask_once(&request, POLL_WITHIN).await.ok() } else { None } {
+                Some(RpcResponse::Timers(TimerResponse::Needed(true))) => return,
+                Some(RpcResponse::Timers(_)) => {}
+                _ => sleep(RETRY_AFTER).await,
+            }
+        }
+    }
+
+    async fn start(&self, assignment: &Assignment) -> io::Result<(Guarded, Receiver)> {
+        let (timer, spec, attempt) = (&assignment.timer, &assignment.run.spec, &assignment.run.attempt);
+        let variables = [
+            ("LEASEWARD_TIMER".to_owned(), timer.to_string()),
+            ("LEASEWARD_RUN_ID".to_owned(), run_id(timer, attempt.occurrence)),
+            ("LEASEWARD_ATTEMPT".to_owned(), attempt.number.to_string()),
+        ];
+        let variables = spec.environment.clone().into_iter().chain(variables);
+        let order = GuardOrder {
+            shim_exe: self.config.shim_exe.clone(),
+            shim_arguments: self.config.shim_arguments.clone(),
+            command: spec.command.iter().map(Into::into).collect(),
+            environment: variables.map(|(name, value)| (name.into(), value.into())).collect(),
+            machine: Some(self.config.machine.clone()),
+            lease: timer.lease(),
+            token: attempt.token,
+            deadline: deadline(assignment),
+            real_time: self.config.real_time,
+        };
+        let (sender, receiver) = pipe()?;
+        let capture = Capture {
+            user: spec.user.clone(),
+            directory: spec.directory.clone(),
+            output: sender.into_blocking_fd()?,
+            unfenced: self.fence == FenceLevel::F0,
+        };
+        Ok((Guarded::spawn_captured(order, capture).await.map_err(io::Error::other)?, receiver))
+    }
+}
+
+impl Executor for Commands {
+    fn opening(&self) -> Command {
+        TimerCommand::OpenWorker { machine: self.config.machine.clone(), parent: self.parent }.into()
+    }
+
+    fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, AttemptResult> {
+        let commands = self.clone();
+        Box::pin(async move {
+            let first_deadline = deadline(&assignment);
+            match commands.start(&assignment).await {
+                Ok((command, output)) => supervise(&assignment, &command, output).await,
+                // A stall, not the command, made the start fail.
+                Err(_) if first_deadline <= BootInstant::now() => Outcome::Lost.into(),
+                Err(error) => AttemptResult { output: error.to_string(), ..Outcome::Failed.into() },
+            }
+        })
+    }
+}
+
+fn deadline(assignment: &Assignment) -> BootInstant {
+    BootInstant::after(|| assignment.remaining().unwrap_or_default())
+}
+
+async fn supervise(assignment: &Assignment, command: &Guarded, mut pipe: Receiver) -> AttemptResult {
+    let (mut output, mut stopped) = (Vec::new(), None);
+    let capture = async {
+        let mut chunk = vec![0; 16 << 10];
+        while let Ok(length @ 1..) = pipe.read(&mut chunk).await {
+            output.drain(..output.len().saturating_sub(TIMER_OUTPUT_BYTES_MAX));
+            output.extend_from_slice(&chunk[..length]);
+        }
+    };
+    let extend = async {
+        let mut status = assignment.status.clone();
+        while status.changed().await.is_ok() && assignment.remaining().is_some() {
+            command.extend(deadline(assignment)).await.ok();
+        }
+    };
+    let stop = async {
+        stopped = Some(assignment.must_stop(Instant::now()).await);
+        if command.stop(Duration::from_millis(assignment.run.spec.stop_grace_ms)).await.is_ok() {
+            assignment.stopping.cancelled().await;
+            sleep(STOP_WITHIN).await;
+        }
+        command.kill();
+    };
+    let proof = tokio::select! {
+        biased;
+        proof = command.wait() => proof,
+        proof = async { tokio::join!(capture, extend, stop); command.wait().await } => proof,
+    };
+    let Ok(proof) = proof else { return Outcome::Lost.into() };
+    // Reads what is buffered, without waiting for the shim to close its end.
+    pipe.into_nonblocking_fd().and_then(|rest| std::fs::File::from(rest).take(1 << 20).read_to_end(&mut output)).ok();
+    // A command that was told to stop may exit with 0 without having done its work.
+    let outcome = stopped.unwrap_or(match proof.exit {
+        Exit::Code(0) => Outcome::Succeeded,
+        Exit::Unseen => Outcome::Interrupted,
+        Exit::Code(_) | Exit::Signal(_) => Outcome::Failed,
+    });
+    AttemptResult { exit: Some(proof.exit), output: String::from_utf8_lossy(&output).into_owned(), ..outcome.into() }
+}

@@ -1,0 +1,268 @@
+//! Cluster-wide timers. Start with [`Cluster::timer`](crate::Cluster::timer).
+//!
+//! The cluster stores each timer and assigns each of its runs to one worker. Runs of a timer never overlap. A run
+//! happens at least once: if its worker dies, another one repeats it with the same ID and a higher fencing token.
+
+pub(crate) mod attempt;
+mod calendar;
+mod handlers;
+pub(crate) mod worker;
+
+use std::error::Error as StdError;
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward_raft::net::wire::timer::{TimerQuery, TimerResponse};
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
+use leaseward_state::feature::TIMERS_AND_SERVICES;
+use leaseward_state::limits::{TTL_MS_MAX, TTL_MS_MIN};
+use leaseward_state::timer::TimerCommand;
+pub use leaseward_state::timer::{
+    Attempt, AttemptResult, HistoryEntry, Misfire, Occurrence, Outcome, Run, Schedule, Skipped, Timer, TimerSpec,
+};
+use leaseward_state::{Code, MachineName, Refusal, Reply, Revision, TimerName};
+
+pub use self::calendar::{Calendar, run_id};
+pub(crate) use self::handlers::Workers;
+pub use self::handlers::{TimerHandle, TimerRun};
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::limits::{TTL, WRITE_WITHIN};
+
+/// Defines, runs or controls one timer.
+///
+/// Every request fails with [`Error::Name`] for an invalid name, with `LW0404` if it needs a timer that does not exist,
+/// and otherwise as [`Client::write`]. With access tokens, a handler needs the role `holder:timer/NAME`, and the other
+/// requests need `operator`.
+#[must_use = "nothing is sent until a request such as `run` is awaited"]
+#[derive(Clone)]
+pub struct TimerRequest {
+    client: Client,
+    workers: Workers,
+    owner: String,
+    name: String,
+    ttl: Duration,
+    options: Options,
+}
+
+#[derive(Clone, Default, PartialEq)]
+struct Options {
+    cron: Option<String>,
+    time_zone: Option<String>,
+    every: Option<Duration>,
+    misfire: Option<Misfire>,
+    timeout: Option<Duration>,
+    retries: Option<u32>,
+    retry_delay: Option<Duration>,
+    candidates: Vec<String>,
+}
+
+fn millis(duration: Duration) -> u64 {
+    duration.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
+impl Options {
+    fn into_spec(self) -> Result<TimerSpec> {
+        let mut spec = TimerSpec::new(Schedule::from_keys(self.cron, self.time_zone, self.every.map(millis))?);
+        Calendar::new(&spec.schedule)?;
+        spec.misfire = self.misfire.unwrap_or(spec.misfire);
+        spec.timeout_ms = self.timeout.map_or(spec.timeout_ms, millis);
+        spec.retries = self.retries.unwrap_or(spec.retries);
+        spec.retry_delay_ms = self.retry_delay.map_or(spec.retry_delay_ms, millis);
+        spec.candidates = self.candidates.into_iter().map(MachineName::new).collect::<Result<_, _>>()?;
+        Ok(spec)
+    }
+}
+
+impl TimerRequest {
+    pub(crate) fn new(client: Client, workers: Workers, owner: String, name: String) -> Self {
+        Self { client, workers, owner, name, ttl: TTL, options: Options::default() }
+    }
+
+    /// Sets a cron schedule: `minute hour day month weekday`, optionally preceded by seconds.
+    pub fn cron(mut self, expression: impl Into<String>) -> Self {
+        self.options.cron = Some(expression.into());
+        self
+    }
+
+    /// Sets the IANA time zone of the cron schedule. Default: UTC.
+    pub fn time_zone(mut self, zone: impl Into<String>) -> Self {
+        self.options.time_zone = Some(zone.into());
+        self
+    }
+
+    /// Sets an interval of at least 100 ms. The timer is due at its multiples since the Unix epoch.
+    pub fn every(mut self, interval: Duration) -> Self {
+        self.options.every = Some(interval);
+        self
+    }
+
+    /// Sets the policy for missed runs. Default: [`Misfire::RunOnce`].
+    pub fn misfire(mut self, policy: Misfire) -> Self {
+        self.options.misfire = Some(policy);
+        self
+    }
+
+    /// Sets the time after which the handler's future is dropped. Default: one hour.
+    pub fn timeout(mut self, limit: Duration) -> Self {
+        self.options.timeout = Some(limit);
+        self
+    }
+
+    /// Sets the further attempts after an error, a panic or a timeout. Default: 0.
+    pub fn retries(mut self, count: u32) -> Self {
+        self.options.retries = Some(count);
+        self
+    }
+
+    /// Sets the wait before each of those attempts. Default: 1 s.
+    pub fn retry_delay(mut self, delay: Duration) -> Self {
+        self.options.retry_delay = Some(delay);
+        self
+    }
+
+    /// Limits the runs to the embedded nodes of these names. Default: every program that has a handler.
+    pub fn candidates<S: Into<String>>(mut self, nodes: impl IntoIterator<Item = S>) -> Self {
+        self.options.candidates = nodes.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the TTL of this worker's session: how long the cluster waits before it repeats a dead worker's run.
+    /// Default: [`TTL`].
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = ttl;
+        self
+    }
+
+    /// Like [`Self::spawn`], but serves runs until the cluster handle shuts down or this future is dropped.
+    ///
+    /// # Errors
+    /// As [`Self::spawn`].
+    pub async fn run<F>(self, handler: impl Fn(TimerRun) -> F + Send + Sync + 'static) -> Result<()>
+    where
+        F: Future<Output = Result<(), Box<dyn StdError + Send + Sync>>> + Send + 'static,
+    {
+        let closing = self.client.closing();
+        let handle = self.spawn(handler).await?;
+        closing.cancelled().await;
+        handle.stop().await;
+        Ok(())
+    }
+
+    /// Defines or updates the timer, and calls `handler` for the runs that the leader assigns to this program. With no
+    /// option but the TTL, it uses the existing definition.
+    ///
+    /// The handler's future is dropped at the timeout, and before its lease can expire.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if an option is invalid, the timer has a command, or this handle already has a handler for it.
+    pub async fn spawn<F>(self, handler: impl Fn(TimerRun) -> F + Send + Sync + 'static) -> Result<TimerHandle>
+    where
+        F: Future<Output = Result<(), Box<dyn StdError + Send + Sync>>> + Send + 'static,
+    {
+        let ttl_ms = millis(self.ttl);
+        if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
+            return Err(Refusal::Ttl { ttl_ms, min_ms: TTL_MS_MIN, max_ms: TTL_MS_MAX }.into());
+        }
+        let spec = (self.options != Options::default()).then(|| self.options.clone().into_spec()).transpose()?;
+        self.write(|name| TimerCommand::Declare(name, spec.map(Box::new))).await?;
+        let worker = (&self.client, self.owner, Duration::from_millis(ttl_ms));
+        self.workers.register(worker, self.name.parse()?, Arc::new(move |run| Box::pin(handler(run))))
+    }
+
+    /// Defines the timer from a complete spec, which may have a command for agents to run.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the spec is invalid.
+    pub async fn apply(&self, spec: TimerSpec) -> Result<()> {
+        Calendar::new(&spec.schedule)?;
+        self.write(|name| TimerCommand::Put(name, spec.into(), None)).await.map(drop)
+    }
+
+    /// Requests a run outside the schedule, and returns its ID. It starts after the current run, also while paused.
+    ///
+    /// # Errors
+    /// See [`TimerRequest`].
+    pub async fn trigger(&self) -> Result<String> {
+        let Reply::Version(request) = self.write(TimerCommand::Trigger).await? else { return Err(unexpected()) };
+        Ok(run_id(&self.name.parse()?, Occurrence::Manual(Revision(request))))
+    }
+
+    /// Stops scheduled runs and their retries. An attempt in progress continues.
+    ///
+    /// # Errors
+    /// See [`TimerRequest`].
+    pub async fn pause(&self) -> Result<()> {
+        self.write(|name| TimerCommand::SetPaused(name, true)).await.map(drop)
+    }
+
+    /// Resumes the schedule, without catching up on the pause.
+    ///
+    /// # Errors
+    /// See [`TimerRequest`].
+    pub async fn resume(&self) -> Result<()> {
+        self.write(|name| TimerCommand::SetPaused(name, false)).await.map(drop)
+    }
+
+    /// Deletes the timer and its history, and stops an attempt in progress.
+    ///
+    /// # Errors
+    /// See [`TimerRequest`].
+    pub async fn remove(&self) -> Result<()> {
+        self.write(|name| TimerCommand::Remove(name, None)).await.map(drop)
+    }
+
+    /// Returns the timer's spec and progress.
+    ///
+    /// # Errors
+    /// See [`TimerRequest`].
+    pub async fn get(&self) -> Result<Timer> {
+        Ok(self.read().await?.0)
+    }
+
+    /// Returns the latest 50 attempts and skips, oldest first.
+    ///
+    /// # Errors
+    /// See [`TimerRequest`].
+    pub async fn history(&self) -> Result<Vec<HistoryEntry>> {
+        Ok(self.read().await?.1)
+    }
+
+    async fn read(&self) -> Result<(Timer, Vec<HistoryEntry>)> {
+        match query(&self.client, TimerQuery::Get(self.name.parse()?)).await? {
+            TimerResponse::Get(Some(timer), history) => Ok((*timer, history)),
+            _ => Err(Refusal::NotFound { kind: "timer".into(), name: self.name.clone() }.into()),
+        }
+    }
+
+    async fn write(&self, command: impl FnOnce(TimerName) -> TimerCommand) -> Result<Reply> {
+        let command = command(self.name.parse()?);
+        check_support(&self.client).await?;
+        self.client.write(command.into()).await
+    }
+}
+
+/// A node of an earlier release would close the connection at a request about timers.
+pub(crate) async fn check_support(client: &Client) -> Result<()> {
+    match client.status().await?.feature_level {
+        TIMERS_AND_SERVICES.. => Ok(()),
+        level => Err(Refusal::FeatureLevel { needs: TIMERS_AND_SERVICES, level }.into()),
+    }
+}
+
+pub(crate) async fn names(client: &Client) -> Result<Vec<TimerName>> {
+    let TimerResponse::Names(names) = query(client, TimerQuery::Names).await? else { return Err(unexpected()) };
+    Ok(names)
+}
+
+async fn query(client: &Client, query: TimerQuery) -> Result<TimerResponse> {
+    check_support(client).await?;
+    match client.ask(&RpcRequest::Timers(query), WRITE_WITHIN).await? {
+        RpcResponse::Timers(response) => Ok(response),
+        _ => Err(unexpected()),
+    }
+}
+
+fn unexpected() -> Error {
+    Error::Failed { code: Code::MalformedMessage.into(), why: "unexpected response to a request about timers".into() }
+}

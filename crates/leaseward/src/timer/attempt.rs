@@ -1,0 +1,83 @@
+//! Decides for how long a worker may continue an attempt.
+//!
+//! An attempt needs no renewal of its own to start. A renewal that was answered before the grant runs out before the
+//! delay that follows a revocation, and every later renewal lists the session's leases.
+
+use std::time::Duration;
+
+use leaseward_state::TimerName;
+use leaseward_state::limits::TIMER_OUTPUT_BYTES_MAX;
+use leaseward_state::timer::{Outcome, Run};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::client::keepalive::SessionStatus;
+
+/// How long an attempt may take to end when its worker stops.
+pub(crate) const STOP_WITHIN: Duration = Duration::from_secs(2);
+
+/// The runtime's timer does not count a suspend, so the clock is read at least this often.
+const CHECK_EACH: Duration = Duration::from_millis(250);
+
+/// An attempt that the leader has assigned to this worker.
+#[derive(Debug, Clone)]
+pub(crate) struct Assignment {
+    pub(crate) timer: TimerName,
+    pub(crate) run: Run,
+    pub(crate) status: watch::Receiver<SessionStatus>,
+    /// How long before the lease expires the attempt is told to stop.
+    pub(crate) stop_budget: Duration,
+    /// Cancelled when the worker stops.
+    pub(crate) stopping: CancellationToken,
+}
+
+impl Assignment {
+    /// Returns how long the attempt's lease is valid, or `None` if it has ended for good.
+    pub(crate) fn remaining(&self) -> Option<Duration> {
+        let is_renewed = self.status.has_changed().is_ok();
+        let (status, token) = (self.status.borrow(), self.run.attempt.token);
+        let is_revoked =
+            status.held_revision >= token.revision() && status.held.get(&self.timer.lease()) != Some(&token);
+        (is_renewed && !status.over && !is_revoked).then(|| status.remaining())
+    }
+
+    /// Waits for a renewal if the session has too little time left, and returns whether the attempt may start.
+    pub(super) async fn may_start(&self) -> bool {
+        let mut status = self.status.clone();
+        while let Some(left) = self.remaining().filter(|_| !self.stopping.is_cancelled()) {
+            if left > self.stop_budget * 2 {
+                return true;
+            }
+            self.stopping.run_until_cancelled(status.changed()).await;
+        }
+        false
+    }
+
+    /// Waits until the lease has ended, or only the stop budget remains.
+    pub(crate) async fn lost(&self) {
+        let mut status = self.status.clone();
+        while let Some(spare) = self.remaining().and_then(|left| left.checked_sub(self.stop_budget)) {
+            timeout(spare.min(CHECK_EACH), status.changed()).await.ok();
+        }
+    }
+
+    /// Waits until the attempt must be stopped, and returns why.
+    pub(crate) async fn must_stop(&self, started: Instant) -> Outcome {
+        let limit = Duration::from_millis(self.run.spec.timeout_ms);
+        tokio::select! {
+            () = sleep(limit.saturating_sub(started.elapsed())) => Outcome::TimedOut,
+            () = self.lost() => Outcome::Interrupted,
+            () = self.stopping.cancelled() => Outcome::Interrupted,
+        }
+    }
+}
+
+/// Returns the end of an output, short enough for the history.
+pub(super) fn tail(output: &str) -> String {
+    const CUT: &str = "[truncated] ";
+    if output.len() <= TIMER_OUTPUT_BYTES_MAX {
+        return output.to_owned();
+    }
+    format!("{CUT}{}", &output[output.ceil_char_boundary(output.len() - TIMER_OUTPUT_BYTES_MAX + CUT.len())..])
+}

@@ -1,0 +1,118 @@
+//! The leader's loop that starts the runs of timers.
+//!
+//! Invariants:
+//! - It works from the replicated state, so the next leader continues where this one stopped.
+//! - It starts nothing while most nodes disagree with this node's wall clock.
+
+mod plan;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward_raft::Replica;
+use leaseward_raft::net::wire::timer::{TimerQuery, TimerResponse};
+use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::propose::Propose;
+use leaseward_state::timer::TimerCommand;
+use leaseward_state::{Code, Command, Reply, Term, UnixMillis};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, error};
+
+use self::plan::Planner;
+
+/// Wall clocks that differ by more than this many milliseconds disagree.
+const SKEW_MS_MAX: u64 = 5_000;
+
+/// How long a comparison of the clocks is valid, unless this node's clock is stepped.
+const COMPARISON_LASTS: Duration = Duration::from_secs(60);
+
+/// The wall clock is read at least this often, because it can be stepped.
+const TICK: Duration = Duration::from_secs(1);
+
+/// The pause after a proposal that was not committed.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// Runs until the node stops. Cancel safe.
+pub(super) async fn run(replica: Replica, mut reign: watch::Receiver<Option<Term>>) {
+    loop {
+        let term = *reign.borrow_and_update();
+        tokio::select! {
+            Some(()) = async { lead(&replica, term?).await } => {}
+            changed = reign.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Returns only if the node stops.
+async fn lead(replica: &Replica, term: Term) -> Option<()> {
+    let (mut published, mut planner, mut clock) = (replica.published(), Planner::default(), Clock::default());
+    loop {
+        published.wait_for(|now| now.state.timers().next().is_some()).await.ok()?;
+        let now = clock.read(replica).await;
+        let state = Arc::clone(&published.borrow_and_update().state);
+        let (steps, wake) = planner.plan(&state, now);
+        if steps.is_empty() {
+            let wait = Duration::from_millis(wake.0.saturating_sub(wall_millis())).min(TICK);
+            timeout(wait, published.changed()).await.unwrap_or(Ok(())).ok()?;
+            continue;
+        }
+        let command = Command::from(TimerCommand::Advance { steps, now, term });
+        match replica.internal().propose_internal(command.into()).await {
+            Ok(entry) if entry.reply == Reply::Done => {
+                published.wait_for(|now| now.state.revision() >= entry.revision).await.ok()?;
+            }
+            outcome => {
+                debug!(?outcome, "failed to start timer runs; retrying");
+                sleep(RETRY_AFTER).await;
+            }
+        }
+    }
+}
+
+/// This node's wall clock, with its reading when it last agreed with the other nodes.
+#[derive(Default)]
+struct Clock(Option<(Instant, u64)>);
+
+impl Clock {
+    /// Waits until the clock is trusted, and reads it.
+    async fn read(&mut self, replica: &Replica) -> UnixMillis {
+        let mut is_logged = false;
+        loop {
+            let (instant, now) = (Instant::now(), wall_millis());
+            if let Some((at, then)) = self.0
+                && instant - at < COMPARISON_LASTS
+                && now.abs_diff(then + (instant - at).as_millis() as u64) < SKEW_MS_MAX
+            {
+                return UnixMillis(now);
+            }
+            self.0 = others_agree(replica, now).await.then_some((instant, now));
+            if self.0.is_none() {
+                if !std::mem::replace(&mut is_logged, true) {
+                    error!("{}: timers are on hold: this leader's clock differs from most nodes'", Code::ClockSkew);
+                }
+                sleep(TICK).await;
+            }
+        }
+    }
+}
+
+/// A node that does not respond has no say, and the leader wins a tie.
+async fn others_agree(replica: &Replica, now: u64) -> bool {
+    let mut requests = JoinSet::new();
+    for node in replica.status().membership.nodes.into_keys().filter(|node| *node != replica.node()) {
+        let (replica, request) = (replica.clone(), RpcRequest::Timers(TimerQuery::Clock));
+        requests.spawn(timeout(TICK, async move { replica.ask(node, Purpose::Control, &request, TICK).await }));
+    }
+    let (mut agree, mut disagree) = (1, 0);
+    while agree < disagree + requests.len()
+        && let Some(response) = requests.join_next().await
+    {
+        if let Ok(Ok(Ok(RpcResponse::Timers(TimerResponse::Clock(theirs))))) = response {
+            *if theirs.0.abs_diff(now) <= SKEW_MS_MAX { &mut agree } else { &mut disagree } += 1;
+        }
+    }
+    agree >= disagree
+}

@@ -1,0 +1,148 @@
+//! Decides which timer runs to start or skip, and on which workers. The time is passed in.
+
+use std::collections::BTreeMap;
+
+use leaseward_state::limits::{TIMER_CATCH_UP_MAX, TIMER_RUNS_PER_AGENT_MAX};
+use leaseward_state::timer::{Misfire, Occurrence, Outcome, Run, Skipped, Start, Step, Timer};
+use leaseward_state::{FencingToken, SessionId, State, TimerName, UnixMillis};
+use tracing::error;
+
+use crate::timer::Calendar;
+
+/// Steps in one log entry.
+const STEPS_MAX: usize = 1_000;
+
+/// Under [`Misfire::Skip`], a run never starts later than this, in milliseconds.
+const LATE_MS_MAX: u64 = 60_000;
+
+/// After the clock was set back by more than this many milliseconds, a schedule restarts from the present.
+const SET_BACK_MS_MAX: u64 = 3_600_000;
+
+/// What a leader remembers between plans. A new leader starts retry delays again.
+#[derive(Default)]
+pub(super) struct Planner {
+    /// When each failed attempt may be retried.
+    retry_at: BTreeMap<(TimerName, FencingToken), UnixMillis>,
+    /// The timers whose schedule this node cannot evaluate, as they were then.
+    unusable: BTreeMap<TimerName, Timer>,
+}
+
+/// One pass over the timers.
+struct Round<'a> {
+    state: &'a State,
+    now: UnixMillis,
+    wake: UnixMillis,
+    assigned: BTreeMap<SessionId, usize>,
+}
+
+impl Planner {
+    /// Returns the steps to take now, and when to plan again if the state does not change.
+    pub(super) fn plan(&mut self, state: &State, now: UnixMillis) -> (Vec<Step>, UnixMillis) {
+        self.unusable.retain(|name, timer| state.timer(name) == Some(timer));
+        self.retry_at.retain(|(name, token), _| {
+            state.timer(name).and_then(|timer| timer.run.as_ref()).is_some_and(|run| run.attempt.token == *token)
+        });
+        let mut round = Round { state, now, wake: UnixMillis(u64::MAX), assigned: BTreeMap::new() };
+        let mut needs_step = |timer: &Timer| match planned(timer, now) {
+            _ if timer.running().is_some() => false,
+            _ if timer.run.is_some() || timer.requested.is_some() => true,
+            next => next.map_or(!timer.paused, |next| round.is_due(next)),
+        };
+        let mut waiting: Vec<_> = state.timers().filter(|(_, timer)| needs_step(timer)).collect();
+        // Workers and log entries are limited, so the order must not starve a timer.
+        waiting.sort_by_key(|(_, timer)| timer.modified);
+        let steps = waiting.into_iter().filter_map(|(name, timer)| self.step(&mut round, name, timer));
+        (steps.take(STEPS_MAX).collect(), round.wake)
+    }
+
+    fn step(&mut self, round: &mut Round<'_>, name: &TimerName, timer: &Timer) -> Option<Step> {
+        let mut step = Step { timer: name.clone(), seen: timer.modified, next: None, skipped: None, start: None };
+        let first = planned(timer, round.now);
+        if first.is_none() && !timer.paused {
+            step.next = Some(self.calendar(name, timer)?.after(round.now).next()?);
+            return Some(step);
+        }
+        let worker = round.worker(name, timer)?;
+        let occurrence = match (&timer.run, timer.requested) {
+            (Some(run), _) => Some(self.may_retry(round, name, timer, run).then_some(run.attempt.occurrence)?),
+            (None, Some(request)) => Some(Occurrence::Manual(request)),
+            (None, None) => {
+                let (first, calendar) = (first?, self.calendar(name, timer)?);
+                let due = choose(&calendar, timer.spec.misfire, first, round.now);
+                step.next = Some(calendar.after(due.unwrap_or(round.now)).next()?);
+                step.skipped = (due != Some(first)).then(|| {
+                    let last = calendar.until(due.map_or(round.now, |due| UnixMillis(due.0 - 1))).next();
+                    let last = last.map_or(first, |last| last.max(first));
+                    Skipped { first, last, count: calendar.count(first, last) }
+                });
+                due.map(Occurrence::Scheduled)
+            }
+        };
+        *round.assigned.entry(worker).or_default() += usize::from(occurrence.is_some());
+        Some(Step { start: occurrence.map(|occurrence| Start { occurrence, worker }), ..step })
+    }
+
+    fn may_retry(&mut self, round: &mut Round<'_>, name: &TimerName, timer: &Timer, run: &Run) -> bool {
+        let delay = if run.ended.is_some_and(Outcome::is_failure) { timer.spec.retry_delay_ms } else { 0 };
+        let latest = UnixMillis(round.now.0 + delay);
+        let at = self.retry_at.entry((name.clone(), run.attempt.token)).or_insert(latest);
+        *at = latest.min(*at);
+        // A requested run waits behind this one, so a pause must not hold it.
+        let is_manual = timer.requested.is_some() || matches!(run.attempt.occurrence, Occurrence::Manual(_));
+        (!timer.paused || is_manual) && round.is_due(*at)
+    }
+
+    fn calendar(&mut self, name: &TimerName, timer: &Timer) -> Option<Calendar> {
+        if self.unusable.contains_key(name) {
+            return None;
+        }
+        let calendar = Calendar::new(&timer.spec.schedule);
+        if let Err(error) = &calendar {
+            error!(timer = %name, "{}: the leader cannot schedule this timer: {error}", error.code());
+            self.unusable.insert(name.clone(), timer.clone());
+        }
+        calendar.ok()
+    }
+}
+
+impl Round<'_> {
+    fn is_due(&mut self, time: UnixMillis) -> bool {
+        if time > self.now {
+            self.wake = self.wake.min(time);
+        }
+        time <= self.now
+    }
+
+    /// Prefers another worker for a retry, then the least loaded, then the least recently used.
+    fn worker(&self, name: &TimerName, timer: &Timer) -> Option<SessionId> {
+        if self.state.lease(&name.lease()).is_some() {
+            return None;
+        }
+        let ranks = self.state.workers_for(name, &timer.spec).filter_map(|id| {
+            let session = self.state.session(id)?;
+            let load = session.leases.len() + self.assigned.get(&id).unwrap_or(&0);
+            let has_tried =
+                timer.run.as_ref().is_some_and(|run| self.state.worker_name(id) == Some(&run.attempt.worker));
+            let has_room = timer.spec.command.is_empty() || load < TIMER_RUNS_PER_AGENT_MAX;
+            has_room.then_some((has_tried, load, session.leases_revision, id))
+        });
+        ranks.min().map(|(.., id)| id)
+    }
+}
+
+/// Returns a timer's next due time, unless a clock that was far ahead planned it.
+fn planned(timer: &Timer, now: UnixMillis) -> Option<UnixMillis> {
+    timer.next.filter(|_| timer.planned_at.0 <= now.0 + SET_BACK_MS_MAX)
+}
+
+/// Chooses the run to start among the due times from `first` to `now`. Earlier ones are skipped.
+fn choose(calendar: &Calendar, policy: Misfire, first: UnixMillis, now: UnixMillis) -> Option<UnixMillis> {
+    let kept = if policy == Misfire::RunAll { TIMER_CATCH_UP_MAX } else { 1 };
+    let due = calendar.until(now).take_while(|due| *due > first).chain([first]).take(kept).last()?;
+    let is_timely =
+        || calendar.after(due).next().is_some_and(|next| now.0 - due.0 <= LATE_MS_MAX.min((next.0 - due.0) / 2));
+    (policy != Misfire::Skip || is_timely()).then_some(due)
+}
+
+#[cfg(test)]
+mod tests;

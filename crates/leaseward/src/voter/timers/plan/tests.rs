@@ -1,0 +1,259 @@
+//! The timer planner against the state machine, with simulated time.
+
+use leaseward_state::audit::Principal;
+use leaseward_state::command::OpenMachine;
+use leaseward_state::feature::FEATURE_LEVEL;
+use leaseward_state::lease::LeaseState;
+use leaseward_state::machine::{Cordon, MachineProfile};
+use leaseward_state::record::{Record, RecordKey};
+use leaseward_state::server::FenceLevel;
+use leaseward_state::session::Incarnation;
+use leaseward_state::timer::{Attempt, AttemptReport, HistoryEntry, Schedule, TimerCommand, TimerSpec};
+use leaseward_state::{ClusterMillis, Command, Entry, Reply, Term};
+
+use super::*;
+
+const HOUR: u64 = 3_600_000;
+const TERM: Term = Term(1);
+
+/// An hourly timer with two workers, at time 0.
+#[derive(Default)]
+struct World {
+    state: State,
+    stored: BTreeMap<RecordKey, Record>,
+    planner: Planner,
+}
+
+fn name() -> TimerName {
+    "job".parse().unwrap()
+}
+
+impl World {
+    fn new(change: impl FnOnce(&mut TimerSpec)) -> Self {
+        let (mut world, mut spec) = (Self::default(), TimerSpec::new(Schedule::Every(HOUR)));
+        spec.command = vec!["true".into()];
+        change(&mut spec);
+        world.apply(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: TERM });
+        assert_eq!(world.apply(TimerCommand::Put(name(), spec.into(), None)), Reply::Version(1));
+        world.join("m1", FenceLevel::F1);
+        world.join("m2", FenceLevel::F2);
+        assert_eq!(world.start(0), None);
+        world
+    }
+
+    fn join(&mut self, machine: &str, fence: FenceLevel) {
+        let open = OpenMachine {
+            machine: machine.parse().unwrap(),
+            incarnation: Incarnation { boot_id: "boot".into(), instance: 1 },
+            profile: MachineProfile { fence, ..MachineProfile::default() },
+            swept: false,
+            ttl_ms: 3_000,
+        };
+        let Reply::Session(parent) = self.apply(Command::OpenMachine(open.clone())) else { panic!("no session") };
+        self.apply(TimerCommand::OpenWorker { machine: open.machine, parent });
+    }
+
+    /// Applies a command, and continues from the stored records.
+    fn apply(&mut self, command: impl Into<Command>) -> Reply {
+        let (revision, request) = (self.state.revision().next(), command.into().into());
+        let entry = Entry { revision, term: TERM, at: UnixMillis(0), elapsed: ClusterMillis(0), request };
+        let reply = self.state.apply(&entry).reply;
+        for key in self.state.take_touched() {
+            self.stored.remove(&key);
+            self.stored.extend(self.state.record(&key).map(|record| (key, record)));
+        }
+        assert_eq!(self.stored, self.state.records().collect());
+        self.state = State::restore(self.stored.clone()).unwrap();
+        reply
+    }
+
+    fn plan(&mut self, now: u64) -> TimerCommand {
+        let now = UnixMillis(now);
+        TimerCommand::Advance { steps: self.planner.plan(&self.state, now).0, now, term: TERM }
+    }
+
+    fn running(&self) -> Option<Attempt> {
+        Some(self.state.timer(&name())?.running()?.attempt.clone())
+    }
+
+    fn session(&self) -> SessionId {
+        self.state.lease(&name().lease()).unwrap().grant().unwrap().session
+    }
+
+    /// Returns the attempt that starts at this time.
+    fn start(&mut self, now: u64) -> Option<Attempt> {
+        let (before, command) = (self.running(), self.plan(now));
+        self.apply(command);
+        self.running().filter(|attempt| Some(attempt) != before.as_ref())
+    }
+
+    fn report(&self, outcome: Outcome) -> Command {
+        let report = AttemptReport { timer: name(), token: self.running().unwrap().token, result: outcome.into() };
+        TimerCommand::Finish(self.session(), vec![report]).into()
+    }
+
+    fn run(&mut self, now: u64, outcome: Outcome) -> Option<Attempt> {
+        let attempt = self.start(now)?;
+        self.apply(self.report(outcome));
+        Some(attempt)
+    }
+
+    /// Completes every run that starts at this time, and returns the hours at which they were due.
+    fn catch_up(&mut self, now: u64) -> Vec<u64> {
+        let hour = |attempt: Attempt| match attempt.occurrence {
+            Occurrence::Scheduled(due) => due.0 / HOUR,
+            Occurrence::Manual(_) => 0,
+        };
+        std::iter::from_fn(|| self.run(now, Outcome::Succeeded)).map(hour).collect()
+    }
+}
+
+#[test]
+fn runs_start_when_due_and_alternate_between_machines() {
+    let mut world = World::new(|_| ());
+    assert_eq!(world.planner.plan(&world.state, UnixMillis(HOUR - 1)), (vec![], UnixMillis(HOUR)));
+    let events = world.state.events_kept();
+    let workers = [1, 2, 3, 4].map(|hour| world.run(hour * HOUR, Outcome::Succeeded).unwrap().worker);
+    assert_eq!(workers, ["m1", "m2", "m1", "m2"]);
+    assert_eq!(world.state.events_kept(), events);
+}
+
+#[test]
+fn long_outage_follows_the_misfire_policy_and_records_the_skips() {
+    let cron = Schedule::Cron { expression: "0 * * * *".into(), time_zone: "UTC".into() };
+    for (schedule, is_counted) in [(Schedule::Every(HOUR), true), (cron, false)] {
+        for (policy, skipped) in [(Misfire::Skip, 9_000), (Misfire::RunOnce, 8_999), (Misfire::RunAll, 8_900)] {
+            let mut world = World::new(|spec| (spec.misfire, spec.schedule) = (policy, schedule.clone()));
+            let now = 9_000 * HOUR + 61_000;
+            let first = world.run(now, Outcome::Succeeded).map(|attempt| attempt.occurrence);
+            assert_eq!(first, (skipped < 9_000).then_some(Occurrence::Scheduled(UnixMillis((skipped + 1) * HOUR))));
+            let entry = Skipped {
+                first: UnixMillis(HOUR),
+                last: UnixMillis(skipped * HOUR),
+                count: is_counted.then_some(skipped),
+            };
+            assert_eq!(world.state.timer_history(&name()).next(), Some(&HistoryEntry::Skipped(entry)));
+            assert_eq!(world.catch_up(now), Vec::from_iter(skipped + 2..=9_000));
+            assert_eq!(world.catch_up(9_001 * HOUR + 2_000), [9_001]);
+            assert!(world.state.timer_history(&name()).count() <= 50);
+        }
+    }
+}
+
+#[test]
+fn two_leaders_plans_for_one_due_time_start_one_run() {
+    let mut world = World::new(|_| ());
+    let old = world.plan(HOUR);
+    world.planner = Planner::default();
+    assert_eq!(world.catch_up(HOUR), [1]);
+    world.apply(old);
+    assert_eq!((world.running(), world.catch_up(HOUR + 1)), (None, vec![]));
+}
+
+#[test]
+fn scheduled_and_manual_runs_wait_for_the_current_one() {
+    let mut world = World::new(|_| ());
+    world.start(HOUR).unwrap();
+    assert_eq!(world.apply(TimerCommand::Trigger(name())), world.apply(TimerCommand::Trigger(name())));
+    assert_eq!(world.start(3 * HOUR), None);
+    world.apply(world.report(Outcome::Succeeded));
+    assert_eq!(world.catch_up(3 * HOUR), [0, 3]);
+}
+
+#[test]
+fn unreported_attempt_is_repeated_only_after_its_worker_is_fenced() {
+    for end in 0..6 {
+        let mut world = World::new(|_| ());
+        let first = world.start(HOUR).unwrap();
+        let (lease, token, session, late) =
+            (name().lease(), first.token, world.session(), world.report(Outcome::Succeeded));
+        match end {
+            0 => drop(world.apply(Command::CloseSessions { sessions: vec![session], term: TERM })),
+            1 => drop(world.apply(Command::EndSession { session })),
+            2 => drop(world.apply(Command::Release { lease: lease.clone(), token })),
+            3 => drop(world.apply(Command::Revoke { lease: lease.clone(), token: None })),
+            4 => drop(world.apply(world.report(Outcome::Lost))),
+            _ => {
+                world.state = world.state.anew(UnixMillis(0)).unwrap();
+                world.stored = world.state.records().collect();
+                world.join("m2", FenceLevel::F2);
+            }
+        }
+        let delay_ms = if end == 0 { 2_000 } else { 5_000 };
+        assert_eq!(world.state.lease(&lease).unwrap().state, LeaseState::Delayed { token, delay_ms }, "{end}");
+        assert_eq!(world.start(HOUR), None);
+        world.apply(Command::EndDelay { lease, token, term: TERM });
+        let second = world.start(HOUR).unwrap();
+        assert_eq!((second.occurrence, second.number, &*second.worker), (first.occurrence, 2, "m2"));
+        assert!(second.token > token);
+        world.apply(late);
+        assert_eq!(world.running(), Some(second));
+    }
+}
+
+#[test]
+fn recreated_timer_waits_for_the_removed_ones_attempt() {
+    let mut world = World::new(|_| ());
+    let (token, spec) = (world.start(HOUR).unwrap().token, world.state.timer(&name()).unwrap().spec.as_ref().clone());
+    world.apply(TimerCommand::Remove(name(), None));
+    assert_eq!(world.state.timer_history(&name()).count(), 0);
+    world.apply(TimerCommand::Put(name(), spec.into(), None));
+    assert_eq!((world.start(HOUR), world.start(2 * HOUR)), (None, None));
+    world.apply(Command::EndDelay { lease: name().lease(), token, term: TERM });
+    assert_eq!(world.catch_up(2 * HOUR), [2]);
+}
+
+#[test]
+fn retries_are_delayed_and_limited_and_never_disable_the_timer() {
+    let mut world = World::new(|spec| spec.retries = 1);
+    world.run(HOUR, Outcome::Failed).unwrap();
+    assert_eq!((world.start(HOUR), world.start(HOUR + 999)), (None, None));
+    assert_eq!(world.run(HOUR + 1_000, Outcome::TimedOut).unwrap().number, 2);
+    assert!(world.state.timer(&name()).unwrap().failing);
+    assert_eq!(std::iter::from_fn(|| world.run(2 * HOUR, Outcome::Interrupted)).count(), 10);
+    assert_eq!(world.catch_up(3 * HOUR), [3]);
+}
+
+#[test]
+fn pause_allows_manual_runs_and_is_not_caught_up_on() {
+    let mut world = World::new(|spec| spec.misfire = Misfire::RunAll);
+    world.apply(TimerCommand::SetPaused(name(), true));
+    world.apply(TimerCommand::Trigger(name()));
+    assert_eq!(world.catch_up(5 * HOUR), [0]);
+    world.apply(TimerCommand::SetPaused(name(), false));
+    assert_eq!((world.catch_up(5 * HOUR), world.catch_up(6 * HOUR)), (vec![], vec![6]));
+}
+
+#[test]
+fn schedule_recovers_from_a_clock_that_was_far_ahead() {
+    let mut world = World::new(|_| ());
+    assert_eq!([9_000, 1, 2].map(|hour| world.catch_up(hour * HOUR)), [vec![9_000], vec![], vec![2]]);
+}
+
+#[test]
+fn cordoned_unfenced_and_other_machines_get_no_runs() {
+    let mut world = World::new(|spec| spec.candidates = ["m2", "m3"].map(|name| name.parse().unwrap()).into());
+    world.join("m3", FenceLevel::F0);
+    let cordon = Cordon { why: "repair".into(), drains: false, quarantine: false, until: None };
+    for (cordon, worker) in [(Some(cordon), None), (None, Some("m2".to_owned()))] {
+        world.apply(Command::Cordon { machine: "m2".parse().unwrap(), cordon });
+        assert_eq!(world.start(HOUR).map(|attempt| attempt.worker), worker);
+    }
+}
+
+#[test]
+fn only_its_own_machine_ends_an_attempt_and_programs_define_no_commands() {
+    let mut world = World::new(|_| ());
+    world.start(HOUR).unwrap();
+    for (member, is_running) in [("m2", true), ("m1", false)] {
+        world.apply(world.report(Outcome::Succeeded).by(Principal::Member(member.parse().unwrap())));
+        assert_eq!(world.running().is_some(), is_running);
+    }
+    let with_command = world.state.timer(&name()).unwrap().spec.as_ref().clone();
+    for (timer, spec) in [("other", with_command), ("job", TimerSpec::new(Schedule::Every(HOUR)))] {
+        assert!(matches!(
+            world.apply(TimerCommand::Declare(timer.parse().unwrap(), Some(spec.into()))),
+            Reply::Refused(_)
+        ));
+    }
+}
