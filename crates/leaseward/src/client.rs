@@ -13,6 +13,7 @@ pub(crate) mod connect;
 pub mod enrolment;
 pub mod keepalive;
 pub mod lease;
+pub(crate) mod lifecycle;
 
 use std::any::Any;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -31,8 +32,11 @@ use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::{Code, Command, MachineName, Reply, Request, RequestKey, Revision};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::client::cluster_id::ClusterPin;
+use crate::client::lifecycle::Lifecycle;
+pub(crate) use crate::client::lifecycle::WorkGuard;
 use crate::error::{Error, Result};
 use crate::limits::{ATTEMPT, LAST_ATTEMPT_MIN, RETRY_PAUSE, WRITE_WITHIN};
 
@@ -51,6 +55,7 @@ struct Shared {
     instance: u128,
     sequence: AtomicU64,
     known: ClusterPin,
+    lifecycle: Arc<Lifecycle>,
     /// The voter inside this program that it asks, if there is one: it lives as long as somebody asks.
     keeps: OnceLock<Arc<dyn Any + Send + Sync>>,
 }
@@ -65,10 +70,15 @@ impl Client {
     /// As [`Client::new`], with TLS credentials.
     #[must_use]
     pub fn with_connector(addresses: Vec<String>, connector: Connector) -> Self {
-        Self::knowing(Arc::new(Mutex::new(addresses)), connector, ClusterPin::default())
+        Self::knowing(Arc::new(Mutex::new(addresses)), connector, ClusterPin::default(), Arc::default())
     }
 
-    fn knowing(addresses: Arc<Mutex<Vec<String>>>, connector: Connector, known: ClusterPin) -> Self {
+    fn knowing(
+        addresses: Arc<Mutex<Vec<String>>>,
+        connector: Connector,
+        known: ClusterPin,
+        lifecycle: Arc<Lifecycle>,
+    ) -> Self {
         let shared = Shared {
             connector,
             addresses,
@@ -77,6 +87,7 @@ impl Client {
             instance: random::unique(),
             sequence: AtomicU64::new(1),
             known,
+            lifecycle,
             keeps: OnceLock::new(),
         };
         Self { shared: Arc::new(shared) }
@@ -85,8 +96,12 @@ impl Client {
     /// Creates a client of the same cluster with its own connection, so that large transfers do not delay renewals.
     #[must_use]
     pub fn another(&self) -> Self {
-        let another =
-            Self::knowing(Arc::clone(&self.shared.addresses), self.shared.connector.clone(), self.shared.known.clone());
+        let another = Self::knowing(
+            Arc::clone(&self.shared.addresses),
+            self.shared.connector.clone(),
+            self.shared.known.clone(),
+            Arc::clone(&self.shared.lifecycle),
+        );
         another.keep(self.shared.keeps.get().cloned());
         another
     }
@@ -104,12 +119,24 @@ impl Client {
             Arc::new(Mutex::new(vec![address.to_owned()])),
             self.shared.connector.clone(),
             self.shared.known.clone(),
+            Arc::clone(&self.shared.lifecycle),
         )
     }
 
     /// Returns what it knows of its cluster's life. Clients made from one another share it.
     pub(crate) fn known(&self) -> &ClusterPin {
         &self.shared.known
+    }
+
+    /// Returns a token that is cancelled when a shutdown begins. Requests still work then.
+    pub(crate) fn closing(&self) -> CancellationToken {
+        self.shared.lifecycle.closing.child_token()
+    }
+
+    /// Returns a guard for work that stops on [`Client::closing`]. A shutdown waits, for a bounded time, until all
+    /// guards are dropped before it releases sessions and stops the node.
+    pub(crate) fn work_guard(&self) -> WorkGuard {
+        WorkGuard { _token: self.shared.lifecycle.work.token() }
     }
 
     /// Returns the known peer addresses.

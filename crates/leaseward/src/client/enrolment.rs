@@ -102,7 +102,7 @@ impl Applicant {
 /// `client` supplies the addresses. A node does this by itself.
 pub async fn keep_current(client: Client, tls: Tls) {
     let (addresses, pin) = (Arc::clone(&client.shared.addresses), client.known().clone());
-    let client = Client::knowing(addresses, Connector::Machine(tls.clone()), pin);
+    let client = Client::knowing(addresses, Connector::Machine(tls.clone()), pin, Arc::clone(&client.shared.lifecycle));
     let (mut failures, mut presented) = (0_u32, None);
     loop {
         let round = async {
