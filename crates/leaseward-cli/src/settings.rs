@@ -453,6 +453,7 @@ impl Settings {
         settings.snapshot_after_bytes = self.storage.snapshot_after_bytes;
         settings.log_bytes_kept = self.storage.log_bytes_kept;
         settings.transport = self.transport();
+        settings.fatal = std::sync::Arc::new(crate::telemetry::exit_after_fatal_error);
         let start = if self.cluster.join.is_empty() {
             Start::Bootstrap
         } else {

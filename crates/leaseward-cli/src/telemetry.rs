@@ -1,9 +1,10 @@
 //! Sets up logging to stderr: by default text on a terminal, and JSON otherwise.
 
-use std::io::{IsTerminal, stderr};
+use std::io::{IsTerminal, Write, stderr};
 use std::sync::OnceLock;
 
 use leaseward_raft::{REPETITIONS, STALE_MESSAGES};
+use leaseward_state::Code;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
@@ -27,6 +28,16 @@ pub(crate) fn init(log: &Log) {
         false => lines.with_ansi(stderr().is_terminal()).boxed(),
     };
     tracing_subscriber::registry().with(filter).with(lines).init();
+}
+
+/// Reports a fatal error of this process's node, also if nothing is logged, and exits with status 70.
+pub(crate) fn exit_after_fatal_error(why: &str) {
+    if tracing::enabled!(tracing::Level::ERROR) {
+        tracing::error!(why, "{}: fatal error; exiting", Code::NodeFailed);
+    } else {
+        writeln!(stderr(), "{}: fatal error; exiting: {why}", Code::NodeFailed).ok();
+    }
+    std::process::exit(70);
 }
 
 /// What this process lets through.

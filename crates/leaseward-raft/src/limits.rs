@@ -293,3 +293,6 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// At the connection limit, a connection that sent a request this recently is closed only after those that never did.
 pub(crate) const RECENTLY_USED: Duration = Duration::from_secs(1);
+
+/// How long an embedded node waits for sled to close. sled's last flush has no timeout of its own.
+pub const SLED_CLOSE_WITHIN: Duration = Duration::from_secs(10);

@@ -1,4 +1,4 @@
-//! [`Replica`], the handle to a running node, and its startup and shutdown.
+//! [`Replica`], the handle to a running node.
 //!
 //! Invariants:
 //! - The consensus core starts only after the peers have confirmed that the data directory was not rolled back.
@@ -18,6 +18,7 @@ pub mod restore;
 pub(crate) mod rpc;
 mod shared;
 mod start;
+mod stop;
 pub mod survivor;
 
 use std::sync::atomic::Ordering;
@@ -32,13 +33,13 @@ use crate::consensus::sessions::Sessions;
 use crate::consensus::state_machine::Published;
 use crate::limits::PRINTED_WITHIN;
 use crate::net::connection::CallError;
+use crate::net::connector::Connector;
 use crate::net::wire::{
     AgentQueryKind, AgentQueryResult, Hello, NodeStatus, PROTOCOL, Purpose, RpcRequest, RpcResponse,
 };
 use crate::replica::agent_queries::first;
 use crate::replica::blobs::{Blobs, PublishCheck};
 use crate::replica::shared::Shared;
-use crate::runtime::background;
 use crate::tls::Tls;
 use crate::types::{NodeId, NodeInfo};
 
@@ -66,6 +67,10 @@ pub struct StartOptions {
     pub tls: Option<Tls>,
     /// With [`Start::Join`]: form a new cluster if every listed node, this one included, has none.
     pub form_cluster: bool,
+    /// A socket that is already bound to [`Settings::listen`](crate::Settings).
+    pub listener: Option<Arc<std::net::TcpListener>>,
+    /// Opens the streams to other nodes, in place of the transport and the TLS credentials.
+    pub connector: Option<Connector>,
 }
 
 /// A node of a cluster. Clones share it.
@@ -220,35 +225,6 @@ impl Replica {
             .map(|info| info.peer_address.clone())
             .ok_or_else(|| CallError::Broken(format!("there is no node {node}")))?;
         self.shared.links.call(node, &address, purpose, ask, within).await
-    }
-
-    /// Stops the node. What is acknowledged is durable already; this only saves the others a timeout. When it
-    /// returns, the data directory may be opened again.
-    pub async fn stop(&self) {
-        let mut tasks = std::mem::take(&mut *self.shared.tasks.lock().expect("lock is not poisoned"));
-        tasks.abort_all();
-        if self.shared.core.get().is_none() {
-            // It waits for its peers, or is kept out: a task has the log and the state.
-            tasks.shutdown().await;
-        }
-        let core = self.shared.core.get();
-        if let Some(core) = core {
-            // Those of a core that came about meanwhile.
-            self.shared.tasks.lock().expect("lock is not poisoned").abort_all();
-            self.shared.memory.as_leader(&core.raft);
-            core.raft.shutdown().await.ok();
-        }
-        let shared = Arc::clone(&self.shared);
-        let close = move || {
-            shared.memory.close();
-            shared.log.writer().close();
-            let keeper = shared.keeper.lock().expect("lock is not poisoned").take();
-            if let Some(keeper) = keeper {
-                keeper.join().ok();
-            }
-            shared.data.lock().expect("lock is not poisoned").take();
-        };
-        background::blocking(close).await.ok();
     }
 
     /// Returns what a machine's agent says; `None` if it does not answer in time. Lines are at most the last

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_state::Code;
 use leaseward_state::feature::FEATURE_LEVEL;
 
 use crate::limits::{FREE_BYTES_MIN, LOG_BYTES_KEPT, SEGMENT_BYTES, SNAPSHOT_AFTER_BYTES};
@@ -91,7 +92,8 @@ pub struct Settings {
     /// The feature level that this node advertises. A value below the build's own keeps the cluster at that level,
     /// so that a downgrade stays possible.
     pub feature_level: u32,
-    /// Called on a fatal error. The default exits the process with status 70.
+    /// Called on a fatal error, before the node stops itself. The default logs the error. See also
+    /// [`Replica::failed`](crate::Replica::failed).
     pub fatal: Fatal,
 }
 
@@ -114,10 +116,7 @@ impl Settings {
             log_bytes_kept: LOG_BYTES_KEPT,
             free_bytes_min: FREE_BYTES_MIN,
             feature_level: FEATURE_LEVEL,
-            fatal: Arc::new(|why| {
-                tracing::error!(why, "fatal error; exiting");
-                std::process::exit(70);
-            }),
+            fatal: Arc::new(|why| tracing::error!(why, "{}: fatal error; stopping the node", Code::NodeFailed)),
         }
     }
 }

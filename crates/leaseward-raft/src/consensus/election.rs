@@ -185,7 +185,9 @@ impl Elections {
 
     /// Watches the leader and campaigns when it is gone. Ends with openraft's core.
     pub(crate) async fn run(self) {
-        tokio::spawn(self.clone().watch_connection());
+        // The watcher must end with this task: it would keep the core, and a connection to the leader, alive.
+        let mut watcher = tokio::task::JoinSet::new();
+        watcher.spawn(self.clone().watch_connection());
         let mut tries = 0;
         loop {
             let patience = random::between(self.timing.election_min, self.timing.election_max);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::io::{BufReader, split};
@@ -257,6 +257,43 @@ impl Connection {
     pub async fn closed(&self) {
         let mut closed = self.shared.closed.subscribe();
         closed.wait_for(|closed| *closed).await.ok();
+    }
+}
+
+/// Connections that are closed together, whoever holds them. The group keeps none of them open.
+#[derive(Default)]
+pub struct ConnectionGroup(Mutex<GroupState>);
+
+#[derive(Default)]
+struct GroupState {
+    is_closed: bool,
+    members: Vec<Weak<Shared>>,
+}
+
+impl ConnectionGroup {
+    /// Adds a connection, or closes it if the group is closed.
+    pub fn add(&self, connection: &Connection) {
+        let mut group = self.0.lock().expect("lock is not poisoned");
+        if group.is_closed {
+            return connection.close();
+        }
+        group.members.retain(|member| member.strong_count() > 0);
+        group.members.push(Arc::downgrade(&connection.shared));
+    }
+
+    /// Returns whether the group is closed.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.0.lock().expect("lock is not poisoned").is_closed
+    }
+
+    /// Closes all connections, and those that are added later.
+    pub fn close(&self) {
+        let mut group = self.0.lock().expect("lock is not poisoned");
+        group.is_closed = true;
+        for shared in group.members.drain(..).filter_map(|member| member.upgrade()) {
+            Connection { shared }.close();
+        }
     }
 }
 

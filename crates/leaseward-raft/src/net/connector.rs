@@ -6,6 +6,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use leaseward_state::tls::TlsMode;
@@ -14,6 +15,7 @@ use tokio::time::timeout;
 
 use crate::limits::HELLO_TIMEOUT;
 use crate::net::transport::{Duplex, Transport};
+use crate::runtime::BoxedFuture;
 use crate::tls::tokens::Secret;
 use crate::tls::{ClientTls, Port, Tls};
 
@@ -29,6 +31,14 @@ pub enum Connector {
     Migrating(Transport, Tls),
     /// TLS, as a program with this access token. Without a token, the caller can only enrol.
     Program(ClientTls, Option<Secret>),
+    /// Streams from the caller, without an identity. Tests use this to inject network faults.
+    Custom(Arc<dyn Dial>),
+}
+
+/// Opens the streams of [`Connector::Custom`].
+pub trait Dial: Send + Sync {
+    /// Returns a stream to a peer address (`host:port`).
+    fn dial<'a>(&'a self, address: &'a str) -> BoxedFuture<'a, io::Result<Box<dyn Duplex>>>;
 }
 
 impl From<Transport> for Connector {
@@ -45,6 +55,7 @@ impl Connector {
     pub async fn connect(&self, address: &str) -> io::Result<Box<dyn Duplex>> {
         let client = match self {
             Self::Plain(transport) => return transport.connect(address).await,
+            Self::Custom(dialer) => return dialer.dial(address).await,
             Self::Migrating(transport, tls) if !prefers_tls(tls) => {
                 return Ok(Box::new(UntilTls { stream: transport.connect(address).await?, tls: tls.clone() }));
             }

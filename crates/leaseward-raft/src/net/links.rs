@@ -8,7 +8,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
 use crate::limits::ANNOUNCE_EACH;
-use crate::net::connection::{CallError, Connection};
+use crate::net::connection::{CallError, Connection, ConnectionGroup};
 use crate::net::connector::Connector;
 use crate::net::transport::Transport;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
@@ -31,6 +31,7 @@ struct Shared {
     node: NodeId,
     instance: u128,
     links: Mutex<BTreeMap<(NodeId, Purpose), Arc<Link>>>,
+    opened: ConnectionGroup,
 }
 
 #[derive(Default)]
@@ -53,8 +54,15 @@ impl Links {
     }
 
     pub(crate) fn with(connector: Connector, cluster: u128, node: NodeId, instance: u128) -> Self {
-        let shared =
-            Shared { connector, announced: Mutex::default(), cluster, node, instance, links: Mutex::default() };
+        let shared = Shared {
+            connector,
+            announced: Mutex::default(),
+            cluster,
+            node,
+            instance,
+            links: Mutex::default(),
+            opened: ConnectionGroup::default(),
+        };
         Self { shared: Arc::new(shared) }
     }
 
@@ -93,6 +101,9 @@ impl Links {
         {
             return Ok(connection.clone());
         }
+        if self.shared.opened.is_closed() {
+            return Err(CallError::Broken("this node has stopped".into()));
+        }
         if slot.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
             return Err(CallError::Broken(format!("a recent attempt to connect to {address} failed")));
         }
@@ -111,6 +122,7 @@ impl Links {
         });
         match opened {
             Ok(connection) => {
+                self.shared.opened.add(&connection);
                 slot.connection = Some(connection.clone());
                 slot.failed_at = None;
                 Ok(connection)
@@ -136,6 +148,11 @@ impl Links {
                 }
             });
         }
+    }
+
+    /// Closes all connections, and refuses to open new ones.
+    pub(crate) fn shut_down(&self) {
+        self.shared.opened.close();
     }
 
     /// Closes all connections. Whoever asks again opens new ones.

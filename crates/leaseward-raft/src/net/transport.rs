@@ -71,6 +71,13 @@ impl Transport {
         TcpListener::bind(address).await.map(Listener::Plain)
     }
 
+    /// As [`Transport::listen`], on a socket that is already bound.
+    pub(crate) fn adopt(self, bound: &std::net::TcpListener) -> io::Result<Listener> {
+        self.check(bound.local_addr()?)?;
+        bound.set_nonblocking(true)?;
+        TcpListener::from_std(bound.try_clone()?).map(Listener::Plain)
+    }
+
     fn check(self, address: SocketAddr) -> io::Result<()> {
         if self == Self::PlainAnywhere || address.ip().is_loopback() {
             return Ok(());

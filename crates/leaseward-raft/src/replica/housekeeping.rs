@@ -15,7 +15,7 @@ use crate::replica::shared::{Core, Shared};
 use crate::runtime::background;
 use crate::types::{NodeId, Raft};
 
-/// Ends the process when the consensus core is gone: its metrics would still say that all is well.
+/// Reports a fatal error when the consensus core is gone: its metrics would still say that all is well.
 pub(crate) async fn watchdog(raft: Raft, fatal: crate::settings::Fatal) {
     let mut ticks = interval(Duration::from_secs(1));
     loop {

@@ -28,6 +28,7 @@ use crate::replica::agent_queries::AgentQueries;
 use crate::replica::blobs::{Blobs, PublishCheck};
 use crate::replica::certificates::plaintext::PlaintextUse;
 use crate::replica::divergence::marker::Divergence;
+use crate::replica::stop::Failure;
 use crate::settings::Settings;
 use crate::storage::identity::{DataDir, Identity};
 use crate::storage::snapshot::Snapshots;
@@ -68,6 +69,8 @@ pub(crate) struct Shared {
     /// Everything that runs for this node; it ends with the handle.
     pub(super) tasks: Mutex<JoinSet<()>>,
     pub(super) keeper: Mutex<Option<JoinHandle<()>>>,
+    pub(super) failure: Failure,
+    pub(super) stopping: tokio::sync::Mutex<()>,
     /// Kept for its lock on the directory.
     pub(super) data: Mutex<Option<DataDir>>,
 }

@@ -35,7 +35,7 @@ use crate::replica::membership::{addresses, autopilot, formation, join, removal}
 use crate::replica::open::{self, Opened};
 use crate::replica::rpc::Server;
 use crate::replica::shared::{Core, Shared};
-use crate::replica::{Replica, Start, StartOptions, certificates, divergence, housekeeping};
+use crate::replica::{Replica, Start, StartOptions, certificates, divergence, housekeeping, stop};
 use crate::runtime::clock::{GrantClock, KernelClock};
 use crate::runtime::{BoxedFuture, random};
 use crate::settings::Settings;
@@ -76,16 +76,18 @@ impl Replica {
     }
 
     fn launch(
-        settings: Settings,
+        mut settings: Settings,
         start: Start,
         options: StartOptions,
         clock: Box<dyn GrantClock>,
     ) -> BoxedFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             let mut data = DataDir::open(&settings.data)?;
-            let connector = match &options.tls {
-                Some(tls) => Connector::Migrating(settings.transport, tls.clone()),
-                None => settings.transport.into(),
+            let failure = stop::record_failure(&mut settings);
+            let connector = match (&options.connector, &options.tls) {
+                (Some(connector), _) => connector.clone(),
+                (None, Some(tls)) => Connector::Migrating(settings.transport, tls.clone()),
+                (None, None) => settings.transport.into(),
             };
             let instance = random::unique();
             let is_new = data.identity().is_none();
@@ -136,8 +138,11 @@ impl Replica {
                 core_started,
                 tasks: Mutex::new(JoinSet::new()),
                 keeper: Mutex::new(keeper),
+                failure: failure.clone(),
+                stopping: tokio::sync::Mutex::default(),
                 data: Mutex::new(Some(data)),
             });
+            stop::stop_on_failure(Arc::downgrade(&shared), failure);
             let server = Arc::new(Server(Arc::downgrade(&shared)));
             shared.spawn(listener::run(listener, server));
             let replica = Self { shared: Arc::clone(&shared) };
@@ -168,7 +173,10 @@ async fn listen(settings: &Settings, options: &StartOptions) -> Result<Listener,
     // An enrolled node refuses plaintext for each connection instead.
     let is_enrolled = options.tls.as_ref().and_then(Tls::credentials).is_some();
     let transport = if is_enrolled { Transport::PlainAnywhere } else { settings.transport };
-    let listening = transport.listen(settings.listen).await;
+    let listening = match &options.listener {
+        Some(bound) => transport.adopt(bound),
+        None => transport.listen(settings.listen).await,
+    };
     listening.map_err(|error| StartError::Io { what: format!("cannot listen on {}", settings.listen), error })
 }
 

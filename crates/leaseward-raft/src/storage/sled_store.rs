@@ -14,6 +14,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::sleep;
 use std::time::Duration;
@@ -22,7 +23,9 @@ use leaseward_state::record::{Record, RecordKey};
 use tracing::warn;
 
 use crate::codec::{self, Kind};
-use crate::limits::{SLED_CACHE_BYTES, SLED_LOCK_RETRY, SLED_LOCK_WITHIN, SLED_VALUE_BYTES_MAX, STORE_BATCH_RECORDS};
+use crate::limits::{
+    SLED_CACHE_BYTES, SLED_CLOSE_WITHIN, SLED_LOCK_RETRY, SLED_LOCK_WITHIN, SLED_VALUE_BYTES_MAX, STORE_BATCH_RECORDS,
+};
 use crate::runtime::background;
 use crate::storage::store::{AppliedTo, Change, StateStore, Unusable};
 
@@ -110,7 +113,7 @@ impl SledStore {
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         remove_half_snapshots(dir)?;
-        if let Some(db) = file_id(dir).and_then(|file| parked().remove(&file)) {
+        if let Some((_, db)) = file_id(dir).and_then(|file| parked().remove(&file)) {
             return Ok(Self::with(dir, db));
         }
         match open_patiently(dir) {
@@ -122,6 +125,23 @@ impl SledStore {
                 let db = open_guarded(dir)?;
                 Ok(Self::with(dir, db))
             }
+        }
+    }
+
+    /// Closes the database that a dropped store left open in `dir`, which frees its thread, its file and its lock.
+    /// Blocks for a few seconds at most.
+    pub fn close_unused(dir: &Path) {
+        let mut unused: Vec<_> = parked().extract_if(.., |_, (path, _)| path == dir).collect();
+        let (done, closed) = std::sync::mpsc::channel::<()>();
+        let close = move || {
+            let _alone = alone();
+            unused.clear();
+            drop(done);
+        };
+        let Ok(thread) = std::thread::Builder::new().name("state-close".into()).spawn(close) else { return };
+        match closed.recv_timeout(SLED_CLOSE_WITHIN) {
+            Err(RecvTimeoutError::Timeout) => warn!(dir = %dir.display(), "timed out closing the state store"),
+            _ => drop(thread.join()),
         }
     }
 
@@ -172,7 +192,7 @@ impl SledStore {
 impl Drop for SledStore {
     fn drop(&mut self) {
         if let (Some(db), Some(file)) = (self.db.take(), self.file) {
-            parked().insert(file, db);
+            parked().insert(file, (self.dir.clone(), db));
         }
     }
 }
@@ -185,11 +205,11 @@ fn file_id(dir: &Path) -> Option<FileId> {
     Some((found.dev(), found.ino()))
 }
 
-/// Databases that nobody uses any more. They are never closed: closing flushes, and sled's flush may wait forever
+/// Databases that nobody uses any more. A drop does not close them: closing flushes, and sled's flush may wait forever
 /// for a part of its buffer that nobody writes out (seen where several nodes of one process stop and start under
 /// load). Whoever opens the same file again in this process goes on with the same database.
-fn parked() -> MutexGuard<'static, BTreeMap<FileId, sled::Db>> {
-    static PARKED: Mutex<BTreeMap<FileId, sled::Db>> = Mutex::new(BTreeMap::new());
+fn parked() -> MutexGuard<'static, BTreeMap<FileId, (PathBuf, sled::Db)>> {
+    static PARKED: Mutex<BTreeMap<FileId, (PathBuf, sled::Db)>> = Mutex::new(BTreeMap::new());
     PARKED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -40,6 +40,12 @@ pub fn hash(secret: &str) -> Digest {
     Digest(*blake3::hash(secret.as_bytes()).as_bytes())
 }
 
+/// Formats an access token as a client presents it.
+#[must_use]
+pub fn spell(name: &TokenName, secret: &str) -> String {
+    format!("{ACCESS_PREFIX}.{secret}.{name}")
+}
+
 /// An access token that a client presented.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bearer {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use leaseward_state::{ClusterMillis, Code, UnixMillis};
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, ServerState};
@@ -231,6 +232,23 @@ impl Shared {
             }
         }
         Err(refused)
+    }
+
+    /// Transfers leadership to the first voter that responds and accepts it. Returns whether one did.
+    pub(crate) async fn step_down(self: &Arc<Self>) -> bool {
+        self.begins_to_reign().await;
+        let mut others: BTreeSet<_> = self.status().membership.voters.into_iter().flatten().collect();
+        others.remove(&self.identity.node);
+        let mut probes: FuturesUnordered<_> =
+            others.into_iter().map(|id| async move { (id, self.is_well(id).await) }).collect();
+        while self.leading().is_some()
+            && let Some((id, is_well)) = probes.next().await
+        {
+            if is_well && self.change_members(MemberChange::Transfer(Some(id))).await == RpcResponse::Done {
+                return true;
+            }
+        }
+        false
     }
 
     /// Says whether a node may vote; autopilot does the rest.

@@ -146,6 +146,11 @@ impl Writer {
         }
     }
 
+    /// Closes the segment files of a closed log. Later reads fail.
+    pub(crate) fn close_files(&self) {
+        self.files.lock().expect("lock is not poisoned").clear();
+    }
+
     /// Returns the file of a segment, if it still exists.
     #[must_use]
     pub fn file(&self, segment: u64) -> Option<Arc<dyn DiskFile>> {
