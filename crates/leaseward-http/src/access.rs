@@ -41,7 +41,7 @@ pub const TOKEN_PREFIX: &str = tokens::ACCESS_PREFIX;
 /// Formats a token as a client presents it.
 #[must_use]
 pub fn spell(name: &TokenName, secret: &str) -> String {
-    format!("{TOKEN_PREFIX}.{secret}.{name}")
+    tokens::spell(name, secret)
 }
 
 /// Returns the hash that the cluster stores in place of a secret.

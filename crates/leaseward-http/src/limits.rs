@@ -100,4 +100,4 @@ pub const LINES_USUAL: u32 = 200;
 pub const CONNECTIONS_MAX: usize = 16_384;
 
 /// The default lifetime of a join token.
-pub const JOIN_TOKEN_TTL: Duration = Duration::from_secs(3_600);
+pub const JOIN_TOKEN_TTL: Duration = leaseward::voter::security::JOIN_TOKEN_TTL;

@@ -152,16 +152,26 @@ impl Client {
     /// As [`Client::status`].
     pub async fn learn(&self) -> Result<Vec<String>> {
         let status = self.status().await?;
-        let mut addresses = self.shared.addresses.lock().expect("the lock is not poisoned");
-        for node in status.membership.nodes.values() {
-            if !addresses.contains(&node.peer_address) {
-                addresses.push(node.peer_address.clone());
-            }
-        }
+        self.add_addresses(status.membership.nodes.values().map(|node| &node.peer_address));
         Ok(status.membership.nodes.into_values().map(|node| node.peer_address).collect())
     }
 
+    /// Adds peer addresses that are not known yet.
+    pub(crate) fn add_addresses<'a>(&self, learned: impl Iterator<Item = &'a String>) {
+        let mut addresses = self.shared.addresses.lock().expect("the lock is not poisoned");
+        for address in learned {
+            if !addresses.contains(address) {
+                addresses.push(address.clone());
+            }
+        }
+    }
+
     async fn connection(&self) -> Result<Connection, CallError> {
+        let connecting = self.shared.lifecycle.closed.run_until_cancelled(self.connect());
+        connecting.await.unwrap_or_else(|| Err(lifecycle::refusal()))
+    }
+
+    async fn connect(&self) -> Result<Connection, CallError> {
         let mut slot = self.shared.connection.lock().await;
         // Another client of the same program may have met a later life meanwhile.
         if let Some(connection) = slot.as_ref()
@@ -173,6 +183,7 @@ impl Client {
         *slot = None;
         let Shared { connector, known, instance, next, .. } = &*self.shared;
         let (turn, connection) = connect::open(connector, known, *instance, &self.addresses(), self.turn()).await?;
+        self.shared.lifecycle.connections.add(&connection);
         next.store(turn, Ordering::Relaxed);
         *slot = Some(connection.clone());
         Ok(connection)
@@ -339,6 +350,7 @@ impl Client {
                 Ok((RpcResponse::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
                 Ok((other, _)) => return Err(strange(&other)),
                 Err(CallError::Refused { code, why }) if !maybe_applied => return Err(Error::Failed { code, why }),
+                Err(CallError::Refused { code, .. }) if code == Code::ShutDown => return Err(Error::Unknown),
                 // A refused connection says nothing about the earlier attempt.
                 Err(CallError::Refused { .. }) => {}
                 Err(CallError::Broken(_) | CallError::Timeout | CallError::Silent) => maybe_applied = true,

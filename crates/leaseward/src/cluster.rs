@@ -1,34 +1,37 @@
 //! The entry point of the library: one handle for both remote and embedded clusters.
 
-use std::net::SocketAddr;
+mod builder;
+mod embedded;
+mod nodes;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
+use leaseward_raft::tls::ClientTls;
 use leaseward_raft::tls::tokens::Secret;
-use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
-use leaseward_raft::{Settings, Start, StartOptions};
-use leaseward_state::{Code, LeaseName};
+use leaseward_state::LeaseName;
 use serde::de::DeserializeOwned;
 
 use crate::client::Client;
 use crate::config_watch::ConfigWatch;
 use crate::error::{Error, Result};
-use crate::limits::PROMISED_FOR;
-use crate::voter::Voter;
+use crate::voter::embedded::EmbeddedNode;
 
+pub use self::builder::Builder;
+pub use self::nodes::Node;
 pub use crate::client::acquire::LeaseRequest;
 
 /// A handle to a cluster, from [`Cluster::connect`] or [`Cluster::builder`]. Clones share the connection.
 ///
-/// An embedded node runs until the last clone, and every [`LeaseRequest`], [`Lease`](crate::Lease) and [`ConfigWatch`] created from
-/// one, is dropped.
+/// Call [`Cluster::shutdown`] before the program exits. Without it, an embedded node stops in the background once the
+/// last clone, and every [`LeaseRequest`], [`Lease`](crate::Lease) and [`ConfigWatch`] created from one, is dropped.
 #[derive(Clone)]
 pub struct Cluster {
     client: Client,
-    /// The voter inside this program, if there is one.
-    voter: Option<Arc<Voter>>,
+    /// The node inside this program, if there is one.
+    node: Option<Arc<EmbeddedNode>>,
     name: String,
 }
 
@@ -75,19 +78,13 @@ impl Cluster {
         let addresses = addresses.split(',').map(|address| address.trim().to_owned()).collect();
         let client = Client::with_connector(addresses, connector);
         client.learn().await?;
-        Ok(Self { client, voter: None, name: program_name() })
-    }
-
-    /// Returns a builder for a node embedded in this process.
-    #[must_use]
-    pub fn builder() -> Builder {
-        Builder::default()
+        Ok(Self { client, node: None, name: program_name() })
     }
 
     /// Wraps an existing client, without contacting the cluster.
     #[must_use]
     pub fn with_client(client: Client) -> Self {
-        Self { client, voter: None, name: program_name() }
+        Self { client, node: None, name: program_name() }
     }
 
     /// Builds a request for the named lease. Nothing is sent until you call a method such as [`LeaseRequest::acquire`].
@@ -150,139 +147,47 @@ impl Cluster {
         &self.client
     }
 
-    /// Returns the embedded voter, if this handle came from [`Builder::start`].
-    #[must_use]
-    pub fn voter(&self) -> Option<&Arc<Voter>> {
-        self.voter.as_ref()
+    /// Shuts down this handle, its clones and everything created from them:
+    ///
+    /// 1. Waiting requests and watches fail with `LW0630`. Singletons and timer runs get 5 s to stop.
+    /// 2. The remaining leases are lost, with [`LostReason::ShutDown`](crate::LostReason::ShutDown).
+    /// 3. A lease is released when it is dropped, or when its stop budget has passed and no
+    ///    [`Lease::hold`](crate::Lease::hold) runs. The default budget is at most 500 ms here. A lease that needs more
+    ///    than 5 s, or finds no quorum for 3 s, is left to expire.
+    /// 4. An embedded node transfers its leadership, stops, and frees its threads, port and data directory. It remains
+    ///    a member of the cluster.
+    ///
+    /// Later requests fail with `LW0630`. Every call waits for the same shutdown.
+    ///
+    /// # Cancel safety
+    /// Once begun, the shutdown continues in the background.
+    pub async fn shutdown(&self) {
+        self.client.shut_down().await;
+        if let Some(node) = &self.node {
+            node.join().await;
+        }
     }
+
+    /// Waits until the embedded node has stopped, and returns why: `LW0631` after a fatal error such as a failed disk
+    /// write, or `LW0630` after [`Cluster::shutdown`]. A remote handle waits for the shutdown. Cancel safe.
+    ///
+    /// After a fatal error, the handle and its leases keep working through the other nodes.
+    pub async fn stopped(&self) -> Error {
+        if let Some(node) = &self.node {
+            return node.stopped().await;
+        }
+        self.client.closed().cancelled().await;
+        Error::shut_down()
+    }
+}
+
+/// Returns the file name of this program.
+fn program() -> String {
+    let path = std::env::args_os().next().map(PathBuf::from);
+    path.and_then(|path| Some(path.file_name()?.to_string_lossy().into_owned())).unwrap_or_else(|| "program".into())
 }
 
 /// What this program calls itself in `lease ls`.
 fn program_name() -> String {
-    let program = std::env::args_os().next().map(PathBuf::from);
-    let name = program.and_then(|path| Some(path.file_name()?.to_string_lossy().into_owned()));
-    format!("{} (pid {})", name.unwrap_or_else(|| "program".into()), std::process::id())
-}
-
-/// Configures and starts an embedded node. [`Builder::data_dir`] and [`Builder::listen`] are required.
-#[derive(Debug, Clone, Default)]
-pub struct Builder {
-    name: Option<String>,
-    data: Option<PathBuf>,
-    listen: Option<SocketAddr>,
-    advertise: Option<String>,
-    peers: Vec<String>,
-    fast: bool,
-    plain: bool,
-    tls: Option<PathBuf>,
-}
-
-impl Builder {
-    /// Sets the node's name, which is also the default owner of its leases. Default: the program's name and process ID.
-    #[must_use]
-    pub fn node(mut self, name: impl Into<String>) -> Self {
-        self.name = Some(name.into());
-        self
-    }
-
-    /// Sets the node's data directory. Required.
-    #[must_use]
-    pub fn data_dir(mut self, path: impl Into<PathBuf>) -> Self {
-        self.data = Some(path.into());
-        self
-    }
-
-    /// Sets the address on which the node listens for peers and clients. Required.
-    #[must_use]
-    pub fn listen(mut self, address: SocketAddr) -> Self {
-        self.listen = Some(address);
-        self
-    }
-
-    /// Sets the address (`host:port`) at which other nodes reach this one. Default: the listen address. Required if
-    /// that is a wildcard such as `0.0.0.0`.
-    #[must_use]
-    pub fn advertise(mut self, address: impl Into<String>) -> Self {
-        self.advertise = Some(address.into());
-        self
-    }
-
-    /// Sets the peer addresses (`host:port`) of the cluster to join. Without peers, a new node bootstraps its own
-    /// cluster.
-    #[must_use]
-    pub fn peers<S: Into<String>>(mut self, peers: impl IntoIterator<Item = S>) -> Self {
-        self.peers = peers.into_iter().map(Into::into).collect();
-        self
-    }
-
-    /// Uses short Raft timeouts, for low-latency networks and tests: a 50 ms heartbeat and a 200 to 400 ms election
-    /// timeout.
-    #[must_use]
-    pub fn fast(mut self) -> Self {
-        self.fast = true;
-        self
-    }
-
-    /// Allows unencrypted connections with other machines. See [`Cluster::connect_plain`] for the risk.
-    #[must_use]
-    pub fn plain(mut self) -> Self {
-        self.plain = true;
-        self
-    }
-
-    /// Uses mutual TLS, with `ca.pem`, `cert.pem` and `key.pem` from this directory. Get them from
-    /// [`Applicant::enrol`](crate::client::enrolment::Applicant::enrol) or from your own CA. The node's name defaults to
-    /// the one in the certificate.
-    #[must_use]
-    pub fn tls(mut self, dir: impl Into<PathBuf>) -> Self {
-        self.tls = Some(dir.into());
-        self
-    }
-
-    /// Starts the node and waits until it participates in the cluster. A joining node keeps retrying, since its peers
-    /// may also be starting.
-    ///
-    /// # Errors
-    /// [`Error::Start`], with a code such as `LW0104` if a required setting is missing, or `LW0603` if the data
-    /// directory was rolled back or copied.
-    pub async fn start(self) -> Result<Cluster> {
-        let missing =
-            |what: &str| Error::Start { code: Code::BadValue.into(), why: format!("the builder needs {what}") };
-        let listen = self.listen.ok_or_else(|| missing("listen()"))?;
-        let data = self.data.ok_or_else(|| missing("data_dir()"))?;
-        let mut options = StartOptions::default();
-        options.tls = self.tls.map(|dir| Tls::open(TlsFiles::in_dir(dir), self.plain)).transpose()?;
-        let own = options.tls.as_ref().map(Tls::enrolled).transpose()?;
-        let name = self.name.or(own.map(|own| own.certificate.subject.name.to_string())).unwrap_or_else(program_name);
-        let mut settings = Settings::new(name.clone(), data, listen);
-        match self.advertise {
-            Some(address) => settings.advertise = address,
-            None if listen.ip().is_unspecified() => {
-                return Err(missing("advertise(), because listen() is a wildcard address"));
-            }
-            None => {}
-        }
-        let transport = if self.plain { Transport::PlainAnywhere } else { Transport::PlainLoopback };
-        settings.transport = transport;
-        if self.fast {
-            settings.timing = leaseward_raft::Timing::fast();
-        }
-        let start = if self.peers.is_empty() {
-            Start::Bootstrap
-        } else {
-            Start::Join { addresses: self.peers.clone(), replace: false }
-        };
-        let address = settings.advertise.clone();
-        let connector = options.tls.clone().map_or(transport.into(), |tls| Connector::Migrating(transport, tls));
-        let voter = Voter::start_with(settings, start, options, PROMISED_FOR).await?;
-        if let Err(why) = voter.replica().ready_or_kept_out().await {
-            voter.stop().await;
-            return Err(Error::Start { code: Code::Quarantined.into(), why });
-        }
-        let mut addresses = vec![address];
-        addresses.extend(self.peers);
-        let (client, voter) = (Client::with_connector(addresses, connector), Arc::new(voter));
-        client.keep(Some(voter.clone()));
-        Ok(Cluster { client, voter: Some(voter), name })
-    }
+    format!("{} (pid {})", program(), std::process::id())
 }

@@ -59,6 +59,11 @@ pub enum Error {
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
+    /// Returns the error of a call on a handle that was shut down.
+    pub(crate) fn shut_down() -> Self {
+        crate::client::lifecycle::refusal().into()
+    }
+
     /// Returns the stable error code, such as `LW0501`. Match on it instead of the message.
     #[must_use]
     pub fn code(&self) -> &str {
@@ -127,6 +132,8 @@ pub enum LostReason {
     Revoked,
     /// The program released or dropped the lease.
     Released,
+    /// The program called [`Cluster::shutdown`](crate::Cluster::shutdown).
+    ShutDown,
 }
 
 impl fmt::Display for LostReason {
@@ -135,6 +142,7 @@ impl fmt::Display for LostReason {
             Self::Expired => "renewal timed out",
             Self::Revoked => "revoked by the cluster",
             Self::Released => "released by the holder",
+            Self::ShutDown => "the cluster handle was shut down",
         })
     }
 }

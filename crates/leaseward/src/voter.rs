@@ -3,8 +3,12 @@
 pub(crate) mod adopt;
 mod audit_log;
 pub mod backup;
+pub(crate) mod embedded;
 pub(crate) mod fence_hook;
+mod log_filter;
 pub(crate) mod rollouts;
+#[doc(hidden)]
+pub mod security;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +18,7 @@ use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{self, LeaderClock};
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
-use leaseward_raft::{Replica, Settings, Start, StartOptions};
+use leaseward_raft::{Replica, Settings, Start, StartError, StartOptions};
 use leaseward_state::order::Order;
 use leaseward_state::server::{Placement, ServerStatus};
 use leaseward_state::{Code, MachineName, State, UnixMillis};
@@ -71,9 +75,7 @@ impl Voter {
         Box::pin(async move {
             let store = open_store(&settings.data.join("blobs"))?;
             let settings_data = settings.data.clone();
-            let replica = Replica::start_with(settings, start, options)
-                .await
-                .map_err(|error| Error::Start { code: error.code().to_owned(), why: error.to_string() })?;
+            let replica = Replica::start_with(settings, start, options).await.map_err(|error| start_error(&error))?;
             let fences = settings_data.join("fence");
             std::fs::create_dir_all(&fences).map_err(|error| Error::Start {
                 code: Code::Io.into(),
@@ -107,6 +109,16 @@ impl Voter {
     pub async fn stop(&self) {
         self.replica.stop().await;
     }
+}
+
+fn start_error(error: &StartError) -> Error {
+    let why = if let StartError::Refused { why, .. } = error { why.clone() } else { error.to_string() };
+    Error::Start { code: error.code().to_owned(), why }
+}
+
+/// Returns the error of a start that failed on a file.
+pub(crate) fn file_error(path: &Path, error: &std::io::Error) -> Error {
+    Error::Start { code: Code::Io.into(), why: format!("cannot write {}: {error}", path.display()) }
 }
 
 fn open_store(dir: &Path) -> Result<Arc<BlobStore>> {

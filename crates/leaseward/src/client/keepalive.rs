@@ -175,6 +175,8 @@ async fn keep(
                 }
             },
             Ok(None) => debug!(%session, "session renewal failed: no confirmed leader"),
+            // The session expires, as it does during an outage.
+            Err(_) if client.closed().is_cancelled() => return publish.closed().await,
             Err(error) => debug!(%session, %error, "session renewal failed"),
         }
         let answered = publish.borrow().validity.remaining() > ttl.saturating_sub(period);

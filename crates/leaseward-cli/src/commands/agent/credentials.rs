@@ -3,6 +3,7 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
+use leaseward::voter::security::PRIVATE_DIRS;
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
 
@@ -25,8 +26,7 @@ pub(super) fn load(settings: &Settings) -> Result<Tls, Diagnostic> {
 /// Restricts the directories that hold server environments, server logs and config content to the agent's user. The
 /// data directory itself stays open, because servers that run as other users read their config sets below it.
 pub(crate) fn protect_data(settings: &Settings) -> Result<(), Diagnostic> {
-    let of_nodes =
-        ["wal", "state", "snapshots", "blobs", "fence"].into_iter().filter(|_| settings.node.role != Role::Member);
+    let of_nodes = PRIVATE_DIRS.into_iter().filter(|_| settings.node.role != Role::Member);
     let of_machines = ["agent/log", "agent/sync"].into_iter().filter(|_| settings.is_machine());
     for dir in of_nodes.chain(of_machines).map(|part| settings.node.data.join(part)) {
         fs::create_dir_all(&dir)

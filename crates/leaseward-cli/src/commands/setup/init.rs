@@ -4,20 +4,13 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use leaseward_http::access::spell;
-use leaseward_http::limits::JOIN_TOKEN_TTL;
-use leaseward_raft::net::wire::{MemberChange, RpcRequest};
+use leaseward::voter::security::{Administrator, numbered};
 use leaseward_raft::replica::survivor::Survivor;
-use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_raft::tls::tokens::{Invitation, Secret, hash};
+use leaseward_raft::tls::tokens::Invitation;
 use leaseward_raft::tls::{Signer, Tls};
 use leaseward_raft::{Replica, Start, StartOptions};
-use leaseward_state::access::{AccessToken, Role};
-use leaseward_state::audit::Principal;
 use leaseward_state::limits::CERTIFICATE_LIFETIME_MS;
-use leaseward_state::propose::Propose;
-use leaseward_state::tls::{JoinToken, MachineRole, TlsChange, TlsMode, Trust};
-use leaseward_state::{Code, Command, Reply, State, TokenName, UnixMillis};
+use leaseward_state::{Code, TokenName};
 
 use super::settings_file::{SettingsFile, cluster_of};
 use super::{STARTED_WITHIN, confirm, preflight, save_context, start};
@@ -96,8 +89,7 @@ async fn create(
     options.tls = Some(tls);
     let replica = Replica::start_with(node, Start::Bootstrap, options).await;
     let replica = replica.map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
-    let trust = Trust { mode: TlsMode::Require, restricts_reads: true, lifetime_ms, ..Trust::default() };
-    let secured = secure(&replica, settings, ca, trust).await;
+    let secured = secure(&replica, settings, ca, lifetime_ms).await;
     replica.stop().await;
     secured
 }
@@ -127,49 +119,23 @@ async fn check_existing(settings: &Settings, ca: &Signer) -> Result<(), Diagnost
 }
 
 /// The certificate comes after the admin token, because it marks `init` as done.
-async fn secure(replica: &Replica, settings: &Settings, ca: Signer, trust: Trust) -> Result<Invitation, Diagnostic> {
-    let who = Principal::Local { user: rustix::process::geteuid().as_raw(), node: settings.node.name.clone() };
-    let commit = async |command: Command| match replica.propose(command.by(who.clone()).into()).await?.reply {
-        Reply::Refused(refusal) => Err(leaseward::Error::from(refusal)),
-        _ => Ok(()),
-    };
-    let state = replica.read().await.map_err(leaseward::Error::from)?.state;
-    // A restored cluster may be at an earlier feature level. If this fails, so does the next command.
-    replica.ask_self(RpcRequest::Members(MemberChange::FinishUpgrade)).await;
-
-    let (cluster, name, Secret(secret)) = (replica.cluster_name(), admin_name(&state), Secret::generate());
+async fn secure(
+    replica: &Replica,
+    settings: &Settings,
+    ca: Signer,
+    lifetime_ms: u64,
+) -> Result<Invitation, Diagnostic> {
+    let (admin, cluster) = (Administrator::new(replica.clone(), person()), replica.cluster_name());
     let dir = Contexts::path().with_file_name(&cluster);
     let file = (1..).map(|n| dir.join(numbered("admin", n) + ".token")).find(|file| !file.exists()).unwrap_or_default();
     // A failure shows when the file is written.
     std::fs::create_dir_all(&dir).ok();
-    write_secret(&file, &spell(&name, &secret))?;
-    let token =
-        AccessToken { hash: hash(&secret), roles: vec![Role::Admin], until: None, by: person(), made: UnixMillis(0) };
-    commit(Command::ChangeToken { name, token: Some(Box::new(token)), by: person() }).await?;
+    admin.create_admin_token(|token| write_secret(&file, token)).await?;
     save_context(&cluster, settings, vec![settings.replica().0.api_address], Some(file.clone()))?;
 
-    let invitation = Invitation::generate(TokenName::new("init").expect("a valid name"), ca.authority().id);
-    replica.init_ca(ca, trust, true, who.clone()).await?;
-    let token = JoinToken {
-        hash: hash(&invitation.secret.0),
-        role: MachineRole::Voter,
-        machine: None,
-        replace: false,
-        gateway: false,
-        until: UnixMillis(wall_millis() + JOIN_TOKEN_TTL.as_secs() * 1_000),
-        used_by: None,
-    };
-    commit(Command::Tls(Box::new(TlsChange::JoinToken(invitation.name.clone(), Some(token))))).await?;
+    admin.require_tls(ca, lifetime_ms).await?;
+    let invitation = admin.create_join_token(TokenName::new("init").expect("a valid name"), None, false).await?;
     note!("✓ CA and certificate of {} are in {}", settings.node.name, settings.tls_files().dir.display());
     note!("✓ context {cluster} uses the admin token in {}", file.display());
     Ok(invitation)
-}
-
-fn numbered(word: &str, n: u32) -> String {
-    if n == 1 { word.to_owned() } else { format!("{word}-{n}") }
-}
-
-fn admin_name(state: &State) -> TokenName {
-    let mut names = (1..).filter_map(|n| TokenName::new(numbered("admin", n)).ok());
-    names.find(|name| !state.access().tokens.contains_key(name)).expect("the number of tokens is limited")
 }

@@ -1,0 +1,307 @@
+//! Configures and starts an embedded node.
+
+use std::fs;
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use leaseward_raft::net::connector::Connector;
+use leaseward_raft::net::transport::Transport;
+use leaseward_raft::runtime::random;
+use leaseward_raft::tls::tokens::Secret;
+use leaseward_raft::tls::{Tls, TlsFiles};
+use leaseward_raft::{BoxedFuture, Settings, Start, StartOptions, Timing};
+use leaseward_state::tls::MachineRole;
+use leaseward_state::{Code, MachineName};
+
+use super::{Cluster, program, program_name};
+use crate::client::Client;
+use crate::client::enrolment::Applicant;
+use crate::error::{Error, Result};
+use crate::voter::embedded::{self, EmbeddedNode, Launch};
+use crate::voter::{file_error, security};
+
+/// The file in the data directory that keeps a generated node name.
+const NAME_FILE: &str = "node-name";
+
+/// The file in the data directory that keeps the port that was chosen for port 0.
+const PORT_FILE: &str = "node-port";
+
+/// Configures and starts an embedded node. [`Builder::data_dir`] and [`Builder::listen`] are required.
+#[derive(Debug, Clone, Default)]
+pub struct Builder {
+    name: Option<String>,
+    data: Option<PathBuf>,
+    listen: Option<SocketAddr>,
+    advertise: Option<String>,
+    peers: Vec<String>,
+    fast: bool,
+    plain: bool,
+    tls: Option<PathBuf>,
+    forms_cluster: bool,
+    replaces: bool,
+    creates_ca: bool,
+    join_token: Option<Secret>,
+}
+
+impl Builder {
+    /// Sets the node's name, which is also the default owner of its leases. Default: the program's name with a
+    /// random suffix, which the data directory keeps for later starts.
+    #[must_use]
+    pub fn node(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Sets the node's data directory. Required.
+    #[must_use]
+    pub fn data_dir(mut self, path: impl Into<PathBuf>) -> Self {
+        self.data = Some(path.into());
+        self
+    }
+
+    /// Sets the address on which the node listens for peers and clients. Required.
+    ///
+    /// Port 0 selects a free port; [`Cluster::local_addr`] returns it. A restart takes the same port if it is still
+    /// free, and otherwise announces a new one to the peers.
+    #[must_use]
+    pub fn listen(mut self, address: SocketAddr) -> Self {
+        self.listen = Some(address);
+        self
+    }
+
+    /// Sets the address (`host:port`) at which other nodes reach this one. Default: the listen address. Required if
+    /// that is a wildcard such as `0.0.0.0`. Port 0 stands for the port on which the node listens.
+    #[must_use]
+    pub fn advertise(mut self, address: impl Into<String>) -> Self {
+        self.advertise = Some(address.into());
+        self
+    }
+
+    /// Sets the peer addresses (`host:port`) of the cluster to join. Without peers, a new node bootstraps its own
+    /// cluster.
+    #[must_use]
+    pub fn peers<S: Into<String>>(mut self, peers: impl IntoIterator<Item = S>) -> Self {
+        self.peers = peers.into_iter().map(Into::into).collect();
+        self.forms_cluster = false;
+        self
+    }
+
+    /// Forms one cluster from new nodes that all get this list of peer addresses, their own included. Use it instead
+    /// of [`Builder::peers`].
+    ///
+    /// The cluster is created only when every listed node runs, so start them concurrently. If it already exists, the
+    /// node joins it, and [replaces](Builder::replace) a stopped node of the same name.
+    #[must_use]
+    pub fn bootstrap<S: Into<String>>(self, nodes: impl IntoIterator<Item = S>) -> Self {
+        Self { forms_cluster: true, ..self.peers(nodes) }
+    }
+
+    /// Lets a node with an empty data directory take the place of the stopped voter of the same name. Needs
+    /// [`Builder::peers`], and a quorum of the other voters. It has no effect on later starts.
+    #[must_use]
+    pub fn replace(mut self) -> Self {
+        self.replaces = true;
+        self
+    }
+
+    /// Uses short Raft timeouts, for low-latency networks and tests: a 50 ms heartbeat and a 200 to 400 ms election
+    /// timeout.
+    #[must_use]
+    pub fn fast(mut self) -> Self {
+        self.fast = true;
+        self
+    }
+
+    /// Allows unencrypted connections with other machines. See [`Cluster::connect_plain`] for the risk.
+    #[must_use]
+    pub fn plain(mut self) -> Self {
+        self.plain = true;
+        self
+    }
+
+    /// Uses mutual TLS, with `ca.pem`, `cert.pem` and `key.pem` from this directory. Get them from
+    /// [`Builder::init_tls`], [`Builder::join_token`] or your own CA. The node's name defaults to the one in the
+    /// certificate. Default: `tls` in the data directory, if it holds a certificate.
+    #[must_use]
+    pub fn tls(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.tls = Some(dir.into());
+        self
+    }
+
+    /// Creates a cluster that requires TLS and access tokens, as `leaseward init` does. Use it on the first node only,
+    /// with [`Builder::node`]. It has no effect once the node has a certificate.
+    ///
+    /// The [TLS directory](Builder::tls) gets the CA certificate in `ca.pem`, and an admin token in `admin.token`.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let temporary = tempfile::tempdir()?;
+    /// # let (dir, address) = (temporary.path(), "127.0.0.1:0".parse()?);
+    /// use leaseward::{Cluster, Role};
+    ///
+    /// let node = |name| Cluster::builder().node(name).data_dir(dir.join(name)).listen(address);
+    /// let first = node("n1").init_tls().start().await?;
+    /// let peer = first.nodes().await?.remove(0).address;
+    ///
+    /// let invitation = first.create_join_token("n2").await?;
+    /// let second = node("n2").peers([&peer]).join_token(invitation).start().await?;
+    ///
+    /// let token = first.create_access_token("worker", [Role::Holder("jobs/".into())]).await?;
+    /// let remote = Cluster::connect_tls(&peer, dir.join("n1/tls/ca.pem"), &token).await?;
+    /// # for cluster in [remote, second, first] { cluster.shutdown().await; }
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn init_tls(mut self) -> Self {
+        self.creates_ca = true;
+        self
+    }
+
+    /// Gets the node's certificate with a token from [`Cluster::create_join_token`], as `leaseward join` does. Needs
+    /// [`Builder::node`] and [`Builder::peers`]. It has no effect once the node has a certificate.
+    #[must_use]
+    pub fn join_token(mut self, token: impl Into<String>) -> Self {
+        self.join_token = Some(Secret(token.into()));
+        self
+    }
+
+    /// Starts the node on its own threads, and waits until it participates in the cluster. A joining node keeps
+    /// retrying, since its peers may also be starting. A restarted node waits until a majority of the voters runs.
+    ///
+    /// # Errors
+    /// [`Error::Start`], with a code such as `LW0104` if a required setting is missing, or `LW0603` if the data
+    /// directory was rolled back or copied. With a join token, also as [`Applicant::enrol`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the node.
+    pub async fn start(self) -> Result<Cluster> {
+        let (cluster, node) = self.launch(StartOptions::default()).await?;
+        node.ready().await.map(|()| cluster)
+    }
+
+    /// Starts the node, and returns once it listens. `options` may supply the listener and the connector.
+    pub(crate) fn launch(
+        self,
+        mut options: StartOptions,
+    ) -> BoxedFuture<'static, Result<(Cluster, Arc<EmbeddedNode>)>> {
+        Box::pin(async move {
+            let (data, mut listen) = self.check()?;
+            let data = fs::create_dir_all(data)
+                .and_then(|()| data.canonicalize())
+                .map_err(|error| file_error(data, &error))?;
+            embedded::wait_for_predecessors(&data, listen).await;
+            let chooses_port = listen.port() == 0;
+            if chooses_port {
+                options.listener = Some(Arc::new(bind_free_port(&data, &mut listen)?));
+            }
+            (options.tls, options.form_cluster) = (self.credentials(&data).await?, self.forms_cluster);
+            let own = options.tls.as_ref().and_then(Tls::credentials);
+            let creates_ca = self.creates_ca && own.is_none();
+            let name = self.name.clone().or(own.map(|own| own.certificate.subject.name.to_string()));
+            let settings = self.settings(name.clone().map_or_else(|| generated_name(&data), Ok)?, &data, listen);
+            let connector = match (options.connector.clone(), options.tls.clone()) {
+                (Some(connector), _) => connector,
+                (None, Some(tls)) => Connector::Migrating(settings.transport, tls),
+                (None, None) => settings.transport.into(),
+            };
+            let client = Client::with_connector(vec![settings.advertise.clone()], connector);
+            client.add_addresses(self.peers.iter());
+            let start = if self.peers.is_empty() {
+                Start::Bootstrap
+            } else {
+                Start::Join { addresses: self.peers, replace: self.replaces || self.forms_cluster }
+            };
+            let node = EmbeddedNode::start(Launch { settings, start, options, creates_ca }, &client).await?;
+            if chooses_port {
+                remember(&data.join(PORT_FILE), &listen.port().to_string())?;
+            }
+            Ok((Cluster { client, node: Some(Arc::clone(&node)), name: name.unwrap_or_else(program_name) }, node))
+        })
+    }
+
+    /// Checks that the settings fit together, and returns the required ones.
+    fn check(&self) -> Result<(&Path, SocketAddr)> {
+        let needs = |what: &str| Error::Start { code: Code::BadValue.into(), why: format!("the builder needs {what}") };
+        let listen = self.listen.ok_or_else(|| needs("listen()"))?;
+        let data = self.data.as_deref().ok_or_else(|| needs("data_dir()"))?;
+        let (joins, enrols, any_port) = (!self.peers.is_empty(), self.join_token.is_some(), listen.port() == 0);
+        let advertises_port = self.advertise.as_ref().is_some_and(|address| !address.ends_with(":0"));
+        let problems = [
+            (
+                self.advertise.is_none() && listen.ip().is_unspecified(),
+                "advertise(), because listen() is a wildcard address",
+            ),
+            (any_port && advertises_port, "port 0 in advertise(), because listen() has port 0"),
+            (any_port && self.forms_cluster, "a fixed port in listen(), because bootstrap() lists this node's address"),
+            (self.forms_cluster && !joins, "at least one address in bootstrap()"),
+            ((self.replaces || enrols) && !joins, "peers() for replace() and join_token()"),
+            (self.creates_ca && joins, "join_token() instead of init_tls() on a node that has peers"),
+            ((self.creates_ca || enrols) && self.name.is_none(), "node() for the name in the certificate"),
+            (self.replaces && self.name.is_none() && self.tls.is_none(), "node() with the name of the node to replace"),
+        ];
+        problems.iter().find(|(applies, _)| *applies).map_or(Ok((data, listen)), |(_, what)| Err(needs(what)))
+    }
+
+    fn settings(&self, name: String, data: &Path, listen: SocketAddr) -> Settings {
+        let mut settings = Settings::new(name, data, listen);
+        if let Some(address) = &self.advertise {
+            settings.advertise =
+                address.strip_suffix(":0").map_or(address.clone(), |host| format!("{host}:{}", listen.port()));
+        }
+        settings.transport = if self.plain { Transport::PlainAnywhere } else { Transport::PlainLoopback };
+        if self.fast {
+            settings.timing = Timing::fast();
+        }
+        settings
+    }
+
+    /// Opens the TLS directory, and uses the join token if there is no certificate yet.
+    async fn credentials(&self, data: &Path) -> Result<Option<Tls>> {
+        let files = TlsFiles::in_dir(self.tls.clone().unwrap_or_else(|| data.join("tls")));
+        let tls = Tls::open(files.clone(), self.plain)?;
+        if tls.credentials().is_some() {
+            return Ok(Some(tls));
+        }
+        if !self.creates_ca && self.join_token.is_none() {
+            return if self.tls.is_some() { Ok(tls.enrolled().map(|_| None)?) } else { Ok(None) };
+        }
+        let name = MachineName::new(self.name.clone().unwrap_or_default())?;
+        security::protect_data(data)?;
+        if let Some(Secret(token)) = &self.join_token {
+            let (addresses, role) = (self.peers.clone(), Some(MachineRole::Voter));
+            Applicant { addresses, token: token.parse()?, name, role }.enrol(&files).await?;
+            tls.reload().await?;
+        }
+        Ok(Some(tls))
+    }
+}
+
+/// Binds the port of the last start, or else any port, and sets it in `address`.
+fn bind_free_port(data: &Path, address: &mut SocketAddr) -> Result<TcpListener> {
+    let last = recall(&data.join(PORT_FILE)).and_then(|port| port.parse().ok()).unwrap_or(0);
+    let bound = TcpListener::bind((address.ip(), last)).or_else(|_| TcpListener::bind(*address));
+    let (actual, listener) = bound
+        .and_then(|listener| Ok((listener.local_addr()?, listener)))
+        .map_err(|error| Error::Start { code: Code::Io.into(), why: format!("cannot listen on {address}: {error}") })?;
+    *address = actual;
+    Ok(listener)
+}
+
+/// Returns the name of a node that was given none. A process ID would change at a restart, and repeat in containers.
+fn generated_name(data: &Path) -> Result<String> {
+    let file = data.join(NAME_FILE);
+    let name = recall(&file).unwrap_or_else(|| format!("{}-{:08x}", program(), random::unique() as u32));
+    remember(&file, &name).map(|()| name)
+}
+
+fn recall(file: &Path) -> Option<String> {
+    fs::read_to_string(file).ok()?.strip_suffix('\n').map(str::to_owned)
+}
+
+fn remember(file: &Path, value: &str) -> Result<()> {
+    if recall(file).as_deref() == Some(value) {
+        return Ok(());
+    }
+    fs::write(file, format!("{value}\n")).map_err(|error| file_error(file, &error))
+}

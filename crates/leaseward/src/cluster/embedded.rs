@@ -1,0 +1,91 @@
+//! The methods of [`Cluster`] that need a node in this process.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use leaseward_raft::tls::tokens::{Secret, spell};
+use leaseward_state::access::Role;
+use leaseward_state::{Code, MachineName, TokenName};
+
+use super::{Builder, Cluster};
+use crate::error::{Error, Result};
+use crate::voter::Voter;
+use crate::voter::security::Administrator;
+
+impl Cluster {
+    /// Returns a builder for a node embedded in this process.
+    #[must_use]
+    pub fn builder() -> Builder {
+        Builder::default()
+    }
+
+    /// Returns the embedded voter, if this handle came from [`Builder::start`]. May return `None` once the node has
+    /// stopped.
+    ///
+    /// After this call, the node's state stays in memory, and its content store open, until the last clone of the
+    /// handle is dropped, even after a shutdown.
+    #[must_use]
+    pub fn voter(&self) -> Option<&Arc<Voter>> {
+        self.node.as_ref()?.lend()
+    }
+
+    /// Returns the embedded voter without keeping it, or why there is none.
+    pub(crate) fn running_voter(&self) -> Result<Arc<Voter>> {
+        let why = "this call needs an embedded node: use a handle from Cluster::builder(), or the HTTP API";
+        self.node.as_ref().ok_or_else(|| Error::Failed { code: Code::Unsupported.into(), why: why.into() })?.running()
+    }
+
+    /// Returns the address on which the embedded node listens, or `None` for a remote handle.
+    #[must_use]
+    pub fn local_addr(&self) -> Option<SocketAddr> {
+        self.node.as_ref().map(|node| node.address())
+    }
+
+    fn administrator(&self) -> Result<Administrator> {
+        Ok(Administrator::new(self.running_voter()?.replica().clone(), self.name.clone()))
+    }
+
+    /// Creates a secret token with which the new node `node` can [join](Builder::join_token), once and within an hour.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the cluster has no CA; [`Error::Failed`] on a remote handle; otherwise as
+    /// [`Client::write`](crate::client::Client::write).
+    pub async fn create_join_token(&self, node: &str) -> Result<String> {
+        self.invite(node, false).await
+    }
+
+    /// Like [`Cluster::create_join_token`], for a node that lost its key and is being [replaced](Builder::replace).
+    /// Using the token revokes the old certificate.
+    ///
+    /// # Errors
+    /// As [`Cluster::create_join_token`].
+    pub async fn create_replacement_token(&self, node: &str) -> Result<String> {
+        self.invite(node, true).await
+    }
+
+    async fn invite(&self, node: &str, replace: bool) -> Result<String> {
+        let (name, machine) = (TokenName::new(node)?, MachineName::new(node)?);
+        Ok(self.administrator()?.create_join_token(name, Some(machine), replace).await?.reveal())
+    }
+
+    /// Creates an access token for [`Cluster::connect_tls`] and the HTTP API. It is valid until it is revoked. The
+    /// cluster stores only a hash, so keep the result.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the name is taken, or if this is the cluster's first token and lacks [`Role::Admin`];
+    /// [`Error::Failed`] on a remote handle; otherwise as [`Client::write`](crate::client::Client::write).
+    pub async fn create_access_token(&self, name: &str, roles: impl Into<Vec<Role>>) -> Result<String> {
+        let (name, secret) = (TokenName::new(name)?, Secret::generate());
+        self.administrator()?.add_token(name.clone(), &secret, roles.into()).await?;
+        Ok(spell(&name, &secret.0))
+    }
+
+    /// Revokes an access token, also on open connections.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if there is no such token, or if other tokens would be left without an admin token;
+    /// otherwise as [`Cluster::create_access_token`].
+    pub async fn revoke_access_token(&self, name: &str) -> Result<()> {
+        self.administrator()?.revoke_token(TokenName::new(name)?).await
+    }
+}

@@ -1,0 +1,268 @@
+//! Runs a voter inside a host program, on a runtime of its own.
+//!
+//! A busy host therefore cannot delay heartbeats, and a node can stop without the host's runtime.
+//!
+//! Invariants:
+//! - A node counts as stopped only after its runtime is gone, and with it all its tasks and sockets.
+//! - The node's thread holds nothing that keeps the node running.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::time::Duration;
+
+use leaseward_raft::storage::sled_store::SledStore;
+use leaseward_raft::{Replica, Settings, Start, StartOptions};
+use leaseward_state::Code;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use super::log_filter::NodeLog;
+use super::{Voter, security};
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::limits::PROMISED_FOR;
+
+/// With two workers, applying a large entry does not delay heartbeats.
+const WORKERS: usize = 2;
+
+/// How long a stopping leader tries to transfer its leadership.
+const STEP_DOWN_WITHIN: Duration = Duration::from_secs(3);
+
+/// How long callers wait for a node to stop. Only a disk that hangs takes longer.
+const STOP_WITHIN: Duration = Duration::from_secs(20);
+
+/// How long a start waits for aborted tasks to drop their handles to an earlier node.
+const HANDLES_DROP_WITHIN: Duration = Duration::from_secs(1);
+
+/// The interval of the checks that nothing wakes.
+const POLL_EACH: Duration = Duration::from_millis(20);
+
+/// How to start a node.
+pub(crate) struct Launch {
+    pub(crate) settings: Settings,
+    pub(crate) start: Start,
+    pub(crate) options: StartOptions,
+    /// Whether to create a CA first.
+    pub(crate) creates_ca: bool,
+}
+
+/// The handle that the clones of a `Cluster` share.
+pub(crate) struct EmbeddedNode {
+    shared: Arc<Shared>,
+    /// Set only on demand, so that a handle to a stopped node does not keep the node's state and files.
+    lent: OnceLock<Arc<Voter>>,
+}
+
+/// What a node's thread shares with its handle.
+struct Shared {
+    data: PathBuf,
+    address: SocketAddr,
+    voter: OnceLock<Weak<Voter>>,
+    error: OnceLock<Error>,
+    listening: CancellationToken,
+    ready: CancellationToken,
+    /// The node's client, and all that were made from it, are dropped.
+    abandoned: CancellationToken,
+    killed: CancellationToken,
+    stopped: CancellationToken,
+}
+
+/// A node of this process that may still hold its directory and its port.
+#[derive(Clone)]
+struct Registered {
+    shared: Arc<Shared>,
+    handle: Weak<EmbeddedNode>,
+    closing: CancellationToken,
+}
+
+fn registry() -> MutexGuard<'static, Vec<Registered>> {
+    static NODES: Mutex<Vec<Registered>> = Mutex::new(Vec::new());
+    let mut nodes = NODES.lock().expect("the lock is not poisoned");
+    nodes.retain(|node| !node.shared.stopped.is_cancelled());
+    nodes
+}
+
+/// Waits for the nodes of this process that use the directory or the address, and are about to stop.
+pub(crate) async fn wait_for_predecessors(data: &Path, address: SocketAddr) {
+    let nodes = registry().clone();
+    for Registered { shared, handle, closing } in nodes {
+        if shared.data == data || shared.address == address {
+            timeout(HANDLES_DROP_WITHIN, shared.stopped.cancelled()).await.ok();
+            if handle.strong_count() == 0 || closing.is_cancelled() {
+                timeout(STOP_WITHIN, shared.stopped.cancelled()).await.ok();
+            }
+        }
+    }
+}
+
+impl EmbeddedNode {
+    /// Starts a node, and returns once it listens. It runs until `client` is closed or dropped.
+    pub(crate) async fn start(launch: Launch, client: &Client) -> Result<Arc<Self>> {
+        let shared = Arc::new(Shared {
+            data: launch.settings.data.clone(),
+            address: launch.settings.listen,
+            voter: OnceLock::new(),
+            error: OnceLock::new(),
+            listening: CancellationToken::new(),
+            ready: CancellationToken::new(),
+            abandoned: CancellationToken::new(),
+            killed: CancellationToken::new(),
+            stopped: CancellationToken::new(),
+        });
+        let node = Arc::new(Self { shared: Arc::clone(&shared), lent: OnceLock::new() });
+        // This one is made before `keep`, so it does not keep the node running.
+        let observer = client.another();
+        client.keep(Some(Arc::new(shared.abandoned.clone().drop_guard())));
+        registry().push(Registered {
+            shared: Arc::clone(&shared),
+            handle: Arc::downgrade(&node),
+            closing: client.closing(),
+        });
+        let (log, stopped) = (NodeLog::new(), shared.stopped.clone().drop_guard());
+        let run = move || {
+            let outcome = shared.run(launch, observer, log);
+            shared.error.get_or_init(|| outcome.err().unwrap_or_else(Error::shut_down));
+            drop(stopped);
+        };
+        std::thread::Builder::new().name("leaseward".into()).spawn(run).map_err(|error| no_threads(&error))?;
+        node.reaches(&node.shared.listening).await?;
+        Ok(node)
+    }
+
+    /// Waits until the node participates in its cluster.
+    pub(crate) async fn ready(&self) -> Result<()> {
+        self.reaches(&self.shared.ready).await
+    }
+
+    async fn reaches(&self, stage: &CancellationToken) -> Result<()> {
+        stage.run_until_cancelled(self.stopped()).await.map_or(Ok(()), Err)
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.shared.address
+    }
+
+    /// Returns the voter, unless the node has stopped.
+    pub(crate) fn running(&self) -> Result<Arc<Voter>> {
+        match self.shared.error.get() {
+            Some(error) => Err(error.clone()),
+            None => self.shared.voter.get().and_then(Weak::upgrade).ok_or_else(Error::shut_down),
+        }
+    }
+
+    /// Returns the voter, and keeps it for as long as this handle.
+    pub(crate) fn lend(&self) -> Option<&Arc<Voter>> {
+        self.lent.get().or_else(|| self.running().ok().map(|voter| self.lent.get_or_init(|| voter)))
+    }
+
+    /// Stops the node without a transfer of leadership.
+    pub(crate) fn kill(&self) {
+        self.shared.killed.cancel();
+    }
+
+    /// Waits until the node has stopped, and returns why.
+    pub(crate) async fn stopped(&self) -> Error {
+        self.shared.stopped.cancelled().await;
+        self.shared.error.get_or_init(|| failure("its thread panicked")).clone()
+    }
+
+    /// Waits, for a bounded time, until a node that was told to stop has stopped.
+    pub(crate) async fn join(&self) {
+        if timeout(STOP_WITHIN, self.stopped()).await.is_err() {
+            warn!(dir = %self.shared.data.display(), "timed out waiting for the node to stop; its disk may hang");
+        }
+    }
+
+    /// As [`EmbeddedNode::join`], but blocks the thread.
+    pub(crate) fn join_blocking(&self) {
+        let mut waited = Duration::ZERO;
+        while !self.shared.stopped.is_cancelled() && waited < STOP_WITHIN {
+            std::thread::sleep(POLL_EACH);
+            waited += POLL_EACH;
+        }
+    }
+}
+
+fn no_threads(error: &std::io::Error) -> Error {
+    Error::Start { code: Code::Io.into(), why: format!("cannot start the node's threads: {error}") }
+}
+
+fn failure(why: &str) -> Error {
+    Error::Failed { code: Code::NodeFailed.into(), why: format!("the node stopped after a fatal error: {why}") }
+}
+
+impl Shared {
+    /// The body of the node's thread.
+    fn run(&self, launch: Launch, client: Client, log: NodeLog) -> Result<()> {
+        log.install();
+        let install = move || log.install();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(WORKERS)
+            .thread_name("leaseward")
+            .on_thread_start(install.clone())
+            .on_thread_unpark(install)
+            .enable_all()
+            .build()
+            .map_err(|error| no_threads(&error))?;
+        let outcome = runtime.block_on(Box::pin(self.serve(launch, client)));
+        drop(runtime);
+        SledStore::close_unused(&self.data.join("state"));
+        outcome
+    }
+
+    async fn serve(&self, launch: Launch, client: Client) -> Result<()> {
+        let Launch { settings, start, options, creates_ca } = launch;
+        if creates_ca && let Some(tls) = options.tls.clone() {
+            security::create_cluster(settings.clone(), tls).await?;
+        }
+        let starting = Voter::start_with(settings, start, options, PROMISED_FOR);
+        let Some(voter) = self.abandoned.run_until_cancelled(starting).await else { return Ok(()) };
+        let voter = Arc::new(voter?);
+        let replica = voter.replica();
+        // A stale address may lead to another cluster.
+        client.known().meet(replica.cluster()).ok();
+        self.voter.get_or_init(|| Arc::downgrade(&voter));
+        self.listening.cancel();
+        let leave = async {
+            client.closed().run_until_cancelled(self.unused(&voter)).await;
+            timeout(STEP_DOWN_WITHIN, replica.step_down()).await.ok();
+        };
+        let outcome = tokio::select! {
+            biased;
+            why = replica.failed() => Err(failure(&why)),
+            () = self.killed.cancelled() => Ok(()),
+            () = leave => Ok(()),
+            Err(error) = self.follow_membership(replica, &client) => Err(error),
+        };
+        voter.stop().await;
+        outcome
+    }
+
+    /// Waits until the host holds neither a client nor a clone of the voter.
+    async fn unused(&self, voter: &Arc<Voter>) {
+        self.abandoned.cancelled().await;
+        while Arc::strong_count(voter) > 1 {
+            sleep(POLL_EACH).await;
+        }
+    }
+
+    /// Reports readiness, and gives the client the address of every node, so that it can do without this one.
+    async fn follow_membership(&self, replica: &Replica, client: &Client) -> Result<()> {
+        replica.ready_or_kept_out().await.map_err(|why| Error::Start { code: Code::Quarantined.into(), why })?;
+        let (mut published, mut known) = (replica.published(), None);
+        loop {
+            let applied = published.borrow_and_update().applied.membership.clone();
+            if known.replace(applied.at) != Some(applied.at) {
+                client.add_addresses(applied.membership.nodes.values().map(|node| &node.peer_address));
+            }
+            self.ready.cancel();
+            // A busy cluster must not wake this thread for every entry.
+            sleep(POLL_EACH).await;
+            if published.changed().await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+}

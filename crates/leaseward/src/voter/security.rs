@@ -1,0 +1,168 @@
+//! Secures a cluster from inside one of its nodes: the CA, access tokens and join tokens. `leaseward init` and the
+//! builder share it.
+//!
+//! Invariant: the admin token is saved before it is committed, so a cluster never requires a token that nobody has.
+
+use std::fs::{self, File, Permissions};
+use std::io::Write;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+use std::time::Duration;
+
+use leaseward_raft::limits::CERTIFICATE_LIFETIME;
+use leaseward_raft::net::wire::{MemberChange, RpcRequest};
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_raft::storage::identity::Identity;
+use leaseward_raft::tls::tokens::{Invitation, Secret, hash, spell};
+use leaseward_raft::tls::{Signer, Tls};
+use leaseward_raft::{Replica, Settings, Start, StartOptions};
+use leaseward_state::access::{AccessToken, Role};
+use leaseward_state::audit::Principal;
+use leaseward_state::propose::Propose;
+use leaseward_state::tls::{JoinToken, MachineRole, TlsChange, TlsMode, Trust};
+use leaseward_state::{Code, Command, MachineName, Reply, TokenName, UnixMillis};
+
+use super::{file_error, start_error};
+use crate::error::{Error, Result};
+use crate::limits::WRITE_WITHIN;
+
+/// The default lifetime of a join token.
+pub const JOIN_TOKEN_TTL: Duration = Duration::from_secs(3_600);
+
+/// The parts of a secured node's data directory that other users must not read.
+pub const PRIVATE_DIRS: [&str; 5] = ["wal", "state", "snapshots", "blobs", "fence"];
+
+/// Makes administrative changes as the user that runs the node.
+pub struct Administrator {
+    replica: Replica,
+    by: String,
+}
+
+impl Administrator {
+    /// `by` is recorded as the creator of tokens.
+    #[must_use]
+    pub fn new(replica: Replica, by: String) -> Self {
+        Self { replica, by }
+    }
+
+    fn principal(&self) -> Principal {
+        Principal::Local { user: rustix::process::geteuid().as_raw(), node: self.replica.status().name }
+    }
+
+    async fn commit(&self, command: Command) -> Result<()> {
+        match self.replica.propose(command.by(self.principal()).into()).await?.reply {
+            Reply::Refused(refusal) => Err(refusal.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Creates an admin token under an unused name. `save` must store it.
+    ///
+    /// # Errors
+    /// That of `save`, or why the cluster did not commit the token.
+    pub async fn create_admin_token<E: From<Error>>(&self, save: impl FnOnce(&str) -> Result<(), E>) -> Result<(), E> {
+        let state = self.replica.read().await.map_err(Error::from)?.state;
+        // A restored cluster may be at an earlier feature level. If this fails, so does the next command.
+        self.replica.ask_self(RpcRequest::Members(MemberChange::FinishUpgrade)).await;
+        let name = (1..)
+            .filter_map(|n| TokenName::new(numbered("admin", n)).ok())
+            .find(|name| !state.access().tokens.contains_key(name))
+            .expect("the number of tokens is limited");
+        let secret = Secret::generate();
+        save(&spell(&name, &secret.0))?;
+        Ok(self.add_token(name, &secret, vec![Role::Admin]).await?)
+    }
+
+    pub(crate) async fn add_token(&self, name: TokenName, secret: &Secret, roles: Vec<Role>) -> Result<()> {
+        let token = AccessToken { hash: hash(&secret.0), roles, until: None, by: self.by.clone(), made: UnixMillis(0) };
+        self.commit(Command::ChangeToken { name, token: Some(Box::new(token)), by: self.by.clone() }).await
+    }
+
+    pub(crate) async fn revoke_token(&self, name: TokenName) -> Result<()> {
+        self.commit(Command::ChangeToken { name, token: None, by: self.by.clone() }).await
+    }
+
+    /// Makes `ca` the cluster's CA, enrols this node, and requires TLS from then on.
+    ///
+    /// # Errors
+    /// As [`Replica::init_ca`].
+    pub async fn require_tls(&self, ca: Signer, lifetime_ms: u64) -> Result<()> {
+        let trust = Trust { mode: TlsMode::Require, restricts_reads: true, lifetime_ms, ..Trust::default() };
+        Ok(self.replica.init_ca(ca, trust, true, self.principal()).await?)
+    }
+
+    /// Creates a join token for one voter: `machine`, or any if that is `None`.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the cluster has no CA, or why it did not commit the token.
+    pub async fn create_join_token(
+        &self,
+        name: TokenName,
+        machine: Option<MachineName>,
+        replace: bool,
+    ) -> Result<Invitation> {
+        let invitation = Invitation::generate(name.clone(), self.replica.read().await?.state.authority()?.id);
+        let token = JoinToken {
+            hash: hash(&invitation.secret.0),
+            role: MachineRole::Voter,
+            machine,
+            replace,
+            gateway: false,
+            until: UnixMillis(wall_millis() + JOIN_TOKEN_TTL.as_secs() * 1_000),
+            used_by: None,
+        };
+        self.commit(Command::Tls(Box::new(TlsChange::JoinToken(name, Some(token))))).await?;
+        Ok(invitation)
+    }
+}
+
+/// Returns `word`, `word-2`, `word-3` and so on.
+#[must_use]
+pub fn numbered(word: &str, n: u32) -> String {
+    if n == 1 { word.to_owned() } else { format!("{word}-{n}") }
+}
+
+/// Creates a cluster that requires TLS and tokens. The node runs briefly on loopback, so its port is never unprotected.
+pub(super) async fn create_cluster(mut settings: Settings, tls: Tls) -> Result<()> {
+    let files = tls.with_files(|files| Ok(files.clone())).await?;
+    // The pending key marks the data of an interrupted attempt.
+    if !files.has_pending_key() && !matches!(Identity::read(&settings.data), Ok(None)) {
+        let why = format!(
+            "init_tls() creates a new cluster, but {} holds one and has no certificate: use an empty directory",
+            settings.data.display()
+        );
+        return Err(Error::Start { code: Code::AlreadyExists.into(), why });
+    }
+    files.pending_key()?;
+    (settings.listen, settings.propose_within) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), WRITE_WITHIN);
+    let (name, mut options) = (settings.name.clone(), StartOptions::default());
+    options.tls = Some(tls);
+    let replica =
+        Replica::start_with(settings, Start::Bootstrap, options).await.map_err(|error| start_error(&error))?;
+    let (admin, path) = (Administrator::new(replica.clone(), name), files.dir.join("admin.token"));
+    let secure = async {
+        admin.create_admin_token(|token| save_token(&path, token).map_err(|error| file_error(&path, &error))).await?;
+        admin.require_tls(Signer::generate()?, CERTIFICATE_LIFETIME.as_secs() * 1_000).await
+    };
+    let secured = secure.await;
+    replica.stop().await;
+    secured
+}
+
+fn save_token(path: &Path, token: &str) -> std::io::Result<()> {
+    // An existing file would keep its mode.
+    fs::remove_file(path).ok();
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    writeln!(file, "{token}")?;
+    file.sync_all()
+}
+
+/// Restricts [`PRIVATE_DIRS`] to the user that runs the node.
+pub(crate) fn protect_data(data: &Path) -> Result<()> {
+    PRIVATE_DIRS.iter().map(|part| data.join(part)).try_for_each(|dir| {
+        fs::create_dir_all(&dir)
+            .and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o700)))
+            .map_err(|error| file_error(&dir, &error))
+    })
+}
