@@ -1,0 +1,139 @@
+//! What a node does to its host process: threads, descriptors, the log and the exit status.
+
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use leaseward::Cluster;
+use leaseward::testing::TestCluster;
+use leaseward_tests::{binary, eventually, free_port};
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
+
+use super::{Trio, commits, job, shut_down, within};
+
+/// Runs a program for which a write beyond the file size limit fails, instead of ending it.
+const IGNORING_XFSZ: [&str; 2] = ["-c", r#"trap '' XFSZ; exec "$0" "$@""#];
+
+/// Returns true in a process that runs only this test. Elsewhere it runs such a process, and returns false.
+fn is_own_process(test: &str) -> bool {
+    if std::env::var_os("LEASEWARD_OWN_PROCESS").is_some() {
+        return true;
+    }
+    let mut child = Command::new("sh");
+    child.args(IGNORING_XFSZ).arg(std::env::current_exe().unwrap()).env("LEASEWARD_OWN_PROCESS", "1");
+    let output = child.args(["--exact", &format!("lifecycle::host::{test}")]).output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && printed.contains("1 passed"), "{}: {printed}", output.status);
+    false
+}
+
+fn no_file_writes() -> Rlimit {
+    Rlimit { current: Some(0), ..getrlimit(Resource::Fsize) }
+}
+
+/// Leaves out sled's pool, which all nodes of a process share.
+fn threads() -> Vec<String> {
+    let tasks = fs::read_dir("/proc/self/task").unwrap().flatten();
+    let names = tasks.filter_map(|task| fs::read_to_string(task.path().join("comm")).ok());
+    names.filter(|name| !name.starts_with("sled-io")).collect()
+}
+
+fn descriptors() -> Vec<std::path::PathBuf> {
+    fs::read_dir("/proc/self/fd").unwrap().flatten().filter_map(|fd| fs::read_link(fd.path()).ok()).collect()
+}
+
+#[tokio::test]
+async fn twenty_restarts_leak_no_thread_or_descriptor() {
+    if !is_own_process("twenty_restarts_leak_no_thread_or_descriptor") {
+        return;
+    }
+    let (trio, threads_before, descriptors_before) = (Trio::new(), threads().len(), descriptors().len());
+    let mut nodes = trio.start().await;
+    for cycle in 0..20 {
+        let i = cycle % 3;
+        let old = nodes.remove(i);
+        let lease = within(job(&old).acquire()).await.unwrap();
+        drop(lease);
+        if cycle % 2 == 0 {
+            within(old.shutdown()).await;
+            TcpListener::bind(trio.addresses[i]).expect("the port is free");
+            let data = trio.dir.path().join(format!("n{i}"));
+            assert_eq!(descriptors().iter().find(|open| open.starts_with(&data)), None);
+        }
+        drop(old);
+        nodes.insert(i, within(trio.node(i).start()).await.unwrap());
+    }
+    commits(&nodes[0]).await;
+    shut_down(&nodes).await;
+    assert_eq!(descriptors().len(), descriptors_before, "{:?}", descriptors());
+    eventually("the threads have exited", async || threads().len() == threads_before).await;
+
+    drop(trio.start().await);
+    let is_clean = async || (threads().len(), descriptors().len()) == (threads_before, descriptors_before);
+    eventually("dropped nodes free everything", is_clean).await;
+}
+
+#[tokio::test]
+async fn failed_write_stops_the_node_but_not_its_host() {
+    if !is_own_process("failed_write_stops_the_node_but_not_its_host") {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let node = Cluster::builder().data_dir(dir.path()).listen(([127, 0, 0, 1], free_port()).into()).fast();
+    let cluster = node.clone().start().await.unwrap();
+    commits(&cluster).await;
+    let before = getrlimit(Resource::Fsize);
+    setrlimit(Resource::Fsize, no_file_writes()).unwrap();
+    let write = tokio::spawn(cluster.lease("other").unwrap().acquire());
+    let error = within(cluster.stopped()).await;
+    assert!(error.code() == "LW0631" && error.to_string().contains("the log cannot be written"), "{error}");
+    write.abort();
+    setrlimit(Resource::Fsize, before).unwrap();
+    let again = node.start().await.unwrap();
+    commits(&again).await;
+    again.shutdown().await;
+}
+
+#[tokio::test]
+async fn failed_write_ends_the_daemon_with_status_70_and_a_reason() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, peer) = (dir.path().join("settings.toml"), format!("127.0.0.1:{}", free_port()));
+    let node =
+        format!("listen = '127.0.0.1:{}'\npeer_listen = '{peer}'\ndata = '{}/n'", free_port(), dir.path().display());
+    fs::write(&file, format!("[node]\nname = 'n'\n{node}\n[machine]\nenabled = false\n[log]\nlevel = 'off'\n"))
+        .unwrap();
+    let mut daemon = tokio::process::Command::new("sh");
+    daemon.args(IGNORING_XFSZ).arg(binary()).args(["agent", "--config"]).arg(file);
+    let daemon = daemon.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    eventually("the daemon listens", async || Cluster::connect(&peer).await.is_ok()).await;
+    let cluster = Cluster::connect(&peer).await.unwrap();
+    commits(&cluster).await;
+    let pid = Pid::from_raw(daemon.id().unwrap().cast_signed()).unwrap();
+    prlimit(Some(pid), Resource::Fsize, no_file_writes()).unwrap();
+    tokio::spawn(job(&cluster).acquire());
+    let output = within(daemon.wait_with_output()).await.unwrap();
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(70));
+    assert!(printed.contains("LW0631") && printed.contains("the log cannot be written"), "{printed}");
+}
+
+#[tokio::test]
+async fn unreachable_peer_does_not_flood_the_log() {
+    if !is_own_process("unreachable_peer_does_not_flood_the_log") {
+        return;
+    }
+    let mut cluster = TestCluster::start(3).await.unwrap();
+    let file = cluster.dir().join("log");
+    tracing_subscriber::fmt().with_ansi(false).with_writer(File::create(&file).unwrap()).init();
+    let log = || fs::read_to_string(&file).unwrap();
+    // One node starts after the subscriber is set, and two started before.
+    cluster.restart(0).await.unwrap();
+    commits(&cluster.node(0)).await;
+    let before = log().len();
+    cluster.kill((cluster.leader().await.unwrap() + 1) % 3).await;
+    eventually("the leader reports the peer", async || log()[before..].contains("node is unreachable")).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let since = &log()[before..];
+    assert!(!since.contains("openraft") && since.lines().count() < 30, "{since}");
+}
