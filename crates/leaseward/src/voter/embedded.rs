@@ -195,7 +195,7 @@ fn failure(why: &str) -> Error {
 
 impl Shared {
     /// The body of the node's thread.
-    fn run(&self, launch: Launch, client: Client, log: NodeLog) -> Result<()> {
+    fn run(self: &Arc<Self>, launch: Launch, client: Client, log: NodeLog) -> Result<()> {
         log.install();
         let install = move || log.install();
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -206,13 +206,14 @@ impl Shared {
             .enable_all()
             .build()
             .map_err(|error| no_threads(&error))?;
-        let outcome = runtime.block_on(Box::pin(self.serve(launch, client)));
+        // On a worker, because only workers pick up a subscriber that the host sets later.
+        let served = runtime.block_on(runtime.spawn(Arc::clone(self).serve(launch, client)));
         drop(runtime);
         SledStore::close_unused(&self.data.join("state"));
-        outcome
+        served.unwrap_or_else(|panic| Err(failure(&panic.to_string())))
     }
 
-    async fn serve(&self, launch: Launch, client: Client) -> Result<()> {
+    async fn serve(self: Arc<Self>, launch: Launch, client: Client) -> Result<()> {
         let Launch { settings, start, options, creates_ca } = launch;
         if creates_ca && let Some(tls) = options.tls.clone() {
             security::create_cluster(settings.clone(), tls).await?;
@@ -258,7 +259,7 @@ impl Shared {
                 client.add_addresses(applied.membership.nodes.values().map(|node| &node.peer_address));
             }
             self.ready.cancel();
-            // A busy cluster must not wake this thread for every entry.
+            // A busy cluster must not wake this task for every entry.
             sleep(POLL_EACH).await;
             if published.changed().await.is_err() {
                 return Ok(());
