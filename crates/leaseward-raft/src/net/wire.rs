@@ -9,14 +9,10 @@
 
 mod agent;
 mod security;
-
-use std::collections::BTreeMap;
-use std::sync::Arc;
+mod views;
 
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
-use leaseward_state::config::spec::SetSpec;
-use leaseward_state::order::Order;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::tls::CertificateStatus;
 use leaseward_state::{FencingToken, LeaseName, MachineName, Reply, Request, Revision, SessionId, SetName};
@@ -28,6 +24,7 @@ use crate::types::{NodeId, NodeInfo};
 
 pub use self::agent::{ActionRequest, AgentQuery, AgentQueryKind, AgentQueryResult, ServerAction};
 pub use self::security::{EnrolRequest, Issued};
+pub use self::views::{LeaseView, MachineView, SetOrder, SetView, VersionOrder};
 #[doc(hidden)]
 pub use self::{
     AgentQuery as Question, AgentQueryKind as About, AgentQueryResult as Told, HeldLeases as Held,
@@ -116,52 +113,6 @@ pub struct HeldLeases {
     pub revision: Revision,
     /// Each lease with its fencing token.
     pub leases: Vec<(LeaseName, FencingToken)>,
-}
-
-/// The desired state of a machine: its servers and config sets.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MachineView {
-    /// The latest revision that changed the machine's orders or any config set.
-    pub revision: Revision,
-    /// Its servers.
-    pub orders: Vec<Order>,
-    /// Its config sets.
-    pub sets: BTreeMap<SetName, SetOrder>,
-}
-
-/// The desired state of one config set on a machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetOrder {
-    /// The version that should be live. `None` leaves the directory untouched.
-    pub live: Option<VersionOrder>,
-    /// The version that should be staged on disk.
-    pub staged: Option<VersionOrder>,
-    /// Increases when an operator requests a retry.
-    pub attempt: u64,
-    /// The config policy.
-    pub spec: Arc<SetSpec>,
-}
-
-/// A reference to a config version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VersionOrder {
-    /// Its number.
-    pub number: u64,
-    /// The digest of its manifest.
-    pub manifest: Digest,
-}
-
-/// The desired state of a config set for the programs that watch it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetView {
-    /// The revision that last changed the set, or 0 if the set does not exist.
-    pub revision: Revision,
-    /// The revision that created the set. A deleted and recreated set is a different one, whatever its version numbers.
-    pub created: Revision,
-    /// The version to use, or `None` while no version is released to all members.
-    pub version: Option<VersionOrder>,
-    /// The config policy.
-    pub spec: Arc<SetSpec>,
 }
 
 /// A node's own view of its status.
@@ -418,6 +369,20 @@ pub enum RpcRequest {
         /// Whether the sender has passed its startup check. Only then does a leader record the addresses.
         admitted: bool,
     },
+    /// Long-polls for the holder of a lease. Returns when a later revision has another grant, or after ten seconds. "No
+    /// change" is reported only after a linearizable read. Only for nodes that can read feature level 19.
+    Lease {
+        /// The lease.
+        lease: LeaseName,
+        /// The revision and token that the client has. `None` requests an immediate, linearizable read.
+        known: Option<(Revision, Option<FencingToken>)>,
+    },
+    /// Long-polls, for ten seconds at most, until a session holds a lease or has ended. The response is only a hint:
+    /// the waiter must confirm a grant by a renewal. Only for nodes that can read feature level 19.
+    AwaitGrant(SessionId),
+    /// Requests the policy and the newest version of a set, whether or not it is rolled out, for a publisher. The read
+    /// is linearizable. Only for nodes that can read feature level 19.
+    SetHead(SetName),
 }
 
 impl RpcRequest {
@@ -475,8 +440,8 @@ pub enum RpcResponse {
         /// When the voter last acknowledged a leader. Read after the vote is promised, and used only if `granted`.
         heard_ago: LeaderAckAges,
     },
-    /// To [`RpcRequest::PreVote`], [`RpcRequest::Confirm`], [`RpcRequest::Drained`] and [`RpcRequest::Full`]: yes or
-    /// no.
+    /// To [`RpcRequest::PreVote`], [`RpcRequest::Confirm`], [`RpcRequest::Drained`], [`RpcRequest::Full`] and
+    /// [`RpcRequest::AwaitGrant`]: yes or no.
     Yes(bool),
     /// To [`RpcRequest::Recall`].
     Recalled {
@@ -535,7 +500,7 @@ pub enum RpcResponse {
     },
     /// To [`RpcRequest::Delta`]; `None` if there is no delta, and the missing blobs must be fetched.
     Delta(Option<SharedBytes>),
-    /// To [`RpcRequest::Set`].
+    /// To [`RpcRequest::Set`] and [`RpcRequest::SetHead`].
     Set(SetView),
     /// To [`RpcRequest::Digest`]; `None` if the node has not applied that entry yet, or applied it long ago.
     Digest(Option<u64>),
@@ -547,6 +512,8 @@ pub enum RpcResponse {
     PlaintextCallers(Vec<String>),
     /// To [`RpcRequest::Announce`]: the receiver's peer address.
     Address(String),
+    /// To [`RpcRequest::Lease`].
+    Lease(LeaseView),
 }
 
 /// The result of a proposal.

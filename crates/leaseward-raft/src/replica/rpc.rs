@@ -12,7 +12,8 @@ mod client;
 mod consensus;
 mod content;
 mod dispatch;
-pub(crate) mod local_users;
+pub(crate) mod leases;
+mod local_users;
 mod permissions;
 mod snapshot;
 

@@ -31,7 +31,9 @@ fn allowed(name: &str) -> String {
         "Answered" => "n1 n2 m1 m2",
         "Ping" => "n1 n2 m1 m2 metrics READERS",
         "Status" | "Full" | "ReadPoint" | "Renew" | "GetBlob" | "GetFrames" | "Delta" => "n1 n2 m1 m2 READERS",
-        "Set" => "n1 n2 READERS",
+        "Set" | "Lease" => "n1 n2 READERS",
+        "AwaitGrant" => "n1 n2 m1 m2 READERS",
+        "SetHead" => "n1 n2 publisher operator admin",
         "MissingBlobs" | "PutBlobs" => "n1 n2 publisher other-publisher operator admin",
         "Append" | "Vote" | "PreVote" | "Confirm" | "Recall" | "SnapshotBegin" | "SnapshotPiece" | "SnapshotEnd"
         | "TakeOver" | "Told" | "PutFrames" | "PutDelta" | "Digest" | "PlaintextCallers" | "Announce"
@@ -132,6 +134,7 @@ async fn a_guessed_session_or_fencing_token_gives_no_rights() {
     cluster.call(cluster.caller("holder"), &propose(open)).await;
     let grant = cluster.state().lease(&samples::lease()).unwrap().grant().unwrap().clone();
     assert_eq!(admitted(&cluster, renew(grant.session)).await, "n1 n2 holder");
+    assert_eq!(admitted(&cluster, RpcRequest::AwaitGrant(grant.session)).await, "n1 n2 holder");
     for theft in [
         Command::EndSession { session: grant.session },
         Command::Release { lease: samples::lease(), token: grant.token },

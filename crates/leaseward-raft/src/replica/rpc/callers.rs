@@ -133,7 +133,13 @@ impl Shared {
             (RpcRequest::AuthorityKey(id), Credential::Machine(certificate)) => {
                 Box::pin(self.share_authority_key(&certificate.subject, id)).await
             }
-            (request @ (RpcRequest::Set { .. } | RpcRequest::View { .. } | RpcRequest::Questions { .. }), _) => {
+            (
+                request @ (RpcRequest::Set { .. }
+                | RpcRequest::Lease { .. }
+                | RpcRequest::View { .. }
+                | RpcRequest::Questions { .. }),
+                _,
+            ) => {
                 let response = Arc::clone(&self).answer(from, request.clone()).await;
                 // The caller may have been revoked during the long poll.
                 let who = self.identify(caller)?;

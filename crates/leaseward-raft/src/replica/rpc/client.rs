@@ -88,6 +88,16 @@ impl Shared {
         }
     }
 
+    pub(super) async fn set_head(&self, set: &SetName) -> RpcResponse {
+        let state = match self.read(self.settings.propose_within).await {
+            Ok(published) => published.state,
+            Err(error) => return failed(Code::Unavailable, error.to_string()),
+        };
+        let newest = state.set(set).and_then(|set| set.newest());
+        let version = newest.map(|version| VersionOrder { number: version.number, manifest: version.manifest });
+        RpcResponse::Set(SetView { version, ..set_view(&state, set) })
+    }
+
     pub(super) async fn set_view(&self, set: &SetName, known: Option<Revision>) -> RpcResponse {
         if let Some(known) = known {
             let mut published = self.published();

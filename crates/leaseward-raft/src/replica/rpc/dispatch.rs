@@ -70,6 +70,9 @@ impl Shared {
             RpcRequest::Renew(renewals) => RpcResponse::Renewed(active()?.renew(renewals, may_forward).await),
             RpcRequest::ReadPoint => RpcResponse::ReadPoint(active()?.read_point(may_forward).await),
             RpcRequest::Set { set, known } => active()?.set_view(&set, known).await,
+            RpcRequest::SetHead(set) => active()?.set_head(&set).await,
+            RpcRequest::Lease { lease, known } => active()?.lease_view(&lease, known).await,
+            RpcRequest::AwaitGrant(session) => active()?.await_grant(session).await,
             RpcRequest::Join { info, replace, feature_level } => {
                 active()?.handle_join(info, replace, feature_level, may_forward).await
             }

@@ -68,6 +68,8 @@ fn is_unprivileged(state: &State, ask: &RpcRequest) -> bool {
         | RpcRequest::View { .. }
         | RpcRequest::Drained { .. }
         | RpcRequest::Set { .. }
+        | RpcRequest::Lease { .. }
+        | RpcRequest::AwaitGrant(_)
         | RpcRequest::GetBlob(_)
         | RpcRequest::GetFrames(_)
         | RpcRequest::Delta { .. } => true,

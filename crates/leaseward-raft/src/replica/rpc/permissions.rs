@@ -23,10 +23,12 @@ pub(super) fn permits(state: &State, who: Option<&Principal>, request: &RpcReque
         RpcRequest::Renew(renewals) => {
             (is_member || reads()) && renewals.iter().all(|renewal| state.may_use(who, renewal.session))
         }
+        RpcRequest::AwaitGrant(session) => (is_member || reads()) && state.may_use(who, *session),
 
         // A caller learns a digest only from a version that it may read.
         RpcRequest::GetBlob(_) | RpcRequest::GetFrames(_) | RpcRequest::Delta { .. } => is_member || reads(),
-        RpcRequest::Set { .. } => reads(),
+        RpcRequest::Set { .. } | RpcRequest::Lease { .. } => reads(),
+        RpcRequest::SetHead(set) => state.grants(who, &Permission::Publish(set.clone())),
         RpcRequest::MissingBlobs(_) | RpcRequest::PutBlobs(_) => state.grants(who, &Permission::PublishSome),
 
         RpcRequest::View { machine, .. } | RpcRequest::Drained { machine, .. } | RpcRequest::Questions { machine } => {
