@@ -9,11 +9,11 @@
 //! or a key. During a rollout it stays on the previous version. A pin of all members applies to it; a pin of one
 //! machine does not.
 
-mod follow;
+pub(crate) mod follow;
 mod format;
 mod newest;
 mod progress;
-mod reporter;
+pub(crate) mod reporter;
 
 use std::fmt;
 use std::sync::Arc;
@@ -129,8 +129,9 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
         follow.done(&view);
         let current = ConfigVersion { version: order.number, value: Arc::new(value) };
         let words = VersionTracker::beginning(order.number);
+        let closing = client.closing();
         let reporter = Reporter::start(client, name.to_owned(), about.says(words.works_with(), words.refused()));
-        let newest = Prefetcher::start(follow);
+        let newest = Prefetcher::start(follow, closing);
         Ok(Self { newest, format, current, content, unreadable: None, words, about, reporter, life: view.created })
     }
 
@@ -143,7 +144,8 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
     /// The wait continues through outages, and after the set is deleted.
     ///
     /// # Errors
-    /// [`Error::Failed`] with `LW0703` if the cluster uses an incompatible protocol version.
+    /// [`Error::Failed`] with `LW0703` if the cluster uses an incompatible protocol version, or `LW0630` after
+    /// [`Cluster::shutdown`](crate::Cluster::shutdown).
     ///
     /// # Cancel safety
     /// Cancel safe: the next call returns any pending version. Versions are fetched in the background, so short waits
@@ -254,7 +256,7 @@ impl<T> ConfigWatch<T> {
 }
 
 /// Returns the set as it is now, and the version for programs.
-async fn first(follow: &FileFollower, set: &SetName) -> Result<(SetView, VersionOrder)> {
+pub(crate) async fn first(follow: &FileFollower, set: &SetName) -> Result<(SetView, VersionOrder)> {
     let view = follow.now().await?;
     let missing = |why: String| Error::Config { code: Code::NotFound.as_str(), why };
     match view.version {
@@ -294,6 +296,6 @@ async fn first_value<T: DeserializeOwned>(
     }
 }
 
-fn cut(why: &str) -> String {
+pub(crate) fn cut(why: &str) -> String {
     why.chars().take(REASON_CHARS_MAX).collect()
 }

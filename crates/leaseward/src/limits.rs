@@ -24,6 +24,36 @@ pub const LAST_ATTEMPT_MIN: Duration = Duration::from_millis(100);
 /// Total timeout of a write. Its outcome may be unknown afterwards.
 pub const WRITE_WITHIN: Duration = Duration::from_secs(10);
 
+/// A timeout longer than this never expires. Adding a far longer one to a clock reading would overflow.
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+
+/// Time that a stop budget must leave for the response to a renewal, or a fifth of the TTL if that is less.
+pub(crate) const RENEWAL_HEADROOM: Duration = Duration::from_millis(100);
+
+/// How long a cancelled acquisition, or a shutdown, waits for the cluster to confirm the withdrawal.
+pub(crate) const WITHDRAWN_WITHIN: Duration = Duration::from_secs(1);
+
+/// How long a withdrawal is retried at most. It keeps an embedded node running after the last handle is dropped.
+pub(crate) const WITHDRAWAL_RETRIED_MAX: Duration = Duration::from_secs(60);
+
+/// Delay before a request that failed during an outage is queued, or withdrawn, again.
+pub(crate) const QUEUE_RETRY: Duration = Duration::from_millis(250);
+
+/// Waiters of one client that are notified; further ones poll. Long polls must leave room for renewals.
+pub(crate) const GRANT_POLLS_MAX: usize = leaseward_raft::limits::REQUESTS_PER_CONNECTION_MAX / 4;
+
+/// Minimum and maximum delay before a singleton queues again. A term that lasts as long as the maximum resets it.
+pub const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+
+/// Timeout of each step of a publish. The commit includes copying the content to a quorum.
+pub(crate) const PUBLISH_STEP_WITHIN: Duration = Duration::from_secs(120);
+
+/// Attempts to upload a version, in case the node that received it fails before the commit.
+pub(crate) const UPLOAD_TRIES: usize = 3;
+
+/// Attempts to change a file while others publish. Each failure means that one of them has succeeded.
+pub(crate) const EDIT_TRIES: usize = 50;
+
 /// TTL of a config watch's session, and so how long a dead program stays in the monitor. An idle watch renews every
 /// quarter of it.
 pub const PROGRAM_TTL: Duration = Duration::from_secs(10);

@@ -1,54 +1,37 @@
 //! Acquires a lease: opens a session, queues for the lease, and waits until a renewal confirms the grant.
 
+mod claim;
+mod notify;
+
 use std::time::Duration;
 
 use leaseward_raft::runtime::random;
 use leaseward_state::command::Acquire;
-use leaseward_state::{Code, Command, FencingToken, LeaseName, Reply, SessionId};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use leaseward_state::limits::{TTL_MS_MAX, TTL_MS_MIN};
+use leaseward_state::{Code, FencingToken, LeaseName, Refusal, SessionId};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use self::claim::Claim;
 use crate::client::Client;
-use crate::client::clock::Moment;
-use crate::client::keepalive::Keeper;
+use crate::client::clock::{Moment, Validity};
+use crate::client::keepalive::{Keeper, SessionStatus};
 use crate::client::lease::Lease;
 use crate::error::{Error, Result};
-use crate::limits::{ATTEMPT, TTL, WRITE_WITHIN};
-
-/// Whoever lost its place in an outage asks for another one after this.
-const LINE_AGAIN_AFTER: Duration = Duration::from_millis(250);
-
-/// Whoever gives up waits so long until the cluster knows.
-const LEFT_WITHIN: Duration = Duration::from_secs(1);
-
-/// The outcome of one attempt to acquire a lease.
-enum AcquireOutcome {
-    Came(Box<Lease>),
-    /// The time to wait is over.
-    Late,
-    /// The cluster did not hear of us for too long, or somebody ended the session.
-    SessionOver,
-}
-
-/// The outcome of waiting for a grant.
-enum WaitOutcome {
-    Granted(FencingToken),
-    Late,
-    SessionOver,
-}
+use crate::limits::{ATTEMPT, QUEUE_RETRY, RENEWAL_HEADROOM, RENEWALS_PER_TTL, TIMEOUT_MAX, TTL, WRITE_WITHIN};
 
 /// The options for acquiring a lease, from [`Cluster::lease`](crate::Cluster::lease). Each acquisition opens its own session.
 #[derive(Clone)]
 pub struct LeaseRequest {
-    client: Client,
-    lease: LeaseName,
+    pub(crate) client: Client,
+    pub(crate) lease: LeaseName,
     ttl: Duration,
     stop_budget: Option<Duration>,
     priority: i32,
     lock_delay: Duration,
     meta: std::collections::BTreeMap<String, String>,
     owner: String,
-    given_up: CancellationToken,
+    pub(crate) given_up: CancellationToken,
 }
 
 impl LeaseRequest {
@@ -66,9 +49,9 @@ impl LeaseRequest {
         }
     }
 
-    /// Stops waiting when `given_up` is cancelled. A queued request then leaves the queue and fails with
-    /// [`Error::NotGranted`] within about a second. A dropped future, by contrast, stays queued until its session
-    /// expires.
+    /// Stops waiting when `given_up` is cancelled. The request is then withdrawn, and fails with
+    /// [`Error::NotGranted`] within about a second. Unlike dropping the future, this waits for the withdrawal, so the
+    /// program can exit afterwards.
     #[must_use]
     pub fn until_cancelled(mut self, given_up: CancellationToken) -> Self {
         self.given_up = given_up;
@@ -86,7 +69,8 @@ impl LeaseRequest {
     /// Sets how long the holder needs to stop its work. [`Lease::lost`] completes this long before the lease can expire
     /// and be granted again. Default: a quarter of the TTL.
     ///
-    /// Keep it well below three quarters of the TTL, or the lease is lost between two renewals.
+    /// Half of the TTL is always accepted. A budget within about 100 ms of three quarters of the TTL, or above that,
+    /// would lose the lease between two renewals, so the acquisition fails with `LW0104`.
     #[must_use]
     pub fn stop_budget(mut self, budget: Duration) -> Self {
         self.stop_budget = Some(budget);
@@ -101,6 +85,7 @@ impl LeaseRequest {
     }
 
     /// Sets how long the lease stays unavailable after it expires, so that in-flight writes can finish. Default: zero.
+    /// The cluster accepts up to 60 s.
     #[must_use]
     pub fn lock_delay(mut self, delay: Duration) -> Self {
         self.lock_delay = delay;
@@ -131,24 +116,25 @@ impl LeaseRequest {
     /// - [`Error::Unavailable`] or [`Error::Unknown`] if the cluster does not respond to the first request.
     /// - [`Error::Refused`] or [`Error::Failed`] if the request is rejected, for example for a TTL out of range.
     /// - [`Error::NotGranted`] if the token given to [`LeaseRequest::until_cancelled`] is cancelled.
+    /// - [`Error::Failed`] with `LW0630` once the cluster handle shuts down.
     ///
     /// # Cancel safety
-    /// Dropping the future stops the renewals. The session keeps its place, or a lease granted meanwhile, until the TTL
-    /// expires. Use [`LeaseRequest::until_cancelled`] to leave sooner.
+    /// Cancel safe: dropping the future withdraws the request in the background, and releases a lease that was granted
+    /// meanwhile. During an outage, the withdrawal is retried for one TTL, but for 10 s to 60 s.
     pub async fn acquire(self) -> Result<Lease> {
-        match self.acquire_until(None).await? {
-            Some(lease) => Ok(lease),
-            None => Err(Error::NotGranted),
-        }
+        self.acquire_until(None).await
     }
 
     /// Like [`LeaseRequest::acquire`], but gives up after `within`. The call can take longer if the cluster is slow: it
-    /// allows at least one full attempt, and up to 1 s to leave the queue.
+    /// allows at least one full attempt, and up to 1 s to leave the queue. [`Duration::MAX`] never times out.
     ///
     /// # Errors
     /// [`Error::NotGranted`] on timeout; otherwise as [`LeaseRequest::acquire`].
     pub async fn acquire_timeout(self, within: Duration) -> Result<Lease> {
-        self.acquire_until(Some(Instant::now() + within)).await?.ok_or(Error::NotGranted)
+        match self.acquire_until((within < TIMEOUT_MAX).then(|| Instant::now() + within)).await {
+            Err(Error::Refused(Refusal::Held { .. } | Refusal::Delayed { .. })) => Err(Error::NotGranted),
+            other => other,
+        }
     }
 
     /// Acquires the lease without queueing. Returns `None` if the lease is held, is in its lock delay, or the grant
@@ -157,137 +143,134 @@ impl LeaseRequest {
     /// # Errors
     /// As [`Client::write`].
     pub async fn try_acquire(self) -> Result<Option<Lease>> {
-        match self.acquire_until(Some(Instant::now())).await {
-            Err(Error::Refused(leaseward_state::Refusal::Held { .. } | leaseward_state::Refusal::Delayed { .. })) => {
-                Ok(None)
-            }
-            other => other,
+        match self.acquire_timeout(Duration::ZERO).await {
+            Err(Error::NotGranted) => Ok(None),
+            other => other.map(Some),
         }
     }
 
-    async fn acquire_until(self, deadline: Option<Instant>) -> Result<Option<Lease>> {
-        let mut stood_in_line = false;
+    async fn acquire_until(self, deadline: Option<Instant>) -> Result<Lease> {
+        let timing = Timing::checked(&self.lease, self.ttl, self.stop_budget)?;
+        let (closing, _waiting) = (self.client.closing(), self.client.work_guard());
+        let mut was_queued = false;
         loop {
-            match self.stand_in_line(deadline).await {
-                Ok(AcquireOutcome::Came(lease)) => return Ok(Some(*lease)),
-                Ok(AcquireOutcome::Late) => return Ok(None),
-                Ok(AcquireOutcome::SessionOver) => stood_in_line = true,
-                Err(error) if stood_in_line && error.is_retryable() => sleep(LINE_AGAIN_AFTER).await,
+            let mut claim = Claim::new(self.client.clone(), self.lease.clone(), timing.ttl);
+            let outcome = tokio::select! {
+                biased;
+                () = closing.cancelled() => Err(Error::shut_down()),
+                () = self.given_up.cancelled() => Err(Error::NotGranted),
+                outcome = self.attempt(&mut claim, timing, deadline) => outcome,
+            };
+            match outcome {
+                Ok(Some(lease)) => {
+                    claim.settle();
+                    return Ok(lease);
+                }
+                Ok(None) => {
+                    claim.settle();
+                    was_queued = true;
+                }
+                Err(Error::NotGranted) => {
+                    claim.withdraw().await;
+                    return Err(Error::NotGranted);
+                }
+                Err(error) if was_queued && error.is_retryable() => sleep(QUEUE_RETRY).await,
                 Err(error) => return Err(error),
             }
-            if self.given_up.is_cancelled() || deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                return Ok(None);
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                return Err(Error::NotGranted);
             }
         }
     }
 
-    async fn stand_in_line(&self, deadline: Option<Instant>) -> Result<AcquireOutcome> {
-        let ttl_ms = self.ttl.as_millis() as u64;
-        let holder = format!("{:016x}", random::unique() as u64);
+    /// Requests the lease under a new session. Returns `None` if that session ends first.
+    async fn attempt(&self, claim: &mut Claim, timing: Timing, deadline: Option<Instant>) -> Result<Option<Lease>> {
+        let left = deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
         let acquire = Acquire {
             lease: self.lease.clone(),
             session: SessionId(0),
-            holder: format!("{}#{holder}", self.owner.chars().take(96).collect::<String>()),
-            wait: deadline.is_none_or(|deadline| deadline > Instant::now()),
+            holder: format!("{}#{:016x}", self.owner.chars().take(96).collect::<String>(), random::unique() as u64),
+            wait: !left.is_zero(),
             priority: self.priority,
-            lock_delay_ms: self.lock_delay.as_millis() as u64,
+            lock_delay_ms: millis(self.lock_delay),
             meta: self.meta.clone(),
         };
+        // A short wait for the lease is also a short wait for an outage to end.
+        let within = if left.is_zero() { WRITE_WITHIN } else { left.clamp(ATTEMPT, WRITE_WITHIN) };
         // Rule R1 holds for the opening too: the clock is read before it is sent.
         let sent = Moment::now();
-        let command = Command::AcquireOpening { name: self.owner.clone(), ttl_ms, acquire };
-        let strange = || Error::Failed {
-            code: Code::MalformedMessage.into(),
-            why: "unexpected response while acquiring a lease".into(),
-        };
-        // Whoever waits for so long only does not wait for an outage, either.
-        let patience = match deadline {
-            Some(deadline) if deadline > Instant::now() => (deadline - Instant::now()).clamp(ATTEMPT, WRITE_WITHIN),
-            _ => WRITE_WITHIN,
-        };
-        let Reply::Atomic(replies) = self.client.write_within(command, patience).await?.reply else {
-            return Err(strange());
-        };
-        let (Some(Reply::Session(session)), Some(reply)) = (replies.first(), replies.get(1)) else {
-            return Err(strange());
-        };
-        let session = *session;
-        let keeper = Keeper::start(self.client.clone(), session, self.ttl, sent);
-        let mut waited = match reply {
-            Reply::Granted { grant, .. } => WaitOutcome::Granted(grant.token),
-            _ => self.wait_for_grant(&keeper, deadline).await?,
-        };
-        let budget = self.stop_budget.unwrap_or(self.ttl / 4);
-        if let WaitOutcome::Granted(token) = waited {
-            // If the answer came late, the lease is had only once a renewal says for how long.
-            waited = tokio::select! {
-                waited = until_believed(&keeper, token, budget.min(self.ttl * 3 / 4), deadline) => waited,
-                () = self.given_up.cancelled() => WaitOutcome::Late,
-            };
+        let (session, mut granted) = claim.open(self.owner.clone(), acquire, within).await?;
+        let keeper = Keeper::start(self.client.clone(), session, timing.ttl, sent);
+        if granted.is_none() {
+            granted = before(deadline, self.confirmed_grant(&keeper)).await?;
         }
-        let token = match waited {
-            WaitOutcome::Granted(token) => token,
-            WaitOutcome::Late => {
-                let client = self.client.clone();
-                let leaving = tokio::spawn(async move { client.write(Command::EndSession { session }).await });
-                // Whoever gave up may be about to exit, and would get the lease all the same.
-                timeout(LEFT_WITHIN, leaving).await.ok();
-                return Ok(AcquireOutcome::Late);
-            }
-            WaitOutcome::SessionOver => return Ok(AcquireOutcome::SessionOver),
-        };
-        let lease = Lease::new(self.client.clone(), keeper, self.lease.clone(), token, budget);
-        Ok(AcquireOutcome::Came(Box::new(lease)))
+        let Some(token) = granted else { return Ok(None) };
+
+        // After a late response, the lease is usable only once a renewal extends it. That always gets one attempt.
+        let deadline = deadline.map(|deadline| deadline.max(Instant::now() + ATTEMPT));
+        let usable = before(deadline, status(&keeper, |now| now.remaining() > timing.stop_budget)).await?;
+        Ok(usable.map(|_| {
+            Lease::new(self.client.clone(), keeper, self.lease.clone(), token, timing.stop_budget, self.stop_budget)
+        }))
     }
 
-    /// The answers to renewals say what the session holds; the grant shows up there.
-    async fn wait_for_grant(&self, keeper: &Keeper, deadline: Option<Instant>) -> Result<WaitOutcome> {
-        let mut standing = keeper.standing();
-        // Often enough that a waiter's turn is not wasted, seldom enough that waiting costs the leader nothing.
-        let look = (keeper.ttl() / 16).clamp(Duration::from_millis(20), Duration::from_millis(250));
-        loop {
-            {
-                let now = standing.borrow_and_update();
-                if let Some(token) = now.held.get(&self.lease) {
-                    return Ok(WaitOutcome::Granted(*token));
-                }
-                if now.over {
-                    return Ok(WaitOutcome::SessionOver);
-                }
-            }
-            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                return Ok(WaitOutcome::Late);
-            }
-            let wake = Instant::now() + look;
-            tokio::select! {
-                changed = standing.changed() => if changed.is_err() { return Err(Error::Unknown) },
-                () = sleep_until(deadline.map_or(wake, |deadline| wake.min(deadline))) => keeper.renew_now(),
-                () = self.given_up.cancelled() => return Ok(WaitOutcome::Late),
-            }
+    /// Waits until a renewal lists the lease. Returns `None` if the session ends first.
+    async fn confirmed_grant(&self, keeper: &Keeper) -> Option<FencingToken> {
+        tokio::select! {
+            biased;
+            now = status(keeper, |now| now.held.contains_key(&self.lease)) => now?.held.get(&self.lease).copied(),
+            never = notify::renew_when_granted(&self.client, keeper) => match never {},
         }
     }
 }
 
-/// Waits until the session that was granted a lease is believed in for longer than `least`.
-async fn until_believed(
-    keeper: &Keeper,
-    token: FencingToken,
-    least: Duration,
-    deadline: Option<Instant>,
-) -> WaitOutcome {
-    let mut standing = keeper.standing();
-    let late = async {
-        match deadline {
-            // One attempt is always worth it.
-            Some(deadline) => sleep_until(deadline.max(Instant::now() + ATTEMPT)).await,
-            None => std::future::pending().await,
+/// The validated durations of a request.
+#[derive(Debug, Clone, Copy)]
+struct Timing {
+    ttl: Duration,
+    stop_budget: Duration,
+}
+
+impl Timing {
+    fn checked(lease: &LeaseName, ttl: Duration, stop_budget: Option<Duration>) -> Result<Self> {
+        let ttl_ms = millis(ttl);
+        if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
+            return Err(Refusal::Ttl { ttl_ms, min_ms: TTL_MS_MIN, max_ms: TTL_MS_MAX }.into());
         }
-    };
+        // The holder must not count a fraction of a millisecond that the leader never learns.
+        let ttl = Duration::from_millis(ttl_ms);
+        let stop_budget = stop_budget.unwrap_or(ttl / 4);
+        let now = Moment::now();
+        let valid_for = Validity::from_send(now, ttl).remaining_at(&now);
+        let most = valid_for - ttl / RENEWALS_PER_TTL - RENEWAL_HEADROOM.min(ttl / 5);
+        if stop_budget > most {
+            let why = format!(
+                "cannot acquire lease/{lease}: a stop budget of {stop_budget:?} leaves no time to renew a TTL of \
+                 {ttl:?}; lower it to {}ms or raise the TTL",
+                most.as_millis()
+            );
+            return Err(Error::Failed { code: Code::BadValue.into(), why });
+        }
+        Ok(Self { ttl, stop_budget })
+    }
+}
+
+/// Saturates, so that a huge duration cannot wrap into the accepted range.
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Waits for a status that meets `condition`. Returns `None` if the session ends first.
+async fn status(keeper: &Keeper, condition: impl Fn(&SessionStatus) -> bool) -> Option<SessionStatus> {
+    let now = keeper.standing().wait_for(|now| now.over || condition(now)).await.ok()?.clone();
+    (!now.over).then_some(now)
+}
+
+async fn before<T>(deadline: Option<Instant>, work: impl Future<Output = T>) -> Result<T> {
+    let Some(deadline) = deadline else { return Ok(work.await) };
     tokio::select! {
-        now = standing.wait_for(|now| now.over || now.remaining() > least) => match now {
-            Ok(now) if !now.over => WaitOutcome::Granted(token),
-            _ => WaitOutcome::SessionOver,
-        },
-        () = late => WaitOutcome::Late,
+        biased;
+        done = work => Ok(done),
+        () = sleep_until(deadline) => Err(Error::NotGranted),
     }
 }

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use self::tenure::Tenure;
 use crate::client::Client;
 use crate::client::keepalive::{Keeper, SessionStatus};
+use crate::client::lifecycle::LeaseRegistration;
 use crate::error::{LeaseLost, LostReason, Result};
 
 /// An exclusive lease, renewed in the background. Acquire one through [`crate::Cluster::lease`].
@@ -33,12 +34,15 @@ use crate::error::{LeaseLost, LostReason, Result};
 #[derive(Debug)]
 pub struct Lease {
     inner: Arc<Inner>,
+    /// Whether another handle decides when to release the lease.
+    is_lent: bool,
 }
 
 struct Inner {
     client: Client,
     keeper: Keeper,
     tenure: Arc<Tenure>,
+    registration: LeaseRegistration,
     released: std::sync::atomic::AtomicBool,
     /// Where it is given back, wherever it is dropped.
     runtime: Handle,
@@ -60,9 +64,35 @@ impl Lease {
         lease: LeaseName,
         token: FencingToken,
         stop_budget: Duration,
+        chosen_budget: Option<Duration>,
     ) -> Self {
         let tenure = Tenure::start(&keeper, lease, token, stop_budget);
-        Self { inner: Arc::new(Inner { client, keeper, tenure, released: false.into(), runtime: Handle::current() }) }
+        let ended = Arc::clone(&tenure);
+        let mark_lost = move || drop(ended.end(LostReason::ShutDown));
+        let registration = client.register_lease(keeper.session(), keeper.ttl(), chosen_budget, mark_lost);
+        let inner = Arc::new(Inner {
+            client,
+            keeper,
+            tenure,
+            registration,
+            released: false.into(),
+            runtime: Handle::current(),
+        });
+        Self { inner, is_lent: false }
+    }
+
+    /// Returns a second handle, whose `release` only signals the loss. A drop releases only with the last handle.
+    pub(crate) fn lend(&self) -> Self {
+        Self { inner: Arc::clone(&self.inner), is_lent: true }
+    }
+
+    /// Signals the loss to every handle and stops the renewals, without informing the cluster.
+    pub(crate) fn resign(&self) -> LeaseLost {
+        self.inner.tenure.end(LostReason::Released)
+    }
+
+    pub(crate) fn stop_budget(&self) -> Duration {
+        self.inner.tenure.stop_budget
     }
 
     /// Returns the fencing token. Send it with every write, so that the protected resource can reject earlier holders.
@@ -105,11 +135,12 @@ impl Lease {
     }
 
     /// Returns a token that is cancelled when [`Lease::lost`] would fire, or when the runtime that acquired the lease
-    /// shuts down. Code that blocks that runtime must call [`Lease::check`] instead.
+    /// shuts down. Code that blocks that runtime must call [`Lease::check`] instead. Cancelling the returned token
+    /// affects neither the lease nor the tokens from other calls.
     #[must_use]
     pub fn cancelled(&self) -> CancellationToken {
         self.check().ok();
-        self.inner.tenure.cancelled.clone()
+        self.inner.tenure.cancelled.child_token()
     }
 
     /// Waits until the lease is lost, or only its stop budget remains. The lease is not renewed after that. Cancel
@@ -126,6 +157,7 @@ impl Lease {
     /// # Cancel safety
     /// Dropping the future drops `work`. The lease stays held.
     pub async fn hold<F: Future>(&self, work: F) -> Result<F::Output, LeaseLost> {
+        let _running = self.inner.registration.work_guard();
         tokio::select! {
             biased;
             lost = self.lost() => Err(lost),
@@ -135,6 +167,8 @@ impl Lease {
 
     /// Releases the lease, so that the next waiter gets it immediately. Stop the protected work first.
     ///
+    /// In [`Singleton::run`](crate::Singleton::run) it ends the term, and the lease is released once `run` has ended.
+    ///
     /// # Errors
     /// As [`Client::write`]. The release is then retried once in the background; at the latest, the lease expires with
     /// its session.
@@ -143,7 +177,10 @@ impl Lease {
     /// Cancel safe: dropping the future drops the lease, which releases it in the background.
     pub async fn release(self) -> Result<()> {
         let inner = &self.inner;
-        inner.tenure.end(LostReason::Released);
+        self.resign();
+        if self.is_lent {
+            return Ok(());
+        }
         inner.client.write(Command::EndSession { session: inner.keeper.session() }).await?;
         inner.released.store(true, std::sync::atomic::Ordering::Relaxed);
         Ok(())
@@ -157,6 +194,10 @@ impl Drop for Inner {
             return;
         }
         let (client, session) = (self.client.clone(), self.keeper.session());
-        self.runtime.spawn(async move { client.write(Command::EndSession { session }).await });
+        let releasing = client.work_guard();
+        self.runtime.spawn(async move {
+            client.write(Command::EndSession { session }).await.ok();
+            drop(releasing);
+        });
     }
 }

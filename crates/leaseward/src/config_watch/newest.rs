@@ -11,6 +11,7 @@ use leaseward_state::Revision;
 use leaseward_state::config::Digest;
 use tokio::sync::watch;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
@@ -38,13 +39,15 @@ struct Latest {
 /// Fetches new versions until dropped.
 pub(super) struct Prefetcher {
     latest: watch::Sender<Latest>,
-    _task: AbortOnDropHandle<()>,
+    closing: CancellationToken,
+    _task: AbortOnDropHandle<Option<()>>,
 }
 
 impl Prefetcher {
-    pub(super) fn start(follow: FileFollower) -> Self {
+    pub(super) fn start(follow: FileFollower, closing: CancellationToken) -> Self {
         let latest = watch::Sender::new(Latest::default());
-        Self { _task: AbortOnDropHandle::new(tokio::spawn(fetch_on(follow, latest.clone()))), latest }
+        let fetching = closing.clone().run_until_cancelled_owned(fetch_on(follow, latest.clone()));
+        Self { _task: AbortOnDropHandle::new(tokio::spawn(fetching)), closing, latest }
     }
 
     /// Waits for a version that has not been returned yet, or for the same one in a set that has changed otherwise. Cancel safe.
@@ -62,7 +65,7 @@ impl Prefetcher {
             match taken {
                 Latest { arrived: Some(arrived), .. } => return Ok(arrived),
                 Latest { refused: Some(error), .. } => return Err(error),
-                _ => told.changed().await.ok(),
+                _ => self.closing.run_until_cancelled(told.changed()).await.ok_or_else(Error::shut_down)?.ok(),
             };
         }
     }

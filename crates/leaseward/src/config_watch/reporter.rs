@@ -67,7 +67,8 @@ impl Reporter {
         let late = || Error::Unavailable("timed out reporting the config status; retrying in the background".into());
         match timeout(WRITE_WITHIN, heard.wait_for(|heard| heard.step >= step)).await {
             Ok(Ok(heard)) => heard.refused.clone().map_or(Ok(()), |refusal| Err(refusal.into())),
-            Ok(Err(_)) | Err(_) => Err(late()),
+            Ok(Err(_)) => Err(Error::shut_down()),
+            Err(_) => Err(late()),
         }
     }
 
@@ -108,16 +109,18 @@ async fn keep_saying(
     mut said: watch::Receiver<PendingReport>,
     tell: watch::Sender<ReportAck>,
 ) {
+    let (closing, _reporting) = (client.closing(), client.work_guard());
     loop {
         let sent = Moment::now();
         let opened = tokio::select! {
             opened = open(&client, &name) => opened,
-            () = gone(&mut said) => return,
+            _ = closing.run_until_cancelled(gone(&mut said)) => return,
         };
         match opened {
             Ok(session) => {
                 let keeper = Keeper::start(client.clone(), session, PROGRAM_TTL, sent);
-                if matches!(under(&client, &keeper, &mut said, &tell).await, Ended::Gone) {
+                let ended = closing.run_until_cancelled(under(&client, &keeper, &mut said, &tell)).await;
+                if matches!(ended, None | Some(Ended::Gone)) {
                     drop(keeper);
                     client.write(Command::EndSession { session }).await.ok();
                     return;
@@ -128,7 +131,7 @@ async fn keep_saying(
                 warn!(%error, "failed to open a session for config status reports; retrying");
                 tokio::select! {
                     () = sleep(CONFIG_RETRY.1) => {}
-                    () = gone(&mut said) => return,
+                    _ = closing.run_until_cancelled(gone(&mut said)) => return,
                 }
             }
         }

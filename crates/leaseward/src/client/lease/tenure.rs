@@ -22,7 +22,7 @@ pub(super) struct Tenure {
     pub(super) lease: LeaseName,
     pub(super) token: FencingToken,
     pub(super) cancelled: CancellationToken,
-    stop_budget: Duration,
+    pub(super) stop_budget: Duration,
     standing: watch::Receiver<SessionStatus>,
     renewals: AbortHandle,
     lost: OnceLock<LostReason>,

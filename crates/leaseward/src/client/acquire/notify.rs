@@ -1,0 +1,54 @@
+//! Triggers a waiter's renewal as soon as a node reports its grant, or at intervals if the node cannot report it.
+//!
+//! Invariant: a notification only triggers a renewal. The grant itself always comes from that renewal's response.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
+use tokio::time::sleep;
+
+use crate::client::Client;
+use crate::client::keepalive::Keeper;
+use crate::client::negotiate::Negotiator;
+use crate::limits::VIEW_WITHIN;
+
+pub(super) async fn renew_when_granted(client: &Client, keeper: &Keeper) -> Infallible {
+    let poll_each = (keeper.ttl() / 16).clamp(Duration::from_millis(20), Duration::from_millis(250));
+    let (mut negotiator, mut pause) = (Negotiator::default(), Duration::from_millis(2));
+    loop {
+        let is_decided = tokio::select! {
+            biased;
+            is_decided = long_poll(client, keeper, &mut negotiator) => is_decided,
+            () = switched_nodes(client, poll_each) => continue,
+        };
+        // Also after a timeout, because the node may lag.
+        keeper.renew_now();
+        match is_decided {
+            None => sleep(poll_each).await,
+            Some(false) => {}
+            // A follower can apply the grant just before the leader does.
+            Some(true) => {
+                sleep(pause).await;
+                pause = (pause * 2).min(poll_each);
+            }
+        }
+    }
+}
+
+/// Returns whether the wait is over, or `None` if the node cannot tell. Only the renewals switch nodes.
+async fn long_poll(client: &Client, keeper: &Keeper, negotiator: &mut Negotiator) -> Option<bool> {
+    let _slot = client.shared.grant_polls.try_acquire().ok()?;
+    let connection = negotiator.connection(client).await.ok()?;
+    match connection.call(&RpcRequest::AwaitGrant(keeper.session()), VIEW_WITHIN).await {
+        Ok(RpcResponse::Yes(is_decided)) => Some(is_decided),
+        _ => None,
+    }
+}
+
+async fn switched_nodes(client: &Client, check_each: Duration) {
+    let turn = client.turn();
+    while client.turn() == turn {
+        sleep(check_each).await;
+    }
+}

@@ -1,0 +1,84 @@
+//! Sends the requests that only nodes of feature level 19 can read.
+//!
+//! Invariant: such a request goes only to a process that has reported that level. An older node would close the
+//! connection, and with it fail the renewals that share it.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use leaseward_raft::net::connection::Connection;
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
+use leaseward_state::Code;
+use leaseward_state::feature::TIMERS_AND_SERVICES;
+use tokio::time::{Instant, sleep};
+
+use crate::client::{Client, is_of_one_node};
+use crate::error::{Error, Result};
+use crate::limits::{ATTEMPT, RETRY_PAUSE};
+
+/// Remembers the process that was asked last, and the feature level that it can read.
+#[derive(Default)]
+pub(crate) struct Negotiator(Option<(u128, u32)>);
+
+impl Negotiator {
+    /// Returns the client's connection, or `LW0107` if its node is too old.
+    pub(super) async fn connection(&mut self, client: &Client) -> Result<Connection> {
+        let connection = client.connection().await?;
+        let level = match self.0 {
+            Some((instance, level)) if instance == connection.instance() => level,
+            _ => match accepted(connection.call(&RpcRequest::Status, ATTEMPT).await?)? {
+                RpcResponse::Status(status) => status.feature_level,
+                other => return Err(unexpected(&other)),
+            },
+        };
+        self.0 = Some((connection.instance(), level));
+        if level < TIMERS_AND_SERVICES {
+            let why = format!(
+                "this request needs a node that supports feature level {TIMERS_AND_SERVICES}, but node {} supports \
+                 {level}: upgrade the voters",
+                connection.node()
+            );
+            return Err(Error::Failed { code: Code::Unsupported.into(), why });
+        }
+        Ok(connection)
+    }
+
+    /// Sends a read, and skips nodes that are too old, silent or unavailable. Starts no attempt after `within`.
+    pub(crate) async fn ask(&mut self, client: &Client, request: &RpcRequest, within: Duration) -> Result<RpcResponse> {
+        let (deadline, mut too_old) = (Instant::now() + within, 0);
+        loop {
+            let connection = self.connection(client).await;
+            let turn = client.turn();
+            let error = match async { accepted(connection?.call_heard(request, within).await?) }.await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            too_old += usize::from(error.code() == Code::Unsupported);
+            if !is_temporary(&error) || too_old >= client.addresses().len() {
+                return Err(error);
+            }
+            client.rotate(turn).await;
+            if Instant::now() + RETRY_PAUSE >= deadline {
+                return Err(error);
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+/// Returns whether another node, or a later attempt, may succeed.
+pub(crate) fn is_temporary(error: &Error) -> bool {
+    error.is_retryable() || is_of_one_node(error.code()) || error.code() == Code::Unsupported
+}
+
+fn accepted(response: RpcResponse) -> Result<RpcResponse> {
+    match response {
+        RpcResponse::Failed { code, why } if code == Code::Unavailable => Err(Error::Unavailable(why)),
+        RpcResponse::Failed { code, why } => Err(Error::Failed { code, why }),
+        other => Ok(other),
+    }
+}
+
+pub(crate) fn unexpected(response: &impl Debug) -> Error {
+    Error::Failed { code: Code::MalformedMessage.into(), why: format!("unexpected response: {response:?}") }
+}
