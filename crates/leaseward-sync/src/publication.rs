@@ -1,4 +1,9 @@
-//! The rule for a new version of an encrypted set: every file is encrypted, and members can decrypt them all.
+//! The rules for a new version, shared by the command line, the HTTP API and the library.
+//!
+//! Invariant: in an encrypted set every file is encrypted, and members can decrypt them all.
+
+pub mod edit;
+pub mod encrypt;
 
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, ManifestNode};
@@ -6,6 +11,35 @@ use leaseward_state::{Code, SetName};
 
 use crate::format::secret::is_sealed;
 use crate::{EncodedManifest, secrets_fit};
+
+/// Why a version cannot be published.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{what}")]
+#[non_exhaustive]
+pub struct Rejection {
+    /// The stable error code.
+    pub code: &'static str,
+    /// The cause.
+    pub what: String,
+    /// The fix, for a user of the command line.
+    pub hint: Option<String>,
+}
+
+impl Rejection {
+    fn new(code: Code, what: impl Into<String>) -> Self {
+        Self { code: code.as_str(), what: what.into(), hint: None }
+    }
+
+    fn hint(self, hint: impl Into<String>) -> Self {
+        Self { hint: Some(hint.into()), ..self }
+    }
+}
+
+impl From<crate::Error> for Rejection {
+    fn from(error: crate::Error) -> Self {
+        Self { code: error.code(), what: error.to_string(), hint: None }
+    }
+}
 
 /// Checks a version of a set that has a key. `blob` returns `None` for a blob that is missing. Its file passes, so the
 /// check is final only once all content is there. `refuse` makes the caller's error from a code and a reason.

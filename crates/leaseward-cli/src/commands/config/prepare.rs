@@ -7,12 +7,13 @@ use leaseward_http::model::{ConfigSet, ConfigVersion, FileKind};
 use leaseward_state::Code;
 use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_sync::patterns::Patterns;
+use leaseward_sync::publication::encrypt::{TreeEncryptor, refuse_sealed};
 
 use crate::api::route::Route;
 use crate::commands::config::contents::key_of;
 use crate::commands::config::plan;
 use crate::commands::config::query::{listing, policy};
-use crate::commands::config::secrets::{TreeEncryptor, fits, refuse_sealed};
+use crate::commands::config::secrets::fits;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::note;
 use crate::publish::{PreparedPublish, Tree};
@@ -42,7 +43,7 @@ pub(super) async fn prepared(
             let policy = asked.await?;
             fits(set, &policy, Some(&key))?;
             let to = temp.path().join("tree");
-            TreeEncryptor::of(&key, &policy).directory(from, &to, "")?;
+            TreeEncryptor::new(&key, policy.xattrs, policy.overlays).directory(from, &to, "")?;
             (Tree::of(&to, policy.xattrs).await?, Some(temp), policy)
         }
     };

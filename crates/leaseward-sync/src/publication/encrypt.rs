@@ -1,0 +1,144 @@
+//! Encrypts files on the publisher's machine.
+//!
+//! Invariants:
+//! - No plaintext of an encrypted set leaves this machine, and neither does anything that members could not decrypt.
+//! - Only one file is in memory at a time.
+
+use std::fs::{File, Permissions};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink};
+use std::path::Path;
+
+use leaseward_state::Code;
+use leaseward_state::config::{Manifest, ManifestNode};
+
+use super::Rejection;
+use crate::format::secret::{Key, MORE_BYTES, is_sealed};
+use crate::limits::RENDERED_BYTES_MAX;
+
+const PULL_PLAIN: &str = "leaseward config pull SET --key FILE      download the files decrypted";
+
+/// Checks that `key` has the fingerprint that the set's policy names, before anything is sent.
+///
+/// # Errors
+/// `LW0101` if the key is missing, wrong or not needed.
+pub fn check_key(set: &str, fingerprint: Option<&str>, key: Option<&Key>) -> Result<(), Rejection> {
+    let refuse = |why: String, hint: &str| Err(Rejection::new(Code::Invalid, why).hint(hint.to_owned()));
+    match (fingerprint, key.map(Key::fingerprint)) {
+        (Some(wanted), None) => refuse(
+            format!("config/{set} is encrypted with the key {wanted}, but no key was given"),
+            "--key FILE      publish with that key",
+        ),
+        (Some(wanted), Some(given)) if wanted != given => refuse(
+            format!("config/{set} is encrypted with the key {wanted}, but the given key is {given}"),
+            "--key FILE      use the set's key",
+        ),
+        (None, Some(given)) => refuse(
+            format!("config/{set} is not encrypted: its members would not decrypt files published with a key"),
+            &format!(
+                "leaseward config policy {set} key='\"{given}\"'      then publish again: the set need not exist yet"
+            ),
+        ),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a tree of which every file is encrypted, for a set without a key. Individual files may be.
+pub fn refuse_sealed(set: &str, from: &Path, tree: &Manifest) -> Result<(), Rejection> {
+    let begins_sealed = |path: &str| {
+        let mut first = [0; MORE_BYTES as usize];
+        File::open(from.join(path)).and_then(|mut file| file.read_exact(&mut first)).is_ok() && is_sealed(&first)
+    };
+    let mut files = tree.entries.iter().filter(|entry| matches!(entry.node, ManifestNode::File { .. })).peekable();
+    if files.peek().is_none() || !files.all(|entry| begins_sealed(&entry.path)) {
+        return Ok(());
+    }
+    let why = format!("config/{set} has no key, but these files are encrypted: its members would not decrypt them");
+    Err(Rejection::new(Code::Invalid, why).hint(PULL_PLAIN))
+}
+
+/// Encrypts a directory tree and enforces the size limit for secrets.
+pub struct TreeEncryptor<'a> {
+    key: &'a Key,
+    xattrs: bool,
+    overlays: bool,
+    /// Bytes so far.
+    total: u64,
+}
+
+impl<'a> TreeEncryptor<'a> {
+    /// Returns an encryptor for a set whose policy has these values of `xattrs` and `overlays`.
+    #[must_use]
+    pub fn new(key: &'a Key, xattrs: bool, overlays: bool) -> Self {
+        Self { key, xattrs, overlays, total: 0 }
+    }
+
+    /// Writes a directory with every file encrypted. `above` is its path in the set.
+    pub fn directory(&mut self, from: &Path, to: &Path, above: &str) -> Result<(), Rejection> {
+        std::fs::create_dir(to).map_err(failed(to))?;
+        for entry in std::fs::read_dir(from).map_err(failed(from))? {
+            let entry = entry.map_err(failed(from))?;
+            let name = entry.file_name().into_string().map_err(|name| {
+                Rejection::new(Code::UnusableEntry, format!("{}: file name is not UTF-8", name.to_string_lossy()))
+            })?;
+            let path = if above.is_empty() { name.clone() } else { format!("{above}/{name}") };
+            let (here, there) = (entry.path(), to.join(&name));
+            let kind = entry.file_type().map_err(failed(&here))?;
+            if kind.is_dir() {
+                self.directory(&here, &there, &path)?;
+            } else if kind.is_symlink() {
+                symlink(std::fs::read_link(&here).map_err(failed(&here))?, &there).map_err(failed(&there))?;
+            } else if !kind.is_file() {
+                // To read a pipe would be to wait for somebody who writes.
+                let why = format!("{path} cannot be in a config set: it is not a regular file, directory or link");
+                return Err(Rejection::new(Code::UnusableEntry, why));
+            } else {
+                let found = entry.metadata().map_err(failed(&here))?;
+                self.count(found.len())?;
+                let sealed = sealed_once(self.key, &path, std::fs::read(&here).map_err(failed(&here))?)?;
+                write_new(&there, &sealed, 0o600 | found.mode() & 0o100).map_err(failed(&there))?;
+                if self.xattrs {
+                    crate::copy_xattrs(&here, &there)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses what no member would open, before it is read. Where layers differ for members, each file counts by itself.
+    fn count(&mut self, bytes: u64) -> Result<(), Rejection> {
+        self.total = if self.overlays { bytes } else { self.total + bytes };
+        if self.total <= RENDERED_BYTES_MAX {
+            return Ok(());
+        }
+        let what = format!(
+            "encrypted files exceed the limit of {RENDERED_BYTES_MAX} bytes per set: members decrypt them in memory"
+        );
+        Err(Rejection::new(Code::SetTooLarge, what)
+            .hint("publish the files that are not secret as a separate set, without a key"))
+    }
+}
+
+/// Encrypts a file exactly once, even if it was pulled without its key and is therefore encrypted already.
+pub fn sealed_once(key: &Key, path: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, Rejection> {
+    if is_sealed(&bytes) {
+        bytes = key.open(path, bytes).map_err(|error| Rejection::from(error).hint(PULL_PLAIN))?;
+    }
+    key.seal(path, bytes).map_err(Rejection::from)
+}
+
+/// Returns whether a file is encrypted with another key. A version must not mix keys.
+#[must_use]
+pub fn has_other_key(key: &Key, path: &str, bytes: Vec<u8>) -> bool {
+    is_sealed(&bytes) && key.open(path, bytes).is_err()
+}
+
+fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
+    file.write_all(bytes)?;
+    file.set_permissions(Permissions::from_mode(mode))
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> Rejection + '_ {
+    move |error| Rejection::new(Code::BadValue, format!("{}: {error}", path.display()))
+}
