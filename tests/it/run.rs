@@ -197,3 +197,20 @@ async fn who_gives_up_waiting_leaves_the_queue() {
     next.ended().await;
     lab.works(&["wait", "lease/batch/nightly=free", "--timeout", "2s"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_runs_the_command_again_after_an_exit_or_a_loss_until_a_signal() {
+    let lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
+    let file = lab.dir().join("tokens");
+    let script = "echo $LEASEWARD_TOKEN >>$0; case $(wc -l <$0) in 1) exit 0;; 2) exit 3;; esac; exec sleep 600";
+    let mut run = Run::start(&lab, &["--restart"], &["sh", "-c", script, file.to_str().unwrap()]);
+    let tokens =
+        || -> Vec<u64> { std::fs::read_to_string(&file).unwrap_or_default().lines().flat_map(str::parse).collect() };
+    eventually("the third term begins", async || tokens().len() >= 3).await;
+    lab.works(&["lease", "revoke", "batch/nightly"]);
+    eventually("the fourth term begins", async || tokens().len() >= 4).await;
+    run.signal(Signal::TERM);
+    assert_eq!(run.code().await, 143);
+    assert!(tokens().is_sorted_by(|earlier, later| earlier < later));
+    assert_eq!(Run::start(&lab, &["--restart"], &["/nonexistent"]).code().await, 127);
+}

@@ -89,6 +89,10 @@ pub(crate) struct RunArguments {
     /// How long to wait if another client holds the lease.
     #[arg(long, default_value = "0s", value_parser = crate::duration::parse)]
     pub(crate) wait: Duration,
+    /// Wait for the lease without a limit. When the command exits or the lease is lost, hand over and queue again,
+    /// until a signal arrives.
+    #[arg(long, conflicts_with = "wait")]
+    pub(crate) restart: bool,
     /// Time between SIGTERM and SIGKILL when the lease is being lost; at most half of --ttl. Default: a quarter of
     /// --ttl.
     #[arg(long, value_parser = crate::duration::parse)]

@@ -11,12 +11,12 @@ use std::process::ExitCode;
 use std::task::Poll;
 use std::time::Duration;
 
-use leaseward::{Cluster, Error, Lease, LeaseName};
+use leaseward::{Cluster, Error, Lease, LeaseName, LeaseRequest, RestartBackoff};
 use leaseward_node::{BootInstant, GuardOrder, Guarded, fence};
 use leaseward_state::Code;
 use leaseward_state::server::{Certificate, Exit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::Api;
@@ -35,18 +35,20 @@ const NOT_ACQUIRED: u8 = 76;
 /// How long it may take to leave the queue.
 const LEAVES_WITHIN: Duration = Duration::from_secs(3);
 
+/// Delay before `--restart` requests the lease again during an outage.
+const OUTAGE_RETRY: Duration = Duration::from_millis(250);
+
 /// Something of ours went wrong.
 pub(crate) const OWN_ERROR: u8 = 125;
 
 /// Returns the command's exit code, or one of ours.
 pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<ExitCode, Diagnostic> {
-    let own = |error: Diagnostic| error.exit(OWN_ERROR);
     let name = LeaseName::new(arguments.lease.clone())
         .map_err(|error| own(Diagnostic::new(Code::Invalid, error.to_string())))?;
     let unfenced = is_unfenced(arguments.allow_unfenced).map_err(own)?;
     let client = Api::new(target).peer_client().await.map_err(own)?;
     let budget = arguments.grace.unwrap_or(arguments.ttl / 4);
-    if budget * 2 > arguments.ttl {
+    if budget > arguments.ttl / 2 {
         return Err(own(Diagnostic::new(Code::BadValue, "--grace must be at most half of --ttl")
             .hint("lower --grace or raise --ttl: the lease must be renewed before the grace period begins")));
     }
@@ -55,33 +57,82 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
         .map_err(|error| own(error.into()))?
         .ttl(arguments.ttl)
         .stop_budget(budget);
-    let (mut signals, given_up) = (Signals::listen(), CancellationToken::new());
+    let (mut signals, mut backoff) = (Signals::listen(), RestartBackoff::default());
+    loop {
+        let lease = match acquire(request.clone(), &arguments, &mut signals).await? {
+            Acquired::Lease(lease) => lease,
+            Acquired::Interrupted(signal) => return Ok(code(Exit::Signal(signal)).into()),
+        };
+        let (began, given_up) = (Instant::now(), lease.cancelled());
+        let exit = run_term(lease, arguments.command.clone(), unfenced, budget, &mut signals).await?;
+        // A lease that was kept for lack of a proof of death expires only once this process exits.
+        if !arguments.restart || signals.has_received || !given_up.is_cancelled() {
+            return Ok(exit.into());
+        }
+        let pause = backoff.after(began.elapsed());
+        note!("leaseward: the run ended with code {exit}; queueing again in {pause:?}");
+        if let Ok(signal) = timeout(pause, signals.next()).await {
+            return Ok(code(Exit::Signal(signal)).into());
+        }
+    }
+}
+
+fn own(error: Diagnostic) -> Diagnostic {
+    error.exit(OWN_ERROR)
+}
+
+enum Acquired {
+    Lease(Lease),
+    Interrupted(i32),
+}
+
+async fn acquire(
+    request: LeaseRequest,
+    arguments: &RunArguments,
+    signals: &mut Signals,
+) -> Result<Acquired, Diagnostic> {
+    let wait = if arguments.restart { Duration::MAX } else { arguments.wait };
+    if !wait.is_zero() {
+        note!("leaseward: waiting for {} …", arguments.lease);
+    }
+    let given_up = CancellationToken::new();
     let request = request.until_cancelled(given_up.clone());
     let mut acquiring = pin!(async {
-        if arguments.wait.is_zero() {
-            return request.try_acquire().await;
+        loop {
+            match request.clone().acquire_timeout(wait).await {
+                Err(error) if arguments.restart && error.is_retryable() && !given_up.is_cancelled() => {
+                    note!("leaseward: {error}; retrying");
+                    sleep(OUTAGE_RETRY).await;
+                }
+                acquired => return acquired,
+            }
         }
-        note!("leaseward: waiting for {name} …");
-        request.acquire_timeout(arguments.wait).await.map(Some)
     });
     let acquired = tokio::select! {
         acquired = &mut acquiring => acquired,
         signal = signals.next() => {
             given_up.cancel();
-            // It may have come at the same moment.
-            if let Ok(Ok(Some(lease))) = timeout(LEAVES_WITHIN, acquiring).await {
-                lease.release().await.ok();
-            }
-            return Ok(ExitCode::from(code(Exit::Signal(signal))));
+            timeout(LEAVES_WITHIN, acquiring).await.ok();
+            return Ok(Acquired::Interrupted(signal));
         }
     };
-    let lease = match acquired {
-        Ok(Some(lease)) => lease,
-        Ok(None) | Err(Error::NotGranted) => return Err(not_acquired(name.as_str(), arguments.wait)),
-        Err(error) => return Err(own(error.into())),
-    };
-    note!("leaseward: acquired {name}, token {}", lease.token());
-    let order = guard_order(&lease, arguments.command);
+    match acquired {
+        Ok(lease) => Ok(Acquired::Lease(lease)),
+        Err(Error::NotGranted) => Err(not_acquired(&arguments.lease, wait)),
+        Err(error) => Err(own(error.into())),
+    }
+}
+
+/// Runs the command once, and returns its exit code or [`LOST`].
+async fn run_term(
+    lease: Lease,
+    command: Vec<OsString>,
+    unfenced: bool,
+    budget: Duration,
+    signals: &mut Signals,
+) -> Result<u8, Diagnostic> {
+    note!("leaseward: acquired {}, token {}", lease.name(), lease.token());
+    let order = guard_order(&lease, command);
     let spawned = if unfenced { Guarded::spawn_unfenced(order).await } else { Guarded::spawn(order).await };
     let guarded = match spawned {
         Ok(guarded) => guarded,
@@ -98,24 +149,24 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
             return Err(Diagnostic::new(error.code(), text).exit(exit));
         }
     };
-    let outcome = guard(&lease, &guarded, budget, &mut signals).await;
+    let outcome = guard(&lease, &guarded, budget, signals).await;
     match outcome {
         Outcome::Ended(certificate) => {
             lease.release().await.ok();
-            Ok(ExitCode::from(code(certificate.exit)))
+            Ok(code(certificate.exit))
         }
         Outcome::Lost(why) if unfenced => {
             note!("leaseward: error LW0201 {why}; the command may have outlived the lease");
             // Without a proof of death the lease must expire, not be released.
             std::mem::forget(lease);
-            Ok(ExitCode::from(LOST))
+            Ok(LOST)
         }
         Outcome::Lost(why) => {
             note!(
                 "leaseward: error LW0201 {why}; the command was stopped before another client could acquire the \
                  lease"
             );
-            Ok(ExitCode::from(LOST))
+            Ok(LOST)
         }
     }
 }
@@ -134,20 +185,25 @@ fn is_unfenced(allowed: bool) -> Result<bool, Diagnostic> {
 }
 
 /// What asks this program to end: from the first moment on, so that nobody waits for a lease that is not wanted any more.
-struct Signals(Vec<(i32, Signal)>);
+struct Signals {
+    streams: Vec<(i32, Signal)>,
+    has_received: bool,
+}
 
 impl Signals {
     fn listen() -> Self {
         let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::quit(), SignalKind::hangup()];
         let heard = kinds.into_iter().filter(|kind| *kind != SignalKind::hangup() || !hangup_is_ignored());
-        Self(heard.map(|kind| (kind.as_raw_value(), signal(kind).expect("signal handlers can be installed"))).collect())
+        let streams = heard.map(|kind| (kind.as_raw_value(), signal(kind).expect("signal handlers can be installed")));
+        Self { streams: streams.collect(), has_received: false }
     }
 
     /// Returns the next one. Cancel safe.
     async fn next(&mut self) -> i32 {
         poll_fn(|context| {
-            let mut all = self.0.iter_mut();
+            let mut all = self.streams.iter_mut();
             let came = all.find_map(|(number, signal)| signal.poll_recv(context).is_ready().then_some(*number));
+            self.has_received |= came.is_some();
             came.map_or(Poll::Pending, Poll::Ready)
         })
         .await
