@@ -35,6 +35,7 @@ pub use api::Api;
 pub use content::{Backup, Base, Content, ContentError, Ready};
 pub use extract::can_be_tried;
 pub use openapi::document;
+pub use server::embedded::{HttpServer, serve_embedded};
 pub use server::local::serve_local;
 pub use server::{router, serve};
 pub use view::describe::describe;

@@ -2,11 +2,13 @@
 //!
 //! Invariants: connections are bounded in number and in idle time, and every request carries its [`Origin`].
 
+pub(crate) mod embedded;
 pub(crate) mod local;
 mod middleware;
 
 use std::convert::Infallible;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 
 use axum::Router;
@@ -21,6 +23,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use leaseward::CancellationToken;
 use leaseward_raft::limits::IDLE_TIMEOUT;
 use leaseward_raft::net::caller::starts_handshake;
 use leaseward_raft::net::origin::Origin;
@@ -29,27 +32,38 @@ use leaseward_raft::net::transport::Duplex;
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_raft::tls::{Port, Tls};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::debug;
 
 use crate::access::source::Source;
 use crate::api::Api;
-use crate::limits::CONNECTIONS_MAX;
+use crate::limits::{CONNECTIONS_MAX, DRAIN_WITHIN};
 
 /// Serves the API until the future is dropped.
 ///
 /// # Errors
 /// Those of the listener; none in practice, as failed connections are skipped.
-pub fn serve(mut listener: TcpListener, api: Api) -> BoxedFuture<'static, io::Result<()>> {
+pub fn serve(listener: TcpListener, api: Api) -> BoxedFuture<'static, io::Result<()>> {
     Box::pin(async move {
-        let (tls, router, slots) = (api.replica.tls().cloned(), router(api), Slots::new(CONNECTIONS_MAX));
-        loop {
-            let (stream, _) = Listener::accept(&mut listener).await;
-            if let Some(slot) = slots.admit().await {
-                tokio::spawn(connection(stream, slot, router.clone(), tls.clone()));
-            }
-        }
+        serve_until(listener, api, CancellationToken::new()).await;
+        Ok(())
     })
+}
+
+/// Serves until `stop` is cancelled, lets the requests in progress finish, and closes every connection.
+async fn serve_until(mut listener: TcpListener, api: Api, stop: CancellationToken) {
+    let (tls, router, slots) = (api.replica.tls().cloned(), router(api), Slots::new(CONNECTIONS_MAX));
+    let mut connections = JoinSet::new();
+    while let Some((stream, _)) = stop.run_until_cancelled(Listener::accept(&mut listener)).await {
+        while connections.try_join_next().is_some() {}
+        if let Some(slot) = slots.admit().await {
+            connections.spawn(connection(stream, slot, router.clone(), tls.clone(), stop.child_token()));
+        }
+    }
+    drop(listener);
+    timeout(DRAIN_WITHIN, async { while connections.join_next().await.is_some() {} }).await.ok();
+    connections.shutdown().await;
 }
 
 /// Performs the TLS handshake, if the client starts one and this node has a certificate.
@@ -64,7 +78,7 @@ async fn accept(stream: TcpStream, slot: &Slot, tls: Option<Tls>) -> io::Result<
     })
 }
 
-async fn connection(stream: TcpStream, slot: Slot, router: Router, tls: Option<Tls>) {
+async fn connection(stream: TcpStream, slot: Slot, router: Router, tls: Option<Tls>, stop: CancellationToken) {
     let Some(Ok((stream, source))) = slot.run(accept(stream, &slot, tls)).await else { return };
     let router = TowerToHyperService::new(router);
     let service = service_fn(|mut request: Request<Incoming>| {
@@ -78,7 +92,14 @@ async fn connection(stream: TcpStream, slot: Slot, router: Router, tls: Option<T
         };
         async move { Ok::<_, Infallible>(response.await?.map(|body| Body::new(body.map_err(keep)))) }
     });
-    let served = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+    let mut http = pin!(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+    let served = async {
+        if let Some(ended) = stop.run_until_cancelled(http.as_mut()).await {
+            return ended;
+        }
+        http.as_mut().graceful_shutdown();
+        http.await
+    };
     if let Some(Err(error)) = slot.run(served).await {
         debug!(%error, "an API connection failed");
     }

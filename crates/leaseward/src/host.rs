@@ -1,0 +1,184 @@
+//! Runs the agent inside a host program.
+//!
+//! The agent needs two helper processes: a shim for each server, and a template renderer. The host's own executable
+//! serves as both if `main` begins with [`run_helper`]:
+//!
+//! ```no_run
+//! use std::process::ExitCode;
+//!
+//! fn main() -> Result<ExitCode, leaseward::BoxError> {
+//!     if let Some(code) = leaseward::host::run_helper() {
+//!         return Ok(code);
+//!     }
+//!     tokio::runtime::Runtime::new()?.block_on(async {
+//!         let cluster = leaseward::Cluster::connect_member("10.0.0.11:7421", "/var/lib/myapp/tls").await?;
+//!         let agent = cluster.agent(leaseward::host::agent_config("m1", "/var/lib/myapp/agent")?).await?;
+//!         tokio::signal::ctrl_c().await?;
+//!         agent.stop().await?;
+//!         Ok(ExitCode::SUCCESS)
+//!     })
+//! }
+//! ```
+//!
+//! Alternatively, install the `leaseward` binary of the same release and pass its path to [`AgentConfig::new`].
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use leaseward_raft::net::connector::Connector;
+use leaseward_raft::tls::{Tls, TlsFiles};
+use leaseward_state::{Code, MachineName};
+use leaseward_sync::member::template::{self, Filler};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::Cluster;
+use crate::agent::{Agent, AgentConfig, AgentHandle};
+use crate::background::Background;
+use crate::client::{Client, enrolment};
+use crate::error::{Error, Result};
+
+const SHIM: &str = "--leaseward-shim";
+const RENDERER: &str = "--leaseward-render";
+
+/// Whether this executable acts as a helper. Otherwise, starting one would run the host program again.
+static RUNS_HELPERS: AtomicBool = AtomicBool::new(false);
+
+/// Runs a helper if this process was started as one, and returns the code with which `main` must exit. Otherwise
+/// returns `None` at once.
+///
+/// Call it before any thread starts, and so not under `#[tokio::main]`: a shim must have only one thread.
+#[must_use = "`main` must exit with this code"]
+pub fn run_helper() -> Option<ExitCode> {
+    let mut arguments = std::env::args_os().skip(1);
+    match arguments.next() {
+        Some(first) if first == SHIM => Some(leaseward_node::shim::main(arguments.collect::<Vec<_>>())),
+        Some(first) if first == RENDERER => Some(template::main()),
+        _ => {
+            RUNS_HELPERS.store(tokio::runtime::Handle::try_current().is_err(), Ordering::Relaxed);
+            None
+        }
+    }
+}
+
+pub(crate) fn filler() -> Option<Filler> {
+    RUNS_HELPERS.load(Ordering::Relaxed).then(|| Filler { arguments: vec![RENDERER.into()], ..Filler::this_program() })
+}
+
+/// Returns the default settings of an agent whose helpers are this executable.
+///
+/// # Errors
+/// [`Error::Name`] for an invalid machine name. `LW0104` unless [`run_helper`] was called outside a Tokio runtime.
+pub fn agent_config(machine: &str, data: impl Into<PathBuf>) -> Result<AgentConfig> {
+    let why = "call `leaseward::host::run_helper` at the start of `main`, before the Tokio runtime is built";
+    let filler = filler().ok_or_else(|| refused(Code::BadValue, why))?;
+    let exe = std::env::current_exe().unwrap_or_else(|_| filler.exe.clone());
+    let config = AgentConfig::new(MachineName::new(machine)?, data, exe);
+    Ok(AgentConfig { shim_arguments: vec![SHIM.into()], filler: Some(filler), ..config })
+}
+
+fn refused(code: Code, why: &str) -> Error {
+    Error::Start { code: code.into(), why: format!("cannot run the agent: {why}") }
+}
+
+impl Cluster {
+    /// Connects over TLS as an enrolled machine, in order to run its [agent](Cluster::agent). `tls_dir` is as for
+    /// [`Builder::tls`](crate::Builder::tls). A member's certificate permits nothing else.
+    ///
+    /// # Errors
+    /// As [`Cluster::connect_tls`], and if the directory has no valid certificate.
+    pub async fn connect_member(addresses: &str, tls_dir: impl Into<PathBuf>) -> Result<Self> {
+        let tls = Tls::open(TlsFiles::in_dir(tls_dir.into()), false)?;
+        tls.enrolled()?;
+        let addresses = addresses.split(',').map(|address| address.trim().to_owned()).collect();
+        let client = Client::with_connector(addresses, Connector::Machine(tls));
+        client.learn().await?;
+        Ok(Self::with_client(client))
+    }
+
+    /// Runs an agent in the background: this machine then runs servers and syncs config sets, and its certificate is
+    /// renewed. Get `config` from [`agent_config`].
+    ///
+    /// # Errors
+    /// As [`Agent::open`]. `LW0403` if the handle uses an access token or another member's certificate, and `LW0104` if
+    /// [`AgentConfig::shim_exe`] does not exist.
+    pub async fn agent(&self, mut config: AgentConfig) -> Result<RunningAgent> {
+        let client = self.client().another();
+        let tls = if self.voter().is_some() { None } else { member_credentials(&client, &config.machine)? };
+        if config.shim_exe.is_absolute() && !config.shim_exe.is_file() {
+            let why = format!("{} does not exist: install it, or use `host::agent_config`", config.shim_exe.display());
+            return Err(refused(Code::BadValue, &why));
+        }
+        if config.filler.is_none() && config.shim_arguments == ["shim"] {
+            // The `leaseward` binary. In this process, a template could exhaust the host's memory.
+            config.filler = Some(Filler { exe: config.shim_exe.clone(), ..Filler::this_program() });
+        }
+        config.blobs = config.blobs.or_else(|| self.voter().map(|voter| voter.content().arrivals().clone()));
+        let (agent, adopted) = Agent::open(config, client.clone()).await?;
+        let (handle, exit) = (agent.handle(), CancellationToken::new());
+        let task = Background::spawn(self.client(), |stop| {
+            let (handle, exit) = (handle.clone(), exit.clone());
+            async move {
+                let _renewal =
+                    tls.map(|tls| AbortOnDropHandle::new(tokio::spawn(enrolment::keep_current(client, tls))));
+                let hand_over = async {
+                    stop.cancelled().await;
+                    let outcome = if exit.is_cancelled() { Ok(()) } else { handle.hand_over().await };
+                    exit.cancel();
+                    outcome
+                };
+                tokio::join!(agent.run(adopted, exit.clone()), hand_over).1
+            }
+        });
+        Ok(RunningAgent { handle, exit, task })
+    }
+}
+
+/// Refuses credentials with which the agent would only retry for ever.
+fn member_credentials(client: &Client, machine: &MachineName) -> Result<Option<Tls>> {
+    let why = match client.connector() {
+        Connector::Program(..) => "an access token cannot act as a machine: use `Cluster::connect_member`".to_owned(),
+        Connector::Machine(tls) | Connector::Migrating(_, tls) => match tls.credentials() {
+            Some(own) if own.certificate.subject.name != *machine => {
+                format!("the certificate is for {}, not {machine}: use that name", own.certificate.subject.name)
+            }
+            _ => return Ok(Some(tls.clone())),
+        },
+        _ => return Ok(None),
+    };
+    Err(refused(Code::PermissionDenied, &why))
+}
+
+/// An agent from [`Cluster::agent`]. Dropping it, or shutting the cluster handle down, acts as [`RunningAgent::stop`].
+/// A shutdown waits only 5 s for that, so call `stop` first if servers need longer.
+#[must_use = "an agent stops when it is dropped"]
+#[derive(Debug)]
+pub struct RunningAgent {
+    handle: AgentHandle,
+    exit: CancellationToken,
+    task: Background,
+}
+
+impl RunningAgent {
+    /// Returns a handle for health checks.
+    #[must_use]
+    pub fn handle(&self) -> &AgentHandle {
+        &self.handle
+    }
+
+    /// Stops the servers gracefully, hands them over to other machines, and stops the agent. Cancel safe.
+    ///
+    /// # Errors
+    /// As [`AgentHandle::hand_over`].
+    pub async fn stop(self) -> Result<()> {
+        self.task.stop().await
+    }
+
+    /// Stops only the agent, for a restart of the host. An agent that starts within the TTL adopts the servers;
+    /// otherwise their shims stop them. Cancel safe.
+    pub async fn detach(self) {
+        self.exit.cancel();
+        self.task.stop().await.ok();
+    }
+}

@@ -1,0 +1,293 @@
+//! Publishes config versions from a program, by the rules in `leaseward_sync::publication`.
+//!
+//! Invariant: a change to one file is committed only on the version that it was applied to, so it undoes no other.
+
+mod transfer;
+
+use std::collections::BTreeMap;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse, SetView};
+use leaseward_raft::runtime::random;
+use leaseward_state::command::PublishSet;
+use leaseward_state::config::spec::SetSpec;
+use leaseward_state::config::{Manifest, ManifestNode};
+use leaseward_state::{Code, Command, Refusal, Reply, SetName};
+use leaseward_sync::format::manifest;
+use leaseward_sync::format::secret::Key;
+use leaseward_sync::patterns::Patterns;
+use leaseward_sync::publication::Rejection;
+use leaseward_sync::publication::edit::{NewContent, TreeEdit};
+use leaseward_sync::publication::encrypt::{TreeEncryptor, check_key, has_other_key, refuse_sealed, sealed_once};
+use leaseward_sync::{Scanned, digest_of, scan_some};
+
+use self::transfer::{Upload, blocking, download};
+use crate::client::Client;
+use crate::client::negotiate::{Negotiator, unexpected};
+use crate::error::{Error, Result};
+use crate::limits::{EDIT_TRIES, PUBLISH_STEP_WITHIN, UPLOAD_TRIES, WRITE_WITHIN};
+
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        Self::Config { code: rejection.code, why: rejection.what }
+    }
+}
+
+impl From<leaseward_sync::Error> for Error {
+    fn from(error: leaseward_sync::Error) -> Self {
+        Rejection::from(error).into()
+    }
+}
+
+/// The options for publishing a version, from [`Cluster::publish`](crate::Cluster::publish).
+///
+/// A publish returns the version number once a quorum has the content. It does not wait for members to apply it. After
+/// [`Error::Unknown`], or if the future is dropped, the version may still be committed.
+#[must_use = "nothing is published until `file`, `remove` or `directory` is awaited"]
+#[derive(Clone)]
+pub struct PublishRequest {
+    client: Client,
+    set: SetName,
+    author: String,
+    message: String,
+    if_version: Option<u64>,
+    key: Option<Key>,
+    mode: Option<u32>,
+    allows_empty: bool,
+}
+
+impl PublishRequest {
+    pub(crate) fn new(client: &Client, set: SetName, author: String) -> Self {
+        // Uploads must not delay the program's renewals.
+        let client = client.another();
+        Self {
+            client,
+            set,
+            author,
+            message: String::new(),
+            if_version: None,
+            key: None,
+            mode: None,
+            allows_empty: false,
+        }
+    }
+
+    /// Sets the message in `leaseward config history`.
+    pub fn message(self, message: impl Into<String>) -> Self {
+        Self { message: message.into(), ..self }
+    }
+
+    /// Publishes only if the newest version is `version`; 0 means that the set has none.
+    pub fn if_version(self, version: u64) -> Self {
+        Self { if_version: Some(version), ..self }
+    }
+
+    /// Encrypts the files in this process. Required if, and only if, the set's policy names a key.
+    pub fn key(self, key: Key) -> Self {
+        Self { key: Some(key), ..self }
+    }
+
+    /// Sets the mode for [`PublishRequest::file`], such as `0o600`. Default: the file's current mode, or `0o644`.
+    pub fn mode(self, mode: u32) -> Self {
+        Self { mode: Some(mode), ..self }
+    }
+
+    /// Lets [`PublishRequest::directory`] replace a version that has files with one that has none, or only ignored
+    /// ones. That is refused by default, because an unmounted directory looks the same.
+    pub fn allow_empty(self) -> Self {
+        Self { allows_empty: true, ..self }
+    }
+
+    /// Adds or replaces one file and keeps the others, like `leaseward config put`. Creates the set if necessary.
+    ///
+    /// # Errors
+    /// - [`Error::Config`] for an invalid path, mode or key.
+    /// - [`Error::Refused`] if [`PublishRequest::if_version`] does not match, or a quota is exceeded.
+    /// - `LW0403` without the role `publisher:SET`, and `LW0107` if no node supports feature level 19.
+    /// - Otherwise as [`Client::write`].
+    pub async fn file(self, path: &str, content: impl Into<Vec<u8>>) -> Result<u64> {
+        self.edit(path, Some(content.into())).await
+    }
+
+    /// Removes one file or directory and keeps the others. It needs no key.
+    ///
+    /// # Errors
+    /// As [`PublishRequest::file`], and `LW0404` if the path does not exist.
+    pub async fn remove(self, path: &str) -> Result<u64> {
+        self.edit(path, None).await
+    }
+
+    /// Replaces all files with those of a directory, like `leaseward config publish`. Uploads only new chunks. With a
+    /// key, an encrypted copy is kept in [`std::env::temp_dir`] meanwhile.
+    ///
+    /// # Errors
+    /// As [`PublishRequest::file`], and [`Error::Config`] if the directory is unreadable, is empty, changes meanwhile,
+    /// or has an entry that a set cannot hold.
+    pub async fn directory(self, from: impl AsRef<Path>) -> Result<u64> {
+        let (head, from) = (self.head().await?, from.as_ref());
+        check_key(self.set.as_str(), head.spec.key.as_deref(), self.key.as_ref())?;
+        let (this, dir, spec) = (self.clone(), from.to_owned(), Arc::clone(&head.spec));
+        let (scanned, _encrypted) = blocking(move || this.scan(&dir, &spec)).await?;
+
+        let new = count_files(scanned.manifest(), &head.spec);
+        if !self.allows_empty && new.synced == 0 {
+            let old = count_files(&self.tree(&head).await?, &head.spec);
+            let lost = if new.all == 0 { old.all } else { old.synced };
+            if lost > 0 {
+                let why = format!(
+                    "{} has no files to sync, so members of config/{} would lose {lost} files: check the path, or \
+                     call `allow_empty`",
+                    from.display(),
+                    self.set
+                );
+                return Err(Error::Config { code: Code::BadValue.as_str(), why });
+            }
+        }
+        let manifest = scanned.spelled().name();
+        let blobs = BTreeMap::from([(manifest, scanned.spelled().text().to_vec())]);
+        self.commit(Upload { manifest, blobs, scanned: Some(scanned) }, self.if_version).await
+    }
+
+    fn scan(&self, from: &Path, spec: &SetSpec) -> Result<(Scanned, Option<TempDir>)> {
+        let Some(key) = &self.key else {
+            let scanned = scan_some(from, spec.xattrs, &|_| true)?;
+            refuse_sealed(self.set.as_str(), from, scanned.manifest())?;
+            return Ok((scanned, None));
+        };
+        let temp = TempDir::create()?;
+        let tree = temp.0.join("tree");
+        TreeEncryptor::new(key, spec.xattrs, spec.overlays).directory(from, &tree, "")?;
+        Ok((scan_some(&tree, spec.xattrs, &|_| true)?, Some(temp)))
+    }
+
+    async fn edit(&self, path: &str, content: Option<Vec<u8>>) -> Result<u64> {
+        for _ in 1..EDIT_TRIES {
+            match self.edit_once(path, content.clone()).await {
+                Err(Error::Refused(Refusal::Version { .. })) if self.if_version.is_none() => {}
+                done => return done,
+            }
+        }
+        self.edit_once(path, content).await
+    }
+
+    async fn edit_once(&self, path: &str, content: Option<Vec<u8>>) -> Result<u64> {
+        let head = self.head().await?;
+        let current = head.version.map_or(0, |version| version.number);
+        if let Some(expected) = self.if_version.filter(|expected| *expected != current) {
+            return Err(
+                Refusal::Version { kind: "config".into(), name: self.set.to_string(), expected, current }.into()
+            );
+        }
+        let base = self.tree(&head).await?;
+        if content.is_some() {
+            check_key(self.set.as_str(), head.spec.key.as_deref(), self.key.as_ref())?;
+            self.refuse_mixed_keys(&base, path).await?;
+        }
+        let (this, path) = (self.clone(), path.to_owned());
+        let upload = blocking(move || {
+            let mut edit = TreeEdit::new(&this.set, head.spec.key.as_deref(), &base);
+            match (content, &this.key) {
+                (None, _) => edit.remove(&path)?,
+                (Some(bytes), None) => edit.put(&path, NewContent::Bytes(bytes), this.mode)?,
+                (Some(bytes), Some(key)) => {
+                    edit.put(&path, NewContent::Bytes(sealed_once(key, &path, bytes)?), this.mode)?
+                }
+            }
+            let (encoded, chunks) = edit.finish()?;
+            let manifest = digest_of(&encoded);
+            let blobs = chunks.into_iter().chain([encoded]).map(|blob| (digest_of(&blob), blob)).collect();
+            Ok(Upload { manifest, blobs, scanned: None })
+        });
+        self.commit(upload.await?, Some(current)).await
+    }
+
+    /// All files of a version have the same key, so it is enough to check the smallest one that stays.
+    async fn refuse_mixed_keys(&self, base: &Manifest, replaced: &str) -> Result<()> {
+        let Some(key) = &self.key else { return Ok(()) };
+        let others = base.entries.iter().filter_map(|entry| match &entry.node {
+            ManifestNode::File { size, chunks, .. } if entry.path != replaced => Some((*size, &entry.path, chunks)),
+            _ => None,
+        });
+        let Some((_, path, chunks)) = others.min_by_key(|(size, ..)| *size) else { return Ok(()) };
+        let mut bytes = Vec::new();
+        for chunk in chunks {
+            bytes.extend(download(&self.client, chunk.digest).await?);
+        }
+        if has_other_key(key, path, bytes) {
+            let why = format!("{path} of config/{} has another key: publish the whole directory instead", self.set);
+            return Err(Error::Config { code: Code::Invalid.as_str(), why });
+        }
+        Ok(())
+    }
+
+    async fn head(&self) -> Result<SetView> {
+        match Negotiator::default().ask(&self.client, &RpcRequest::SetHead(self.set.clone()), WRITE_WITHIN).await {
+            Ok(RpcResponse::Set(view)) => Ok(view),
+            Ok(other) => Err(unexpected(&other)),
+            Err(Error::Failed { code, why }) => {
+                Err(Error::Failed { code, why: format!("cannot publish config/{}: {why}", self.set) })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn tree(&self, head: &SetView) -> Result<Manifest> {
+        let Some(version) = head.version else { return Ok(Manifest::default()) };
+        let encoded = download(&self.client, version.manifest).await?;
+        blocking(move || Ok(manifest::decode(&encoded)?)).await
+    }
+
+    async fn commit(&self, upload: Upload, parent: Option<u64>) -> Result<u64> {
+        // The voter validates the version, and fills in its size.
+        let set =
+            PublishSet { set: self.set.clone(), parent, manifest: upload.manifest, files: 0, bytes: 0, delta: None };
+        let command = Command::Publish { sets: vec![set], author: self.author.clone(), message: self.message.clone() };
+        let (upload, mut tries) = (Arc::new(upload), 1);
+        loop {
+            upload.send(&self.client).await?;
+            match self.client.write_within(command.clone(), PUBLISH_STEP_WITHIN).await.map(|done| done.reply) {
+                Ok(Reply::Versions(versions)) if versions.len() == 1 => return Ok(versions[0].1),
+                Ok(other) => return Err(unexpected(&other)),
+                Err(error) if error.code() == Code::ContentMissing && tries < UPLOAD_TRIES => tries += 1,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+struct FileCount {
+    all: usize,
+    /// Those that do not match the policy's `ignore`.
+    synced: usize,
+}
+
+fn count_files(tree: &Manifest, spec: &SetSpec) -> FileCount {
+    let ignore = Patterns::new(&spec.ignore).unwrap_or_default();
+    let files = tree.entries.iter().filter(|entry| !matches!(entry.node, ManifestNode::Directory { .. }));
+    FileCount { all: files.clone().count(), synced: files.filter(|entry| !ignore.ignores(&entry.path)).count() }
+}
+
+/// A private directory that is removed when dropped.
+struct TempDir(PathBuf);
+
+impl TempDir {
+    fn create() -> Result<Self> {
+        let path = std::env::temp_dir().join(format!("leaseward-{:032x}", random::unique()));
+        match DirBuilder::new().mode(0o700).create(&path) {
+            Ok(()) => Ok(Self(path)),
+            Err(error) => Err(Error::Config {
+                code: Code::Io.as_str(),
+                why: format!("cannot create {}: {error}", path.display()),
+            }),
+        }
+    }
+}
+
+impl Drop for TempDir {
+    fn drop(&mut self) {
+        std::fs::remove_dir_all(&self.0).ok();
+    }
+}
