@@ -1,0 +1,113 @@
+//! Singletons hand over in every way that a term can end, and never overlap.
+
+use std::future::pending;
+use std::time::Duration;
+
+use leaseward::{BoxError, Lease, Singleton};
+use leaseward_tests::relay::{Link, Who};
+use tokio::sync::{mpsc, oneshot};
+
+use super::acquire::relayed;
+use super::{HOUR, embedded, soon, until_queued};
+
+#[derive(Debug, Clone, Copy)]
+enum Action {
+    Return,
+    Fail,
+    Panic,
+    Hang,
+    DropAndHang,
+    ReleaseAndHang,
+}
+
+/// A term as the test sees it.
+struct Term {
+    act: oneshot::Sender<Action>,
+    /// Closed once `run` has ended.
+    running: oneshot::Sender<()>,
+}
+
+struct Puppet(mpsc::Sender<Term>);
+
+fn puppet() -> (Puppet, mpsc::Receiver<Term>) {
+    let (began, terms) = mpsc::channel(8);
+    (Puppet(began), terms)
+}
+
+impl Singleton for Puppet {
+    async fn run(&self, term: Lease) -> Result<(), BoxError> {
+        let ((act, action), (running, _running)) = (oneshot::channel(), oneshot::channel());
+        self.0.send(Term { act, running }).await?;
+        match term.hold(action).await?? {
+            Action::Return => return Ok(()),
+            Action::Fail => return Err("expected failure".into()),
+            Action::Panic => panic!("expected panic"),
+            Action::Hang => {}
+            Action::DropAndHang => drop(term),
+            Action::ReleaseAndHang => term.release().await?,
+        }
+        pending().await
+    }
+}
+
+#[tokio::test]
+async fn term_that_ends_by_itself_hands_over_and_queues_again() {
+    let (_dir, cluster) = embedded().await;
+    let request = cluster.lease("job").unwrap().ttl(HOUR).stop_budget(Duration::from_millis(300));
+    let (singleton, mut terms) = puppet();
+    let handle = request.clone().singleton(singleton);
+    for action in [Action::Return, Action::Fail, Action::Panic, Action::ReleaseAndHang] {
+        let term = soon(terms.recv()).await.unwrap();
+        let next = tokio::spawn(request.clone().acquire());
+        until_queued(&cluster, 1).await;
+        term.act.send(action).unwrap();
+        let _next = soon(next).await.unwrap().unwrap();
+        assert!(term.running.is_closed(), "{action:?}");
+    }
+    soon(handle.stop()).await.unwrap();
+}
+
+#[tokio::test]
+async fn stop_aborts_a_task_that_hangs_and_only_then_releases() {
+    let (_dir, cluster) = embedded().await;
+    let request = cluster.lease("job").unwrap().ttl(HOUR).stop_budget(Duration::from_millis(300));
+    let (singleton, mut terms) = puppet();
+    let handle = request.clone().singleton(singleton);
+    let term = soon(terms.recv()).await.unwrap();
+    term.act.send(Action::DropAndHang).unwrap();
+    let standby = request.clone().singleton(puppet().0);
+    until_queued(&cluster, 1).await;
+    standby.stop().await.unwrap();
+    until_queued(&cluster, 0).await;
+    drop(handle);
+    let _next = soon(request.acquire()).await.unwrap();
+    assert!(term.running.is_closed());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitioned_task_ends_before_the_next_grant_and_returns_later() {
+    let (_dir, cluster) = embedded().await;
+    let ((relay, remote), (singleton, mut terms)) = (relayed(&cluster).await, puppet());
+    let _handle = remote.singleton("job", singleton);
+    let term = soon(terms.recv()).await.unwrap();
+    term.act.send(Action::Hang).unwrap();
+    relay.set(Who::Client, Link::Broken);
+    let next = soon(cluster.lease("job").unwrap().acquire()).await.unwrap();
+    assert!(term.running.is_closed());
+    relay.set(Who::Client, Link::Open);
+    drop(next);
+    soon(terms.recv()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shutdown_and_invalid_requests_end_a_singleton() {
+    let (_dir, cluster) = embedded().await;
+    let ((_relay, remote), (singleton, mut terms)) = (relayed(&cluster).await, puppet());
+    assert_eq!(soon(remote.singleton("", puppet().0).ended()).await.unwrap_err().code(), "LW0101");
+    let handle = remote.lease("job").unwrap().ttl(HOUR).singleton(singleton);
+    let term = soon(terms.recv()).await.unwrap();
+    remote.shutdown().await;
+    assert!(term.running.is_closed());
+    assert_eq!(cluster.holder("job").await.unwrap(), None);
+    soon(handle.ended()).await.unwrap();
+}
