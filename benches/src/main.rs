@@ -12,6 +12,7 @@ mod load;
 mod members;
 mod outage;
 mod publish;
+mod singleton;
 mod soak;
 mod sync;
 mod tls;
@@ -30,6 +31,7 @@ const ALL: &[(&str, Bench)] = &[
     ("acquire-rate", |runtime| runtime.block_on(leases::acquire_rate())),
     ("renewal-rate", |runtime| runtime.block_on(leases::renewal_rate())),
     ("expiry-overshoot", |runtime| runtime.block_on(leases::expiry_overshoot())),
+    ("singleton-hand-over", |runtime| runtime.block_on(singleton::hand_over())),
     ("leader-kill", |runtime| runtime.block_on(outage::leader_kill())),
     ("publish-to-applied", |runtime| runtime.block_on(publish::publish_to_applied())),
 ];

@@ -30,6 +30,8 @@ mod hosts;
 mod idle;
 mod lease_loss;
 mod leases;
+mod library;
+mod lifecycle;
 mod links;
 mod local_users;
 mod logs;

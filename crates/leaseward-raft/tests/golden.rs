@@ -262,7 +262,8 @@ fn the_wire() {
         RpcRequest::GetFrames(_), RpcRequest::PutFrames(_), RpcRequest::Delta { .. }, RpcRequest::Set { .. },
         RpcRequest::Drained { .. }, RpcRequest::PutDelta(_), RpcRequest::Full, RpcRequest::Digest(_),
         RpcRequest::Authenticate(_), RpcRequest::Enrol(_), RpcRequest::CheckIn { .. }, RpcRequest::AuthorityKey(_),
-        RpcRequest::PlaintextCallers, RpcRequest::Announce { .. });
+        RpcRequest::PlaintextCallers, RpcRequest::Announce { .. }, RpcRequest::Lease { .. }, RpcRequest::AwaitGrant(_),
+        RpcRequest::SetHead(_));
     check_enum!("answer", samples::tls::all_answers(), RpcResponse:
         RpcResponse::Appended(_), RpcResponse::Voted { .. }, RpcResponse::Yes(_), RpcResponse::Recalled { .. },
         RpcResponse::SnapshotAt(_), RpcResponse::Done, RpcResponse::SnapshotInstalled { .. }, RpcResponse::Proposed(_),
@@ -270,7 +271,8 @@ fn the_wire() {
         RpcResponse::Status(_), RpcResponse::Missing(_), RpcResponse::Blob(_), RpcResponse::Failed { .. },
         RpcResponse::Question(_), RpcResponse::Told(_), RpcResponse::Frames { .. }, RpcResponse::Delta(_),
         RpcResponse::Set(_), RpcResponse::Digest(_),
-        RpcResponse::Issued(_), RpcResponse::AuthorityKey(_), RpcResponse::PlaintextCallers(_), RpcResponse::Address(_));
+        RpcResponse::Issued(_), RpcResponse::AuthorityKey(_), RpcResponse::PlaintextCallers(_), RpcResponse::Address(_),
+        RpcResponse::Lease(_));
     check_enum!("about", samples::about(), AgentQueryKind:
         AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. },
         AgentQueryKind::Act(_));

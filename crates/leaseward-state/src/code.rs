@@ -230,6 +230,10 @@ codes! {
     TargetExists = "LW0616",
     /// Replica has diverged.
     Diverged = "LW0617",
+    /// The cluster handle was shut down.
+    ShutDown = "LW0630",
+    /// The node stopped after a fatal error.
+    NodeFailed = "LW0631",
     /// Malformed or unexpected message.
     MalformedMessage = "LW0701",
     /// Peer message too large.

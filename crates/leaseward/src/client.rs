@@ -11,9 +11,11 @@ pub mod clock;
 pub(crate) mod cluster_id;
 pub(crate) mod connect;
 pub mod enrolment;
+pub(crate) mod holder;
 pub mod keepalive;
 pub mod lease;
 pub(crate) mod lifecycle;
+pub(crate) mod negotiate;
 
 use std::any::Any;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -54,6 +56,8 @@ struct Shared {
     connection: AsyncMutex<Option<Connection>>,
     instance: u128,
     sequence: AtomicU64,
+    /// Bounds the long polls of waiters on this connection.
+    grant_polls: tokio::sync::Semaphore,
     known: ClusterPin,
     lifecycle: Arc<Lifecycle>,
     /// The voter inside this program that it asks, if there is one: it lives as long as somebody asks.
@@ -86,6 +90,7 @@ impl Client {
             connection: AsyncMutex::new(None),
             instance: random::unique(),
             sequence: AtomicU64::new(1),
+            grant_polls: tokio::sync::Semaphore::new(crate::limits::GRANT_POLLS_MAX),
             known,
             lifecycle,
             keeps: OnceLock::new(),
@@ -137,6 +142,10 @@ impl Client {
     /// guards are dropped before it releases sessions and stops the node.
     pub(crate) fn work_guard(&self) -> WorkGuard {
         WorkGuard { _token: self.shared.lifecycle.work.token() }
+    }
+
+    pub(crate) fn connector(&self) -> &Connector {
+        &self.shared.connector
     }
 
     /// Returns the known peer addresses.
@@ -276,7 +285,7 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`] or [`Error::Unknown`] on timeout; [`Error::Failed`] if a node rejects the request.
     pub async fn ask(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse> {
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + within.min(crate::limits::TIMEOUT_MAX);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let answer = match timeout(left, self.ask_in_turn(ask, left.min(ATTEMPT.max(within / 4)))).await {
@@ -321,10 +330,16 @@ impl Client {
     /// # Errors
     /// As [`Client::write`].
     pub async fn write_within(&self, command: Command, within: Duration) -> Result<Committed> {
-        let key =
-            RequestKey { client: self.shared.instance, sequence: self.shared.sequence.fetch_add(1, Ordering::Relaxed) };
+        self.write_keyed(self.next_key(), command, within).await
+    }
+
+    fn next_key(&self) -> RequestKey {
+        RequestKey { client: self.shared.instance, sequence: self.shared.sequence.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    async fn write_keyed(&self, key: RequestKey, command: Command, within: Duration) -> Result<Committed> {
         let ask = RpcRequest::Propose(Request { key: Some(key), named: false, command });
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + within.min(crate::limits::TIMEOUT_MAX);
         let mut maybe_applied = false;
         let mut nothing_done = Error::Unavailable("no leader".into());
         loop {

@@ -18,6 +18,7 @@ use crate::client::Client;
 use crate::config_watch::ConfigWatch;
 use crate::error::{Error, Result};
 use crate::voter::embedded::EmbeddedNode;
+use crate::{Holder, HolderWatch, PublishRequest, SetName, Singleton, SingletonHandle};
 
 pub use self::builder::Builder;
 pub use self::nodes::Node;
@@ -93,6 +94,44 @@ impl Cluster {
     /// [`Error::Name`] if `name` is not a valid lease name.
     pub fn lease(&self, name: impl Into<String>) -> Result<LeaseRequest> {
         Ok(LeaseRequest::new(self.client.clone(), LeaseName::new(name)?, self.name.clone()))
+    }
+
+    /// Returns the holder of a lease, or `None` if it is free or in its lock delay. The read is linearizable. Cancel
+    /// safe.
+    ///
+    /// # Errors
+    /// [`Error::Name`] for an invalid name, `LW0107` if no node supports feature level 19, or as [`Client::ask`].
+    pub async fn holder(&self, lease: &str) -> Result<Option<Holder>> {
+        Holder::read(&self.client, LeaseName::new(lease)?).await
+    }
+
+    /// Reads the holder of a lease, and watches it for changes. Cancel safe.
+    ///
+    /// # Errors
+    /// As [`Cluster::holder`].
+    pub async fn watch_holder(&self, lease: &str) -> Result<HolderWatch> {
+        HolderWatch::start(&self.client, LeaseName::new(lease)?).await
+    }
+
+    /// Runs `singleton` whenever this program holds the lease `name`. [`LeaseRequest::singleton`] also takes a TTL and
+    /// the other options. [`SingletonHandle::ended`] reports an invalid name.
+    ///
+    /// # Panics
+    /// If called outside a Tokio runtime.
+    pub fn singleton(&self, name: impl Into<String>, singleton: impl Singleton) -> SingletonHandle {
+        SingletonHandle::start(&self.client, self.lease(name), singleton)
+    }
+
+    /// Builds a request to publish a version of the config set `set`.
+    ///
+    /// # Errors
+    /// [`Error::Name`] if `set` is not a valid set name.
+    pub fn publish(&self, set: &str) -> Result<PublishRequest> {
+        Ok(PublishRequest::new(&self.client, SetName::new(set)?, self.name.clone()))
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
     }
 
     /// Loads `file` from the config set `set`, parses it as `T`, and watches it for changes. The extension selects the

@@ -97,24 +97,41 @@
 //! | Look up a timeout or size limit | [`limits`] |
 
 pub mod agent;
+mod background;
 pub mod client;
 pub mod cluster;
 pub mod config_watch;
 mod content;
 mod error;
+pub mod host;
 pub mod limits;
+mod publish;
 pub mod remote;
+mod set_sync;
+mod singleton;
+pub mod testing;
+pub mod types;
 pub mod voter;
 
 pub use agent::{Agent, AgentConfig};
+#[doc(hidden)]
+pub use background::Background;
+pub use client::holder::{Holder, HolderWatch};
 pub use client::lease::Lease;
-pub use cluster::{Builder, Cluster, LeaseRequest};
+pub use cluster::{Builder, Cluster, LeaseRequest, Node};
 pub use config_watch::{ConfigVersion, ConfigWatch};
 #[doc(hidden)]
 pub use content::PreparedVersion as Ready;
 pub use content::{Arrivals, PreparedVersion, QuorumContent};
 pub use error::{Error, LeaseLost, LostReason, Result};
+pub use leaseward_state::access::Role;
 pub use leaseward_state::{Code, FencingToken, LeaseName, MachineName, ServerName, SetName};
+pub use publish::PublishRequest;
+pub use set_sync::{SetSync, SyncRequest};
+#[doc(hidden)]
+pub use singleton::RestartBackoff;
+pub use singleton::{BoxError, Singleton, SingletonHandle};
+pub use tokio_util::sync::CancellationToken;
 
 // Released paths of modules that live elsewhere.
 #[doc(hidden)]

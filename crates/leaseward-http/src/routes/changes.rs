@@ -9,11 +9,12 @@ use axum::Json;
 use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::response::Response;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use leaseward_state::config::{Chunk, Manifest, ManifestEntry, ManifestNode, check_path};
+use leaseward_state::config::{Chunk, Manifest, ManifestEntry, ManifestNode};
 use leaseward_state::{Code, SetName};
-use leaseward_sync::format::secret::is_sealed;
-use leaseward_sync::format::{frame, manifest as codec};
-use leaseward_sync::{digest_of, pieces};
+use leaseward_sync::digest_of;
+use leaseward_sync::format::frame;
+use leaseward_sync::publication::Rejection;
+use leaseward_sync::publication::edit::{NewContent, TreeEdit, bad_mode};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -27,7 +28,7 @@ use crate::model::{ChangeFiles, ConfigDiff, ConfigVersion, FileChange, FileDiff,
 use crate::problem;
 use crate::response::{At, Fault};
 use crate::routes::configs::find;
-use crate::routes::publish::{again, commit, content, digest, manifest, plain};
+use crate::routes::publish::{again, commit, content, digest, manifest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     let change = OpenApiRouter::new().routes(routes!(change)).layer(DefaultBodyLimit::max(BLOB_BYTES_MAX));
@@ -75,14 +76,9 @@ async fn change(
         Some(newest) => manifest(&api, newest.manifest).await?,
         None => Arc::default(),
     };
-    let mut xattrs = tree.xattrs.clone();
-    let mut files: BTreeMap<String, ManifestNode> =
-        tree.entries.iter().cloned().map(|entry| (entry.path, entry.node)).collect();
-    let mut blobs = Vec::new();
-    let is_encrypted = state.set(&set).is_some_and(|set| set.spec.key.is_some());
+    let mut edit = TreeEdit::new(&set, state.set(&set).and_then(|set| set.spec.key.as_deref()), &tree);
     for change in body.changes {
-        let (path, others) = (change.path.clone(), blobs.len());
-        let says = change.content.is_some() || change.base64.is_some();
+        let path = &change.path;
         if let Some(blob) = &change.blob
             && let Some(bytes) = api.content.get(digest(&blob.digest)?).await.map_err(content)?
             && bytes.len() as u64 != u64::from(blob.size)
@@ -90,29 +86,9 @@ async fn change(
             let detail = format!("the `blob` of {path} has {} bytes, not {}", bytes.len(), blob.size);
             return Err(problem::of(Code::Invalid, detail).into());
         }
-        apply(&set, &mut files, change, &mut blobs)?;
-        if is_encrypted && let Some(ManifestNode::File { mode, .. }) = files.get_mut(&path) {
-            // As members have it, and whoever pulls it should.
-            *mode &= 0o700;
-        }
-        let sealed = blobs.get(others).is_some_and(|first| is_sealed(first));
-        // Nothing of it is kept then, not even for a moment.
-        if is_encrypted && says && !sealed {
-            return Err(plain(&state, &set, &path));
-        }
-        if !is_encrypted && sealed {
-            let detail = format!("{path} is encrypted, but config/{set} has no key: members would not decrypt it");
-            return Err(problem::of(Code::Invalid, detail).into());
-        }
+        apply(&mut edit, change)?;
     }
-    // A file that stays, with whatever content, keeps its attributes.
-    if let Some(all) = &mut xattrs {
-        all.retain(|path, _| matches!(files.get(path), Some(ManifestNode::File { .. })));
-    }
-    let entries = files.into_iter().map(|(path, node)| ManifestEntry { path, node }).collect();
-    let tree = Manifest { entries, xattrs };
-    codec::check(&tree).map_err(|error| problem::with_code(error.code(), error.to_string()))?;
-    let encoded = codec::encode(&tree);
+    let (encoded, blobs) = edit.finish().map_err(rejected)?;
     let named = digest_of(&encoded);
     let frames = blobs
         .iter()
@@ -126,83 +102,33 @@ async fn change(
     commit(&api, &write, &set, Some(base), named, body.author, body.message).await
 }
 
-fn apply(
-    set: &SetName,
-    files: &mut BTreeMap<String, ManifestNode>,
-    change: FileChange,
-    blobs: &mut Vec<Vec<u8>>,
-) -> Result<(), Fault> {
+fn apply(edit: &mut TreeEdit<'_>, change: FileChange) -> Result<(), Fault> {
     let path = change.path;
-    check_path(&path).map_err(|bad| problem::of(Code::PathEscapes, bad.to_string()))?;
-    let before = files.get(&path).cloned();
-    let below = format!("{path}/");
+    let invalid = |detail: String| Fault::from(problem::of(Code::Invalid, detail));
     if change.remove {
-        let said = [&change.content, &change.base64, &change.target, &change.mode];
-        if change.blob.is_some() || said.iter().any(|said| said.is_some()) {
-            return Err(
-                problem::of(Code::Invalid, format!("{path}: `remove` cannot be combined with other changes")).into()
-            );
+        let others = [&change.content, &change.base64, &change.target, &change.mode];
+        if change.blob.is_some() || others.iter().any(|other| other.is_some()) {
+            return Err(invalid(format!("{path}: `remove` cannot be combined with other changes")));
         }
-        if files.remove(&path).is_none() {
-            let detail = format!("cannot remove {path}: config/{set} has no such path");
-            return Err(problem::of(Code::NotFound, detail).into());
-        }
-        // `0` follows `/`.
-        files.extract_if(below..format!("{path}0"), |_, _| true).for_each(drop);
-        return Ok(());
+        return edit.remove(&path).map_err(rejected);
     }
-    if files.range(below.clone()..).next().is_some_and(|(other, _)| other.starts_with(&below)) {
-        let detail = format!("{path} is a directory in config/{set}: name a file inside it, or remove it first");
-        return Err(problem::of(Code::Invalid, detail).into());
-    }
-    let mode = match (&change.mode, &before) {
-        (Some(mode), _) => u32::from_str_radix(mode, 8).ok().filter(|mode| mode & !0o777 == 0).ok_or_else(|| {
-            problem::of(Code::Invalid, format!("`mode` of {path} must be three octal digits, such as 644"))
-        })?,
-        (None, Some(ManifestNode::File { mode, .. })) => *mode,
-        (None, _) => 0o644,
+    let mode = change.mode.map(|mode| u32::from_str_radix(&mode, 8)).transpose();
+    let mode = mode.map_err(|_| rejected(bad_mode(&path)))?;
+    let content = match (change.content, change.base64, change.blob, change.target) {
+        (Some(text), None, None, None) => NewContent::Bytes(text.into_bytes()),
+        (None, Some(text), None, None) => NewContent::Bytes(
+            BASE64_STANDARD.decode(text).map_err(|error| invalid(format!("`base64` of {path}: {error}")))?,
+        ),
+        (None, None, Some(blob), None) => NewContent::Blob(Chunk { digest: digest(&blob.digest)?, size: blob.size }),
+        (None, None, None, Some(target)) => NewContent::Symlink(target),
+        (None, None, None, None) => NewContent::Unchanged,
+        _ => return Err(invalid(format!("{path}: set only one of `content`, `base64`, `blob` and `target`"))),
     };
-    let node = match (change.content, change.base64, change.blob, change.target, before) {
-        (Some(text), None, None, None, _) => file(text.into_bytes(), mode, blobs),
-        (None, Some(text), None, None, _) => {
-            let bytes = BASE64_STANDARD
-                .decode(text)
-                .map_err(|error| problem::of(Code::Invalid, format!("`base64` of {path}: {error}")))?;
-            file(bytes, mode, blobs)
-        }
-        (None, None, Some(blob), None, _) => {
-            let (digest, size) = (digest(&blob.digest)?, blob.size);
-            let chunks = if size == 0 { Vec::new() } else { vec![Chunk { digest, size }] };
-            ManifestNode::File { mode, size: u64::from(size), digest, chunks }
-        }
-        (None, None, None, Some(target), _) => ManifestNode::Symlink { target },
-        (None, None, None, None, Some(ManifestNode::File { size, digest, chunks, .. })) if change.mode.is_some() => {
-            ManifestNode::File { mode, size, digest, chunks }
-        }
-        (None, None, None, None, _) => {
-            let detail = format!("{path}: set one of `content`, `base64`, `blob`, `target` or `remove`");
-            return Err(problem::of(Code::Invalid, detail).into());
-        }
-        _ => {
-            let detail = format!("{path}: set only one of `content`, `base64`, `blob` and `target`");
-            return Err(problem::of(Code::Invalid, detail).into());
-        }
-    };
-    for (end, _) in path.match_indices('/') {
-        files.entry(path[..end].to_owned()).or_insert(ManifestNode::Directory { mode: 0o755 });
-    }
-    files.insert(path, node);
-    Ok(())
+    edit.put(&path, content, mode).map_err(rejected)
 }
 
-fn file(bytes: Vec<u8>, mode: u32, blobs: &mut Vec<Vec<u8>>) -> ManifestNode {
-    let (size, digest) = (bytes.len() as u64, digest_of(&bytes));
-    let mut chunks = Vec::new();
-    for piece in pieces(&bytes) {
-        chunks.push(Chunk { digest: digest_of(piece), size: piece.len() as u32 });
-        blobs.push(piece.to_vec());
-    }
-    ManifestNode::File { mode, size, digest, chunks }
+fn rejected(rejection: Rejection) -> Fault {
+    problem::with_code(rejection.code, rejection.what).into()
 }
 
 #[derive(Debug, Deserialize, IntoParams)]

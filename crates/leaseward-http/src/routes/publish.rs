@@ -17,7 +17,7 @@ use leaseward_state::config::{Digest, ManifestNode, Version};
 use leaseward_state::{Code, Command, Reply, Revision, SetName, State as ClusterState};
 use leaseward_sync::EncodedManifest;
 use leaseward_sync::format::secret::is_sealed;
-use leaseward_sync::publication::{check_encrypted, not_encrypted};
+use leaseward_sync::publication::check_encrypted;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -259,12 +259,6 @@ pub(crate) async fn is_encrypted(api: &Api, digest: Digest) -> Result<Option<boo
         }
     }
     Ok(found)
-}
-
-/// Returns the fault for a plain file of a set whose files are encrypted.
-pub(crate) fn plain(state: &ClusterState, set: &SetName, path: &str) -> Fault {
-    let key = state.set(set).and_then(|known| known.spec.key.clone()).unwrap_or_default();
-    problem::of(Code::Invalid, not_encrypted(set, &key, path)).into()
 }
 
 /// Returns a manifest.

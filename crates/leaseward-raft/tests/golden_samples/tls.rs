@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use leaseward_raft::net::wire::{EnrolRequest, Issued, RpcRequest, RpcResponse};
+use leaseward_raft::net::wire::{EnrolRequest, Issued, LeaseView, RpcRequest, RpcResponse};
 use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::audit::{Action, AuditRecord, Principal};
 use leaseward_state::config::Digest;
@@ -178,6 +178,9 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::AuthorityKey(Digest([4; 32])),
         RpcRequest::PlaintextCallers,
         RpcRequest::Announce { info: node_info(), admitted: true },
+        RpcRequest::Lease { lease: super::lease(), known: Some((Revision(1), Some(super::grant().token))) },
+        RpcRequest::AwaitGrant(SessionId(1)),
+        RpcRequest::SetHead(super::set()),
     ];
     [super::asks(), own].concat()
 }
@@ -194,6 +197,7 @@ pub(crate) fn all_answers() -> Vec<RpcResponse> {
         RpcResponse::AuthorityKey(Secret("k".into())),
         RpcResponse::PlaintextCallers(vec!["c".into()]),
         RpcResponse::Address("a".into()),
+        RpcResponse::Lease(LeaseView { revision: Revision(1), grant: Some(super::grant()) }),
     ];
     [super::answers(), own].concat()
 }
