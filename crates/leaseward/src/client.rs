@@ -11,9 +11,11 @@ pub mod clock;
 pub(crate) mod cluster_id;
 pub(crate) mod connect;
 pub mod enrolment;
+pub(crate) mod holder;
 pub mod keepalive;
 pub mod lease;
 pub(crate) mod lifecycle;
+pub(crate) mod negotiate;
 
 use std::any::Any;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -54,6 +56,8 @@ struct Shared {
     connection: AsyncMutex<Option<Connection>>,
     instance: u128,
     sequence: AtomicU64,
+    /// Bounds the long polls of waiters on this connection.
+    grant_polls: tokio::sync::Semaphore,
     known: ClusterPin,
     lifecycle: Arc<Lifecycle>,
     /// The voter inside this program that it asks, if there is one: it lives as long as somebody asks.
@@ -86,6 +90,7 @@ impl Client {
             connection: AsyncMutex::new(None),
             instance: random::unique(),
             sequence: AtomicU64::new(1),
+            grant_polls: tokio::sync::Semaphore::new(crate::limits::GRANT_POLLS_MAX),
             known,
             lifecycle,
             keeps: OnceLock::new(),
@@ -139,6 +144,10 @@ impl Client {
         WorkGuard { _token: self.shared.lifecycle.work.token() }
     }
 
+    pub(crate) fn connector(&self) -> &Connector {
+        &self.shared.connector
+    }
+
     /// Returns the known peer addresses.
     #[must_use]
     pub fn addresses(&self) -> Vec<String> {
@@ -152,16 +161,26 @@ impl Client {
     /// As [`Client::status`].
     pub async fn learn(&self) -> Result<Vec<String>> {
         let status = self.status().await?;
-        let mut addresses = self.shared.addresses.lock().expect("the lock is not poisoned");
-        for node in status.membership.nodes.values() {
-            if !addresses.contains(&node.peer_address) {
-                addresses.push(node.peer_address.clone());
-            }
-        }
+        self.add_addresses(status.membership.nodes.values().map(|node| &node.peer_address));
         Ok(status.membership.nodes.into_values().map(|node| node.peer_address).collect())
     }
 
+    /// Adds peer addresses that are not known yet.
+    pub(crate) fn add_addresses<'a>(&self, learned: impl Iterator<Item = &'a String>) {
+        let mut addresses = self.shared.addresses.lock().expect("the lock is not poisoned");
+        for address in learned {
+            if !addresses.contains(address) {
+                addresses.push(address.clone());
+            }
+        }
+    }
+
     async fn connection(&self) -> Result<Connection, CallError> {
+        let connecting = self.shared.lifecycle.closed.run_until_cancelled(self.connect());
+        connecting.await.unwrap_or_else(|| Err(lifecycle::refusal()))
+    }
+
+    async fn connect(&self) -> Result<Connection, CallError> {
         let mut slot = self.shared.connection.lock().await;
         // Another client of the same program may have met a later life meanwhile.
         if let Some(connection) = slot.as_ref()
@@ -173,6 +192,7 @@ impl Client {
         *slot = None;
         let Shared { connector, known, instance, next, .. } = &*self.shared;
         let (turn, connection) = connect::open(connector, known, *instance, &self.addresses(), self.turn()).await?;
+        self.shared.lifecycle.connections.add(&connection);
         next.store(turn, Ordering::Relaxed);
         *slot = Some(connection.clone());
         Ok(connection)
@@ -265,7 +285,7 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`] or [`Error::Unknown`] on timeout; [`Error::Failed`] if a node rejects the request.
     pub async fn ask(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse> {
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + within.min(crate::limits::TIMEOUT_MAX);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let answer = match timeout(left, self.ask_in_turn(ask, left.min(ATTEMPT.max(within / 4)))).await {
@@ -310,10 +330,16 @@ impl Client {
     /// # Errors
     /// As [`Client::write`].
     pub async fn write_within(&self, command: Command, within: Duration) -> Result<Committed> {
-        let key =
-            RequestKey { client: self.shared.instance, sequence: self.shared.sequence.fetch_add(1, Ordering::Relaxed) };
+        self.write_keyed(self.next_key(), command, within).await
+    }
+
+    fn next_key(&self) -> RequestKey {
+        RequestKey { client: self.shared.instance, sequence: self.shared.sequence.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    async fn write_keyed(&self, key: RequestKey, command: Command, within: Duration) -> Result<Committed> {
         let ask = RpcRequest::Propose(Request { key: Some(key), named: false, command });
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + within.min(crate::limits::TIMEOUT_MAX);
         let mut maybe_applied = false;
         let mut nothing_done = Error::Unavailable("no leader".into());
         loop {
@@ -339,6 +365,7 @@ impl Client {
                 Ok((RpcResponse::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
                 Ok((other, _)) => return Err(strange(&other)),
                 Err(CallError::Refused { code, why }) if !maybe_applied => return Err(Error::Failed { code, why }),
+                Err(CallError::Refused { code, .. }) if code == Code::ShutDown => return Err(Error::Unknown),
                 // A refused connection says nothing about the earlier attempt.
                 Err(CallError::Refused { .. }) => {}
                 Err(CallError::Broken(_) | CallError::Timeout | CallError::Silent) => maybe_applied = true,

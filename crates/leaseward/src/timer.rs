@@ -8,7 +8,6 @@ mod calendar;
 mod handlers;
 pub(crate) mod worker;
 
-use std::error::Error as StdError;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +24,7 @@ use leaseward_state::{Code, MachineName, Refusal, Reply, Revision, TimerName};
 pub use self::calendar::{Calendar, run_id};
 pub(crate) use self::handlers::Workers;
 pub use self::handlers::{TimerHandle, TimerRun};
+use crate::BoxError;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::limits::{TTL, WRITE_WITHIN};
@@ -140,7 +140,7 @@ impl TimerRequest {
     /// As [`Self::spawn`].
     pub async fn run<F>(self, handler: impl Fn(TimerRun) -> F + Send + Sync + 'static) -> Result<()>
     where
-        F: Future<Output = Result<(), Box<dyn StdError + Send + Sync>>> + Send + 'static,
+        F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
         let closing = self.client.closing();
         let handle = self.spawn(handler).await?;
@@ -158,7 +158,7 @@ impl TimerRequest {
     /// [`Error::Refused`] if an option is invalid, the timer has a command, or this handle already has a handler for it.
     pub async fn spawn<F>(self, handler: impl Fn(TimerRun) -> F + Send + Sync + 'static) -> Result<TimerHandle>
     where
-        F: Future<Output = Result<(), Box<dyn StdError + Send + Sync>>> + Send + 'static,
+        F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
         let ttl_ms = millis(self.ttl);
         if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::error::Error as StdError;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -18,11 +17,12 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use super::attempt::{Assignment, STOP_WITHIN};
 use super::calendar::run_id;
 use super::worker::{self, Executor};
+use crate::BoxError;
 use crate::client::Client;
 use crate::error::{LeaseLost, LostReason, Result};
 
 pub(super) type Handler =
-    Arc<dyn Fn(TimerRun) -> BoxedFuture<'static, Result<(), Box<dyn StdError + Send + Sync>>> + Send + Sync>;
+    Arc<dyn Fn(TimerRun) -> BoxedFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
 /// One attempt of a timer's run, as its handler sees it.
 #[derive(Debug, Clone)]
