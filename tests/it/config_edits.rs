@@ -111,9 +111,9 @@ async fn who_edits_a_set_has_it_for_himself_until_he_ends_or_dies() {
     lab.until("the editor is open", async |_| Some(stopped.dir.join("open").exists()), true).await;
     kill_process_group(Pid::from_child(&child), Signal::INT).expect("they are alive");
     assert!(!child.wait().expect("it ends").success());
-    assert_eq!(lab.list_at(0, "/v1/leases?prefix=config-edit/").await, Some(Vec::new()));
+    assert_eq!(lab.works(&["lease", "ls", "config-edit/", "-o", "name"]), "");
 
-    // He is killed: nobody renews, and after its time to live the set is free again. What he wrote is nowhere.
+    // A killed command keeps the lease until its session ends, and publishes nothing.
     let third = Editor::new(&lab, "third");
     let mut killed = third.opened(&lab, "cid").await;
     killed.kill().expect("it was alive");
@@ -121,10 +121,15 @@ async fn who_edits_a_set_has_it_for_himself_until_he_ends_or_dies() {
     let refused = second.command(&lab, "bob").output().expect("it runs");
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(why.contains("is held by cid@"), "not before its time is over: {why}");
-    let edited = async |lab: &Lab| Some(second.command(lab, "bob").output().expect("it runs").status.success());
-    lab.until("the set is free again", edited, true).await;
+    // Ended by hand, because every leader change or stall would extend a wait for the expiry.
+    let session = lab.works(&["lease", "get", "config-edit/app", "-o", "field=.session"]);
+    let route = format!("/v1/sessions/{}", session.trim());
+    assert_eq!(lab.until_some("the session", async |lab| lab.get::<Value>(&route).await).await["ttl"], "30s");
+    lab.works(&["api", "DELETE", &route]);
+    let edited = second.command(&lab, "bob").output().expect("it runs");
+    assert!(edited.status.success(), "{edited:?}");
     assert_eq!(lab.works(&["config", "get", "app", "app.conf"]), "of second\n");
-    let set = lab.get_at(0, "/v1/configs/app?consistency=linearizable").await.expect("it is there");
+    let set: Value = lab.until_some("the set", async |lab| lab.get("/v1/configs/app").await).await;
     assert_eq!(set["version"], 3, "one version for each who ended: {set}");
     third.close();
 }

@@ -151,7 +151,8 @@ pub fn owns_machine() -> bool {
 #[must_use]
 pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    let start = 11_000 + (std::process::id() % 20_000) as u16;
+    // Processes that start together have adjacent IDs, and need ranges that are far apart.
+    let start = 11_000 + (std::process::id() % 20_000 * 7_639 % 20_000) as u16;
     loop {
         let port = 10_000 + (start - 10_000 + NEXT.fetch_add(1, Ordering::Relaxed)) % 22_000;
         if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {

@@ -15,8 +15,9 @@ mod sim;
 mod tidy;
 mod upgrade;
 
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 use std::time::Instant;
 
 const USAGE: &str = "cargo xtask TASK
@@ -71,7 +72,7 @@ fn check() -> bool {
         })
         && step("advisories", advisories)
         // The README's second command.
-        && step("tests", || cargo(&["test", "--workspace", "--locked"], &[]))
+        && step("tests", tests)
         && step("docs", || {
             cargo(&["doc", "--workspace", "--no-deps", "--locked"], &[("RUSTDOCFLAGS", "-D warnings")])
         })
@@ -124,9 +125,36 @@ fn report(name: &str, problems: &[String]) -> bool {
 }
 
 fn cargo(arguments: &[&str], environment: &[(&str, &str)]) -> bool {
+    cargo_command(arguments, environment).status().is_ok_and(|status| status.success())
+}
+
+/// Runs the tests, and repeats their panic messages last. Failed tests print long logs, and CI may keep only the end.
+fn tests() -> bool {
+    let mut command = cargo_command(&["test", "--workspace", "--locked"], &[]);
+    let Ok(mut child) = command.stdout(Stdio::piped()).spawn() else { return false };
+    let (mut panics, mut wanted) = (String::new(), 0);
+    for line in BufReader::new(child.stdout.take().expect("stdout is piped")).split(b'\n').map_while(Result::ok) {
+        let line = String::from_utf8_lossy(&line);
+        println!("{line}");
+        if line.contains(" panicked at ") {
+            wanted = 4;
+        }
+        if wanted > 0 {
+            wanted -= 1;
+            panics.extend(line.chars().take(300).chain(['\n']));
+        }
+    }
+    let passed = child.wait().is_ok_and(|status| status.success());
+    if !passed {
+        print!("{panics}");
+    }
+    passed
+}
+
+fn cargo_command(arguments: &[&str], environment: &[(&str, &str)]) -> Command {
     let mut command = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()));
     command.args(arguments).current_dir(root()).envs(environment.iter().copied());
     // A gate that rewrites what it compares with finds nothing.
     command.env_remove("UPDATE_GOLDENFILES").env_remove("UPDATE_EXPECT");
-    command.status().is_ok_and(|status| status.success())
+    command
 }
