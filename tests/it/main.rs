@@ -54,5 +54,6 @@ mod silent;
 mod ssh;
 mod story;
 mod sync;
+mod timers;
 mod tls;
 mod voters;

@@ -14,10 +14,10 @@ use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::{LeaseName, TimerName};
 use serde::de::DeserializeOwned;
 
-use crate::timer::{TimerRequest, Workers};
 use crate::client::Client;
 use crate::config_watch::ConfigWatch;
 use crate::error::{Error, Result};
+use crate::timer::{TimerRequest, Workers};
 use crate::voter::embedded::EmbeddedNode;
 use crate::{Holder, HolderWatch, PublishRequest, SetName, Singleton, SingletonHandle};
 

@@ -107,10 +107,10 @@ pub mod host;
 pub mod limits;
 mod publish;
 pub mod remote;
-pub mod timer;
 mod set_sync;
 mod singleton;
 pub mod testing;
+pub mod timer;
 pub mod types;
 pub mod voter;
 
@@ -127,12 +127,12 @@ pub use content::{Arrivals, PreparedVersion, QuorumContent};
 pub use error::{Error, LeaseLost, LostReason, Result};
 pub use leaseward_state::access::Role;
 pub use leaseward_state::{Code, FencingToken, LeaseName, MachineName, ServerName, SetName, TimerName};
-pub use timer::{Misfire, TimerHandle, TimerRequest, TimerRun};
 pub use publish::PublishRequest;
 pub use set_sync::{SetSync, SyncRequest};
 #[doc(hidden)]
 pub use singleton::RestartBackoff;
 pub use singleton::{BoxError, Singleton, SingletonHandle};
+pub use timer::{Misfire, TimerHandle, TimerRequest, TimerRun};
 pub use tokio_util::sync::CancellationToken;
 
 // Released paths of modules that live elsewhere.

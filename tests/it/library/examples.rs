@@ -40,3 +40,10 @@ async fn config() {
 async fn agent() {
     assert_eq!(output("agent").await, ["rendered for m1", "the server runs", "the server has stopped"]);
 }
+
+#[tokio::test]
+async fn timer() {
+    let lines = output("timer").await;
+    let due = lines[0].strip_prefix("attempt 1 of invoices@").expect("a run ID");
+    assert_eq!(lines[1..], [format!("attempt 2 of invoices@{due}")]);
+}

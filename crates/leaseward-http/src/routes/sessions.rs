@@ -5,7 +5,6 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_raft::net::wire::{self, Renewal};
-use leaseward_state::session::Owner;
 use leaseward_state::{Code, Command, FencingToken, LeaseName, Refusal, Reply, Revision, SessionId};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;

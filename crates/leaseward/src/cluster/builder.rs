@@ -216,7 +216,15 @@ impl Builder {
             if chooses_port {
                 remember(&data.join(PORT_FILE), &listen.port().to_string())?;
             }
-            Ok((Cluster { client, node: Some(Arc::clone(&node)), name: name.unwrap_or_else(program_name), workers: Default::default() }, node))
+            Ok((
+                Cluster {
+                    client,
+                    node: Some(Arc::clone(&node)),
+                    name: name.unwrap_or_else(program_name),
+                    workers: Default::default(),
+                },
+                node,
+            ))
         })
     }
 

@@ -21,8 +21,7 @@ use crate::BoxError;
 use crate::client::Client;
 use crate::error::{LeaseLost, LostReason, Result};
 
-pub(super) type Handler =
-    Arc<dyn Fn(TimerRun) -> BoxedFuture<'static, Result<(), BoxError>> + Send + Sync>;
+pub(super) type Handler = Arc<dyn Fn(TimerRun) -> BoxedFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
 /// One attempt of a timer's run, as its handler sees it.
 #[derive(Debug, Clone)]

@@ -59,6 +59,7 @@ pub(crate) async fn run(client: &Client, executor: &impl Executor, ttl: Duration
     while let Some(keeper) = stop.run_until_cancelled(open(client, executor.opening(), ttl)).await {
         let worker = Worker { client, keeper, stopping: stop.child_token() };
         tokio::select! {
+            () = client.closed().cancelled_owned() => return,
             () = worker.serve(executor) => {}
             never = executor.offer(client, worker.keeper.session()) => match never {},
         }

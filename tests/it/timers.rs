@@ -1,0 +1,5 @@
+//! Timers with real agents and library workers.
+
+mod commands;
+mod faults;
+mod handlers;

@@ -1,0 +1,122 @@
+//! Timers' commands on a cluster with TLS, through the CLI.
+
+use leaseward::timer::{Schedule, TimerSpec};
+use leaseward_tests::is_root;
+use leaseward_tests::site::Site;
+
+async fn site() -> Site {
+    let mut site = Site::new().await;
+    site.init("").await;
+    site
+}
+
+/// Defines a timer that runs only on request.
+fn define(site: &Site, name: &str, keys: &str) {
+    std::fs::write(site.path("spec.toml"), format!("name = '{name}'\ncron = '0 0 29 2 *'\n{keys}")).expect("written");
+    site.works("leaseward timer apply -f spec.toml");
+}
+
+#[tokio::test]
+async fn shipped_example_runs_on_each_machine_in_turn() {
+    let mut site = site().await;
+    site.join("m1", "member").await;
+    let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../config/examples/report.toml");
+    let applied = site.works(&format!("leaseward timer apply -f {example}; leaseward timer pause report"));
+    assert_eq!(applied.split_once("Next runs:").expect("a list").1.matches("T03:00:00+0").count(), 5, "{applied}");
+    for machine in ["n1", "m1"] {
+        site.until(&format!("leaseward timer run report | grep -x 'report report@manual-[0-9]* from {machine}'")).await;
+    }
+    site.works("leaseward timer history report | grep ' m1 .* succeeded  *0 .* from m1'");
+    site.works("leaseward timer ls | grep paused; leaseward timer resume report; leaseward timer rm report");
+    site.fails("leaseward timer history report", "LW0404");
+    site.works("leaseward events --for timer/report | grep 'timer report removed'");
+}
+
+#[tokio::test]
+async fn history_shows_why_a_run_failed() {
+    let site = site().await;
+    let field = |name: &str| site.works(&format!("leaseward timer history a/b -o field=.{name}"));
+    define(
+        &site,
+        "a/b",
+        "retries = 1\nretry_delay = '1ms'\ncommand = ['sh', '-c', 'printf $LEASEWARD_RUN_ID >&2; exit 3']",
+    );
+    site.fails("leaseward timer run a/b", "failed on n1 with exit code 3");
+    assert_eq!((&*field("attempt"), &*field("exit_code"), field("output")), ("1\n2", "3\n3", field("run_id")));
+    for (keys, shown) in [
+        ("command = ['/no/program']", "failed .*No such file"),
+        ("timeout = '1s'\nstop_grace = '100ms'\ncommand = ['sh', '-c', 'trap \"\" TERM; sleep 600']", "timed-out"),
+        (r"command = ['sh', '-c', 'seq 200000; printf \\377\\033end; exit 1']", "failed .*end"),
+    ] {
+        define(&site, "a/b", keys);
+        site.fails("leaseward timer run a/b", "LW0390");
+        assert!(!site.works(&format!("leaseward timer history a/b | tail -1 | grep '{shown}'")).contains('\x1b'));
+    }
+    assert!(field("output").contains("[truncated]") && field("output").len() < 5_000);
+}
+
+#[tokio::test]
+async fn command_has_a_clean_environment_and_leaves_no_process() {
+    let site = site().await;
+    let lock = site.path("lock").display().to_string();
+    let script =
+        format!("exec 9>{lock}; flock 9; setsid -f sleep 600; echo $A $PWD $LEASEWARD_YES $LEASEWARD_LEASE; cat");
+    define(&site, "a", &format!("env.A = 'x'\ncwd = '/usr'\ncommand = ['sh', '-c', '{script}']"));
+    assert_eq!(site.works("leaseward timer run a; flock -n lock true"), "x /usr timer/a");
+    site.fails("leaseward lease acquire timer/a", "belongs to a timer");
+    site.works("leaseward lease acquire timer/other");
+
+    define(&site, "a", &format!("command = ['flock', '{lock}', 'sleep', '600']"));
+    site.works("leaseward timer run a --no-wait");
+    site.until("! flock -n lock true").await;
+    site.works("leaseward timer rm a; flock -w 30 lock true");
+    if !is_root() {
+        return eprintln!("left out: `user` needs root");
+    }
+    define(&site, "b", "user = 'nobody'\ncommand = ['sh', '-c', 'id -un >/dev/stderr']");
+    assert_eq!(site.works("leaseward timer run b"), "nobody");
+}
+
+#[tokio::test]
+async fn bad_specs_are_refused_with_the_cause() {
+    let site = site().await;
+    for (spec, cause) in [
+        ("", "exactly one of `cron` and `every`"),
+        ("every = '1s'\ncron = '* * * * *'", "exactly one"),
+        ("every = '0s'", "at least 100ms"),
+        ("every = '1s'\ntime_zone = 'UTC'", "only to `cron`"),
+        ("every = '1s'\n\nretrys = 1", "line 3"),
+        ("every = '1s'\nrequires_fence = 'F0'", "needs `grace`"),
+        ("every = '1s'\nname = 'a b'", "not a valid name"),
+        ("cron = '0 0 31 4 *'", "never matches"),
+    ] {
+        std::fs::write(site.path("bad.toml"), spec).expect("written");
+        site.fails("leaseward timer apply -f bad.toml", cause);
+    }
+    site.fails(r#"leaseward api PUT /v1/timers/a '{"cron": "soon"}'"#, "LW0101");
+    assert_eq!(site.works("leaseward timer ls -o name"), "");
+}
+
+#[tokio::test]
+async fn holder_runs_only_its_own_handlers_and_sees_no_secrets() {
+    let site = site().await;
+    define(&site, "app/command", "env.KEY = 'secret'\ncommand = ['printenv', 'KEY']");
+    assert_eq!(site.works("leaseward timer run app/command"), "secret");
+    let holder = site.program("app", "holder:timer/app/").await;
+    let spawn = |name| holder.timer(name).cron("0 0 29 2 *").spawn(|_| async { Ok(()) });
+    let _handler = spawn("app/own").await.expect("allowed");
+    site.works("leaseward timer run app/own");
+    assert_eq!(spawn("other").await.unwrap_err().code(), "LW0403");
+    assert!(spawn("app/command").await.unwrap_err().to_string().contains("has a command"));
+    let mut spec = TimerSpec::new(Schedule::Every(1_000));
+    spec.command = vec!["true".into()];
+    assert_eq!(holder.timer("app/new").apply(spec.clone()).await.unwrap_err().code(), "LW0403");
+    assert_eq!(holder.timer("app/command").history().await.unwrap_err().code(), "LW0403");
+    for path in ["", "/app%2Fcommand", "/app%2Fcommand/history"] {
+        let url = format!("https://{}/v1/timers{path}", site.api("n1"));
+        let shown = site.works(&format!("curl -sf --cacert app.pem --oauth2-bearer $(cat app.token) {url}"));
+        assert!(shown.contains("succeeded") && !shown.contains("secret"), "{shown}");
+    }
+    site.program("ops", "operator").await.timer("app/new").apply(spec).await.expect("allowed");
+    site.until("leaseward timer history app/new | grep succeeded").await;
+}
