@@ -43,7 +43,7 @@ pub use guarded::{GuardOrder, Guarded};
 pub use hook::HookOutcome;
 pub use os::clock::{BootInstant, boot_id};
 pub use os::watchdog::Watchdog;
-pub use shim::context::{Exec, ExecOutput};
+pub use shim::context::{Exec, ExecFailure, ExecOutput};
 #[doc(hidden)]
 pub use supervisor::NodeEventKind as Happened;
 pub use supervisor::{Adopted, NodeConfig, NodeEvent, NodeEventKind, StartOrder, StopMode, Supervisor, logs};

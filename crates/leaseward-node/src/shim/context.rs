@@ -47,11 +47,28 @@ impl Exec {
         self
     }
 
+    /// Marks the command as a health check: the server's limits do not apply, and it leaves no processes behind.
+    #[must_use]
+    pub fn health_check(self) -> Self {
+        Self { is_check: true, ..self }
+    }
+
     /// Runs the command as another user than the server's.
     #[must_use]
     pub fn user(self, name: impl Into<String>) -> Self {
         Self { user: Some(name.into()), ..self }
     }
+}
+
+/// Why an [`Exec`] did not succeed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ExecFailure {
+    /// The program was certainly not executed.
+    #[error("{0}")]
+    NotStarted(String),
+    /// The program failed or timed out, or its result is unknown. The text may end with its output.
+    #[error("{0}")]
+    Failed(String),
 }
 
 /// The result of an [`Exec`].
@@ -89,7 +106,7 @@ impl ExecOutput {
 pub(crate) enum Call {
     /// Returns the IDs of the main processes, as the server sees them.
     MainProcesses,
-    /// Runs a command, and returns an [`ExecOutput`].
+    /// Runs a command, and returns an [`ExecOutput`]. An error means that it was not executed.
     Exec(Exec),
     /// Signals the main processes.
     Signal(SignalName),
@@ -116,8 +133,21 @@ pub(crate) struct Context {
 impl Context {
     /// Makes a call once the server has finished starting. The caller bounds the time. Cancel safe.
     pub(crate) async fn call<T: DeserializeOwned>(&self, call: Call) -> Result<T, CallError> {
+        self.exchange(self.connect().await?, call).await?.map_err(CallError::Failed)
+    }
+
+    /// Connects to the current start attempt. The connection cannot reach a later one.
+    pub(crate) async fn connect(&self) -> Result<UnixStream, CallError> {
+        UnixStream::connect(&self.socket).await.map_err(|error| self.error(&error))
+    }
+
+    /// Sends a call, and returns the runner's response.
+    pub(crate) async fn exchange<T: DeserializeOwned>(
+        &self,
+        mut stream: UnixStream,
+        call: Call,
+    ) -> Result<Result<T, String>, CallError> {
         let exchange = async {
-            let mut stream = UnixStream::connect(&self.socket).await?;
             let mut line = serde_json::to_vec(&(self.token, call))?;
             line.push(b'\n');
             stream.write_all(&line).await?;
@@ -125,13 +155,16 @@ impl Context {
             BufReader::new(stream).read_until(b'\n', &mut line).await?;
             Ok::<Result<T, String>, std::io::Error>(serde_json::from_slice(&line)?)
         };
-        let response = exchange.await.map_err(|error| match error.kind() {
+        exchange.await.map_err(|error| self.error(&error))
+    }
+
+    fn error(&self, error: &std::io::Error) -> CallError {
+        match error.kind() {
             ErrorKind::NotFound | ErrorKind::ConnectionRefused => CallError::NoListener,
             ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
                 CallError::Failed("the server exited during the action, or runs too many commands".to_owned())
             }
             _ => CallError::Failed(format!("call {}: {error}", self.socket.display())),
-        });
-        response?.map_err(CallError::Failed)
+        }
     }
 }

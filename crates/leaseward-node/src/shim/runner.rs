@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 
+use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
 use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -99,6 +100,21 @@ fn start(init: &Reaper<'_>, command: Exec, streams: &mut Streams) -> Result<Pid,
 fn exec(init: &Reaper<'_>, command: Exec, caller: &UnixStream, streams: &mut Streams) -> Result<ExecOutput, String> {
     let (until, is_check) = (BootInstant::now() + command.timeout, command.is_check);
     let group = start(init, command, streams)?;
+    // An error would tell the caller that nothing was executed.
+    Ok(collect(group, until, is_check, caller, streams).unwrap_or_else(|why| {
+        let _ = killpg(group, Signal::SIGKILL);
+        ExecOutput { exit: Some(Exit::Unseen), stderr: why.into_bytes(), ..ExecOutput::default() }
+    }))
+}
+
+/// Waits for a command's exit, and collects its output.
+fn collect(
+    group: Pid,
+    until: BootInstant,
+    is_check: bool,
+    caller: &UnixStream,
+    streams: &mut Streams,
+) -> Result<ExecOutput, String> {
     let pid = rustix::process::Pid::from_raw(group.as_raw()).ok_or("fork returned no process ID")?;
     let process = pidfd_open(pid, PidfdFlags::empty()).map_err(|e| format!("pidfd_open: {e}"))?;
     let mut output = ExecOutput::default();

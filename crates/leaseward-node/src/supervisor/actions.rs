@@ -20,7 +20,7 @@ use super::entry::State;
 use super::owner::{Command, Owner};
 use crate::files::{self, Files};
 use crate::limits::{CONTEXT_CALL_MARGIN, PID_FILE_POLL};
-use crate::shim::context::{Call, Context, Exec, ExecOutput};
+use crate::shim::context::{Call, Context, Exec, ExecFailure, ExecOutput};
 use crate::shim::ocf;
 use crate::{Error, Result};
 
@@ -33,6 +33,7 @@ pub(super) enum Action {
 
 pub(super) struct RunningServer {
     context: Context,
+    attempt: u32,
     spec: ServerSpec,
     is_paused: bool,
     is_suspended: bool,
@@ -56,6 +57,34 @@ impl Supervisor {
     pub async fn exec(&self, server: &ServerName, token: FencingToken, command: Exec) -> Result<ExecOutput> {
         let (running, limit) = (self.act(server, token, Action::Inspect).await?, command.timeout);
         call(&running.context, Call::Exec(command), limit).await.map_err(failed("run a command in", server))
+    }
+
+    /// As [`Self::exec`], but only in one start attempt, so that the end of that attempt also ends what the command
+    /// started.
+    ///
+    /// # Errors
+    /// [`ExecFailure`], unless the command exits with 0.
+    pub async fn exec_in_attempt(
+        &self,
+        server: &ServerName,
+        token: FencingToken,
+        attempt: u32,
+        command: Exec,
+    ) -> Result<(), ExecFailure> {
+        let inspect = || async {
+            let running = self.act(server, token, Action::Inspect).await.ok().filter(|it| it.attempt == attempt);
+            running.ok_or_else(|| ExecFailure::NotStarted("the server has exited".to_owned()))
+        };
+        let context = inspect().await?.context;
+        let stream = context.connect().await.map_err(|error| ExecFailure::NotStarted(error.to_string()))?;
+        // The server may have restarted before the connection was made.
+        inspect().await?;
+        let program = command.argv.first().cloned().unwrap_or_default();
+        let limit = command.timeout.saturating_add(CONTEXT_CALL_MARGIN);
+        let response = timeout(limit, context.exchange::<ExecOutput>(stream, Call::Exec(command))).await;
+        let response = response.map_err(|_| ExecFailure::Failed(format!("{program}: timed out")))?;
+        let output = response.map_err(|error| ExecFailure::Failed(error.to_string()))?;
+        output.map_err(ExecFailure::NotStarted)?.require_success(&program).map_err(ExecFailure::Failed)
     }
 
     /// Reloads a server as `how` says, or else as its spec says, or else with the OCF `reload` action.
@@ -144,6 +173,7 @@ impl Owner {
                 let context = Context { socket: Files::of(&self.config.run_dir, server.as_str()).context(), token };
                 let _ = answer.send(RunningServer {
                     context,
+                    attempt: entry.attempt,
                     spec: entry.spec.clone(),
                     is_paused,
                     is_suspended: entry.suspended,
