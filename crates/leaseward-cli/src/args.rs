@@ -16,6 +16,8 @@ mod machine;
 mod remote;
 #[path = "args/server.rs"]
 mod server;
+#[path = "args/service.rs"]
+mod service;
 #[path = "args/setup.rs"]
 mod setup;
 #[path = "args/token.rs"]
@@ -37,6 +39,7 @@ pub(crate) use self::local::{DevArguments, DoctorArguments, RunArguments};
 pub(crate) use self::machine::{CordonArguments, MachineCommand, MaintenanceCommand, PolicyCommand};
 pub(crate) use self::remote::{RemoteAgent, RemoteCommand, RemoteRun};
 pub(crate) use self::server::ServerCommand;
+pub(crate) use self::service::ServiceCommand;
 pub(crate) use self::setup::{InitArguments, JoinArguments, SetupArguments};
 pub(crate) use self::token::{TokenArguments, TokenCommand};
 
@@ -192,6 +195,9 @@ pub(crate) enum Command {
     /// Define and control servers: the processes that the cluster keeps running.
     #[command(subcommand, after_help = "Examples:\n  leaseward server ls -o wide\n  leaseward server stop pay-1")]
     Server(ServerCommand),
+    /// Define and move services: work that is active in one running server at a time.
+    #[command(subcommand, after_help = "Examples:\n  leaseward service ls\n  leaseward service history queue")]
+    Service(ServiceCommand),
     /// Manage the machines that run servers.
     #[command(
         subcommand,

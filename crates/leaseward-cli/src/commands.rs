@@ -18,6 +18,7 @@ pub(crate) mod policy;
 pub(crate) mod remote;
 pub(crate) mod run;
 pub(crate) mod server;
+pub(crate) mod service;
 pub(crate) mod setup;
 mod specs;
 pub(crate) mod status;

@@ -80,6 +80,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         | Command::Lease(_)
         | Command::Cert(_)
         | Command::Server(_)
+        | Command::Service(_)
         | Command::Machine(_)
         | Command::Maintenance(_)
         | Command::Policy(_)

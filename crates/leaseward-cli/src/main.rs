@@ -153,6 +153,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         Command::Wait { condition } => commands::wait::run(session, &condition).await.map(ok),
         Command::Lease(lease) => commands::lease::run(session, lease).await.map(ok),
         Command::Server(server) => commands::server::run(session, server).await.map(ok),
+        Command::Service(service) => commands::service::run(session, service).await.map(ok),
         Command::Machine(machine) => commands::machine::run(session, machine).await.map(ok),
         Command::Maintenance(maintenance) => commands::policy::maintenance(session, maintenance).await.map(ok),
         Command::Policy(policy) => commands::policy::run(session, policy).await.map(ok),

@@ -43,3 +43,15 @@ pub const BACKOFF_MIN: Duration = Duration::from_millis(100);
 
 /// The shortest window in which failures count towards that backoff, in milliseconds.
 pub const BACKOFF_WINDOW_MIN_MS: u64 = 60_000;
+
+/// An unclaimed grant of a service is withdrawn after this. It covers an election, or a quick restart of the host.
+pub const SERVICE_CLAIM_WITHIN: Duration = Duration::from_secs(10);
+
+/// How long the leader waits for a deactivation beyond the spec's timeouts. It covers an agent restart.
+pub const SERVICE_REPORT_MARGIN: Duration = Duration::from_secs(30);
+
+/// The wait before a service returns to a server on which it failed. It doubles with each failure.
+pub const SERVICE_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The longest such wait, which bounds the recovery once the cause is fixed.
+pub const SERVICE_BACKOFF_MAX: Duration = Duration::from_secs(60);

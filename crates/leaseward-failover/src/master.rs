@@ -18,6 +18,7 @@ use tracing::{info, warn};
 
 use crate::limits::{PLAN_AGAIN, PROPOSALS_AT_ONCE, PUBLISHED_WITHIN};
 use crate::manager::NodeManager;
+use crate::plan::service::ServicePlanner;
 use crate::plan::{LeaderObservations, plan};
 
 #[doc(hidden)]
@@ -44,6 +45,7 @@ pub async fn run(
     clock: impl LeaderClock,
 ) {
     let mut observed = LeaderObservations::default();
+    let mut services = ServicePlanner::default();
     let mut reigned = None;
     loop {
         let term = *reign.borrow_and_update();
@@ -51,13 +53,15 @@ pub async fn run(
         if term != reigned {
             // A new master counts every grace anew.
             observed = LeaderObservations::default();
+            services = ServicePlanner::default();
             reigned = term;
         }
         let mut again = None;
         if let Some(term) = term {
             let now = clock.now();
             observed.look(&state, now, clock.wall());
-            let planned = plan(&state, &observed, now, term);
+            let mut planned = plan(&state, &observed, now, term);
+            services.extend(&mut planned, &state, now, term);
             again = planned.again;
             if !planned.commands.is_empty() && !carry_out(&propose, &managers, &states, planned.commands).await {
                 again = Some(PLAN_AGAIN);

@@ -8,6 +8,7 @@ mod backoff;
 mod group;
 mod relocate;
 mod round;
+pub mod service;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,6 +101,7 @@ pub fn plan(state: &State, observed: &LeaderObservations, now: Duration, term: T
             Some(_) => {}
         }
     }
+    service::fence_hosts(&mut round.plan, state, observed, now, term);
     round.plan
 }
 

@@ -10,9 +10,11 @@ use std::time::Duration;
 use leaseward_state::command::ServerReport;
 use leaseward_state::order::Action;
 use leaseward_state::server::{Cause, Certificate, Exit, Placement, Server, ServerStatus, Wanted};
+use leaseward_state::service::{ServiceAction, ServiceReport};
 use leaseward_state::{Command, Entry, Event, MachineName, Reply, ServerName, State, Term, UnixMillis};
 
 use crate::limits::FORESEEN_ROUNDS_MAX;
+use crate::plan::service::next_step;
 use crate::plan::{LeaderObservations, plan};
 
 #[doc(hidden)]
@@ -61,9 +63,26 @@ pub fn foresee(state: &State, command: &Command) -> Result<Vec<Prediction>, Repl
 #[must_use]
 pub fn foresee_deaths(state: &State, machines: &[MachineName]) -> Vec<Prediction> {
     let mut copy = DryRun::of(state);
-    let sessions = machines.iter().filter_map(|machine| state.machine(machine)?.session).collect();
-    copy.apply(Command::CloseSessions { sessions, term: TERM });
+    copy.apply(loss_of(state, machines));
     copy.settle(state)
+}
+
+/// Returns the command that stands for the loss of these machines in a prediction.
+#[must_use]
+pub fn loss_of(state: &State, machines: &[MachineName]) -> Command {
+    let sessions = machines.iter().filter_map(|machine| state.machine(machine)?.session).collect();
+    Command::CloseSessions { sessions, term: TERM }
+}
+
+/// Returns the state once all effects of a command have taken place, in order to predict those on services. `None` if
+/// there are no services.
+#[must_use]
+pub fn settled_state(state: &State, command: &Command) -> Option<State> {
+    let mut copy = DryRun::of(state);
+    copy.apply(command.clone());
+    state.services().chain(copy.state.services()).next()?;
+    copy.settle(state);
+    Some(copy.state)
 }
 
 /// Returns the state as it would be directly after a command, unless that is refused.
@@ -92,9 +111,9 @@ impl DryRun {
     }
 
     /// Lets the master and the machines do their work until nothing changes any more.
-    fn settle(mut self, before: &State) -> Vec<Prediction> {
+    fn settle(&mut self, before: &State) -> Vec<Prediction> {
         for _ in 0..FORESEEN_ROUNDS_MAX {
-            let mut changed = self.machines_obey(before);
+            let mut changed = self.services_obey() | self.machines_obey(before);
             // Every wait is over: how long it was is counted, not waited for.
             let mut observed = LeaderObservations::default();
             observed.look(&self.state, Duration::ZERO, self.state.now());
@@ -136,6 +155,32 @@ impl DryRun {
                 group.chain(prerequisites).chain([own[name]]).try_fold(0, |longest, wait| Some(wait?.max(longest)));
             self.waits.insert(name.clone(), longest);
         }
+    }
+
+    /// Takes all steps of services that need no change of a server. Their commands succeed.
+    fn services_obey(&mut self) -> bool {
+        let (mut changed, start) = (false, self.state.clone());
+        for (name, _) in start.services() {
+            while let Some(service) = self.state.service(name) {
+                let action = match &service.activation {
+                    None => next_step(&self.state, service, TERM).map(|(_, grant)| grant),
+                    Some(at) => {
+                        let report = match at.claim {
+                            None => Some(ServiceReport::Claim),
+                            Some(_) if at.ending.is_some() => Some(ServiceReport::Deactivated),
+                            Some(_) => at.active_since.is_none().then_some(ServiceReport::Activated),
+                        };
+                        let (token, attempt) = (at.token, at.claim.unwrap_or(0));
+                        report.map(|report| ServiceAction::Report { token, attempt, report })
+                    }
+                };
+                if action.is_none_or(|action| matches!(self.apply(action.on(name)), Reply::Refused(_))) {
+                    break;
+                }
+                changed = true;
+            }
+        }
+        changed
     }
 
     /// Every machine does what it is ordered to: starts succeed, stops prove the death.

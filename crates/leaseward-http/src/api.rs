@@ -23,6 +23,7 @@ use crate::page::cache::PageCache;
 use crate::problem;
 use crate::response::Fault;
 use crate::view::prediction::prediction;
+use crate::view::service;
 
 /// Everything that the routes need. Clones share it.
 #[derive(Clone)]
@@ -188,7 +189,8 @@ impl Api {
                     Command::Atomic { commands, .. } => commands.first().map_or("nothing", Command::name),
                     command => command.name(),
                 };
-                Fault::Foreseen(Box::new(prediction(&state, name.to_owned(), &foreseen)))
+                let servers = prediction(&state, name.to_owned(), &foreseen);
+                Fault::Foreseen(Box::new(service::predict(servers, &state, &command)))
             }
         }
     }

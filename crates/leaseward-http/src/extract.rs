@@ -148,7 +148,7 @@ const DRY_RUN: &str = "dry_run";
 
 /// Writes whose whole effect is one command of the state: [`Api::commit`](crate::api::Api::commit) tries it on a copy.
 /// Elsewhere the word is not understood, and so refused.
-const CAN_BE_TRIED: [&str; 4] = ["/v1/servers/", "/v1/machines/", "/v1/policy", "/v1/maintenance"];
+const CAN_BE_TRIED: [&str; 5] = ["/v1/servers/", "/v1/services/", "/v1/machines/", "/v1/policy", "/v1/maintenance"];
 
 /// Returns whether a write to this path supports `dry_run`.
 #[must_use]

@@ -26,6 +26,7 @@ mod server_action;
 mod server_file;
 mod server_options;
 mod server_spec;
+mod service;
 mod set_policy;
 mod text;
 mod tls;
@@ -54,6 +55,7 @@ pub use resources::{AnnounceFile, HookFile, LimitsFile, MountFile, VipFile};
 pub use server::{Heir, Server, ServerFailure, ServerHealth, ServerList, ServerOutput, ServerPhase, Wanted};
 pub use server_action::{ExecCommand, ExecResult};
 pub use server_file::{CheckFile, CheckKind, Fence, ManagerFile, RestartFile, ServerFile};
+pub use service::{Service, ServiceCheckFile, ServiceFailure, ServiceFile, ServiceList, ServicePhase, ServicePolicy};
 pub use set_policy::{
     DrainWord, DriftWord, LayoutWord, PinView, Resync, RolloutFile, RolloutView, SetHookFile, SetPolicy, SteerRollout,
     SteerWord, Unpin,

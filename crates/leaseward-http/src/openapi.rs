@@ -30,6 +30,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .merge(routes::leases::routes())
         .merge(routes::sessions::routes())
         .merge(routes::servers::routes())
+        .merge(routes::services::routes())
         .merge(routes::machines::routes())
         .merge(routes::nodes::routes())
         .merge(routes::operations::routes())

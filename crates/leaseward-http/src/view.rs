@@ -6,6 +6,7 @@ pub(crate) mod history;
 pub(crate) mod operation;
 mod position;
 pub(crate) mod prediction;
+pub(crate) mod service;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration as Span;

@@ -89,6 +89,17 @@ macro_rules! check_enum {
 }
 
 #[test]
+fn services() {
+    use leaseward_state::service::{ServiceAction as A, ServiceChange as C, ServiceReport as R};
+    check_enum!("service_action", samples::services::actions(), A:
+        A::Put { .. }, A::Remove { .. }, A::Move { .. }, A::Grant { .. }, A::TimeOut { .. }, A::Report { .. });
+    check_enum!("service_report", samples::services::reports(), R: R::Claim, R::Activated, R::NotStarted(_),
+        R::ActivateFailed(_), R::Unhealthy(_), R::Deactivated, R::DeactivateFailed(_), R::HostExited);
+    check_enum!("service_change", samples::services::changes(), C: C::Defined(_), C::Moving(_), C::Removing, C::Removed,
+        C::Granted, C::Activating, C::Activated, C::HostExited, C::Deactivating(_), C::Fencing(_), C::Inactive(_));
+}
+
+#[test]
 fn commands() {
     use Command::*;
     check_enum!("command", samples::tls::all_commands(), Command:
@@ -100,7 +111,7 @@ fn commands() {
         PutPolicy { .. }, Relocate { .. }, Quarantine { .. }, ProveDead { .. }, EndPauses { .. },
         NoteVoters { .. }, Suspect { .. }, Prepare { .. }, ReportPrepared { .. }, PutSet { .. }, PinSet { .. }, Resync { .. },
         SteerRollout { .. }, StepRollout { .. }, ReportProgram { .. }, ChangeToken { .. }, ReportSyncUnder { .. },
-        As { .. }, Tls(_), Note(_), ReportNetwork { .. });
+        As { .. }, Tls(_), Note(_), ReportNetwork { .. }, Service(_));
     check("request", &samples::requests());
 }
 
@@ -198,12 +209,13 @@ fn records_and_their_names() {
         RecordKey::Meta, RecordKey::Machine(_), RecordKey::Session(_), RecordKey::Lease(_), RecordKey::Server(_),
         RecordKey::Set(_), RecordKey::Version(..), RecordKey::Sync(..), RecordKey::Answer(_), RecordKey::Ledger(..),
         RecordKey::Policy, RecordKey::Program(_), RecordKey::Access, RecordKey::Forgotten(_), RecordKey::InitialLevel,
-        RecordKey::Tls, RecordKey::Enrolment(_), RecordKey::Audit(_), RecordKey::Network(_));
+        RecordKey::Tls, RecordKey::Enrolment(_), RecordKey::Audit(_), RecordKey::Network(_), RecordKey::Service(_));
     check_enum!("record", samples::tls::all_records(), Record:
         Record::Meta(_), Record::Machine(_), Record::Session(_), Record::Lease(_), Record::Server(_), Record::Set(_),
         Record::Version(_), Record::Sync(_), Record::Answer(_), Record::Ledger(_), Record::Policy(_),
         Record::Program(_), Record::Access(_), Record::SyncUnder(..), Record::Forgotten(_), Record::InitialLevel(_),
-        Record::Tls(_), Record::Enrolment(_), Record::Audit(_), Record::SessionOf(..), Record::Network(..));
+        Record::Tls(_), Record::Enrolment(_), Record::Audit(_), Record::SessionOf(..), Record::Network(..),
+        Record::Service(_));
     check_enum!("placement", samples::placements(), Placement:
         Placement::Unplaced { .. }, Placement::Assigned(_), Placement::Expired(_), Placement::Failed { .. });
     check_enum!("lease_state", samples::lease_states(), LeaseState: LeaseState::Held(_), LeaseState::Delayed { .. });
@@ -225,7 +237,7 @@ fn records_and_their_names() {
         Event::MachineSuspected { .. }, Event::ServerPrepared { .. }, Event::SetDefined { .. }, Event::SetPinned { .. },
         Event::RolloutChanged { .. }, Event::Restored { .. }, Event::ProgramReported { .. },
         Event::TokenChanged { .. },
-        Event::TlsChanged { .. }, Event::Requested(_), Event::NetworkChanged { .. });
+        Event::TlsChanged { .. }, Event::Requested(_), Event::NetworkChanged { .. }, Event::Service(_));
     check_enum!("readiness", samples::readinesses(), Readiness:
         Readiness::Preparing, Readiness::Ready, Readiness::Lacking(_));
 }
@@ -262,7 +274,7 @@ fn the_wire() {
         RpcRequest::GetFrames(_), RpcRequest::PutFrames(_), RpcRequest::Delta { .. }, RpcRequest::Set { .. },
         RpcRequest::Drained { .. }, RpcRequest::PutDelta(_), RpcRequest::Full, RpcRequest::Digest(_),
         RpcRequest::Authenticate(_), RpcRequest::Enrol(_), RpcRequest::CheckIn { .. }, RpcRequest::AuthorityKey(_),
-        RpcRequest::PlaintextCallers, RpcRequest::Announce { .. });
+        RpcRequest::PlaintextCallers, RpcRequest::Announce { .. }, RpcRequest::ServiceOrder { .. });
     check_enum!("answer", samples::tls::all_answers(), RpcResponse:
         RpcResponse::Appended(_), RpcResponse::Voted { .. }, RpcResponse::Yes(_), RpcResponse::Recalled { .. },
         RpcResponse::SnapshotAt(_), RpcResponse::Done, RpcResponse::SnapshotInstalled { .. }, RpcResponse::Proposed(_),
@@ -270,7 +282,8 @@ fn the_wire() {
         RpcResponse::Status(_), RpcResponse::Missing(_), RpcResponse::Blob(_), RpcResponse::Failed { .. },
         RpcResponse::Question(_), RpcResponse::Told(_), RpcResponse::Frames { .. }, RpcResponse::Delta(_),
         RpcResponse::Set(_), RpcResponse::Digest(_),
-        RpcResponse::Issued(_), RpcResponse::AuthorityKey(_), RpcResponse::PlaintextCallers(_), RpcResponse::Address(_));
+        RpcResponse::Issued(_), RpcResponse::AuthorityKey(_), RpcResponse::PlaintextCallers(_), RpcResponse::Address(_),
+        RpcResponse::ServiceOrder(_));
     check_enum!("about", samples::about(), AgentQueryKind:
         AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. },
         AgentQueryKind::Act(_));

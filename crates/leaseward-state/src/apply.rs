@@ -16,6 +16,7 @@ mod program;
 mod restore;
 mod rollout;
 mod server;
+mod service;
 mod session;
 mod tls;
 
@@ -35,6 +36,7 @@ type Outcome = Result<Reply, Refusal>;
 impl State {
     pub(crate) fn execute(&mut self, command: &Command, term: Term, events: &mut Vec<Event>) -> Reply {
         let reply = self.dispatch(command, term, events).unwrap_or_else(Reply::Refused);
+        self.follow_hosts(events);
         debug_assert!(
             command.opens_session() || !self.sessions.contains_key(&SessionId(self.revision.0)),
             "{} opened a session, but `Command::opens_session` is false for it",
@@ -144,6 +146,7 @@ impl State {
             Command::ReportNetwork { machine, session, sequence, report } => {
                 self.report_network(machine, *session, *sequence, report, events)
             }
+            Command::Service(command) => self.change_service(command, term, events),
             Command::Tls(change) => self.change_tls(change, events),
             Command::Note(action) => {
                 events.push(Event::Requested(action.clone()));
@@ -243,6 +246,7 @@ fn check_parts(commands: &[Command]) -> Result<(), Refusal> {
             | Command::Resync { .. }
             | Command::SteerRollout { .. }
             | Command::RemoveSet { .. } => None,
+            Command::Service(command) if !command.is_internal() && !command.is_report() => None,
             other => return Err(Refusal::Invalid(format!("{} cannot be part of a transaction", other.name()))),
         };
         if lease.is_some_and(|lease| !leases.insert(lease)) {

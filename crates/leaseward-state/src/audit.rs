@@ -130,6 +130,7 @@ impl Command {
             | Self::Move { server, .. }
             | Self::Restart { server }
             | Self::Pause { server, .. } => format!("server/{server}"),
+            Self::Service(command) => format!("service/{}", command.service),
             Self::RemoveSet { set }
             | Self::PutSet { set, .. }
             | Self::PinSet { set, .. }

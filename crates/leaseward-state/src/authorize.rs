@@ -66,6 +66,10 @@ impl State {
             Command::ReportServer { server, token, .. } => {
                 matches!(who, Principal::Member(_)) && self.machine_of(server, *token).is_none_or(is)
             }
+            Command::Service(report) if report.is_report() => {
+                matches!(who, Principal::Member(_)) && self.activation(&report.service).is_none_or(|at| is(&at.machine))
+            }
+            Command::Service(command) => !command.is_internal() && self.grants(who, &Permission::Operate),
 
             Command::Revoke { .. }
             | Command::Cordon { .. }

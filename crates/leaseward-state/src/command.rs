@@ -25,6 +25,7 @@ use crate::network::NetworkReport;
 use crate::policy::{Pause, Policy};
 use crate::refusal::Refusal;
 use crate::server::{Destination, FenceProof, ServerSpec, Wanted};
+use crate::service::ServiceCommand;
 use crate::tls::TlsChange;
 use crate::token::{ClusterMillis, FencingToken, RequestKey, Revision, SessionId, Term, UnixMillis};
 
@@ -448,6 +449,8 @@ pub enum Command {
         /// The machine's network problems.
         report: Box<NetworkReport>,
     },
+    /// Changes a service.
+    Service(Box<ServiceCommand>),
 }
 
 /// The result of applying a command.

@@ -14,6 +14,7 @@ use crate::machine::Cordon;
 use crate::name::{LeaseName, MachineName, ServerName, SetName, TokenName};
 use crate::policy::Pause;
 use crate::server::{Cause, FenceProof, Readiness, ServerStatus, Wanted};
+use crate::service::ServiceEvent;
 use crate::session::{Owner, SessionEnd};
 use crate::token::{FencingToken, Generation, Revision, SessionId, UnixMillis};
 
@@ -321,6 +322,8 @@ pub enum Event {
         /// Whether the change is a reason for servers to leave.
         outage: bool,
     },
+    /// A service changed.
+    Service(Box<ServiceEvent>),
 }
 
 /// What became of a rollout.
@@ -342,7 +345,7 @@ pub enum RolloutChange {
 
 impl Event {
     /// Returns the kind of the object it happened to: `session`, `lease`, `machine`, `server`, `config`, `token`,
-    /// `cluster`.
+    /// `service`, `cluster`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -365,6 +368,7 @@ impl Event {
             | Self::ServerPaused { .. }
             | Self::ServerPrepared { .. }
             | Self::ServerFailed { .. } => "server",
+            Self::Service(_) => "service",
             Self::SetPublished { .. }
             | Self::SetRemoved { .. }
             | Self::SyncReported { .. }
@@ -407,6 +411,7 @@ impl Event {
             | Self::ServerPaused { server, .. }
             | Self::ServerPrepared { server, .. }
             | Self::ServerFailed { server, .. } => server.to_string(),
+            Self::Service(event) => event.service.to_string(),
             Self::SetPublished { set, .. }
             | Self::SetRemoved { set }
             | Self::SyncReported { set, .. }

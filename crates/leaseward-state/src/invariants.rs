@@ -19,6 +19,7 @@ impl State {
         self.check_waits()?;
         self.check_sessions()?;
         self.check_servers()?;
+        self.check_services()?;
         self.check_machines()?;
         self.check_sets()?;
         self.check_programs()
@@ -112,6 +113,27 @@ impl State {
                 && !self.servers.contains_key(&server)
             {
                 return Err(format!("lease/{name} belongs to no server"));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_services(&self) -> Result<(), String> {
+        for (name, service) in self.services() {
+            let at = service.activation.as_ref();
+            let host = at.and_then(|at| self.server(&at.server)).map(|host| &host.placement);
+            let ok = match (at, host, self.lease(&name.lease()).map(|lease| &lease.state)) {
+                (Some(at), Some(Placement::Assigned(host)), Some(LeaseState::Held(grant))) => {
+                    host.token == at.server_token && grant.token == at.token && grant.session == host.session
+                }
+                (Some(at), Some(Placement::Expired(host)), Some(LeaseState::Delayed { token, delay_ms: 0 })) => {
+                    host.token == at.server_token && host.fence.is_none() && *token == at.token
+                }
+                (None, _, None) => !service.removing,
+                _ => false,
+            };
+            if !ok {
+                return Err(format!("service/{name}, its host and its lease contradict each other"));
             }
         }
         Ok(())

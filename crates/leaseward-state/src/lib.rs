@@ -38,6 +38,7 @@ mod rules;
 #[cfg(feature = "mutants")]
 pub mod rules;
 pub mod server;
+pub mod service;
 pub mod session;
 pub mod state;
 pub mod tls;
@@ -46,7 +47,7 @@ pub mod token;
 pub use code::Code;
 pub use command::{Command, Entry, Reply, Request};
 pub use event::Event;
-pub use name::{BadName, LeaseName, MachineName, ServerName, SetName, TokenName};
+pub use name::{BadName, LeaseName, MachineName, ServerName, ServiceName, SetName, TokenName};
 pub use refusal::Refusal;
 pub use state::{Applied, State};
 pub use token::{ClusterMillis, FencingToken, Generation, RequestKey, Revision, SessionId, Term, UnixMillis};

@@ -156,3 +156,18 @@ pub const GROUP_MEMBERS_MAX: usize = 32;
 
 /// An instance that was ready and lasted this long ends a series of failures, in milliseconds.
 pub const STABLE_AFTER_MS: u64 = 10_000;
+
+/// Services in a cluster. Each change of a server looks at all of them.
+pub const SERVICES_MAX: usize = 1_000;
+
+/// Candidate servers of one service. The planner looks at all of them in each round.
+pub const SERVICE_CANDIDATES_MAX: usize = 32;
+
+/// The shortest timeout or check interval of a service, in milliseconds. Each command starts a process.
+pub const SERVICE_TIME_MS_MIN: u64 = 100;
+
+/// An activation that was healthy for this long ends a series of failures, in milliseconds.
+pub const SERVICE_STABLE_MS: u64 = 60_000;
+
+/// From this many failures on a server, a failed `deactivate` blocks the server, so that it is not killed repeatedly.
+pub const SERVICE_BLOCKED_AFTER: u32 = 3;

@@ -62,6 +62,15 @@ pub fn check_flat(name: &str) -> Result<(), BadName> {
     Ok(())
 }
 
+/// A service's name must leave room for the prefix of its lease.
+fn check_service(name: &str) -> Result<(), BadName> {
+    check_flat(name)?;
+    if name.len() > NAME_BYTES_MAX - "service/".len() {
+        return Err(BadName { name: name.to_owned(), why: "it is longer than 120 bytes" });
+    }
+    Ok(())
+}
+
 macro_rules! name_type {
     ($(#[$doc:meta])* $type:ident, $check:path) => {
         $(#[$doc])*
@@ -115,6 +124,9 @@ name_type!(
     /// The name of a server, such as `pay-1`.
     ServerName, check_flat);
 name_type!(
+    /// The name of a service, such as `queue`.
+    ServiceName, check_service);
+name_type!(
     /// The name of a machine, such as `m1`.
     MachineName, check_flat);
 name_type!(
@@ -132,7 +144,21 @@ impl ServerName {
     }
 }
 
+impl ServiceName {
+    /// Returns the lease that the service's host holds: `service/<name>`.
+    #[must_use]
+    pub fn lease(&self) -> LeaseName {
+        LeaseName(format!("service/{self}").into())
+    }
+}
+
 impl LeaseName {
+    /// Returns the service that would own this lease, whether or not it exists.
+    #[must_use]
+    pub fn service(&self) -> Option<ServiceName> {
+        ServiceName::new(self.0.strip_prefix("service/")?).ok()
+    }
+
     /// Returns the server this lease belongs to, if it is a server's.
     #[must_use]
     pub fn server(&self) -> Option<ServerName> {

@@ -43,7 +43,7 @@ pub enum Action {
         /// It may take this long, in milliseconds.
         grace_ms: u64,
     },
-    /// Its lease is over: kill it and prove it.
+    /// Its lease is over, or one of its services cannot be deactivated: kill it and prove it.
     Kill,
     /// Another machine runs it and is not heard: make ready, and touch nothing that is its owner's. The token is that
     /// of the other machine's copy.
@@ -67,7 +67,11 @@ impl State {
             .filter_map(|(name, server)| match &server.placement {
                 Placement::Assigned(assignment) if assignment.machine == *machine => {
                     let stop = server.wanted == Wanted::Stopped || assignment.moving.is_some();
-                    let action = if stop && self.stop_blocker(name).is_none() {
+                    let services = || self.activations().filter(|(_, at)| at.server == *name);
+                    // A server stops after its services, and is killed if one cannot be deactivated.
+                    let action = if services().any(|(_, at)| at.fencing) {
+                        Action::Kill
+                    } else if stop && self.stop_blocker(name).is_none() && services().next().is_none() {
                         Action::Stop { grace_ms: server.spec.stop_grace_ms }
                     } else {
                         let (version, spec) = (server.version, Box::new(server.spec.clone()));

@@ -23,10 +23,11 @@ use crate::feature::{OLDEST_ANSWERS_GO, REFUSALS_PASS};
 use crate::lease::Lease;
 use crate::limits::{ANSWER_KEPT_MS, ANSWERS_KEPT_MAX, NAMED_ANSWER_KEPT_MS};
 use crate::machine::Machine;
-use crate::name::{LeaseName, MachineName, ServerName, SetName};
+use crate::name::{LeaseName, MachineName, ServerName, ServiceName, SetName};
 use crate::network::NetworkReport;
 use crate::policy::Policy;
 use crate::server::Server;
+use crate::service::Service;
 use crate::session::{Owner, Session};
 use crate::state::{ConfigSet, ForgottenSet, MemberReport, State};
 use crate::tls::{Enrolment, TlsState};
@@ -76,6 +77,8 @@ pub enum RecordKey {
     Audit(Revision),
     /// A machine's network report.
     Network(MachineName),
+    /// A service.
+    Service(ServiceName),
 }
 
 /// A record. Grows at the end only: it is stored by position.
@@ -123,6 +126,8 @@ pub enum Record {
     SessionOf(SessionRecord, Arc<Principal>),
     /// A machine's network report, with its sequence number.
     Network(u64, Arc<NetworkReport>),
+    /// A service.
+    Service(Arc<Service>),
 }
 
 /// The numbers of the whole state.
@@ -223,6 +228,7 @@ impl State {
             }
             RecordKey::Lease(name) => Record::Lease(self.leases.get(name)?.clone()),
             RecordKey::Server(name) => Record::Server(self.servers.get(name)?.clone()),
+            RecordKey::Service(name) => Record::Service(self.services.get(name)?.clone()),
             RecordKey::Set(name) => {
                 let set = self.sets.get(name)?;
                 Record::Set(SetRecord {
@@ -284,6 +290,7 @@ impl State {
             .chain(self.enrolments.keys().copied().map(RecordKey::Enrolment))
             .chain(self.audit.keys().copied().map(RecordKey::Audit))
             .chain(self.networks.keys().cloned().map(RecordKey::Network))
+            .chain(self.services.keys().cloned().map(RecordKey::Service))
     }
 
     fn stores_tls(&self) -> bool {
@@ -345,6 +352,9 @@ impl State {
                 (RecordKey::Server(name), Record::Server(server)) => {
                     state.relations.set(&name, &server.spec.options());
                     state.servers.insert(name, server);
+                }
+                (RecordKey::Service(name), Record::Service(service)) => {
+                    state.services.insert(name, service);
                 }
                 (RecordKey::Set(name), Record::Set(set)) => {
                     let set = ConfigSet {

@@ -24,11 +24,12 @@ use crate::group::Relations;
 use crate::lease::Lease;
 use crate::limits::LEDGER_MAX;
 use crate::machine::Machine;
-use crate::name::{LeaseName, MachineName, ServerName, SetName};
+use crate::name::{LeaseName, MachineName, ServerName, ServiceName, SetName};
 use crate::network::NetworkReport;
 use crate::policy::{Pause, Policy};
 use crate::record::{RecordKey, StoredReply};
 use crate::server::Server;
+use crate::service::Service;
 use crate::session::Session;
 use crate::tls::{Enrolment, TlsState};
 use crate::token::{ClusterMillis, FencingToken, Generation, RequestKey, Revision, SessionId, UnixMillis};
@@ -153,6 +154,7 @@ pub struct State {
     pub(crate) servers: OrdMap<ServerName, Arc<Server>>,
     /// Not stored: it follows from the specs.
     pub(crate) relations: Relations,
+    pub(crate) services: OrdMap<ServiceName, Arc<Service>>,
     /// The latest report of each machine's session, with its sequence number.
     pub(crate) networks: OrdMap<MachineName, (u64, Arc<NetworkReport>)>,
     pub(crate) sets: OrdMap<SetName, ConfigSet>,

@@ -19,6 +19,7 @@ pub mod readiness;
 pub(crate) mod reconcile;
 pub(crate) mod reports;
 pub(crate) mod resume;
+mod services;
 pub(crate) mod session;
 
 use std::collections::BTreeMap;
@@ -280,6 +281,13 @@ impl Agent {
             let mut reporter = JoinSet::new();
             reporter
                 .spawn(network::Reporter { client, machine, session }.run(network.clone(), inherited == Some(session)));
+            let services = services::Services {
+                client: self.client.another(),
+                machine: self.config.machine.clone(),
+                supervisor: self.supervisor.clone(),
+                status: keeper.standing(),
+            };
+            let _services = JoinSet::from_iter([services.run()]);
             let serving = Serving {
                 config: &self.config,
                 client: &self.client,

@@ -57,6 +57,7 @@ pub const BODIES: &[Body] = bodies! {
     RevokeToken: r#"{"by":"me"}"#;
     Rollback: r#"{"to":3,"author":"me","message":"why"}"#;
     ServerFile and means_the_same: r#"{"command":["/bin/true","-x"],"vips":[{"ip":"10.0.0.1","announce":"after_ready"}],"restart":{"backoff":["0s","1m"]}}"#;
+    ServiceFile: r#"{"candidates":["a"],"activate":["x"],"deactivate":["y"],"check":{"command":["z"]}}"#;
     SetPolicy and is_written_as_toml: r#"{"members":{"role":"web"},"drift":"repair","scan_each":"5s","check":{"command":["true"]},"ignore":["*.log"],"rollout":{"canaries":2,"bake":"1m"}}"#;
     SteerRollout: r#"{"action":"halt","by":"me"}"#;
     Transaction:

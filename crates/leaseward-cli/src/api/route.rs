@@ -9,7 +9,7 @@ use std::fmt::{Display, Write};
 use std::str::FromStr;
 
 use leaseward_state::config::check_path;
-use leaseward_state::{BadName, Code, LeaseName, MachineName, ServerName, SetName, TokenName};
+use leaseward_state::{BadName, Code, LeaseName, MachineName, ServerName, ServiceName, SetName, TokenName};
 
 use crate::output::diagnostic::Diagnostic;
 
@@ -55,6 +55,11 @@ impl Route {
     /// Returns the path of a server.
     pub(crate) fn server(name: &str) -> Result<Self, Diagnostic> {
         Self::named::<ServerName>("/v1/servers", name)
+    }
+
+    /// Returns the path of a service.
+    pub(crate) fn service(name: &str) -> Result<Self, Diagnostic> {
+        Self::named::<ServiceName>("/v1/services", name)
     }
 
     /// Returns the path of an access token.

@@ -8,6 +8,7 @@ mod network;
 mod random_groups;
 mod run;
 mod sane;
+mod services;
 mod slots;
 mod stories;
 mod world;

@@ -14,7 +14,7 @@ use leaseward_state::{Code, SetName};
 
 use crate::access::caller::Caller;
 use crate::api::Api;
-use crate::model::{ConfigSet, ConfigVersion, FileEntry, Server};
+use crate::model::{ConfigSet, ConfigVersion, FileEntry, Server, Service};
 use crate::problem;
 use crate::response::Fault;
 
@@ -53,6 +53,13 @@ impl Reader {
             options.write(&mut server.spec.env);
         }
         server
+    }
+
+    pub(crate) fn service(&self, mut service: Service) -> Service {
+        if self.0.is_some() {
+            service.spec.env.values_mut().for_each(|value| "(hidden)".clone_into(value));
+        }
+        service
     }
 
     /// A set's publisher could change the modes of its files, so nothing in it is hidden from that role.

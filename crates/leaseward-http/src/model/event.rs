@@ -14,7 +14,7 @@ pub struct EventRecord {
     pub part: u32,
     /// Time of the event, by the proposer's clock.
     pub at: Time,
-    /// The kind of the object: `session`, `lease`, `machine`, `server`, `config`, `token`, `cluster`.
+    /// The kind of the object: `session`, `lease`, `machine`, `server`, `service`, `config`, `token`, `cluster`.
     pub kind: String,
     /// The object's name.
     pub subject: String,

@@ -14,14 +14,25 @@ use super::{
 };
 use crate::{problem, suggest};
 
-const START_TIMEOUT: Duration = Duration::from_millis(START_TIMEOUT_MS);
-const STOP_GRACE: Duration = Duration::from_millis(STOP_GRACE_MS);
-const CHECK_INTERVAL: Duration = Duration::from_millis(2_000);
-const CHECK_TIMEOUT: Duration = Duration::from_millis(1_000);
-const CHECK_MISSES: u32 = 3;
+pub(super) const START_TIMEOUT: Duration = Duration::from_millis(START_TIMEOUT_MS);
+pub(super) const STOP_GRACE: Duration = Duration::from_millis(STOP_GRACE_MS);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(2_000);
+pub(super) const CHECK_TIMEOUT: Duration = Duration::from_millis(1_000);
+pub(super) const CHECK_MISSES: u32 = 3;
 
 pub(super) fn invalid(detail: impl Into<String>) -> Box<Problem> {
     Box::new(problem::of(Code::Invalid, detail))
+}
+
+/// Parses a spec file. An error names the line, and suggests a key for an unknown one.
+pub(super) fn read_toml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, Box<Problem>> {
+    toml::from_str(text).map_err(|error| {
+        let line = error.span().map(|span| text[..span.start.min(text.len())].matches('\n').count() + 1);
+        let place = line.map_or_else(String::new, |line| format!("line {line}: "));
+        let mut problem = suggest::problem(error.message(), Code::Invalid);
+        problem.detail = format!("{place}{}", problem.detail);
+        Box::new(problem)
+    })
 }
 
 impl ServerFile {
@@ -31,13 +42,7 @@ impl ServerFile {
     /// A [`Problem`]: LW0103 with a suggestion for an unknown key, LW0101 for a wrong value, LW0107 for a key that
     /// this version does not support yet. The detail names the line.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
-        let file: Self = toml::from_str(text).map_err(|error| {
-            let line = error.span().map(|span| text[..span.start.min(text.len())].matches('\n').count() + 1);
-            let place = line.map_or_else(String::new, |line| format!("line {line}: "));
-            let mut problem = suggest::problem(error.message(), Code::Invalid);
-            problem.detail = format!("{place}{}", problem.detail);
-            Box::new(problem)
-        })?;
+        let file: Self = read_toml(text)?;
         file.to_spec()?;
         Ok(file)
     }

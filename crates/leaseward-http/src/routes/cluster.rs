@@ -82,7 +82,8 @@ pub(crate) fn summary(
 ) -> ClusterStatus {
     let (voters, learners): (Vec<_>, Vec<_>) =
         nodes.into_iter().partition(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
-    let warnings = warnings(state, &voters, &learners);
+    let mut warnings = warnings(state, &voters, &learners);
+    warnings.extend(view::service::warnings(state));
     let (health, sentence) = health(&voters, leader.as_deref(), &warnings);
     let mut in_sync = Count::default();
     for (name, set, machine, _) in synced(state) {

@@ -47,13 +47,13 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 /// A proxy that collects an answer before it passes it on would keep every event to itself.
 const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 
-const KINDS: [&str; 7] = ["session", "lease", "machine", "server", "config", "token", "cluster"];
+const KINDS: [&str; 8] = ["session", "lease", "machine", "server", "service", "config", "token", "cluster"];
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct EventParams {
-    /// Comma-separated kinds to return: `session`, `lease`, `machine`, `server`, `config`, `token`, `cluster`.
+    /// Comma-separated kinds: `session`, `lease`, `machine`, `server`, `service`, `config`, `token`, `cluster`.
     #[serde(default)]
     kinds: Option<String>,
     /// Return only events of objects whose name has this prefix.

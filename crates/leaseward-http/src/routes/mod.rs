@@ -21,6 +21,7 @@ pub(crate) mod policy;
 pub(crate) mod publish;
 mod server_actions;
 pub(crate) mod servers;
+pub(crate) mod services;
 pub(crate) mod sessions;
 pub(crate) mod tls;
 pub(crate) mod tokens;

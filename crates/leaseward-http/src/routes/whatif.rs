@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
-use leaseward_failover::predict::foresee_deaths;
+use leaseward_failover::predict::{foresee_deaths, loss_of};
 use leaseward_state::MachineName;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -14,6 +14,7 @@ use crate::extract::{Freshness, Params, name, not_found};
 use crate::model::Prediction;
 use crate::response::{At, Fault};
 use crate::view::prediction::prediction;
+use crate::view::service;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(deaths))
@@ -45,5 +46,6 @@ async fn deaths(
     }
     let names: Vec<_> = machines.iter().map(ToString::to_string).collect();
     let event = format!("{} down", names.join(", "));
-    Ok(At(state.revision(), Json(prediction(&state, event, &foresee_deaths(&state, &machines)))))
+    let servers = prediction(&state, event, &foresee_deaths(&state, &machines));
+    Ok(At(state.revision(), Json(service::predict(servers, &state, &loss_of(&state, &machines)))))
 }

@@ -56,6 +56,7 @@ pub fn describe(recorded: &RecordedEvent) -> EventRecord {
             format!("{} requested for {}", request.action.replace('_', " "), request.object),
             json!({ "event": "requested", "action": request.action, "object": request.object }),
         ),
+        Event::Service(event) => view::service::describe(event),
         other => of_server(other),
     };
     EventRecord {

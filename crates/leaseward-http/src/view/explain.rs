@@ -347,6 +347,7 @@ pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> E
             let mut says = begin(state, "lease", name.as_str(), sentence);
             says.because(format!("the grant with token {token} ended without a release"));
             match delay_ms {
+                0 if state.service_of(name).is_some() => says.because("the service's host must first be proven dead"),
                 0 => says.because("the lease belongs to a server whose last instance must first be proven dead"),
                 delay => says.because(format!(
                     "the leader waits {} before granting the lease again",
@@ -359,6 +360,10 @@ pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> E
     for (i, waiter) in found.waiters.iter().enumerate() {
         let text = format!("waiting since revision {}, position {} in the queue", waiter.queued, i + 1);
         says.fact(&waiter.holder, text);
+    }
+    if let Some(service) = state.service_of(name) {
+        says.hint(format!("leaseward service get {service}"), "show the lease's service");
+        return says;
     }
     match name.as_str().strip_prefix("server/") {
         Some(server) => says.hint(format!("leaseward explain server/{server}"), "explain the lease's server"),

@@ -36,6 +36,9 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         ask("POST", "/v1/servers/pay/kill", None),
         ask("POST", "/v1/servers/pay/suspend", Some(json!({ "reason": "r" }))),
         ask("DELETE", "/v1/servers/pay", None),
+        ask("PUT", "/v1/services/queue", Some(service())),
+        ask("POST", "/v1/services/queue/move?to=host", None),
+        ask("DELETE", "/v1/services/queue", None),
         ask("POST", "/v1/machines/m1/cordon", Some(json!({ "reason": "r" }))),
         ask("POST", "/v1/machines/m1/resume", None),
         ask("POST", "/v1/machines/m1/drain", Some(json!({ "reason": "r" }))),
@@ -84,6 +87,10 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
     ]
 }
 
+fn service() -> Value {
+    json!({ "candidates": ["host"], "activate": ["true"], "deactivate": ["true"] })
+}
+
 fn policy() -> Value {
     json!({
         "concurrent_starts": 4, "brake_percent": 30, "brake": "3s", "quarantine_losses": 3, "quarantine_window": "1h",
@@ -121,6 +128,7 @@ async fn every_write_can_be_tried_without_effect_or_does_not_know_the_word() {
     for path in [
         "/v1/servers/pay",
         "/v1/servers/pay/stop",
+        "/v1/services/queue",
         "/v1/machines/m1/drain",
         "/v1/policy",
         "/v1/maintenance",
@@ -144,6 +152,8 @@ async fn furnished() -> (Cluster, Furniture) {
     let session = cluster.session("job").await;
     let held = cluster.put("/v1/leases/held", json!({ "session": session, "holder": "h" })).await.ok(200);
     cluster.put("/v1/servers/pay", json!({ "command": ["/bin/true"], "candidates": ["m1"] })).await.ok(201);
+    cluster.put("/v1/servers/host", json!({ "command": ["/bin/true"] })).await.ok(201);
+    cluster.put("/v1/services/queue", service()).await.ok(201);
     crate::configs::publish(&cluster, b"max = 500\n", "first").await;
     let set = cluster.get("/v1/configs/app").await.ok(200);
     let text = |value: &Value| value.as_str().unwrap().to_owned();
@@ -229,6 +239,7 @@ async fn every_write_heeds_a_version_or_says_that_it_does_not() {
     let expected = [
         "/v1/servers/pay",
         "/v1/servers/pay/start",
+        "/v1/services/queue",
         "/v1/machines/m1/cordon",
         "/v1/configs/app",
         "/v1/configs/app/rollback",
@@ -315,6 +326,7 @@ async fn every_object_has_a_version_that_is_its_tag() {
         "/v1/leases/held".to_owned(),
         format!("/v1/sessions/{session}"),
         "/v1/servers/pay".into(),
+        "/v1/services/queue".into(),
         "/v1/machines/m1".into(),
         "/v1/configs/app".into(),
         "/v1/configs/app/versions/1".into(),
@@ -334,6 +346,7 @@ async fn every_list_has_pages() {
     let (cluster, Furniture { session, .. }) = furnished().await;
     cluster.machine("m2").await;
     cluster.session("other").await;
+    cluster.put("/v1/services/queue-2", service()).await.ok(201);
     cluster.put("/v1/servers/pay-2", json!({ "command": ["/bin/true"] })).await.ok(201);
     for verb in ["stop", "start"] {
         ask(cluster.request("POST", &format!("/v1/servers/pay-2/{verb}"))).await.ok(202);

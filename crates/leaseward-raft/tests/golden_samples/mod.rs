@@ -5,6 +5,7 @@ mod access;
 mod log;
 mod records;
 mod servers;
+pub(crate) mod services;
 mod sets;
 pub(crate) mod tls;
 mod wire;

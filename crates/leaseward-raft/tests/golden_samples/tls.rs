@@ -11,7 +11,7 @@ use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::tls::*;
 use leaseward_state::{Command, Event, Refusal, Revision, SessionId, UnixMillis};
 
-use super::{machine, node_info, token_name};
+use super::{machine, node_info, services, token_name};
 
 const STATUS: CertificateStatus = CertificateStatus {
     fingerprint: Digest([1; 32]),
@@ -102,6 +102,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
     [
         super::commands(),
         vec![wrapped, Command::Tls(Box::new(TlsChange::AdvanceRotation)), Command::Note(action()), report],
+        services::actions().into_iter().map(|action| action.on(&services::name())).collect(),
     ]
     .concat()
 }
@@ -120,6 +121,7 @@ pub(crate) fn all_record_keys() -> Vec<RecordKey> {
             RecordKey::Enrolment(Digest([7; 32])),
             RecordKey::Audit(Revision(1)),
             RecordKey::Network(machine()),
+            RecordKey::Service(services::name()),
         ],
     ]
     .concat()
@@ -145,6 +147,7 @@ pub(crate) fn all_records() -> Vec<Record> {
         })),
         Record::SessionOf(session, principal.into()),
         Record::Network(4, network().into()),
+        Record::Service(services::service().into()),
     ]);
     all
 }
@@ -156,6 +159,7 @@ pub(crate) fn all_events() -> Vec<Event> {
             Event::TlsChanged { text: "t".into() },
             Event::Requested(action()),
             Event::NetworkChanged { machine: machine(), text: "t".into(), outage: true },
+            Event::Service(services::event().into()),
         ],
     ]
     .concat()
@@ -178,6 +182,7 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::AuthorityKey(Digest([4; 32])),
         RpcRequest::PlaintextCallers,
         RpcRequest::Announce { info: node_info(), admitted: true },
+        RpcRequest::ServiceOrder { machine: machine(), service: services::name() },
     ];
     [super::asks(), own].concat()
 }
@@ -194,6 +199,7 @@ pub(crate) fn all_answers() -> Vec<RpcResponse> {
         RpcResponse::AuthorityKey(Secret("k".into())),
         RpcResponse::PlaintextCallers(vec!["c".into()]),
         RpcResponse::Address("a".into()),
+        RpcResponse::ServiceOrder(Some(services::order().into())),
     ];
     [super::answers(), own].concat()
 }

@@ -7,7 +7,7 @@ use crate::access::Role;
 use crate::command::{Command, Reply};
 use crate::config::spec::SetHook;
 use crate::event::Event;
-use crate::feature::{HOOK_SUCCESS_CODES, PRINCIPALS, SERVER_OPTIONS};
+use crate::feature::{HOOK_SUCCESS_CODES, PRINCIPALS, SERVER_OPTIONS, TIMERS_AND_SERVICES};
 use crate::policy::VOTERS_MIN_DEFAULT;
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
@@ -29,6 +29,7 @@ impl Command {
             Self::ChangeToken { token: Some(token), .. } if token.roles.contains(&Role::Metrics) => PRINCIPALS,
             Self::AcquireOpening { .. } | Self::ChangeToken { .. } => 1,
             Self::ReportNetwork { .. } => SERVER_OPTIONS,
+            Self::Service(_) => TIMERS_AND_SERVICES,
             Self::ReportSyncUnder { .. } => REPORTS_NAME_TERMS,
             Self::PutServer { spec, .. } if spec.has_options() => SERVER_OPTIONS,
             Self::PutServer { spec, .. } if spec.hooks.values().any(|hook| hook.success_codes().is_some()) => {

@@ -17,6 +17,7 @@ use crate::token::{FencingToken, SessionId};
 impl State {
     pub(super) fn acquire(&mut self, acquire: &Acquire, events: &mut Vec<Event>) -> Outcome {
         check_acquire(acquire)?;
+        self.check_not_of_service(&acquire.lease)?;
         if !self.sessions.contains_key(&acquire.session) {
             return Err(Refusal::NoSession { session: acquire.session });
         }
@@ -86,6 +87,7 @@ impl State {
         if name.server().is_some() {
             return Err(server_lease(name));
         }
+        self.check_not_of_service(name)?;
         self.end_grant(name, GrantEnd::Released, 0, events);
         Ok(Reply::Done)
     }
@@ -100,11 +102,13 @@ impl State {
         if name.server().is_some() {
             return Err(server_lease(name));
         }
+        self.check_not_of_service(name)?;
         self.end_grant(name, GrantEnd::Revoked, self.ttl_ms(name), events);
         Ok(Reply::Done)
     }
 
     pub(super) fn end_delay(&mut self, name: &LeaseName, token: FencingToken, events: &mut Vec<Event>) -> Outcome {
+        self.check_not_of_service(name)?;
         let delayed = self.leases.get(name).map(|lease| &lease.state);
         match delayed {
             Some(LeaseState::Delayed { token: over, .. }) if *over == token && name.server().is_none() => {

@@ -84,6 +84,7 @@ impl State {
         let server = self.known_server(name)?;
         check_version(name, Some(server), if_version)?;
         self.check_unreferenced(name)?;
+        self.check_not_a_candidate(name)?;
         if let Placement::Assigned(_) | Placement::Expired(_) = server.placement {
             return Err(Refusal::InUse {
                 kind: "server".into(),

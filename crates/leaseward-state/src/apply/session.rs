@@ -89,6 +89,7 @@ impl State {
             for lease in &session.leases {
                 match lease.server() {
                     Some(server) => self.expire_server(&server, end, cause, session.ttl_ms, events),
+                    None if self.service_of(lease).is_some() => self.expire_service_lease(lease, end, events),
                     None => self.end_grant(lease, end, session.ttl_ms, events),
                 }
             }

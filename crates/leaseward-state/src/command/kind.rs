@@ -55,6 +55,7 @@ impl Command {
             Self::Tls(_) => "tls",
             Self::Note(_) => "note",
             Self::ReportNetwork { .. } => "report_network",
+            Self::Service(command) => command.name(),
         }
     }
 
@@ -87,6 +88,7 @@ impl Command {
             | Self::StepRollout { .. }
             | Self::RaiseFeatureLevel { .. } => true,
             Self::Atomic { commands, .. } => commands.iter().any(Self::is_internal),
+            Self::Service(command) => command.is_internal(),
             Self::As { command, .. } => command.is_internal(),
             _ => false,
         }
@@ -110,6 +112,7 @@ impl Command {
             | Self::ReportSync { .. }
             | Self::ReportSyncUnder { .. }
             | Self::ReportProgram { .. } => true,
+            Self::Service(command) => command.is_report(),
             Self::Atomic { commands, .. } => commands.iter().all(Self::is_of_programs),
             _ => false,
         }

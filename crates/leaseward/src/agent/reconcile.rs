@@ -196,6 +196,7 @@ impl Serving<'_> {
         // Later than the agent's own stop, so that a shim acts only if the agent does not.
         self.supervisor.stop_before_deadlines(budget.mul_f64(0.8)).await.ok();
         let mut gave_warning = false;
+        let mut previous = MachineView::default();
         let mut tick = Instant::now() + AGAIN;
         loop {
             self.requests.begin_iteration();
@@ -228,6 +229,11 @@ impl Serving<'_> {
                         let view = views.borrow_and_update().clone();
                         self.want_sets(&view);
                         self.reconcile(&view, &mut here, &mut steps);
+                        // The view does not show services. Their workers learn of a change from a renewal.
+                        if !view.orders.is_empty() && view.sets == previous.sets {
+                            self.keeper.renew_now();
+                        }
+                        previous = view;
                     }
                 }
                 Some(event) = self.events.recv() => self.happened(event, &mut here).await,

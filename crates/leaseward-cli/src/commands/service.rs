@@ -1,0 +1,168 @@
+//! `leaseward service`: defines, moves and inspects services.
+
+use std::io::{IsTerminal, stdin};
+use std::path::Path;
+use std::time::Duration;
+
+use leaseward_http::model::{EventList, Service, ServiceFile, ServiceList, ServicePhase};
+use leaseward_state::Code;
+use reqwest::Method;
+use serde_json::Value;
+
+use crate::api::route::Route;
+use crate::args::ServiceCommand;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Column, column, field, note, wide};
+use crate::session::Session;
+
+fn columns() -> Vec<Column> {
+    vec![
+        column("SERVICE", |service| field(service, "name")),
+        column("STATE", |service| field(service, "phase")),
+        column("SERVER", |service| field(service, "server")),
+        column("MACHINE", |service| field(service, "machine")),
+        column("TOKEN", |service| field(service, "token")),
+        column("POLICY", |service| field(service, "spec.policy")),
+        wide("SINCE", |service| field(service, "since")),
+        wide("CANDIDATES", |service| field(service, "spec.candidates")),
+        column("STATUS", |service| field(service, "status")),
+    ]
+}
+
+pub(crate) async fn run(session: &Session, command: ServiceCommand) -> Result<(), Diagnostic> {
+    let Session { api, output, .. } = session;
+    match command {
+        ServiceCommand::Ls => {
+            let list = || async { printer::list(output, &api.list::<ServiceList>("/v1/services").await?, &columns()) };
+            session.show(list).await
+        }
+        ServiceCommand::Get { name } => {
+            session.show(|| async { printer::object(output, &get(session, &name).await?, &columns()) }).await
+        }
+        ServiceCommand::History { name } => {
+            let route = Route::service(&name)?.then("history");
+            let columns = [
+                column("TIME", |event| field(event, "at")),
+                wide("BY", |event| field(event, "data.principal")),
+                column("EVENT", |event| field(event, "text")),
+            ];
+            session.show(|| async { printer::list(output, &api.get::<EventList>(&route).await?, &columns) }).await
+        }
+        ServiceCommand::Apply { files } => {
+            if api.is_dry_run() && files.len() > 1 {
+                note!("warning: --dry-run predicts only the effect of the first file");
+            }
+            for (name, spec) in files.iter().map(|file| open(file)).collect::<Result<Vec<_>, _>>()? {
+                apply(session, &name, &spec).await?;
+            }
+            Ok(())
+        }
+        ServiceCommand::Move { name, to } => {
+            let before = get(session, &name).await?;
+            session.confirm(&format!("This deactivates {name} and activates it on {to}."))?;
+            let route = Route::service(&name)?.then("move").with("to", &to);
+            let service = api.call(Method::POST, route, None::<&()>).await?;
+            wait_until_active(session, Some(&before), service, Some(&to)).await
+        }
+        ServiceCommand::Rm { name } => remove(session, &name).await,
+    }
+}
+
+async fn get(session: &Session, name: &str) -> Result<Service, Diagnostic> {
+    session.api.get(Route::service(name)?).await
+}
+
+async fn find(session: &Session, name: &str) -> Result<Option<Service>, Diagnostic> {
+    match get(session, name).await {
+        Err(error) if error.code == Code::NotFound => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// Reads a spec file, and returns the service's name with it.
+fn open(file: &Path) -> Result<(String, ServiceFile), Diagnostic> {
+    let text = std::fs::read_to_string(file)
+        .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", file.display())))?;
+    let spec = ServiceFile::from_toml(&text).map_err(|problem| {
+        let diagnostic = Diagnostic::new(&problem.code, format!("{}: {}", file.display(), problem.detail));
+        if problem.hint.is_empty() { diagnostic } else { diagnostic.hint(problem.hint) }
+    })?;
+    let stem = || file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+    Ok((spec.name.clone().unwrap_or_else(stem), spec))
+}
+
+async fn apply(session: &Session, name: &str, spec: &ServiceFile) -> Result<(), Diagnostic> {
+    let before = find(session, name).await?;
+    if let Some(Service { server: Some(host), spec: old, .. }) = &before
+        && let (Ok(old), Ok(new)) = (old.to_spec(), spec.to_spec())
+        && !(old.activates_alike(&new) && spec.candidates.contains(host))
+        && stdin().is_terminal()
+    {
+        session.confirm(&format!("Applying the changed spec deactivates {name} and activates it again."))?;
+    }
+    let service: Service = session.api.call(Method::PUT, Route::service(name)?, Some(spec)).await?;
+    note!("✓ {name} version {}", service.version);
+    wait_until_active(session, before.as_ref(), service, None).await
+}
+
+async fn remove(session: &Session, name: &str) -> Result<(), Diagnostic> {
+    let service = get(session, name).await?;
+    session.confirm(&format!("This deactivates and deletes service {name}."))?;
+    let _: Value = session.api.call(Method::DELETE, Route::service(name)?, None::<&()>).await?;
+    if !session.global.no_wait {
+        let session = &session.extended(async { cycle_time(&service) }).await;
+        let is_gone = async || Ok(find(session, name).await?.is_none_or(|service| !service.removing));
+        session.until(&format!("the removal of {name}"), is_gone).await.map_err(|error| with_history(error, name))?;
+        note!("✓ {name} deleted");
+    }
+    Ok(())
+}
+
+/// Waits until a service is active, has no possible host, or has failed on `target` or else twice on one server.
+async fn wait_until_active(
+    session: &Session,
+    before: Option<&Service>,
+    mut service: Service,
+    target: Option<&str>,
+) -> Result<(), Diagnostic> {
+    if session.global.no_wait {
+        return printer::object(&session.output, &service, &columns());
+    }
+    let attempts = if target.is_some() { 1 } else { service.spec.candidates.len() as u32 + 1 };
+    let time = before.map_or(Duration::ZERO, cycle_time) + cycle_time(&service) * attempts;
+    let (session, name) = (&session.extended(async { time }).await, service.name.clone());
+    let mut reported = before.map(|before| before.failures.clone()).unwrap_or_default();
+    let is_settled = async || {
+        service = get(session, &name).await?;
+        let mut has_failed = false;
+        for failure in service.failures.iter().filter(|failure| !reported.contains(failure)) {
+            note!("warning: {name} on {}: {}", failure.server, failure.why);
+            has_failed |= target.map_or(failure.count > 1, |target| target == failure.server);
+        }
+        reported.clone_from(&service.failures);
+        Ok(has_failed || matches!(service.phase, ServicePhase::Active | ServicePhase::Inactive))
+    };
+    session.until(&format!("{name} to be active"), is_settled).await.map_err(|error| with_history(error, &name))?;
+    match service.phase {
+        ServicePhase::Active if target.is_none() || target == service.server.as_deref() => {
+            note!("✓ {name} is {}", service.status);
+        }
+        ServicePhase::Inactive if target.is_none() && service.failures.is_empty() => {
+            note!("warning: {name} is inactive: {}", service.status);
+        }
+        _ => {
+            let what = format!("{name} was not activated on {}", target.unwrap_or("any candidate"));
+            let error = Diagnostic::new(Code::ServiceFailed, format!("{what}; its status: {}", service.status));
+            return Err(with_history(error.exit(1), &name));
+        }
+    }
+    Ok(())
+}
+
+fn cycle_time(service: &Service) -> Duration {
+    Duration::from_millis(service.spec.to_spec().map_or(0, |spec| spec.cycle_ms()))
+}
+
+fn with_history(error: Diagnostic, name: &str) -> Diagnostic {
+    error.hint(format!("leaseward service history {name}      show what happened"))
+}

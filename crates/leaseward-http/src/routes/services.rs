@@ -1,0 +1,157 @@
+//! Routes to define, inspect, move and remove services.
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use leaseward_state::service::ServiceAction;
+use leaseward_state::{Code, Event, Revision, ServiceName};
+use serde::Deserialize;
+use utoipa::IntoParams;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::access::reader::Reader;
+use crate::api::Api;
+use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
+use crate::model::{EventList, Service, ServiceFile, ServiceList};
+use crate::page::Page;
+use crate::problem;
+use crate::response::{At, Fault, tagged};
+use crate::routes::ListParams;
+use crate::view::describe::describe_in;
+use crate::view::service as view;
+
+pub(crate) fn routes() -> OpenApiRouter<Api> {
+    OpenApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(get, put, remove))
+        .routes(routes!(relocate))
+        .routes(routes!(history))
+}
+
+/// Lists services.
+#[utoipa::path(get, path = "/v1/services", params(ListParams), responses((status = 200, body = ServiceList)))]
+async fn list(
+    State(api): State<Api>,
+    reader: Reader,
+    fresh: Freshness,
+    Params(params): Params<ListParams>,
+) -> Result<At<Json<ServiceList>>, Fault> {
+    let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
+    let all = page.state.services().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
+    let (services, next_page) = page.take(&api, all, |(name, _)| name.to_string());
+    let items = services.into_iter().map(|(name, it)| reader.service(view::service(&page.state, name, it))).collect();
+    Ok(At(page.revision, Json(ServiceList { revision: page.revision.into(), items, next_page })))
+}
+
+/// Returns a service.
+#[utoipa::path(
+    get, path = "/v1/services/{name}", params(("name" = String, Path)), responses((status = 200, body = Service))
+)]
+async fn get(
+    State(api): State<Api>,
+    reader: Reader,
+    fresh: Freshness,
+    Path(service): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+) -> Result<At<Response>, Fault> {
+    let service: ServiceName = name(&service)?;
+    let state = api.read(&fresh).await?;
+    let found = state.service(&service).ok_or_else(|| not_found("service", &service))?;
+    let object = reader.service(view::service(&state, &service, found));
+    Ok(At(state.revision(), tagged(StatusCode::OK, found.version, object)))
+}
+
+fn changed(api: &Api, service: &ServiceName, committed: Revision, status: StatusCode) -> Result<At<Response>, Fault> {
+    let state = api.after(committed, "the change")?;
+    let found = state.service(service).ok_or_else(|| not_found("service", service))?;
+    let status = if found.created == committed { StatusCode::CREATED } else { status };
+    Ok(At(state.revision(), tagged(status, found.version, view::service(&state, service, found))))
+}
+
+/// Defines a service, or replaces its spec.
+///
+/// A change of `activate` or `env` deactivates the service and activates it again.
+#[utoipa::path(
+    put, path = "/v1/services/{name}", params(("name" = String, Path)), request_body = ServiceFile,
+    responses((status = 200, body = Service), (status = 201, body = Service, description = "The service was created"))
+)]
+async fn put(
+    State(api): State<Api>,
+    Path(service): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Body(file): Body<ServiceFile>,
+) -> Result<At<Response>, Fault> {
+    let service: ServiceName = name(&service)?;
+    if file.name.as_ref().is_some_and(|name| name != service.as_str()) {
+        return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {service}")).into());
+    }
+    let command = ServiceAction::Put { spec: file.to_spec()?, if_version: write.version() }.on(&service);
+    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    changed(&api, &service, revision, StatusCode::OK)
+}
+
+/// Deactivates a service, then removes it.
+///
+/// The service remains visible, with `removing` set, until it is inactive.
+#[utoipa::path(delete, path = "/v1/services/{name}", params(("name" = String, Path)), responses((status = 202)))]
+async fn remove(
+    State(api): State<Api>,
+    Path(service): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+) -> Result<At<StatusCode>, Fault> {
+    let command = ServiceAction::Remove { if_version: write.version() }.on(&name(&service)?);
+    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    Ok(At(revision, StatusCode::ACCEPTED))
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct MoveParams {
+    /// The target server: a running candidate.
+    to: String,
+}
+
+/// Moves a service: deactivates it, then activates it on the target server.
+#[utoipa::path(
+    post, path = "/v1/services/{name}/move", params(("name" = String, Path), MoveParams),
+    responses((status = 202, body = Service))
+)]
+async fn relocate(
+    State(api): State<Api>,
+    Path(service): Path<String>,
+    Params(params): Params<MoveParams>,
+    write: Write,
+) -> Result<At<Response>, Fault> {
+    write.without_version()?;
+    let service: ServiceName = name(&service)?;
+    let command = ServiceAction::Move { to: name(&params.to)? }.on(&service);
+    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    changed(&api, &service, revision, StatusCode::ACCEPTED)
+}
+
+/// Returns a service's events from the event history, also after its removal.
+#[utoipa::path(
+    get, path = "/v1/services/{name}/history", params(("name" = String, Path)),
+    responses((status = 200, body = EventList))
+)]
+async fn history(
+    State(api): State<Api>,
+    fresh: Freshness,
+    Path(service): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+) -> Result<At<Json<EventList>>, Fault> {
+    let service: ServiceName = name(&service)?;
+    let state = api.read(&fresh).await?;
+    let own = state.ledger().filter(|it| matches!(&it.event, Event::Service(event) if event.service == service));
+    let items: Vec<_> = own.map(|recorded| describe_in(&state, recorded)).collect();
+    if items.is_empty() && state.service(&service).is_none() {
+        return Err(not_found("service", &service));
+    }
+    let events = EventList { revision: state.revision().into(), compacted: state.compacted().into(), items };
+    Ok(At(state.revision(), Json(events)))
+}

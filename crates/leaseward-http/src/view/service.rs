@@ -1,0 +1,117 @@
+//! Renders services, their events and their predicted moves.
+//!
+//! Invariant: a reason comes last in its string, because a restricted reader's copy ends where program output begins.
+
+use std::collections::BTreeSet;
+
+use leaseward_failover::plan::service::choose_host;
+use leaseward_failover::predict::settled_state;
+use leaseward_state::service::{Service, ServiceChange, ServiceEvent};
+use leaseward_state::{Command, ServiceName, State};
+use serde_json::{Value, json};
+
+use crate::model::{self, Prediction, ServiceFailure, ServiceFile, ServicePhase};
+
+pub(crate) fn service(state: &State, name: &ServiceName, service: &Service) -> model::Service {
+    let (at, (phase, status)) = (service.activation.as_ref(), status(state, service));
+    let mut failures: Vec<_> = service.failures.iter().collect();
+    failures.sort_by_key(|(_, failure)| failure.token);
+    let failures = failures.into_iter().map(|(server, failure)| ServiceFailure {
+        server: server.to_string(),
+        token: failure.token.map(Into::into),
+        count: failure.count,
+        blocked: failure.blocked,
+        why: failure.why.clone(),
+    });
+    model::Service {
+        name: name.to_string(),
+        version: service.version,
+        phase,
+        status,
+        server: at.map(|at| at.server.to_string()),
+        machine: at.map(|at| at.machine.to_string()),
+        token: at.map(|at| at.token.into()),
+        since: at.map(|at| at.at.into()),
+        removing: service.removing,
+        failures: failures.collect(),
+        spec: ServiceFile::from_spec(name.as_str(), &service.spec),
+    }
+}
+
+/// Returns a warning for each service that is down because of a failure.
+pub(crate) fn warnings(state: &State) -> impl Iterator<Item = String> {
+    state.services().filter_map(|(name, service)| {
+        let (phase, why) = status(state, service);
+        let has_failed = service.recovering || service.failures.contains_key(&service.home);
+        (phase == ServicePhase::Fencing || phase != ServicePhase::Active && has_failed)
+            .then(|| format!("service {name} is not active: {why}"))
+    })
+}
+
+fn status(state: &State, service: &Service) -> (ServicePhase, String) {
+    if let Some((server, ..)) = state.unfenced_hosts(service).next() {
+        return (ServicePhase::Fencing, format!("waiting until {server} is fenced"));
+    }
+    let Some(at) = &service.activation else {
+        return match choose_host(state, service) {
+            Ok(server) => (ServicePhase::Pending, format!("the next attempt is on {server}")),
+            Err(why) => (ServicePhase::Inactive, why),
+        };
+    };
+    let server = &at.server;
+    match &at.ending {
+        _ if at.fencing => (ServicePhase::Fencing, format!("killing {server} because deactivate failed")),
+        Some(why) => (ServicePhase::Deactivating, format!("deactivating on {server}: {why}")),
+        None if at.claim.is_none() => (ServicePhase::Pending, format!("waiting for {server} and its agent")),
+        None if at.active_since.is_none() => (ServicePhase::Activating, format!("activating on {server}")),
+        None => (ServicePhase::Active, format!("active on {server}")),
+    }
+}
+
+pub(super) fn describe(event: &ServiceEvent) -> (String, Value) {
+    let (server, token) = event.host.as_ref().map(|(server, token)| (server.as_str(), token.to_string())).unzip();
+    let mut data = json!({ "server": server, "token": token });
+    let (host, token) = (server.unwrap_or_default(), token.unwrap_or_default());
+    let (kind, text) = match &event.change {
+        ServiceChange::Defined(version) => {
+            data["version"] = json!(version);
+            ("defined", format!("defined as v{version}"))
+        }
+        ServiceChange::Moving(to) => {
+            data["to"] = json!(to.as_str());
+            ("moving", format!("move to {to} requested"))
+        }
+        ServiceChange::Removing => ("removing", "removal requested".to_owned()),
+        ServiceChange::Removed => ("removed", "removed".to_owned()),
+        ServiceChange::Granted => ("granted", format!("granted to {host} with token {token}")),
+        ServiceChange::Activating => ("activating", format!("activating on {host}")),
+        ServiceChange::Activated => ("activated", format!("active on {host}")),
+        ServiceChange::HostExited => ("host_exited", format!("its host {host} exited")),
+        ServiceChange::Deactivating(why) => ("deactivating", format!("deactivating on {host}: {why}")),
+        ServiceChange::Fencing(why) => ("fencing", format!("killing {host}: {why}")),
+        ServiceChange::Inactive(why) => ("inactive", format!("inactive on {host}: {why}")),
+    };
+    data["event"] = json!(kind);
+    (format!("{}: {text}", event.service), data)
+}
+
+/// Adds a command's effects on services to the summary of its prediction.
+pub(crate) fn predict(mut prediction: Prediction, before: &State, command: &Command) -> Prediction {
+    let Some(after) = settled_state(before, command) else { return prediction };
+    let names: BTreeSet<_> = before.services().chain(after.services()).map(|(name, _)| name).collect();
+    for name in names {
+        let [old, new] = [before, &after].map(|state| state.service(name)?.activation.as_ref());
+        let effect = match (after.service(name).map(|service| status(&after, service)), old, new) {
+            (None, ..) => "be removed".to_owned(),
+            (Some((ServicePhase::Active, _)), Some(old), Some(new)) if old.token == new.token => continue,
+            (Some((ServicePhase::Active, _)), Some(old), Some(new)) if old.server != new.server => {
+                format!("move from {} to {}", old.server, new.server)
+            }
+            (Some((ServicePhase::Active, _)), _, Some(new)) => format!("be activated on {}", new.server),
+            (now, ..) if now == before.service(name).map(|service| status(before, service)) => continue,
+            (Some((_, why)), ..) => format!("not be active ({why})"),
+        };
+        prediction.sentence.extend(["; service ", name.as_str(), " would ", &effect]);
+    }
+    prediction
+}

@@ -1,0 +1,82 @@
+//! Samples of the types for services.
+
+use leaseward_state::service::*;
+use leaseward_state::{ClusterMillis, FencingToken, Revision, ServiceName, Term, UnixMillis};
+
+use super::{machine, server};
+
+pub(crate) fn name() -> ServiceName {
+    "queue".parse().expect("a name")
+}
+
+fn spec(policy: MigrationPolicy) -> ServiceSpec {
+    ServiceSpec {
+        candidates: vec![server()],
+        policy,
+        activate: vec!["a".into()],
+        activate_timeout_ms: 101,
+        deactivate: vec!["d".into()],
+        deactivate_timeout_ms: 102,
+        environment: [("k".into(), "v".into())].into(),
+        check: Some(ServiceCheck { command: vec!["c".into()], interval_ms: 103, timeout_ms: 104, misses: 5 }),
+    }
+}
+
+pub(crate) fn order() -> ServiceOrder {
+    let activation = Activation {
+        server: server(),
+        machine: machine(),
+        server_token: FencingToken(1),
+        token: FencingToken(2),
+        spec: spec(MigrationPolicy::Manual).into(),
+        at: UnixMillis(3),
+        claim: Some(4),
+        active_since: Some(ClusterMillis(5)),
+        ending: Some("e".into()),
+        fencing: true,
+    };
+    ServiceOrder { activation, paused: false }
+}
+
+pub(crate) fn service() -> Service {
+    let failure = ServiceFailure { count: 4, token: Some(FencingToken(5)), why: "w".into(), blocked: true };
+    Service {
+        spec: spec(MigrationPolicy::FailureRecovery).into(),
+        version: 1,
+        created: Revision(2),
+        modified: Revision(3),
+        home: server(),
+        recovering: true,
+        removing: false,
+        activation: Some(order().activation),
+        failures: [(server(), failure)].into(),
+    }
+}
+
+pub(crate) fn actions() -> Vec<ServiceAction> {
+    vec![
+        ServiceAction::Put { spec: spec(MigrationPolicy::ExactlyOnce), if_version: Some(1) },
+        ServiceAction::Remove { if_version: Some(1) },
+        ServiceAction::Move { to: server() },
+        ServiceAction::Grant { to: server(), seen: Revision(1), term: Term(2) },
+        ServiceAction::TimeOut { seen: Revision(1), term: Term(2) },
+        ServiceAction::Report { token: FencingToken(1), attempt: 2, report: ServiceReport::Claim },
+    ]
+}
+
+pub(crate) fn reports() -> Vec<ServiceReport> {
+    use ServiceReport::*;
+    let failures = [NotStarted, ActivateFailed, Unhealthy, DeactivateFailed].map(|report| report("w".into()));
+    [[Claim, Activated, Deactivated, HostExited], failures].concat()
+}
+
+pub(crate) fn changes() -> Vec<ServiceChange> {
+    use ServiceChange::*;
+    let mut all = vec![Defined(1), Moving(server()), Removing, Removed, Granted, Activating, Activated, HostExited];
+    all.extend([Deactivating, Fencing, Inactive].map(|change| change("w".into())));
+    all
+}
+
+pub(crate) fn event() -> ServiceEvent {
+    ServiceEvent { service: name(), host: Some((server(), FencingToken(1))), change: ServiceChange::Granted }
+}

@@ -1,0 +1,106 @@
+//! A service's spec, and its validation.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{HOOK_MS_MAX, SERVICE_CANDIDATES_MAX, SERVICE_TIME_MS_MIN, SPEC_BYTES_MAX};
+use crate::name::ServerName;
+
+/// When a service moves without an operator. Stored by position.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MigrationPolicy {
+    /// It is active while any candidate runs.
+    ExactlyOnce,
+    /// It moves after a failure, but waits for a host that was stopped deliberately.
+    FailureRecovery,
+    /// It never moves by itself.
+    Manual,
+}
+
+/// What the operator asks of a service. Every command runs in the host server's context.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceSpec {
+    /// The servers that may host it, in order of preference.
+    pub candidates: Vec<ServerName>,
+    /// When it moves.
+    pub policy: MigrationPolicy,
+    /// The command that starts it.
+    pub activate: Vec<String>,
+    /// The time limit of `activate`, in milliseconds.
+    pub activate_timeout_ms: u64,
+    /// The command that stops it. It must also succeed if the service is not active.
+    pub deactivate: Vec<String>,
+    /// The time limit of `deactivate`, in milliseconds.
+    pub deactivate_timeout_ms: u64,
+    /// Variables that are added to the host's.
+    pub environment: BTreeMap<String, String>,
+    /// The health check.
+    pub check: Option<ServiceCheck>,
+}
+
+/// The health check of an active service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceCheck {
+    /// A command that exits with 0 if the service is healthy.
+    pub command: Vec<String>,
+    /// The time before each check, in milliseconds.
+    pub interval_ms: u64,
+    /// The time limit of a check, in milliseconds.
+    pub timeout_ms: u64,
+    /// The number of consecutive failures after which the service has failed.
+    pub misses: u32,
+}
+
+impl ServiceSpec {
+    /// Returns whether an activation under this spec can continue under the other.
+    #[must_use]
+    pub fn activates_alike(&self, other: &Self) -> bool {
+        self.activate == other.activate && self.environment == other.environment
+    }
+
+    /// Returns how long one run of each of its commands may take in total, in milliseconds.
+    #[must_use]
+    pub fn cycle_ms(&self) -> u64 {
+        self.activate_timeout_ms + self.deactivate_timeout_ms + self.check.as_ref().map_or(0, |check| check.timeout_ms)
+    }
+
+    /// Validates the spec.
+    ///
+    /// # Errors
+    /// A sentence that names the key and its rule.
+    pub fn validate(&self) -> Result<(), String> {
+        let distinct = self.candidates.iter().collect::<BTreeSet<_>>().len();
+        if distinct != self.candidates.len() || !(1..=SERVICE_CANDIDATES_MAX).contains(&distinct) {
+            return Err(format!("`candidates` must list 1 to {SERVICE_CANDIDATES_MAX} servers, each once"));
+        }
+        let mut commands = vec![("activate", &self.activate), ("deactivate", &self.deactivate)];
+        let mut times =
+            vec![("activate_timeout", self.activate_timeout_ms), ("deactivate_timeout", self.deactivate_timeout_ms)];
+        if let Some(check) = &self.check {
+            commands.push(("check.command", &check.command));
+            times.extend([("check.interval", check.interval_ms), ("check.timeout", check.timeout_ms)]);
+            if check.misses == 0 {
+                return Err("`check.misses` must be at least 1".into());
+            }
+        }
+        if let Some((key, _)) = commands.iter().find(|(_, argv)| argv.first().is_none_or(String::is_empty)) {
+            return Err(format!("`{key}` must begin with a program, as in [\"/bin/true\"]"));
+        }
+        if let Some((key, _)) = times.iter().find(|(_, ms)| !(SERVICE_TIME_MS_MIN..=HOOK_MS_MAX).contains(ms)) {
+            return Err(format!("`{key}` must be between {SERVICE_TIME_MS_MIN}ms and {}m", HOOK_MS_MAX / 60_000));
+        }
+        if self.environment.keys().any(|name| name.is_empty() || name.contains('=')) {
+            return Err("a name in `env` must not be empty or contain `=`".into());
+        }
+        let arguments = commands.iter().flat_map(|(_, argv)| *argv);
+        let texts = arguments.chain(self.environment.keys()).chain(self.environment.values());
+        if texts.clone().any(|text| text.contains('\0')) {
+            return Err("commands and `env` must not contain a NUL byte".into());
+        }
+        if texts.map(|text| text.len() + 1).sum::<usize>() > SPEC_BYTES_MAX {
+            return Err(format!("commands and `env` must be at most {SPEC_BYTES_MAX} bytes in total"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,238 @@
+//! Activates, checks and deactivates the services that are granted to this machine's servers.
+//!
+//! Invariants:
+//! - A worker exists only for a lease and token that a renewal confirmed.
+//! - Each step follows from a linearizable read of the activation, so the next agent can continue at any point.
+//! - `activate` runs only after its claim is committed, and only in the host's start attempt that the claim names.
+//! - The commands of one service run one at a time.
+//!
+//! After a failed `deactivate`, the host is killed through its ordinary order.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward_node::supervisor::Phase;
+use leaseward_node::{Exec, ExecFailure, Supervisor};
+use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
+use leaseward_state::feature::TIMERS_AND_SERVICES;
+use leaseward_state::service::{Activation, ServiceAction, ServiceCheck, ServiceOrder, ServiceReport};
+use leaseward_state::{FencingToken, MachineName, ServiceName};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, info, warn};
+
+use crate::client::Client;
+use crate::client::keepalive::SessionStatus;
+use crate::error::Error;
+use crate::limits::REPORTED_AGAIN_AFTER;
+
+/// How often a worker looks at its host. It bounds the delay of an activation after a restart in place.
+const HOST_POLL: Duration = Duration::from_millis(100);
+
+/// A node that does not return an order within this time is replaced by the next one.
+const READ_WITHIN: Duration = Duration::from_secs(2);
+
+/// The services of one session.
+pub(super) struct Services {
+    pub(super) client: Client,
+    pub(super) machine: MachineName,
+    pub(super) supervisor: Supervisor,
+    pub(super) status: watch::Receiver<SessionStatus>,
+}
+
+impl Services {
+    /// Keeps one worker for each service lease of the session. Cancelling kills their running commands.
+    pub(super) async fn run(self) {
+        let (mut status, shared) = (self.status.clone(), Arc::new(self));
+        let mut workers: BTreeMap<(ServiceName, FencingToken), JoinSet<Infallible>> = BTreeMap::new();
+        loop {
+            let held = Arc::clone(&status.borrow_and_update().held);
+            workers.retain(|(name, token), _| held.get(&name.lease()) == Some(token));
+            for (name, token) in held.iter().filter_map(|(lease, token)| Some((lease.service()?, *token))) {
+                workers.entry((name.clone(), token)).or_insert_with(|| {
+                    let worker =
+                        Worker { shared: Arc::clone(&shared), name, token, checked: Instant::now(), misses: 0 };
+                    JoinSet::from_iter([worker.run()])
+                });
+            }
+            if status.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// The host of an activation, as the supervisor sees it.
+#[derive(Debug, PartialEq, Eq)]
+enum Host {
+    /// This start attempt can run commands.
+    Running(u32),
+    /// The claimed start attempt is proven dead.
+    Exited(u32),
+    /// It is starting or stopping, or is not here.
+    Unavailable,
+}
+
+/// Carries out one activation.
+struct Worker {
+    shared: Arc<Services>,
+    name: ServiceName,
+    token: FencingToken,
+    checked: Instant,
+    misses: u32,
+}
+
+impl Worker {
+    async fn run(mut self) -> Infallible {
+        let mut status = self.shared.status.clone();
+        loop {
+            let known = status.borrow().orders;
+            let order = self.read_order().await;
+            while status.borrow_and_update().orders == known {
+                if let Some(order) = &order
+                    && self.step(order).await
+                {
+                    break;
+                }
+                if let Ok(Err(_)) = timeout(HOST_POLL, status.changed()).await {
+                    return std::future::pending().await;
+                }
+            }
+        }
+    }
+
+    /// Returns `None` if there is nothing to do under this token.
+    async fn read_order(&self) -> Option<ServiceOrder> {
+        let Services { client, machine, .. } = &*self.shared;
+        let request = RpcRequest::ServiceOrder { machine: machine.clone(), service: self.name.clone() };
+        loop {
+            let turn = client.turn();
+            if let Ok(RpcResponse::Status(node)) = client.ask_once(&RpcRequest::Status, READ_WITHIN).await {
+                // This node cannot decode the request. So the cluster has no services, and the lease is ordinary.
+                if node.feature_level < TIMERS_AND_SERVICES {
+                    return None;
+                }
+                if let Ok(RpcResponse::ServiceOrder(order)) = client.ask_once(&request, READ_WITHIN).await {
+                    return order
+                        .map(|it| *it)
+                        .filter(|it| it.activation.token == self.token && !it.activation.fencing);
+                }
+            }
+            debug!(service = %self.name, "cannot read the service's order; retrying");
+            client.rotate(turn).await;
+            sleep(REPORTED_AGAIN_AFTER).await;
+        }
+    }
+
+    /// Does what is due. Returns whether that has outdated the order.
+    async fn step(&mut self, order: &ServiceOrder) -> bool {
+        let at = &order.activation;
+        let (attempt, report) = match self.host(at, at.claim).await {
+            Host::Unavailable => return false,
+            Host::Exited(attempt) => (attempt, Some(ServiceReport::HostExited)),
+            Host::Running(attempt) if at.claim.is_none() => (attempt, self.activate(at, attempt).await),
+            Host::Running(attempt) if at.ending.is_some() => (attempt, self.deactivate(at, attempt).await),
+            Host::Running(attempt) if at.active_since.is_none() => {
+                (attempt, Some(ServiceReport::ActivateFailed("the agent restarted during activate".into())))
+            }
+            Host::Running(attempt) => {
+                let Some(check) = at.spec.check.as_ref().filter(|_| !order.paused) else { return false };
+                let Some(report) = self.check(at, attempt, check).await else { return false };
+                (attempt, Some(report))
+            }
+        };
+        if let Some(report) = report {
+            self.report(attempt, report).await;
+        }
+        true
+    }
+
+    async fn host(&self, at: &Activation, claim: Option<u32>) -> Host {
+        let servers = self.shared.supervisor.status().await.unwrap_or_default();
+        let Some(host) = servers.iter().find(|it| it.server == at.server && it.token == at.server_token) else {
+            return Host::Unavailable;
+        };
+        match (claim, host.phase) {
+            (Some(claim), Phase::Waiting | Phase::Over) => Host::Exited(claim),
+            (Some(claim), _) if host.attempt > claim => Host::Exited(claim),
+            // An adopted server is starting until it passes its next check.
+            (Some(claim), Phase::Starting | Phase::Ready) => Host::Running(claim),
+            (None, Phase::Ready) => Host::Running(host.attempt),
+            _ => Host::Unavailable,
+        }
+    }
+
+    async fn activate(&mut self, at: &Activation, attempt: u32) -> Option<ServiceReport> {
+        if !self.report(attempt, ServiceReport::Claim).await {
+            return None;
+        }
+        info!(service = %self.name, server = %at.server, token = %self.token, "activating the service");
+        let result = self.execute(at, attempt, command(&at.spec.activate, at.spec.activate_timeout_ms)).await?;
+        (self.checked, self.misses) = (Instant::now(), 0);
+        Some(match result {
+            Ok(()) => ServiceReport::Activated,
+            Err(ExecFailure::NotStarted(why)) => ServiceReport::NotStarted(format!("cannot run activate: {why}")),
+            Err(ExecFailure::Failed(why)) => ServiceReport::ActivateFailed(format!("activate failed: {why}")),
+        })
+    }
+
+    async fn deactivate(&self, at: &Activation, attempt: u32) -> Option<ServiceReport> {
+        info!(service = %self.name, server = %at.server, token = %self.token, "deactivating the service");
+        Some(match self.execute(at, attempt, command(&at.spec.deactivate, at.spec.deactivate_timeout_ms)).await? {
+            Ok(()) => ServiceReport::Deactivated,
+            Err(why) => ServiceReport::DeactivateFailed(format!("deactivate failed: {why}")),
+        })
+    }
+
+    /// Runs the check if it is due. Returns a report if the service has failed.
+    async fn check(&mut self, at: &Activation, attempt: u32, check: &ServiceCheck) -> Option<ServiceReport> {
+        if self.checked.elapsed() < Duration::from_millis(check.interval_ms) {
+            return None;
+        }
+        let result = self.execute(at, attempt, command(&check.command, check.timeout_ms).health_check()).await?;
+        (self.checked, self.misses) = (Instant::now(), if result.is_ok() { 0 } else { self.misses.saturating_add(1) });
+        let why = result.err().filter(|_| self.misses >= check.misses)?;
+        Some(ServiceReport::Unhealthy(format!("health check failed: {why}")))
+    }
+
+    /// Runs a command in the host. Returns `None` if it failed because the host is exiting.
+    async fn execute(&self, at: &Activation, attempt: u32, command: Exec) -> Option<Result<(), ExecFailure>> {
+        let own = [
+            ("LEASEWARD_SERVICE", self.name.to_string()),
+            ("LEASEWARD_LEASE", self.name.lease().to_string()),
+            ("LEASEWARD_TOKEN", self.token.to_string()),
+            ("LEASEWARD_SERVER_TOKEN", at.server_token.to_string()),
+        ];
+        let command = command.env(at.spec.environment.clone()).env(own.map(|(key, it)| (key.to_owned(), it)).into());
+        let result = self.shared.supervisor.exec_in_attempt(&at.server, at.server_token, attempt, command).await;
+        if let Err(error) = &result {
+            // The supervisor learns of an exit a little later than the command's caller.
+            sleep(HOST_POLL).await;
+            if self.host(at, Some(attempt)).await != Host::Running(attempt) {
+                return None;
+            }
+            warn!(service = %self.name, server = %at.server, %error, "a command of the service failed");
+        }
+        Some(result)
+    }
+
+    /// Repeats a report until it is committed. Returns whether it was accepted.
+    async fn report(&self, attempt: u32, report: ServiceReport) -> bool {
+        let command = ServiceAction::Report { token: self.token, attempt, report }.on(&self.name);
+        while let Err(error) = self.shared.client.write(command.clone()).await {
+            debug!(service = %self.name, %error, "the service report was not accepted");
+            sleep(REPORTED_AGAIN_AFTER).await;
+            if matches!(error, Error::Refused(_)) {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+fn command(argv: &[String], timeout_ms: u64) -> Exec {
+    Exec::new(argv.to_vec(), Duration::from_millis(timeout_ms))
+}

@@ -1,0 +1,243 @@
+//! Services on real agents. The active instance writes timestamps, which show any overlap.
+
+use std::fs;
+
+use leaseward_tests::site::Site;
+use leaseward_tests::stamps::Stamps;
+use leaseward_tests::{Lab, Plan, victim};
+
+const EXAMPLE: &str = include_str!("../../config/examples/queue.toml");
+
+/// The servers `a` on m1 and `b` on m2, and the service `queue`. Its commands also run the file `STEP-SERVER`.
+struct Scene {
+    lab: Lab,
+    stamps: Stamps,
+}
+
+impl Scene {
+    async fn start(ttl: &'static str, policy: &str) -> Self {
+        let lab = Lab::start(Plan { voters: 1, machines: 2, ttl, ..Plan::default() }).await;
+        let scene = Self { stamps: Stamps::at(&lab.dir().join("stamps")), lab };
+        for (name, machine) in [("a", "m1"), ("b", "m2")] {
+            let place = format!("candidates = ['{machine}']\ncwd = {:?}", scene.lab.dir());
+            scene.write(&format!("{name}.toml"), &format!("command = ['sleep', '600']\ngrace = '500ms'\n{place}"));
+            scene.works(&format!("server apply -f {name}.toml"));
+        }
+        scene.apply(&format!("candidates = ['a', 'b']\npolicy = '{policy}'"));
+        scene.active_on("a", 0).await;
+        scene
+    }
+
+    fn write(&self, file: &str, text: &str) {
+        fs::write(self.lab.dir().join(file), text).unwrap();
+    }
+
+    fn apply(&self, keys: &str) {
+        let command = |step: &str, before: &str, after: &str| {
+            format!("['sh', '-c', 's=$LEASEWARD_SERVER; {before} touch {step}-$s; . ./{step}-$s; {after}']")
+        };
+        let activate =
+            command("activate", &format!("exec 9>$s; flock 9; echo $$ >&9; {:?} stamp stamps &", victim()), "");
+        let deactivate = command("deactivate", "", "flock -n $s true || kill -TERM -$(cat $s); flock $s true");
+        let check = format!("{{ command = {}, interval = '200ms', timeout = '20s' }}", command("check", "", ""));
+        self.write("queue.toml", &format!("activate = {activate}\ndeactivate = {deactivate}\ncheck = {check}\n{keys}"));
+        self.works("service apply -f queue.toml");
+    }
+
+    fn run(&self, line: &str) -> Result<String, String> {
+        let words: Vec<_> = ["--yes"].into_iter().chain(line.split(' ')).collect();
+        let output = self.lab.command(&words).current_dir(self.lab.dir()).output().unwrap();
+        let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    }
+
+    #[track_caller]
+    fn works(&self, line: &str) -> String {
+        self.run(line).expect(line)
+    }
+
+    async fn until(&self, line: &str, text: &str) {
+        self.lab.until_some(text, async |_| self.run(line).ok().filter(|shown| shown.contains(text))).await;
+    }
+
+    /// Waits until the service executes on a server under a token above `after`, and returns that token.
+    async fn active_on(&self, server: &str, after: u64) -> u64 {
+        let status = format!("active on {server}");
+        let token = async |_: &Lab| {
+            let shown: serde_json::Value = serde_json::from_str(&self.run("service get queue -o json").ok()?).ok()?;
+            let token = shown["token"].as_str()?.parse().ok()?;
+            (shown["status"] == status && token > after && self.stamps.tail()?.0 == token).then_some(token)
+        };
+        let token = self.lab.until_some(&status, token).await;
+        self.stamps.exclusive();
+        token
+    }
+
+    fn host_tokens(&self) -> String {
+        self.works("server ls -o field=.token")
+    }
+}
+
+#[tokio::test]
+async fn service_moves_changes_and_is_removed_without_disturbing_its_hosts() {
+    let scene = Scene::start("10s", "exactly-once").await;
+    let hosts = scene.host_tokens();
+    for line in ["service move queue --to b --dry-run", "server stop a --dry-run", "whatif machine m1 down"] {
+        assert!(scene.works(line).contains("service queue would move from a to b"), "{line}");
+    }
+    scene.write("deactivate-a", "sleep 0.3");
+    scene.works("service move queue --to b");
+    let token = scene.active_on("b", 0).await;
+    assert!(scene.run("service move queue --to c").unwrap_err().contains("not a candidate"));
+    assert!(scene.run("lease revoke service/queue").unwrap_err().contains("belongs to the service"));
+
+    scene.apply("candidates = ['a', 'b']\ndeactivate_timeout = '1m'");
+    assert_eq!(scene.active_on("b", 0).await, token);
+    scene.write("deactivate-b", "echo \"[$MODE]\" >>modes");
+    scene.apply("candidates = ['a', 'b']\nenv.MODE = 'new'");
+    scene.active_on("b", token).await;
+    assert!(scene.run("server rm b").unwrap_err().contains("service/queue names it"));
+    scene.apply("candidates = ['a']");
+    scene.active_on("a", token).await;
+    assert_eq!(fs::read_to_string(scene.lab.dir().join("modes")).unwrap(), "[]\n[new]\n");
+    assert_eq!(scene.host_tokens(), hosts);
+    scene.works("server stop b");
+    scene.works("server rm b");
+
+    scene.works("service rm queue");
+    scene.works("server exec a -- flock -n a true");
+    assert!(scene.works("service history queue").ends_with("queue: removed"));
+    scene.works("lease acquire service/queue");
+}
+
+#[tokio::test]
+async fn policy_decides_whether_a_stop_or_a_dead_machine_moves_the_service() {
+    let mut scene = Scene::start("4s", "exactly-once").await;
+    scene.works("server stop a");
+    let mut token = scene.active_on("b", 0).await;
+    scene.works("server start a");
+    for policy in ["manual", "failure-recovery"] {
+        scene.apply(&format!("candidates = ['a', 'b']\npolicy = '{policy}'"));
+        scene.works("server stop b");
+        scene.until("service ls", "b is not running, and the policy").await;
+        scene.works("server start b");
+        token = scene.active_on("b", token).await;
+    }
+    scene.lab.kill_machine(1);
+    scene.active_on("a", token).await;
+}
+
+#[tokio::test]
+async fn failed_check_or_activate_is_deactivated_and_moves_the_service() {
+    let scene = Scene::start("10s", "failure-recovery").await;
+    let hosts = scene.host_tokens();
+    scene.write("check-a", "echo stalled; exit 1");
+    let token = scene.active_on("b", 0).await;
+    scene.until("service history queue", "health check failed: sh: exit 1; output: stalled").await;
+    scene.write("activate-a", "sleep 0.1; exit 3");
+    let error = scene.run("service move queue --to a").unwrap_err();
+    assert!(error.contains("LW0380") && error.contains("activate failed: sh: exit 3"), "{error}");
+    scene.active_on("b", token).await;
+
+    scene.write("typo.toml", "candidates = ['a']\nactivate = ['/missing']\ndeactivate = ['/missing']");
+    assert!(scene.run("service apply -f typo.toml").unwrap_err().contains("cannot run activate"));
+    assert_eq!(scene.host_tokens(), hosts);
+}
+
+#[tokio::test]
+async fn failed_or_hanging_deactivate_kills_the_host_first() {
+    let scene = Scene::start("10s", "manual").await;
+    for (from, to, script, limit, why) in
+        [("a", "b", "exit 1", "1m", "exit 1"), ("b", "a", "sleep 600", "300ms", "timed out")]
+    {
+        scene.apply(&format!("candidates = ['a', 'b']\npolicy = 'manual'\ndeactivate_timeout = '{limit}'"));
+        let hosts = scene.host_tokens();
+        scene.write(&format!("deactivate-{from}"), script);
+        scene.works(&format!("service move queue --to {to}"));
+        scene.active_on(to, 0).await;
+        scene.until("service history queue", &format!("killing {from}: deactivate failed: sh: {why}")).await;
+        scene.until(&format!("server get {from}"), "running").await;
+        assert_ne!(scene.host_tokens(), hosts);
+    }
+}
+
+#[tokio::test]
+async fn service_survives_restarts_of_its_host_and_of_the_agent() {
+    let mut scene = Scene::start("20s", "exactly-once").await;
+    let (hosts, token) = (scene.host_tokens(), scene.active_on("a", 0).await);
+    leaseward_tests::signal(scene.works("server get a -o field=.pid").parse().unwrap(), rustix::process::Signal::KILL);
+    scene.lab.until("it is activated again", async |_| Some(scene.stamps.lives().len()), 2).await;
+    assert_eq!(scene.active_on("a", 0).await, token);
+
+    scene.lab.kill_agent(0);
+    scene.write("check-a", "touch checked");
+    scene.lab.start_machine(0);
+    scene.lab.until("the new agent checks it", async |lab| Some(lab.dir().join("checked").exists()), true).await;
+    assert_eq!((scene.active_on("a", 0).await, scene.stamps.lives().len()), (token, 2));
+
+    scene.write("activate-b", "sleep 600");
+    scene.works("service move queue --to b --no-wait");
+    scene.lab.until_some("activate runs on b", async |_| scene.stamps.after(token)).await;
+    scene.lab.kill_agent(1);
+    scene.lab.start_machine(1);
+    scene.active_on("a", token).await;
+    scene.until("service history queue", "deactivating on b: the agent restarted during activate").await;
+    assert_eq!(scene.host_tokens(), hosts);
+}
+
+#[tokio::test]
+async fn service_that_moved_after_the_backup_is_restored_without_overlap() {
+    let mut scene = Scene::start("4s", "manual").await;
+    scene.works("backup create old.lwb");
+    scene.works("service move queue --to b");
+    let token = scene.active_on("b", 0).await;
+    scene.lab.kill_agent(1);
+    scene.lab.kill_voter(0);
+    fs::remove_dir_all(scene.lab.voter_data(0)).unwrap();
+    scene.works("backup restore old.lwb --to n1");
+    scene.lab.start_voter(0);
+    scene.active_on("a", token).await;
+}
+
+#[tokio::test]
+async fn example_runs_in_a_secure_cluster_that_audits_writes_and_hides_secrets() {
+    let mut site = Site::new().await;
+    site.init("").await;
+    site.join("m1", "member").await;
+    site.until("leaseward machine get m1").await;
+    for (name, machine) in [("app-1", "n1"), ("app-2", "m1")] {
+        let spec =
+            format!("command = ['sleep', '600']\ncandidates = ['{machine}']\ngrace = '1s'\ncwd = {:?}", site.path(""));
+        fs::write(site.path(&format!("{name}.toml")), spec).unwrap();
+    }
+    fs::write(site.path("queue.toml"), EXAMPLE).unwrap();
+    site.works("leaseward server apply -f app-1.toml -f app-2.toml; leaseward service apply -f queue.toml");
+    site.works("leaseward service move queue --to app-2; flock -n queue-app-1.lock true");
+    site.works("leaseward service history queue | grep 'inactive on app-1: deactivate succeeded'");
+    site.until("leaseward server logs app-2 | grep \"token $(leaseward service get queue -o field=.token)\"").await;
+    site.until("grep move_service n1/audit.log | grep service/queue").await;
+    site.works("! grep report_service n1/audit.log");
+
+    let spec = "candidates = ['app-1']\nactivate = ['sh', '-c', 'echo $KEY; exit 1']\ndeactivate = ['true']";
+    fs::write(site.path("leak.toml"), format!("{spec}\nenv.KEY = 'hunter2'")).unwrap();
+    site.fails("leaseward service apply -f leak.toml", "LW0380");
+    site.until("leaseward status | grep 'service leak is not active'").await;
+    site.works("leaseward token create viewer --role viewer >viewer.token");
+    for read in ["service ls", "service get leak", "service history leak", "events --for service/leak"] {
+        assert!(site.works(&format!("leaseward {read} -o json")).contains("hunter2"), "{read}");
+        assert!(!site.works(&format!("leaseward {read} -o json --token-file viewer.token")).contains("hunter2"));
+    }
+    for write in ["apply -f queue.toml", "move queue --to app-1", "rm queue"] {
+        site.fails(&format!("leaseward service {write} --token-file viewer.token"), "LW0403");
+    }
+    for (from, to, error) in [
+        ("app-2", "app-9", "server/app-9 does not exist"),
+        ("app-2", "app-1", "each once"),
+        ("10s", "0s", "`deactivate_timeout` must be between"),
+        ("/bin/sh", "", "`activate` must begin with a program"),
+        ("policy", "polcy", "LW0103"),
+    ] {
+        fs::write(site.path("bad.toml"), EXAMPLE.replace(from, to)).unwrap();
+        site.fails("leaseward service apply -f bad.toml", error);
+    }
+}
