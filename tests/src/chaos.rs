@@ -1,9 +1,9 @@
 //! Chaos testing: the real binary runs on separate hosts under scheduled faults, while clients record a history.
 //!
 //! `nemesis` derives the schedule from a seed. `faults` injects and heals the faults, using `net` for links, `wall` for
-//! wall clocks and `upgrade` for restarts. The workloads are `registers`, `publishes`, `lockset`, `servers` and
-//! `watchers`. `well` checks recovery, `ends` checks agent exits, [`crate::history`] checks the history, and `report`
-//! prints the result. `peer` runs the lock-set workload against etcd.
+//! wall clocks and `upgrade` for restarts. The workloads are `registers`, `publishes`, `lockset`, `servers`,
+//! `services` and `watchers`. `well` checks recovery, `ends` checks agent exits, [`crate::history`] checks the history,
+//! and `report` prints the result. `peer` runs the lock-set workload against etcd.
 //!
 //! The schedule depends only on the seed. The history records each fault's target and times. All faults end before
 //! recovery is required, and a run always cleans up. Root of a user namespace can run everything except faults that
@@ -21,6 +21,7 @@ mod publishes;
 mod registers;
 pub mod report;
 mod servers;
+mod services;
 mod upgrade;
 mod wall;
 mod watchers;
@@ -76,7 +77,7 @@ pub enum Workload {
     Unguarded,
     /// The same with careless clients and a resource that refuses smaller tokens.
     Guarded,
-    /// Servers that stamp the time while they execute.
+    /// Servers that stamp the time while they execute, and a service that moves between them and does the same.
     Servers,
 }
 
@@ -111,6 +112,11 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Returns whether the cluster starts at the newest feature level.
+    fn has_current_features(&self) -> bool {
+        self.previous.is_none()
+    }
+
     /// Returns the command that repeats the run: the same faults at the same times, with a binary that is built alike.
     #[must_use]
     pub fn again(&self) -> String {
@@ -214,7 +220,11 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     // Whatever happens to this future, clients must not outlive the hosts.
     let _over = Over(Arc::clone(&is_over));
     prepare(&hosts, plan);
-    let servers = plan.workloads.contains(&Workload::Servers).then(|| servers::define(&hosts));
+    let servers = plan.workloads.contains(&Workload::Servers).then(|| {
+        let mut stampers = servers::define(&hosts);
+        stampers.extend(plan.has_current_features().then(|| services::define(&hosts)));
+        stampers
+    });
     let readers = plan.workloads.contains(&Workload::Publishes).then(|| publishes::readers(&scene, &hosts));
     let resources = lockset::resources();
     let threads = [CLIENT, OTHER_CLIENT].map(|host| clients_of(&scene, plan, &hosts, host, &resources));
@@ -358,6 +368,7 @@ fn clients_of(
 ) -> JoinHandle<()> {
     let (scene, workloads, resources) = (scene.clone(), plan.workloads.clone(), resources.clone());
     let first = if host == CLIENT { 0 } else { 1 };
+    let moves_service = host == CLIENT && plan.has_current_features();
     hosts.network().spawn(host, move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let local = LocalSet::new();
@@ -382,6 +393,9 @@ fn clients_of(
                         let worker = lockset::Worker::new(&scene, &resources, guarded, host, TTL);
                         local.spawn_local(worker.work(service));
                     }
+                }
+                Workload::Servers if moves_service => {
+                    local.spawn_local(services::keep_moving(scene.clone()));
                 }
                 Workload::Servers => {}
             }

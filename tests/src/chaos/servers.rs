@@ -10,22 +10,26 @@ use crate::hosts::Hosts;
 use crate::stamps::{Stamps, boot_ns};
 use crate::victim;
 
-/// So many.
-const SERVERS: usize = 2;
+/// The servers.
+pub(super) const NAMES: [&str; 2] = ["pay-0", "pay-1"];
 
 /// A server that executes stamps more often, on any machine that does anything.
 const STAMPS_WITHIN: Duration = Duration::from_secs(2);
 
-/// A server that stamps.
-pub(super) struct Server {
-    name: String,
-    stamps: Stamps,
+/// A server or a service that writes timestamps. Its lives must not overlap.
+pub(super) struct Stamper {
+    pub(super) name: String,
+    /// Its collection in the API.
+    pub(super) collection: &'static str,
+    /// Its phase while it executes.
+    pub(super) phase: &'static str,
+    pub(super) stamps: Stamps,
 }
 
 /// Defines the servers; they may run on every host.
-pub(super) fn define(hosts: &Hosts) -> Vec<Server> {
+pub(super) fn define(hosts: &Hosts) -> Vec<Stamper> {
     let each = |i: usize| {
-        let name = format!("pay-{i}");
+        let name = NAMES[i].to_owned();
         let stamps = Stamps::at(&hosts.dir().join(format!("stamps-{i}")));
         let command =
             [victim().to_str().expect("text"), "stamp", stamps.path().to_str().expect("text"), "--ignore-term"]
@@ -40,18 +44,18 @@ pub(super) fn define(hosts: &Hosts) -> Vec<Server> {
         let file = hosts.dir().join(format!("{name}.toml"));
         fs::write(&file, text).expect("the file is written");
         hosts.must(&["server", "apply", "-f", file.to_str().expect("text")]);
-        Server { name, stamps }
+        Stamper { name, collection: "servers", phase: "running", stamps }
     };
-    (0..SERVERS).map(each).collect()
+    (0..NAMES.len()).map(each).collect()
 }
 
-impl Server {
+impl Stamper {
     /// Returns why it does not run, if so.
     pub(super) fn is_sick(&self, hosts: &Hosts) -> Option<String> {
-        let Some(shown) = hosts.get(&format!("/v1/servers/{}", self.name)) else {
+        let Some(shown) = hosts.get(&format!("/v1/{}/{}", self.collection, self.name)) else {
             return Some(format!("nobody tells of {}", self.name));
         };
-        if shown["phase"] != "running" {
+        if shown["phase"] != self.phase {
             return Some(format!("{} is {}", self.name, shown["phase"]));
         }
         // It runs if it stamps now, under the token that the cluster knows.

@@ -5,14 +5,14 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::ends::Ends;
-use super::servers::Server;
+use super::servers::Stamper;
 use crate::hosts::Hosts;
 
 /// Waits until everything is well again: all vote and are connected, each server runs, each member has the newest version of
 /// the set. Returns what is not well when the time is over.
 pub(super) async fn until_well(
     hosts: &mut Hosts,
-    servers: Option<&[Server]>,
+    servers: Option<&[Stamper]>,
     set: Option<&str>,
     ends: &mut Ends,
     deadline: Instant,
@@ -29,7 +29,7 @@ pub(super) async fn until_well(
     }
 }
 
-fn sick(hosts: &Hosts, servers: Option<&[Server]>, set: Option<&str>) -> Vec<String> {
+fn sick(hosts: &Hosts, servers: Option<&[Stamper]>, set: Option<&str>) -> Vec<String> {
     let mut sick = Vec::new();
     let count = hosts.names().len();
     match hosts.cluster() {
