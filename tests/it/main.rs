@@ -46,6 +46,7 @@ mod recovery;
 mod replay;
 mod run;
 mod server_actions;
+mod service_migration;
 mod service_network;
 mod services;
 mod silent;

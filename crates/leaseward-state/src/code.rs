@@ -154,6 +154,8 @@ codes! {
     BadVariableName = "LW0376",
     /// Machine has no fencing (level F0).
     UnfencedMachine = "LW0377",
+    /// Service was not activated.
+    ServiceFailed = "LW0380",
     /// Authentication required.
     Unauthenticated = "LW0401",
     /// Permission denied.

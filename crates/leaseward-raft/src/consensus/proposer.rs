@@ -81,6 +81,7 @@ impl Batcher {
 fn comes_first(command: &Command) -> bool {
     match command {
         Command::As { command, .. } => comes_first(command),
+        Command::Service(service) if service.is_report() => true,
         _ => command.is_internal() || matches!(command, Command::ReportServer { .. }),
     }
 }

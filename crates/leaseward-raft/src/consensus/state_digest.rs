@@ -45,6 +45,10 @@ fn of_record(state: &State, key: &RecordKey) -> u64 {
             let placed = server.assignment().map(|at| (&at.machine, at.token));
             checksum(&(key, &server.spec, server.version, server.wanted, placed))
         }
+        Record::Service(service) => {
+            let at = service.activation.as_ref().map(|at| (at.token, at.claim, at.ending.is_some(), at.fencing));
+            checksum(&(key, &service.spec, service.version, &service.home, service.removing, at))
+        }
         Record::Set(set) => checksum(&(key, set.head, &set.spec, &set.pins)),
         Record::Version(version) => checksum(&(key, version.manifest)),
         Record::Session(_)

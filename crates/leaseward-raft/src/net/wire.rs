@@ -18,6 +18,7 @@ use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::order::Order;
 use leaseward_state::propose::{Committed, NotCommitted};
+use leaseward_state::service::ServiceOrder;
 use leaseward_state::tls::CertificateStatus;
 use leaseward_state::{FencingToken, LeaseName, MachineName, Reply, Request, Revision, SessionId, SetName};
 use serde::{Deserialize, Serialize};
@@ -418,6 +419,13 @@ pub enum RpcRequest {
         /// Whether the sender has passed its startup check. Only then does a leader record the addresses.
         admitted: bool,
     },
+    /// Requests a service's order, with a linearizable read. Needs feature level 19.
+    ServiceOrder {
+        /// The machine that holds the service's lease.
+        machine: MachineName,
+        /// The service.
+        service: leaseward_state::ServiceName,
+    },
 }
 
 impl RpcRequest {
@@ -547,6 +555,8 @@ pub enum RpcResponse {
     PlaintextCallers(Vec<String>),
     /// To [`RpcRequest::Announce`]: the receiver's peer address.
     Address(String),
+    /// To [`RpcRequest::ServiceOrder`]; `None` if the service is not granted on that machine.
+    ServiceOrder(Option<Box<ServiceOrder>>),
 }
 
 /// The result of a proposal.

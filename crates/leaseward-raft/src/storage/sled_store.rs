@@ -255,6 +255,7 @@ fn key_bytes(key: &RecordKey) -> Vec<u8> {
             out.extend_from_slice(&revision.0.to_be_bytes());
         }
         RecordKey::Network(name) => text(19, &[name.as_str()]),
+        RecordKey::Service(name) => text(20, &[name.as_str()]),
         RecordKey::Forgotten(name) => text(14, &[name.as_str()]),
         RecordKey::Ledger(revision, part) => {
             text(10, &[]);

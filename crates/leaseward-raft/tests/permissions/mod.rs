@@ -27,7 +27,7 @@ fn allowed(name: &str) -> String {
         "Join" => "n1",
         "CheckIn" => "m1 m2",
         "Members" | "AuthorityKey" => "n1 n2",
-        "View" | "Drained" | "Questions" => "n1 n2 m1",
+        "View" | "Drained" | "Questions" | "ServiceOrder" => "n1 n2 m1",
         "Answered" => "n1 n2 m1 m2",
         "Ping" => "n1 n2 m1 m2 metrics READERS",
         "Status" | "Full" | "ReadPoint" | "Renew" | "GetBlob" | "GetFrames" | "Delta" => "n1 n2 m1 m2 READERS",
@@ -46,6 +46,9 @@ fn allowed(name: &str) -> String {
         "Publish" | "Resync" | "SteerRollout" => "n1 n2 publisher operator admin",
         "Revoke" | "Cordon" | "RemoveMachine" | "PutServer" | "RemoveServer" | "SetWanted" | "Move" | "Restart"
         | "Pause" | "ConfirmDead" | "PutPolicy" | "RemoveSet" | "PutSet" | "PinSet" => "n1 n2 operator admin",
+        "put_service" | "remove_service" | "move_service" => "n1 n2 operator admin",
+        "report_service" => "n1 n2 m1 m2",
+        "grant_service" | "time_out_service" => "",
         "ChangeToken" => "n1 n2 admin",
         "Tls" | "Note" => "n1 n2",
         "As" | "CloseSessions" | "EndDelay" | "Assign" | "GiveUp" | "Settle" | "RaiseFeatureLevel" | "Relocate"
@@ -101,7 +104,7 @@ async fn every_command_is_allowed_only_to_its_callers() {
         if let Command::RemoveMachine { machine } = &mut command {
             *machine = "m9".parse().unwrap();
         }
-        let name = variant(&command);
+        let name = if matches!(command, Command::Service(_)) { command.name().to_owned() } else { variant(&command) };
         assert_eq!(admitted(&cluster, propose(command)).await, allowed(&name), "{name}");
     }
 }

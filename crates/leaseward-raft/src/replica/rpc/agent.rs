@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use leaseward_state::config::Version;
 use leaseward_state::config::rollout::WantedSet;
-use leaseward_state::{Code, MachineName, Revision, State};
+use leaseward_state::{Code, MachineName, Revision, ServiceName, State};
 use tokio::time::timeout;
 
 use crate::consensus::state_machine::Published;
@@ -61,6 +61,13 @@ impl Shared {
         let view = timeout(VIEW_WITHIN, changed).await;
         let view = view.unwrap_or_else(|_| machine_view(&self.published().borrow().state, machine));
         RpcResponse::View(Box::new(view))
+    }
+
+    pub(super) async fn service_order(&self, machine: &MachineName, service: &ServiceName) -> RpcResponse {
+        match self.read(self.settings.propose_within).await {
+            Ok(now) => RpcResponse::ServiceOrder(now.state.service_order(machine, service).map(Box::new)),
+            Err(error) => failed(Code::Unavailable, error.to_string()),
+        }
     }
 
     pub(super) async fn drained(&self, machine: &MachineName, known: bool) -> RpcResponse {

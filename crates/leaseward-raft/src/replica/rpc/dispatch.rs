@@ -85,6 +85,7 @@ impl Shared {
 
             RpcRequest::View { machine, known } => active()?.view(&machine, known).await,
             RpcRequest::Drained { machine, known } => active()?.drained(&machine, known).await,
+            RpcRequest::ServiceOrder { machine, service } => active()?.service_order(&machine, &service).await,
             RpcRequest::Questions { machine } => RpcResponse::Question(self.questions.next(&machine).await),
             RpcRequest::Told { machine, about } => RpcResponse::Told(self.questions.ask(machine, about).await),
             RpcRequest::Answered { id, told } => {

@@ -32,6 +32,7 @@ pub(super) fn permits(state: &State, who: Option<&Principal>, request: &RpcReque
         RpcRequest::View { machine, .. } | RpcRequest::Drained { machine, .. } | RpcRequest::Questions { machine } => {
             is(machine)
         }
+        RpcRequest::ServiceOrder { machine, .. } => is(machine),
         // The ID is random, and only the machine that was asked has seen it.
         RpcRequest::Answered { .. } => is_member,
 
