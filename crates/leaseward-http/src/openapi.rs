@@ -31,6 +31,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .merge(routes::sessions::routes())
         .merge(routes::timers::routes())
         .merge(routes::servers::routes())
+        .merge(routes::services::routes())
         .merge(routes::machines::routes())
         .merge(routes::nodes::routes())
         .merge(routes::operations::routes())

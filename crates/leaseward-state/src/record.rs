@@ -23,10 +23,11 @@ use crate::feature::{OLDEST_ANSWERS_GO, REFUSALS_PASS};
 use crate::lease::Lease;
 use crate::limits::{ANSWER_KEPT_MS, ANSWERS_KEPT_MAX, NAMED_ANSWER_KEPT_MS};
 use crate::machine::Machine;
-use crate::name::{LeaseName, MachineName, ServerName, SetName, TimerName};
+use crate::name::{LeaseName, MachineName, ServerName, ServiceName, SetName, TimerName};
 use crate::network::NetworkReport;
 use crate::policy::Policy;
 use crate::server::Server;
+use crate::service::Service;
 use crate::session::{Owner, Session};
 use crate::state::{ConfigSet, ForgottenSet, MemberReport, State};
 use crate::timer::{HistoryEntry, Timer, Worker};
@@ -77,6 +78,8 @@ pub enum RecordKey {
     Audit(Revision),
     /// A machine's network report.
     Network(MachineName),
+    /// A service.
+    Service(ServiceName),
     /// A timer.
     Timer(TimerName),
     /// An entry in a timer's history.
@@ -130,6 +133,8 @@ pub enum Record {
     SessionOf(SessionRecord, Arc<Principal>),
     /// A machine's network report, with its sequence number.
     Network(u64, Arc<NetworkReport>),
+    /// A service.
+    Service(Arc<Service>),
     /// A timer.
     Timer(Arc<Timer>),
     /// An entry in a timer's history.
@@ -236,6 +241,7 @@ impl State {
             }
             RecordKey::Lease(name) => Record::Lease(self.leases.get(name)?.clone()),
             RecordKey::Server(name) => Record::Server(self.servers.get(name)?.clone()),
+            RecordKey::Service(name) => Record::Service(self.services.get(name)?.clone()),
             RecordKey::Set(name) => {
                 let set = self.sets.get(name)?;
                 Record::Set(SetRecord {
@@ -302,6 +308,7 @@ impl State {
             .chain(self.enrolments.keys().copied().map(RecordKey::Enrolment))
             .chain(self.audit.keys().copied().map(RecordKey::Audit))
             .chain(self.networks.keys().cloned().map(RecordKey::Network))
+            .chain(self.services.keys().cloned().map(RecordKey::Service))
             .chain(self.timers.all.keys().cloned().map(RecordKey::Timer))
             .chain(self.timers.history.keys().map(|(name, number)| RecordKey::TimerEntry(name.clone(), *number)))
             .chain(self.timers.workers.keys().copied().map(RecordKey::TimerWorker))
@@ -366,6 +373,9 @@ impl State {
                 (RecordKey::Server(name), Record::Server(server)) => {
                     state.relations.set(&name, &server.spec.options());
                     state.servers.insert(name, server);
+                }
+                (RecordKey::Service(name), Record::Service(service)) => {
+                    state.services.insert(name, service);
                 }
                 (RecordKey::Set(name), Record::Set(set)) => {
                     let set = ConfigSet {

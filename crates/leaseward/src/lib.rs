@@ -126,7 +126,7 @@ pub use content::PreparedVersion as Ready;
 pub use content::{Arrivals, PreparedVersion, QuorumContent};
 pub use error::{Error, LeaseLost, LostReason, Result};
 pub use leaseward_state::access::Role;
-pub use leaseward_state::{Code, FencingToken, LeaseName, MachineName, ServerName, SetName, TimerName};
+pub use leaseward_state::{Code, FencingToken, LeaseName, MachineName, ServerName, ServiceName, SetName, TimerName};
 pub use publish::PublishRequest;
 pub use set_sync::{SetSync, SyncRequest};
 #[doc(hidden)]

@@ -15,6 +15,7 @@ mod views;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::propose::{Committed, NotCommitted};
+use leaseward_state::service::ServiceOrder;
 use leaseward_state::tls::CertificateStatus;
 use leaseward_state::{FencingToken, LeaseName, MachineName, Reply, Request, Revision, SessionId, SetName};
 use serde::{Deserialize, Serialize};
@@ -370,6 +371,13 @@ pub enum RpcRequest {
         /// Whether the sender has passed its startup check. Only then does a leader record the addresses.
         admitted: bool,
     },
+    /// Requests a service's order, with a linearizable read. Needs feature level 19.
+    ServiceOrder {
+        /// The machine that holds the service's lease.
+        machine: MachineName,
+        /// The service.
+        service: leaseward_state::ServiceName,
+    },
     /// Long-polls for the holder of a lease. Returns when a later revision has another grant, or after ten seconds. "No
     /// change" is reported only after a linearizable read. Only for nodes that can read feature level 19.
     Lease {
@@ -515,6 +523,8 @@ pub enum RpcResponse {
     PlaintextCallers(Vec<String>),
     /// To [`RpcRequest::Announce`]: the receiver's peer address.
     Address(String),
+    /// To [`RpcRequest::ServiceOrder`]; `None` if the service is not granted on that machine.
+    ServiceOrder(Option<Box<ServiceOrder>>),
     /// To [`RpcRequest::Lease`].
     Lease(LeaseView),
     /// The response to a request about timers.

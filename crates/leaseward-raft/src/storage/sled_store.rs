@@ -275,14 +275,15 @@ fn key_bytes(key: &RecordKey) -> Vec<u8> {
             out.extend_from_slice(&revision.0.to_be_bytes());
         }
         RecordKey::Network(name) => text(19, &[name.as_str()]),
+        RecordKey::Service(name) => text(20, &[name.as_str()]),
         RecordKey::Forgotten(name) => text(14, &[name.as_str()]),
-        RecordKey::Timer(name) => text(30, &[name.as_str()]),
+        RecordKey::Timer(name) => text(21, &[name.as_str()]),
         RecordKey::TimerEntry(name, number) => {
-            text(31, &[name.as_str()]);
+            text(22, &[name.as_str()]);
             out.extend_from_slice(&number.to_be_bytes());
         }
         RecordKey::TimerWorker(id) => {
-            text(32, &[]);
+            text(23, &[]);
             out.extend_from_slice(&id.0.to_be_bytes());
         }
         RecordKey::Ledger(revision, part) => {

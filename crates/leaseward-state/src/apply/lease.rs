@@ -18,6 +18,7 @@ use crate::token::{FencingToken, SessionId};
 impl State {
     pub(super) fn acquire(&mut self, acquire: &Acquire, events: &mut Vec<Event>) -> Outcome {
         check_acquire(acquire)?;
+        self.check_not_of_service(&acquire.lease)?;
         if let Some((timer, _)) = self.timer_of(&acquire.lease) {
             let why = format!("it belongs to a timer: use `leaseward timer run {timer}`, or another name");
             return Err(Refusal::InUse { kind: "lease".into(), name: acquire.lease.to_string(), why });
@@ -91,6 +92,7 @@ impl State {
         if name.server().is_some() {
             return Err(server_lease(name));
         }
+        self.check_not_of_service(name)?;
         self.end_grant(name, GrantEnd::Released, self.ttl_ms(name), events);
         Ok(Reply::Done)
     }
@@ -105,11 +107,13 @@ impl State {
         if name.server().is_some() {
             return Err(server_lease(name));
         }
+        self.check_not_of_service(name)?;
         self.end_grant(name, GrantEnd::Revoked, self.ttl_ms(name), events);
         Ok(Reply::Done)
     }
 
     pub(super) fn end_delay(&mut self, name: &LeaseName, token: FencingToken, events: &mut Vec<Event>) -> Outcome {
+        self.check_not_of_service(name)?;
         let delayed = self.leases.get(name).map(|lease| &lease.state);
         match delayed {
             Some(LeaseState::Delayed { token: over, .. }) if *over == token && name.server().is_none() => {

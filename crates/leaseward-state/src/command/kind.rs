@@ -57,6 +57,7 @@ impl Command {
             Self::Tls(_) => "tls",
             Self::Note(_) => "note",
             Self::ReportNetwork { .. } => "report_network",
+            Self::Service(command) => command.name(),
         }
     }
 
@@ -89,6 +90,7 @@ impl Command {
             | Self::StepRollout { .. }
             | Self::RaiseFeatureLevel { .. } => true,
             Self::Atomic { commands, .. } => commands.iter().any(Self::is_internal),
+            Self::Service(command) => command.is_internal(),
             Self::As { command, .. } => command.is_internal(),
             Self::Timer(command) => matches!(**command, TimerCommand::Advance { .. }),
             _ => false,
@@ -113,6 +115,7 @@ impl Command {
             | Self::ReportSync { .. }
             | Self::ReportSyncUnder { .. }
             | Self::ReportProgram { .. } => true,
+            Self::Service(command) => command.is_report(),
             Self::Atomic { commands, .. } => commands.iter().all(Self::is_of_programs),
             Self::Timer(command) => command.operates_on().is_none() && !self.is_internal(),
             _ => false,
