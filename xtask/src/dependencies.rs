@@ -12,12 +12,27 @@ use serde_json::Value;
 /// Each of our crates with the ones that it may import.
 const FLOORS: &[(&str, &[&str])] = &[
     ("leaseward-state", &[]),
-    ("leaseward-raft", &["leaseward-state"]),
+    ("leaseward-raft-proto", &["leaseward-state"]),
+    ("leaseward-raft", &["leaseward-state", "leaseward-raft-proto"]),
     ("leaseward-failover", &["leaseward-state"]),
     ("leaseward-node", &["leaseward-state"]),
     ("leaseward-sync", &["leaseward-state"]),
-    ("leaseward", &["leaseward-state", "leaseward-raft", "leaseward-failover", "leaseward-node", "leaseward-sync"]),
-    ("leaseward-http", &["leaseward", "leaseward-state", "leaseward-raft", "leaseward-failover", "leaseward-sync"]),
+    (
+        "leaseward-core",
+        &[
+            "leaseward-state",
+            "leaseward-raft-proto",
+            "leaseward-raft",
+            "leaseward-failover",
+            "leaseward-node",
+            "leaseward-sync",
+        ],
+    ),
+    (
+        "leaseward-http",
+        &["leaseward-core", "leaseward-state", "leaseward-raft", "leaseward-failover", "leaseward-sync"],
+    ),
+    ("leaseward", &["leaseward-core", "leaseward-http"]),
     (
         "leaseward-cli",
         &[

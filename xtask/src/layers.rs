@@ -2,16 +2,21 @@
 
 /// Each crate with its folders, lowest first.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("leaseward-raft", &["runtime", "storage", "tls", "net", "consensus", "replica"]),
+    ("leaseward-raft-proto", &["runtime", "tls", "net"]),
+    // `tls` and `net` are re-exported.
+    ("leaseward-raft", &["storage", "tls", "net", "consensus", "replica"]),
     ("leaseward-node", &["os", "address", "shim", "resources", "supervisor", "doctor"]),
     ("leaseward-sync", &["fs", "format", "store", "install", "scan", "member"]),
-    ("leaseward", &["client", "timer", "content", "voter", "config_watch", "cluster", "agent", "remote", "testing"]),
+    (
+        "leaseward-core",
+        &["client", "timer", "fetch", "content", "voter", "config_watch", "cluster", "agent", "remote", "testing"],
+    ),
     ("leaseward-http", &["view", "api", "routes", "server"]),
     ("leaseward-cli", &["output", "api", "session", "commands"]),
 ];
 
 /// The simulated host replaces parts of every layer.
-const EXEMPT: &str = "crates/leaseward-raft/src/runtime/simulation.rs";
+const EXEMPT: &str = "crates/leaseward-raft-proto/src/runtime/simulation.rs";
 
 /// Returns the upward imports in `code`, the product code of the file `name`.
 pub(crate) fn problems(name: &str, code: &str) -> Vec<String> {
@@ -33,7 +38,7 @@ mod tests {
 
     #[test]
     fn only_upward_imports_are_reported() {
-        let file = "crates/leaseward-raft/src/net/wire.rs";
+        let file = "crates/leaseward-raft/src/consensus/network.rs";
         assert_eq!(problems(file, "use crate::replica::Replica;").len(), 1);
         assert_eq!(problems(file, "use crate::storage::wal;\nuse crate::net::frame;").len(), 0);
     }

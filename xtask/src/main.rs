@@ -3,6 +3,7 @@
 mod bench;
 mod chaos;
 mod claims;
+mod client_only;
 mod deb;
 mod dependencies;
 mod fuzz;
@@ -24,6 +25,7 @@ const USAGE: &str = "cargo xtask TASK
   check        the gate that CI runs; changes nothing
   fix          apply clippy's and rustfmt's fixes
   tidy         check the source tree and the docs, without a build
+  client-only  lint the client-only builds and check their dependencies
   deb          build the Debian package (docs/how-to/install.md)
   bench NAME   build and run a benchmark (docs/benchmarks.md)
   sim          run simulations (docs/how-to/simulate.md)
@@ -42,6 +44,7 @@ fn main() -> ExitCode {
         "upgrade" => upgrade::run(),
         "fuzz" => fuzz::run(&root(), std::env::args().skip(2)),
         "sim" => sim::run(&std::env::args().skip(2).collect::<Vec<_>>()),
+        "client-only" => step("client-only", client_only::check),
         "tidy" => step("tidy", is_tidy),
         _ => {
             eprintln!("{USAGE}");
@@ -70,6 +73,7 @@ fn check() -> bool {
         && step("clippy", || {
             cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"], &[])
         })
+        && step("client-only", client_only::check)
         && step("advisories", advisories)
         // The README's second command.
         && step("tests", tests)

@@ -10,8 +10,9 @@ const LINES_MAX: usize = 650;
 /// Words that name a library, the folder in which they may stand, and the file in which they may.
 const PLACES: &[(&str, &str)] = &[
     ("sled", "crates/leaseward-raft/src/storage/sled_store.rs"),
-    ("bincode", "crates/leaseward-raft/src/codec.rs"),
-    ("openraft", "crates/leaseward-raft/"),
+    ("bincode", "crates/leaseward-raft-proto/src/codec.rs"),
+    // Both Raft crates.
+    ("openraft", "crates/leaseward-raft"),
 ];
 
 /// The one file that spells out error codes.

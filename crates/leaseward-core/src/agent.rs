@@ -56,8 +56,8 @@ use crate::agent::resume::SavedSession;
 use crate::client::Client;
 use crate::client::clock::Moment;
 use crate::client::keepalive::{Keeper, SessionStatus};
-use crate::content::source::FromVoters;
 use crate::error::{Error, Result};
+use crate::fetch::FromVoters;
 use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX};
 
 pub use config::AgentConfig;

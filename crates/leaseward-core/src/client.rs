@@ -10,6 +10,7 @@ pub(crate) mod acquire;
 pub mod clock;
 pub(crate) mod cluster_id;
 pub(crate) mod connect;
+#[cfg(feature = "server")]
 pub mod enrolment;
 pub(crate) mod holder;
 pub mod keepalive;
@@ -22,13 +23,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use leaseward_raft::net::connection::{CallError, Connection};
-use leaseward_raft::net::connector::Connector;
-use leaseward_raft::net::transport::Transport;
-use leaseward_raft::net::wire::{
+use leaseward_raft_proto::net::connection::{CallError, Connection};
+use leaseward_raft_proto::net::connector::Connector;
+use leaseward_raft_proto::net::transport::Transport;
+use leaseward_raft_proto::net::wire::{
     AgentQuery, AgentQueryResult, MachineView, NodeStatus, Outcome, Renewal, Renewed, RpcRequest, RpcResponse,
 };
-use leaseward_raft::runtime::random;
+use leaseward_raft_proto::runtime::random;
 use leaseward_state::config::Digest;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::{Code, Command, MachineName, Reply, Request, RequestKey, Revision};
@@ -515,9 +516,9 @@ fn strange(answer: &RpcResponse) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use leaseward_raft::net::listener::{self, Serve};
-    use leaseward_raft::net::wire::Hello;
-    use leaseward_raft::net::wire::Welcome;
+    use leaseward_raft_proto::net::listener::{self, Serve};
+    use leaseward_raft_proto::net::wire::Hello;
+    use leaseward_raft_proto::net::wire::Welcome;
     use leaseward_state::command::ServerReport;
     use leaseward_state::{FencingToken, LeaseName, ServerName, SessionId};
     use tokio::net::TcpListener;

@@ -1,26 +1,27 @@
 //! The entry point of the library: one handle for both remote and embedded clusters.
 
+#[cfg(feature = "server")]
 mod builder;
+#[cfg(feature = "config")]
+mod config;
+#[cfg(feature = "server")]
 mod embedded;
 mod nodes;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use leaseward_raft::net::connector::Connector;
-use leaseward_raft::net::transport::Transport;
-use leaseward_raft::tls::ClientTls;
-use leaseward_raft::tls::tokens::Secret;
+use leaseward_raft_proto::net::connector::Connector;
+use leaseward_raft_proto::net::transport::Transport;
+use leaseward_raft_proto::tls::ClientTls;
+use leaseward_raft_proto::tls::tokens::Secret;
 use leaseward_state::{LeaseName, TimerName};
-use serde::de::DeserializeOwned;
 
 use crate::client::Client;
-use crate::config_watch::ConfigWatch;
 use crate::error::{Error, Result};
 use crate::timer::{TimerRequest, Workers};
-use crate::voter::embedded::EmbeddedNode;
-use crate::{Holder, HolderWatch, PublishRequest, SetName, Singleton, SingletonHandle};
+use crate::{Holder, HolderWatch, Singleton, SingletonHandle};
 
+#[cfg(feature = "server")]
 pub use self::builder::Builder;
 pub use self::nodes::Node;
 pub use crate::client::acquire::LeaseRequest;
@@ -28,12 +29,14 @@ pub use crate::client::acquire::LeaseRequest;
 /// A handle to a cluster, from [`Cluster::connect`] or [`Cluster::builder`]. Clones share the connection.
 ///
 /// Call [`Cluster::shutdown`] before the program exits. Without it, an embedded node stops in the background once the
-/// last clone, and every [`LeaseRequest`], [`Lease`](crate::Lease) and [`ConfigWatch`] created from one, is dropped.
+/// last clone, and every [`LeaseRequest`], [`Lease`](crate::Lease) and [`ConfigWatch`](crate::ConfigWatch) created
+/// from one, is dropped.
 #[derive(Clone)]
 pub struct Cluster {
     client: Client,
     /// The node inside this program, if there is one.
-    node: Option<Arc<EmbeddedNode>>,
+    #[cfg(feature = "server")]
+    node: Option<std::sync::Arc<crate::voter::embedded::EmbeddedNode>>,
     name: String,
     workers: Workers,
 }
@@ -81,13 +84,19 @@ impl Cluster {
         let addresses = addresses.split(',').map(|address| address.trim().to_owned()).collect();
         let client = Client::with_connector(addresses, connector);
         client.learn().await?;
-        Ok(Self { client, node: None, name: program_name(), workers: Workers::default() })
+        Ok(Self::with_client(client))
     }
 
     /// Wraps an existing client, without contacting the cluster.
     #[must_use]
     pub fn with_client(client: Client) -> Self {
-        Self { client, node: None, name: program_name(), workers: Workers::default() }
+        Self {
+            client,
+            #[cfg(feature = "server")]
+            node: None,
+            name: program_name(),
+            workers: Workers::default(),
+        }
     }
 
     /// Builds a request for the named lease. Nothing is sent until you call a method such as [`LeaseRequest::acquire`].
@@ -124,62 +133,8 @@ impl Cluster {
         SingletonHandle::start(&self.client, self.lease(name), singleton)
     }
 
-    /// Builds a request to publish a version of the config set `set`.
-    ///
-    /// # Errors
-    /// [`Error::Name`] if `set` is not a valid set name.
-    pub fn publish(&self, set: &str) -> Result<PublishRequest> {
-        Ok(PublishRequest::new(&self.client, SetName::new(set)?, self.name.clone()))
-    }
-
     pub(crate) fn name(&self) -> &str {
         &self.name
-    }
-
-    /// Loads `file` from the config set `set`, parses it as `T`, and watches it for changes. The extension selects the
-    /// format: `.toml` or `.json`.
-    ///
-    /// The program appears in `leaseward config monitor`. The initial version counts as applied unless the program
-    /// rejects it.
-    ///
-    /// Programs get the file as published, without overlays. During a rollout they stay on the previous version. A pin
-    /// of all members applies to them; a pin of one machine does not.
-    ///
-    /// ```no_run
-    /// # #[derive(Debug, serde::Deserialize)] struct Limits { max: u32 }
-    /// # fn apply(_: &Limits) -> Result<(), String> { Ok(()) }
-    /// # async fn program() -> leaseward::Result<()> {
-    /// let cluster = leaseward::Cluster::connect("127.0.0.1:7421,127.0.0.1:7423,127.0.0.1:7425").await?;
-    /// let mut limits = cluster.config::<Limits>("app", "limits.toml").await?;
-    /// let mut new = limits.current().clone();
-    /// loop {
-    ///     let reported = match apply(&new.value) {
-    ///         Ok(()) => limits.applied(new.version).await,         // green in the sync monitor
-    ///         Err(why) => limits.rejected(new.version, why).await, // red, with this text
-    ///     };
-    ///     reported.ok(); // during an outage, the report is retried in the background
-    ///     new = limits.changed().await?; // only versions that parse arrive here
-    /// }
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// [`Error::Config`] with:
-    /// - `LW0101` if the path is invalid or the extension is unsupported.
-    /// - `LW0404` if the set or file does not exist, or no version has finished rolling out.
-    /// - `LW0808` if the file exceeds [`crate::limits::CONFIG_FILE_BYTES_MAX`].
-    /// - `LW0814` if the set uses templates or a key.
-    /// - `LW0815` if the file does not parse or is not a regular file.
-    ///
-    /// A version rejected this way shows in the monitor for 10 s, and stays in the event history.
-    ///
-    /// [`Error::Name`] for an invalid set name. [`Error::Unavailable`], [`Error::Unknown`] or [`Error::Failed`] if the
-    /// cluster cannot supply the file.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: no watch is started.
-    pub async fn config<T: DeserializeOwned>(&self, set: &str, file: &str) -> Result<ConfigWatch<T>> {
-        ConfigWatch::start(&self.client, &self.name, set, file).await
     }
 
     /// Builds a request for the named timer.
@@ -228,6 +183,7 @@ impl Cluster {
     /// Once begun, the shutdown continues in the background.
     pub async fn shutdown(&self) {
         self.client.shut_down().await;
+        #[cfg(feature = "server")]
         if let Some(node) = &self.node {
             node.join().await;
         }
@@ -238,6 +194,7 @@ impl Cluster {
     ///
     /// After a fatal error, the handle and its leases keep working through the other nodes.
     pub async fn stopped(&self) -> Error {
+        #[cfg(feature = "server")]
         if let Some(node) = &self.node {
             return node.stopped().await;
         }

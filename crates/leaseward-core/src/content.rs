@@ -16,7 +16,6 @@ mod quorum;
 mod read_through;
 mod ready;
 mod recent;
-pub(crate) mod source;
 mod timeouts;
 
 use std::collections::BTreeSet;

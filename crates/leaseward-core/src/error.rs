@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use leaseward_raft::net::connection::CallError;
-use leaseward_raft::tls::TlsError;
+use leaseward_raft_proto::net::connection::CallError;
+use leaseward_raft_proto::tls::TlsError;
 use leaseward_state::propose::NotCommitted;
 use leaseward_state::{BadName, Code, FencingToken, LeaseName, Refusal};
 

@@ -13,17 +13,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use leaseward_raft::net::connection::CallError;
-use leaseward_raft::net::is_here;
-use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
+use leaseward_raft_proto::net::connection::CallError;
+use leaseward_raft_proto::net::is_here;
+use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::SetName;
 use leaseward_state::config::Digest;
+use leaseward_state::config::delta::SharedBytes;
+use leaseward_sync::BlobStore;
 use leaseward_sync::member::{Blob, FetchError, Fetching, FetchingDelta, FetchingMany, GivenBy, Source, Waiting};
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use crate::client::Client;
-use crate::content::Arrivals;
 use crate::limits::{
     ATTEMPT, DELTA_WITHIN, FLOWING_BYTES_MIN, FLOWING_WITHIN, REFUSED_FOR, SILENT_LOOK_EACH, SLOW_FOR,
 };
@@ -34,11 +35,26 @@ const BLOBS_WITHIN: Duration = Duration::from_secs(20);
 /// A process that is dead has its machine refuse connections within this.
 const DEAD_WITHIN: Duration = Duration::from_millis(250);
 
+/// The content of a voter in this process, which needs no transfer.
+pub(crate) trait LocalVoter: Send + Sync + 'static {
+    fn store(&self) -> &BlobStore;
+
+    /// Returns the delta between two manifests of a set, if the voter has applied an entry with it.
+    fn committed(&self, set: &SetName, base: Digest, next: Digest) -> Option<SharedBytes>;
+
+    /// Returns whether one of these blobs is in transit to the voter.
+    fn brings(&self, digests: &[Digest]) -> bool;
+
+    /// Waits while the voter receives these blobs, or may be about to request them. Calls `came` with those that
+    /// arrive. Cancel safe.
+    fn watch<'a>(&'a self, digests: Vec<Digest>, came: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a>;
+}
+
 /// The voters that an agent knows.
 pub(crate) struct FromVoters {
     client: Client,
     /// What the voter of this process holds, if there is one.
-    here: Option<Arrivals>,
+    here: Option<Box<dyn LocalVoter>>,
     voters: Mutex<BTreeMap<String, Arc<Voter>>>,
     /// [`BLOBS_WITHIN`], but in tests.
     blobs_within: Duration,
@@ -149,8 +165,8 @@ impl FromVoters {
     }
 
     /// Returns them, with what a voter of this process holds.
-    pub(crate) fn beside(self, here: Option<Arrivals>) -> Self {
-        Self { here, ..self }
+    pub(crate) fn beside(self, here: Option<impl LocalVoter>) -> Self {
+        Self { here: here.map(|here| Box::new(here) as _), ..self }
     }
 
     /// Returns the voters: first those on this machine, from the one whose turn it is; then those that are slow, or
@@ -288,7 +304,7 @@ impl Source for FromVoters {
                 return Some(GivenBy { who: "this machine's voter".to_owned(), given });
             }
             if let Some(here) = self.here.as_ref().filter(|here| here.brings(&[next])) {
-                here.watch(vec![next], |_| ()).await;
+                here.watch(vec![next], &|_| ()).await;
             }
             let mut may_lag = base != leaseward_sync::empty_tree();
             let (voters, ask) = (self.voters(0), RpcRequest::Delta { set: set.clone(), base, next });
@@ -312,9 +328,9 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::AtomicUsize;
 
-    use leaseward_raft::net::listener::{self, Serve};
-    use leaseward_raft::net::transport::Transport;
-    use leaseward_raft::net::wire::{Hello, Welcome};
+    use leaseward_raft_proto::net::listener::{self, Serve};
+    use leaseward_raft_proto::net::transport::Transport;
+    use leaseward_raft_proto::net::wire::{Hello, Welcome};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::time::Instant;
@@ -380,7 +396,8 @@ mod tests {
     }
 
     fn hello() -> Hello {
-        let (protocol, purpose) = (leaseward_raft::net::wire::PROTOCOL, leaseward_raft::net::wire::Purpose::Client);
+        let (protocol, purpose) =
+            (leaseward_raft_proto::net::wire::PROTOCOL, leaseward_raft_proto::net::wire::Purpose::Client);
         Hello { protocol, cluster: None, node: None, instance: 1, purpose }
     }
 

@@ -40,7 +40,7 @@ pub(crate) const WITHDRAWAL_RETRIED_MAX: Duration = Duration::from_secs(60);
 pub(crate) const QUEUE_RETRY: Duration = Duration::from_millis(250);
 
 /// Waiters of one client that are notified; further ones poll. Long polls must leave room for renewals.
-pub(crate) const GRANT_POLLS_MAX: usize = leaseward_raft::limits::REQUESTS_PER_CONNECTION_MAX / 4;
+pub(crate) const GRANT_POLLS_MAX: usize = leaseward_raft_proto::limits::REQUESTS_PER_CONNECTION_MAX / 4;
 
 /// Minimum and maximum delay before a singleton queues again. A term that lasts as long as the maximum resets it.
 pub const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));

@@ -10,8 +10,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use leaseward_raft::net::wire::{RpcRequest, RpcResponse, SetView};
-use leaseward_raft::runtime::random;
+use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse, SetView};
+use leaseward_raft_proto::runtime::random;
 use leaseward_state::command::PublishSet;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Manifest, ManifestNode};
@@ -193,7 +193,7 @@ impl PublishRequest {
                 (None, _) => edit.remove(&path)?,
                 (Some(bytes), None) => edit.put(&path, NewContent::Bytes(bytes), this.mode)?,
                 (Some(bytes), Some(key)) => {
-                    edit.put(&path, NewContent::Bytes(sealed_once(key, &path, bytes)?), this.mode)?
+                    edit.put(&path, NewContent::Bytes(sealed_once(key, &path, bytes)?), this.mode)?;
                 }
             }
             let (encoded, chunks) = edit.finish()?;

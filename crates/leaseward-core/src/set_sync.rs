@@ -22,8 +22,8 @@ use crate::client::Client;
 use crate::config_watch::follow::FileFollower;
 use crate::config_watch::reporter::Reporter;
 use crate::config_watch::{cut, first};
-use crate::content::source::FromVoters;
 use crate::error::{Error, Result};
+use crate::fetch::FromVoters;
 use crate::limits::ATTEMPT;
 use crate::{Cluster, host};
 

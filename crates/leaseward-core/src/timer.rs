@@ -11,8 +11,8 @@ pub(crate) mod worker;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_raft::net::wire::timer::{TimerQuery, TimerResponse};
-use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
+use leaseward_raft_proto::net::wire::timer::{TimerQuery, TimerResponse};
+use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::feature::TIMERS_AND_SERVICES;
 use leaseward_state::limits::{TTL_MS_MAX, TTL_MS_MIN};
 use leaseward_state::timer::TimerCommand;

@@ -23,7 +23,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use leaseward::CancellationToken;
+use leaseward_core::CancellationToken;
 use leaseward_raft::limits::IDLE_TIMEOUT;
 use leaseward_raft::net::caller::starts_handshake;
 use leaseward_raft::net::origin::Origin;

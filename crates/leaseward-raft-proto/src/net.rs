@@ -8,16 +8,22 @@
 //! - Every frame and every queue of frames is bounded.
 //! - A slow reader slows only its own connection.
 
+#[cfg(feature = "server")]
 pub mod caller;
 pub mod connection;
 pub mod connector;
 pub mod frame;
+#[cfg(feature = "server")]
 mod inbox;
+#[cfg(feature = "server")]
 pub mod links;
+#[cfg(feature = "server")]
 pub mod listener;
+#[cfg(feature = "server")]
 pub mod origin;
 mod outbox;
 mod progress;
+#[cfg(feature = "server")]
 pub mod slots;
 pub mod transport;
 pub mod wire;

@@ -63,16 +63,16 @@ pub enum Rule {
 }
 
 /// Returns whether a test has switched this rule off.
-#[cfg(not(any(test, feature = "mutants")))]
+#[cfg(not(feature = "mutants"))]
 #[must_use]
 pub fn broken(_: Rule) -> bool {
     false
 }
 
-#[cfg(any(test, feature = "mutants"))]
+#[cfg(feature = "mutants")]
 pub use switch::{break_rule, broken};
 
-#[cfg(any(test, feature = "mutants"))]
+#[cfg(feature = "mutants")]
 mod switch {
     use std::cell::Cell;
 

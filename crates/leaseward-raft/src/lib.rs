@@ -7,22 +7,18 @@
 //! - A session renewal writes no entry. The leader confirms its leadership with a quorum and moves a deadline.
 //! - When the leader fails, a pre-vote precedes the election. Autopilot decides which nodes vote.
 //!
-//! Only this crate uses openraft, sled and bincode. It neither runs servers nor manages config files on members.
+//! The modules that clients need too are re-exported from `leaseward-raft-proto`. Only these two crates use openraft,
+//! sled and bincode. They neither run servers nor manage config files on members.
 
-pub mod codec;
 pub mod consensus;
 pub mod limits;
-pub mod net;
 pub mod replica;
-pub mod rules;
-pub mod runtime;
 pub mod settings;
 pub mod storage;
-pub mod stored;
-pub mod tls;
-pub mod types;
 
 pub use consensus::state_machine::Published;
+#[doc(inline)]
+pub use leaseward_raft_proto::{codec, net, rules, runtime, stored, tls, types};
 pub use replica::blobs::{BlobSender, Blobs, Frames, PublishCheck};
 pub use replica::forward::Internal;
 pub use replica::rpc::agent::machine_view;

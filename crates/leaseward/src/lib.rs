@@ -84,11 +84,17 @@
 //! Every [`Error`] has a stable [code](Error::code), such as `LW0501`. `leaseward explain LW0501` prints its cause and
 //! fix. [`Error::is_retryable`] identifies temporary failures. After [`Error::Unknown`], a write may have been applied.
 //!
+//! # Build only the client
+//!
+//! A program that embeds no node can depend on [`leaseward_core`] under this crate's name. Its source stays the same,
+//! and it builds without Raft, the storage engine, the supervisor and the HTTP server.
+//!
 //! # Other components
 //!
 //! | Task | Use |
 //! |---|---|
 //! | Supervise servers and sync config sets on a machine | [`Agent`] |
+//! | Serve the HTTP API and the console | [`http::serve`] |
 //! | Start a node with custom Raft settings | [`voter::Voter`] |
 //! | Send commands or renew sessions directly | [`client::Client`], [`client::keepalive::Keeper`] |
 //! | Verify or restore a backup, or recover from a lost majority | [`backup`] |
@@ -96,53 +102,22 @@
 //! | Manage machines over SSH | [`remote`] |
 //! | Look up a timeout or size limit | [`limits`] |
 
-pub mod agent;
-mod background;
-pub mod client;
-pub mod cluster;
-pub mod config_watch;
-mod content;
-mod error;
-pub mod host;
-pub mod limits;
-mod publish;
-pub mod remote;
-mod set_sync;
-mod singleton;
-pub mod testing;
-pub mod timer;
-pub mod types;
-pub mod voter;
+#[doc(inline)]
+pub use leaseward_core::*;
 
-pub use agent::{Agent, AgentConfig};
-#[doc(hidden)]
-pub use background::Background;
-pub use client::holder::{Holder, HolderWatch};
-pub use client::lease::Lease;
-pub use cluster::{Builder, Cluster, LeaseRequest, Node};
-pub use config_watch::{ConfigVersion, ConfigWatch};
-#[doc(hidden)]
-pub use content::PreparedVersion as Ready;
-pub use content::{Arrivals, PreparedVersion, QuorumContent};
-pub use error::{Error, LeaseLost, LostReason, Result};
-pub use leaseward_state::access::Role;
-pub use leaseward_state::{Code, FencingToken, LeaseName, MachineName, ServerName, ServiceName, SetName, TimerName};
-pub use publish::PublishRequest;
-pub use set_sync::{SetSync, SyncRequest};
-#[doc(hidden)]
-pub use singleton::RestartBackoff;
-pub use singleton::{BoxError, Singleton, SingletonHandle};
-pub use timer::{Misfire, TimerHandle, TimerRequest, TimerRun};
-pub use tokio_util::sync::CancellationToken;
+pub mod http {
+    //! The HTTP API and the web console of an embedded node.
+    //!
+    //! ```
+    //! # #[tokio::main] async fn main() -> Result<(), leaseward::BoxError> {
+    //! # let (dir, address) = (tempfile::tempdir()?, "127.0.0.1:0".parse()?);
+    //! let cluster = leaseward::Cluster::builder().data_dir(dir.path().join("node")).listen(address).start().await?;
+    //! let server = leaseward::http::serve(&cluster, "127.0.0.1:0".parse()?).await?;
+    //! println!("the API is at http://{}", server.address());
+    //! # cluster.shutdown().await;
+    //! # Ok(()) }
+    //! ```
 
-// Released paths of modules that live elsewhere.
-#[doc(hidden)]
-pub use agent::readiness;
-#[doc(hidden)]
-pub use client::clock;
-#[doc(hidden)]
-pub use client::keepalive as keeper;
-#[doc(hidden)]
-pub use client::lease;
-#[doc(hidden)]
-pub use voter::backup;
+    #[doc(inline)]
+    pub use leaseward_http::{HttpServer, model, serve_embedded as serve};
+}

@@ -1,7 +1,7 @@
 //! The agent and the HTTP API inside a host program, and token roles for watching a lease.
 
+use leaseward::http::serve;
 use leaseward::{AgentConfig, Cluster};
-use leaseward_http::serve_embedded as serve;
 use leaseward_tests::site::Site;
 use leaseward_tests::{binary, eventually};
 use tokio::net::TcpStream;

@@ -5,7 +5,7 @@ mod notify;
 
 use std::time::Duration;
 
-use leaseward_raft::runtime::random;
+use leaseward_raft_proto::runtime::random;
 use leaseward_state::command::Acquire;
 use leaseward_state::limits::{TTL_MS_MAX, TTL_MS_MIN};
 use leaseward_state::{Code, FencingToken, LeaseName, Refusal, SessionId};

@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use leaseward_raft::rules::{Rule, broken};
-use leaseward_raft::runtime::clock::{ClockKind, read};
+use leaseward_raft_proto::rules::{Rule, broken};
+use leaseward_raft_proto::runtime::clock::{ClockKind, read};
 
 /// A reading of the raw monotonic, boot and wall clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

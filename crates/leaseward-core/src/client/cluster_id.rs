@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use leaseward_raft::net::connection::CallError;
-use leaseward_raft::storage::cluster_id::{ClusterId, ClusterRelation};
+use leaseward_raft_proto::cluster_id::{ClusterId, ClusterRelation};
+use leaseward_raft_proto::net::connection::CallError;
 use leaseward_state::Code;
 use tokio::time::Instant;
 use tracing::{info, warn};

@@ -3,10 +3,10 @@
 //! Invariant: before its first connection, a client asks all its addresses. If the nodes that respond belong to
 //! different clusters, it uses none of them.
 
-use leaseward_raft::net::connection::{CallError, Connection};
-use leaseward_raft::net::connector::Connector;
-use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose};
-use leaseward_raft::storage::cluster_id::{ClusterId, ClusterRelation};
+use leaseward_raft_proto::cluster_id::{ClusterId, ClusterRelation};
+use leaseward_raft_proto::net::connection::{CallError, Connection};
+use leaseward_raft_proto::net::connector::Connector;
+use leaseward_raft_proto::net::wire::{Hello, PROTOCOL, Purpose};
 use leaseward_state::Code;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_raft::net::wire::{LeaseView, RpcRequest, RpcResponse};
+use leaseward_raft_proto::net::wire::{LeaseView, RpcRequest, RpcResponse};
 use leaseward_state::lease::Grant;
 use leaseward_state::{FencingToken, LeaseName, SessionId, UnixMillis};
 use tokio::sync::watch;

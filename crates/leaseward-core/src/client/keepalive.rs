@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_raft::net::wire::{Renewal, Renewed};
-use leaseward_raft::rules::{Rule, broken};
+use leaseward_raft_proto::net::wire::{Renewal, Renewed};
+use leaseward_raft_proto::rules::{Rule, broken};
 use leaseward_state::{FencingToken, LeaseName, Revision, SessionId};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;

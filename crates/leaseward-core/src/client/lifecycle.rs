@@ -8,7 +8,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
-use leaseward_raft::net::connection::{CallError, ConnectionGroup};
+use leaseward_raft_proto::net::connection::{CallError, ConnectionGroup};
 use leaseward_state::{Code, Command, SessionId};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{sleep, timeout};

@@ -6,8 +6,8 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use leaseward_raft::net::connection::Connection;
-use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
+use leaseward_raft_proto::net::connection::Connection;
+use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::Code;
 use leaseward_state::feature::TIMERS_AND_SERVICES;
 use tokio::time::{Instant, sleep};

@@ -1,6 +1,6 @@
 //! Lists and removes the nodes of a cluster.
 
-use leaseward_raft::net::wire::{MemberChange, RpcRequest};
+use leaseward_raft_proto::net::wire::{MemberChange, RpcRequest};
 use leaseward_state::Code;
 
 use super::Cluster;

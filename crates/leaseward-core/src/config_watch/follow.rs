@@ -11,8 +11,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_raft::net::connection::CallError;
-use leaseward_raft::net::wire::{RpcRequest, RpcResponse, SetView};
+use leaseward_raft_proto::net::connection::CallError;
+use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse, SetView};
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
 use leaseward_state::{Code, Revision, SetName};
 use leaseward_sync::digest_of;
@@ -23,8 +23,8 @@ use tokio::time::{interval, sleep};
 use tracing::debug;
 
 use crate::client::Client;
-use crate::content::source::FromVoters;
 use crate::error::{Error, Result};
+use crate::fetch::FromVoters;
 use crate::limits::{CONFIG_FILE_BYTES_MAX, CONFIG_RETRY, VIEW_WITHIN, WRITE_WITHIN};
 
 /// How often it is looked whether renewals go to another node by now. Nothing is asked for it.

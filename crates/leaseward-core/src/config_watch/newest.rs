@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use leaseward_raft::net::wire::SetView;
+use leaseward_raft_proto::net::wire::SetView;
 use leaseward_state::Revision;
 use leaseward_state::config::Digest;
 use tokio::sync::watch;

@@ -20,11 +20,13 @@ use leaseward_raft::{BlobSender, NodeId};
 use leaseward_state::SetName;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
+use leaseward_sync::member::Waiting;
 use leaseward_sync::{BlobStore, DigestSet};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use crate::fetch::LocalVoter;
 use crate::limits::{
     ARRIVAL_LOOK_EACH, ARRIVAL_STALLED_MAX, GIVER_BYTES_MIN, GIVER_QUIET_MAX, GIVER_WAITS_MAX, VOTER_ASKS_WITHIN,
 };
@@ -132,16 +134,6 @@ impl Arrivals {
         Self { published: Some(published), ..self }
     }
 
-    /// Returns the delta between two manifests of a set, if this voter has applied an entry with it.
-    pub(crate) fn committed(&self, set: &SetName, base: Digest, next: Digest) -> Option<SharedBytes> {
-        let state = Arc::clone(&self.published.as_ref()?.borrow().state);
-        super::deltas::committed(&state, set, base, next)
-    }
-
-    pub(crate) fn store(&self) -> &BlobStore {
-        &self.store
-    }
-
     /// Returns what is coming; of a giver that is quiet, nothing.
     fn coming(&self) -> MutexGuard<'_, IncomingTransfers> {
         let mut coming = self.coming.lock().unwrap_or_else(PoisonError::into_inner);
@@ -192,18 +184,6 @@ impl Arrivals {
         left
     }
 
-    /// Returns whether one of these is given or fetched.
-    pub(crate) fn brings(&self, digests: &[Digest]) -> bool {
-        let coming = self.coming();
-        coming.gives_any(digests) || coming.wanted.iter().any(|wanted| has_any(wanted, digests))
-    }
-
-    /// Waits for as long as this voter gets these blobs, or may be about to ask for them. `came` hears of each that was not here at first.
-    /// Cancel safe.
-    pub(crate) async fn watch(&self, digests: Vec<Digest>, came: impl Fn(&[Digest])) {
-        self.wait(digests, |left| self.brings(left), VOTER_ASKS_WITHIN, came).await;
-    }
-
     /// Returns those that are not here when none of them was on its way for `grace`, or nothing comes of it.
     async fn wait(
         &self,
@@ -240,6 +220,28 @@ impl Arrivals {
         }
         let (store, all) = (Arc::clone(&self.store), digests.clone());
         spawn_blocking(move || store.lacking(&digests)).await.unwrap_or(all)
+    }
+}
+
+impl LocalVoter for Arrivals {
+    fn committed(&self, set: &SetName, base: Digest, next: Digest) -> Option<SharedBytes> {
+        let state = Arc::clone(&self.published.as_ref()?.borrow().state);
+        super::deltas::committed(&state, set, base, next)
+    }
+
+    fn store(&self) -> &BlobStore {
+        &self.store
+    }
+
+    fn brings(&self, digests: &[Digest]) -> bool {
+        let coming = self.coming();
+        coming.gives_any(digests) || coming.wanted.iter().any(|wanted| has_any(wanted, digests))
+    }
+
+    fn watch<'a>(&'a self, digests: Vec<Digest>, came: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
+        Box::pin(async move {
+            self.wait(digests, |left| self.brings(left), VOTER_ASKS_WITHIN, came).await;
+        })
     }
 }
 
@@ -300,8 +302,8 @@ mod tests {
         let (wanted, _asked) = (arrivals.want(&[a, b]), arrivals.ask(&[a]));
         assert_eq!(seconds(giving(&arrivals, 1).expect(&[b])).await, 0);
         assert_eq!(seconds(giving(&arrivals, 1).expect(&[a])).await, GIVER_WAITS_MAX.as_secs());
-        assert_eq!(seconds(arrivals.watch(vec![a], |_| ())).await, ARRIVAL_STALLED_MAX.as_secs());
+        assert_eq!(seconds(arrivals.watch(vec![a], &|_| ())).await, ARRIVAL_STALLED_MAX.as_secs());
         drop(wanted);
-        assert_eq!(seconds(arrivals.watch(vec![a], |_| ())).await, 0, "nobody brings it");
+        assert_eq!(seconds(arrivals.watch(vec![a], &|_| ())).await, 0, "nobody brings it");
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
+use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::Code;
 use leaseward_state::config::Digest;
 use leaseward_sync::limits::{FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};

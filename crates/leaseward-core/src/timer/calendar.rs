@@ -9,7 +9,7 @@ use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp, ZonedDateTime};
-use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_raft_proto::runtime::clock::wall_millis;
 use leaseward_state::timer::{Occurrence, Schedule};
 use leaseward_state::{Refusal, TimerName, UnixMillis};
 

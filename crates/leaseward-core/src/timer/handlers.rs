@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
-use leaseward_raft::runtime::BoxedFuture;
+use leaseward_raft_proto::runtime::BoxedFuture;
 use leaseward_state::timer::{AttemptResult, Occurrence, Outcome, TimerCommand};
 use leaseward_state::{Command, FencingToken, Refusal, SessionId, TimerName};
 use tokio::sync::watch;

@@ -8,9 +8,9 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
-use leaseward_raft::net::wire::timer::{TimerQuery, TimerResponse};
-use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
-use leaseward_raft::runtime::BoxedFuture;
+use leaseward_raft_proto::net::wire::timer::{TimerQuery, TimerResponse};
+use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
+use leaseward_raft_proto::runtime::BoxedFuture;
 use leaseward_state::timer::{AttemptReport, AttemptResult, Outcome, Run, TimerCommand};
 use leaseward_state::{Command, Reply, Revision, SessionId, TimerName};
 use tokio::sync::mpsc;

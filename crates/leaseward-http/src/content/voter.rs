@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::body::Bytes;
-use leaseward::{MachineName, QuorumContent, SetName};
+use leaseward_core::{MachineName, QuorumContent, SetName};
 use leaseward_raft::BoxedFuture;
 use leaseward_state::Code;
 use leaseward_state::config::Digest;
@@ -11,7 +11,7 @@ use leaseward_sync::EncodedManifest;
 
 use crate::content::{Backup, Base, Content, ContentError, Ready};
 
-fn failed(error: &leaseward::Error) -> ContentError {
+fn failed(error: &leaseward_core::Error) -> ContentError {
     let (code, why) = (error.code(), error.to_string());
     // Some errors say their code themselves.
     let bare = why.strip_prefix(code).and_then(|rest| rest.strip_prefix(": "));
@@ -19,7 +19,7 @@ fn failed(error: &leaseward::Error) -> ContentError {
 }
 
 /// Returns `None` for what nobody has.
-fn found<T>(read: Result<T, leaseward::Error>) -> Result<Option<T>, ContentError> {
+fn found<T>(read: Result<T, leaseward_core::Error>) -> Result<Option<T>, ContentError> {
     match read {
         Ok(found) => Ok(Some(found)),
         Err(error) if error.code() == Code::ContentMissing => Ok(None),
@@ -27,7 +27,7 @@ fn found<T>(read: Result<T, leaseward::Error>) -> Result<Option<T>, ContentError
     }
 }
 
-fn begun(backup: leaseward::Result<leaseward::voter::backup::Backup>) -> Result<Backup, ContentError> {
+fn begun(backup: leaseward_core::Result<leaseward_core::voter::backup::Backup>) -> Result<Backup, ContentError> {
     backup.map(|backup| Backup { revision: backup.revision, pieces: backup.pieces }).map_err(|error| failed(&error))
 }
 

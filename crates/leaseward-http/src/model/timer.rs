@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use leaseward::timer::Calendar;
+use leaseward_core::timer::Calendar;
 use leaseward_state::timer::{Misfire, Schedule, TimerSpec};
 use leaseward_state::{MachineName, Refusal};
 use serde::{Deserialize, Serialize};

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use leaseward::timer::run_id;
+use leaseward_core::timer::run_id;
 use leaseward_state::timer::{Occurrence, TimerCommand};
 use leaseward_state::{Code, Reply, Revision, TimerName};
 use utoipa_axum::router::OpenApiRouter;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use leaseward::{Background, Cluster, Code, Error, Result};
+use leaseward_core::{Background, Cluster, Code, Error, Result};
 use leaseward_raft::net::transport::Transport;
 use tokio::net::TcpListener;
 use tracing::info;

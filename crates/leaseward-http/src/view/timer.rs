@@ -1,6 +1,6 @@
 //! Builds the API's timers, attempts and timer events from the state.
 
-use leaseward::timer::{Calendar, run_id};
+use leaseward_core::timer::{Calendar, run_id};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::server::Exit;
 use leaseward_state::timer::{Attempt, HistoryEntry, Occurrence, Timer, TimerEvent};

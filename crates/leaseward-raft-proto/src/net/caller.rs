@@ -16,7 +16,6 @@ const HANDSHAKE: u8 = 0x16;
 
 /// The other side of a connection.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Caller {
     /// Where it is.
     pub origin: Origin,
@@ -26,7 +25,6 @@ pub struct Caller {
 
 /// What a caller presented.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Credential {
     /// Nothing, in plaintext.
     Plaintext,

@@ -4,20 +4,19 @@
 //! - A failed handshake never falls back to plaintext, and an access token is sent only over TLS.
 //! - Once a machine prefers TLS, its plaintext streams fail at their next write, so their users reconnect with TLS.
 
-use std::io;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+#[cfg(feature = "server")]
+mod migrating;
 
-use leaseward_state::tls::TlsMode;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use std::io;
+use std::sync::Arc;
+
 use tokio::time::timeout;
 
 use crate::limits::HELLO_TIMEOUT;
 use crate::net::transport::{Duplex, Transport};
 use crate::runtime::BoxedFuture;
 use crate::tls::tokens::Secret;
-use crate::tls::{ClientTls, Port, Tls};
+use crate::tls::{ClientTls, Port};
 
 /// How a caller connects and identifies itself.
 #[derive(Clone)]
@@ -26,9 +25,11 @@ pub enum Connector {
     /// Plaintext, without an identity.
     Plain(Transport),
     /// Mutual TLS, as a machine.
-    Machine(Tls),
+    #[cfg(feature = "server")]
+    Machine(crate::tls::Tls),
     /// Plaintext until the machine is enrolled and its cluster prefers TLS, and then as [`Connector::Machine`].
-    Migrating(Transport, Tls),
+    #[cfg(feature = "server")]
+    Migrating(Transport, crate::tls::Tls),
     /// TLS, as a program with this access token. Without a token, the caller can only enrol.
     Program(ClientTls, Option<Secret>),
     /// Streams from the caller, without an identity. Tests use this to inject network faults.
@@ -56,45 +57,16 @@ impl Connector {
         let client = match self {
             Self::Plain(transport) => return transport.connect(address).await,
             Self::Custom(dialer) => return dialer.dial(address).await,
-            Self::Migrating(transport, tls) if !prefers_tls(tls) => {
-                return Ok(Box::new(UntilTls { stream: transport.connect(address).await?, tls: tls.clone() }));
+            #[cfg(feature = "server")]
+            Self::Migrating(transport, tls) if !migrating::prefers_tls(tls) => {
+                let stream = transport.connect(address).await?;
+                return Ok(Box::new(migrating::UntilTls { stream, tls: tls.clone() }));
             }
+            #[cfg(feature = "server")]
             Self::Machine(tls) | Self::Migrating(_, tls) => tls.enrolled().map_err(io::Error::other)?.client.clone(),
             Self::Program(client, _) => client.clone(),
         };
         let stream = Transport::PlainAnywhere.connect(address).await?;
         Ok(Box::new(timeout(HELLO_TIMEOUT, client.connect(Port::Peer, address, stream)).await??))
-    }
-}
-
-fn prefers_tls(tls: &Tls) -> bool {
-    tls.mode() >= Some(TlsMode::Prefer)
-}
-
-struct UntilTls {
-    stream: Box<dyn Duplex>,
-    tls: Tls,
-}
-
-impl AsyncRead for UntilTls {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
-    }
-}
-
-impl AsyncWrite for UntilTls {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if prefers_tls(&self.tls) {
-            return Poll::Ready(Err(io::Error::other("reconnecting with TLS")));
-        }
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

@@ -53,7 +53,8 @@ impl Links {
         Self::with(transport.into(), cluster, node, instance)
     }
 
-    pub(crate) fn with(connector: Connector, cluster: u128, node: NodeId, instance: u128) -> Self {
+    #[doc(hidden)]
+    pub fn with(connector: Connector, cluster: u128, node: NodeId, instance: u128) -> Self {
         let shared = Shared {
             connector,
             announced: Mutex::default(),
@@ -66,12 +67,14 @@ impl Links {
         Self { shared: Arc::new(shared) }
     }
 
-    pub(crate) fn connector(&self) -> &Connector {
+    #[doc(hidden)]
+    pub fn connector(&self) -> &Connector {
         &self.shared.connector
     }
 
     /// Connects to this node at `address` for the next few seconds, whatever address callers give.
-    pub(crate) fn redirect(&self, node: NodeId, address: String) {
+    #[doc(hidden)]
+    pub fn redirect(&self, node: NodeId, address: String) {
         let until = Instant::now() + ANNOUNCE_EACH * 5;
         self.shared.announced.lock().expect("lock is not poisoned").insert(node, (address, until));
     }
@@ -151,7 +154,8 @@ impl Links {
     }
 
     /// Closes all connections, and refuses to open new ones.
-    pub(crate) fn shut_down(&self) {
+    #[doc(hidden)]
+    pub fn shut_down(&self) {
         self.shared.opened.close();
     }
 

@@ -72,7 +72,8 @@ impl Transport {
     }
 
     /// As [`Transport::listen`], on a socket that is already bound.
-    pub(crate) fn adopt(self, bound: &std::net::TcpListener) -> io::Result<Listener> {
+    #[doc(hidden)]
+    pub fn adopt(self, bound: &std::net::TcpListener) -> io::Result<Listener> {
         self.check(bound.local_addr()?)?;
         bound.set_nonblocking(true)?;
         TcpListener::from_std(bound.try_clone()?).map(Listener::Plain)

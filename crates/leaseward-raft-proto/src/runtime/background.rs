@@ -11,7 +11,7 @@ const NICER: i32 = 10;
 ///
 /// # Errors
 /// If it panicked.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, tokio::task::JoinError> {
     #[cfg(feature = "simulation")]
@@ -22,7 +22,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 /// Lets this thread, and those that it starts from now on, run after the ordinary ones when the machine is busy.
-pub(crate) fn yield_to_commits() {
+pub fn yield_to_commits() {
     let lowered = getpriority_process(None).and_then(|niceness| setpriority_process(None, (niceness + NICER).min(19)));
     if let Err(error) = lowered {
         debug!(%error, "cannot lower the priority of a background thread");

@@ -81,7 +81,8 @@ pub trait DiskFile: Send + Sync {
 }
 
 /// Makes the names in a directory durable.
-pub(crate) fn sync_names(dir: &Path) -> io::Result<()> {
+#[doc(hidden)]
+pub fn sync_names(dir: &Path) -> io::Result<()> {
     #[cfg(feature = "simulation")]
     if let Some(host) = crate::runtime::simulation::host() {
         return host.sync_names(dir);

@@ -20,7 +20,7 @@ use crate::net::transport::Duplex;
 use crate::runtime::BoxedFuture;
 use crate::runtime::clock::ClockKind;
 use crate::runtime::disk::Disk;
-use crate::storage::store::StateStore;
+use crate::store::StateStore;
 
 pub use disk::SimDisk;
 
@@ -82,6 +82,7 @@ impl Drop for Entered {
 }
 
 /// Returns the host that this thread has entered.
-pub(crate) fn host() -> Option<Arc<dyn Host>> {
+#[doc(hidden)]
+pub fn host() -> Option<Arc<dyn Host>> {
     HOST.with(|current| current.borrow().clone())
 }

@@ -3,17 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use leaseward_state::UnixMillis;
 use leaseward_state::config::Digest;
 use leaseward_state::tls::Subject;
-use leaseward_state::{MachineName, UnixMillis};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
 use super::TlsError;
-
-pub(super) const SCHEME: &str = "leaseward://";
+use super::identity::Identity;
 
 /// What a machine's certificate says.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,28 +36,21 @@ impl Certificate {
     pub(super) fn parse(der: &[u8]) -> Result<Self, TlsError> {
         let parsed = x509(der)?;
         let names = parsed.subject_alternative_name().map_err(TlsError::unusable)?;
-        let (mut identities, mut hosts) = (Vec::new(), BTreeSet::new());
+        let (mut uris, mut hosts) = (Vec::new(), BTreeSet::new());
         for name in names.iter().flat_map(|names| &names.value.general_names) {
             match name {
-                GeneralName::URI(uri) => identities.extend(uri.strip_prefix(SCHEME)),
+                GeneralName::URI(uri) => uris.push(*uri),
                 GeneralName::DNSName(host) => hosts.extend([(*host).to_owned()]),
                 GeneralName::IPAddress(octets) => hosts.extend(ip(octets).map(|ip| ip.to_string())),
                 _ => {}
             }
         }
-        let unnamed =
-            || TlsError::unusable(format!("the certificate needs exactly one URI name {SCHEME}CLUSTER/ROLE/NAME"));
-        let [identity] = identities[..] else { return Err(unnamed()) };
-        let [cluster, role, name] = identity.split('/').collect::<Vec<_>>()[..] else { return Err(unnamed()) };
+        let Identity { cluster, role, name } = Identity::from_uris(uris)?;
         let public_key = parsed.public_key().raw.to_vec();
         let millis = |seconds: i64| UnixMillis(u64::try_from(seconds).unwrap_or(0) * 1_000);
         Ok(Self {
             cluster: cluster.to_owned(),
-            subject: Subject {
-                key: sha256(&public_key),
-                name: MachineName::new(name).map_err(TlsError::unusable)?,
-                role: role.parse().map_err(TlsError::unusable)?,
-            },
+            subject: Subject { key: sha256(&public_key), name, role },
             public_key,
             fingerprint: sha256(der),
             hosts,
@@ -86,12 +76,6 @@ pub(super) fn key_id(der: &[u8]) -> Option<Digest> {
 
 pub(super) fn sha256(bytes: &[u8]) -> Digest {
     Digest(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref().try_into().expect("SHA-256 has 32 bytes"))
-}
-
-/// Returns the certificates in a PEM text: at least one.
-pub(super) fn from_pem(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
-    all.ok().filter(|all| !all.is_empty()).ok_or_else(|| TlsError::unusable("expected a certificate in PEM format"))
 }
 
 /// Encodes DER certificates as PEM.

@@ -1,55 +1,31 @@
-//! TLS handshakes, and the verification of the other side.
+//! The TLS handshakes of a machine, and the verification of the other side.
 //!
-//! Invariants:
-//! - A client accepts only a node's certificate from a trusted CA, and sends nothing before it has verified one.
-//! - A handshake proves only that the client has the key of its certificate. [`Credentials::accept`] verifies the chain
-//!   afterwards, so that the refusal can name the cause, which a TLS alert cannot.
+//! Invariant: a handshake proves only that the client has the key of its certificate. [`Credentials::accept`] verifies
+//! the chain afterwards, so that the refusal can name the cause, which a TLS alert cannot.
 
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_state::Code;
 use leaseward_state::config::Digest;
 use leaseward_state::tls::{CertificateStatus, Trust};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
-use rustls::crypto::{CryptoProvider, verify_tls13_signature};
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::crypto::verify_tls13_signature;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{NoClientAuth, ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{NoClientAuth, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
-use rustls::{ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::{DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
+use tokio_rustls::{TlsAcceptor, server};
 
-use super::certificate::{from_pem, key_id};
-use super::files::{Source, read};
-use super::{Certificate, TlsError};
-
-#[allow(deprecated, reason = "ring has no post-quantum key exchange, but the alternative, aws-lc, is not in the build")]
-static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
-
-/// One of a node's two ports.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Port {
-    /// The peer protocol.
-    Peer,
-    /// The HTTP API. It asks for no client certificate.
-    Api,
-}
-
-impl Port {
-    fn protocols(self) -> Vec<Vec<u8>> {
-        match self {
-            Self::Peer => vec![b"leaseward/1".to_vec()],
-            Self::Api => vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()],
-        }
-    }
-}
+use super::certificate::key_id;
+use super::client::{PROVIDER, ServerChain, TrustedCas, client_config, from_pem, roots};
+use super::files::Source;
+use super::{Certificate, ClientTls, Port, TlsError};
 
 /// The credentials of a machine, as loaded at one moment.
 pub struct Credentials {
@@ -86,7 +62,7 @@ impl Credentials {
             config.send_tls13_tickets = 0;
             Arc::new(config)
         };
-        let mut client = client_config(NodeVerifier::Cluster(roots.clone(), certificate.cluster.clone()));
+        let mut client = client_config(ClusterCas(roots.clone(), certificate.cluster.clone()));
         client.client_auth_cert_resolver = own.clone();
         Ok(Self {
             client: ClientTls(Arc::new(client)),
@@ -140,141 +116,42 @@ impl Credentials {
     }
 }
 
-/// How a client recognizes the nodes of its cluster.
-#[derive(Debug, Clone)]
-pub struct ClientTls(Arc<ClientConfig>);
-
 impl ClientTls {
-    /// Trusts the CA certificates in a PEM file. The file is read again when it does not match a node.
-    ///
-    /// # Errors
-    /// If the file cannot be read, or holds no certificate.
-    pub fn from_ca_file(path: &Path) -> Result<Self, TlsError> {
-        Ok(Self(Arc::new(client_config(NodeVerifier::File(roots_in(path)?, path.to_owned())))))
-    }
-
     /// Trusts the CA whose public key has this hash. Validity periods are left to the comparison of clocks that
     /// enrolment makes.
     #[must_use]
     pub fn pinned(pin: Digest) -> Self {
-        Self(Arc::new(client_config(NodeVerifier::Pin(pin))))
-    }
-
-    /// Performs the client's handshake.
-    ///
-    /// # Errors
-    /// If the handshake fails. [`TlsError::within`] returns the cause, unless it was the network.
-    pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
-        &self,
-        port: Port,
-        address: &str,
-        stream: S,
-    ) -> io::Result<client::TlsStream<S>> {
-        let name = ServerName::try_from("node.leaseward").expect("a valid DNS name");
-        let connector = TlsConnector::from(self.0.clone());
-        connector.with_alpn(port.protocols()).connect(name, stream).await.map_err(|error| {
-            match error.downcast::<rustls::Error>() {
-                Ok(cause) => io::Error::other(TlsError::from(cause).about(format!("cannot verify {address}"))),
-                Err(error) => io::Error::new(error.kind(), format!("TLS handshake with {address} failed: {error}")),
-            }
-        })
+        Self(Arc::new(client_config(PinnedCa(pin))))
     }
 }
 
-fn client_config(verifier: NodeVerifier) -> ClientConfig {
-    let mut config = ClientConfig::builder_with_provider(PROVIDER.clone())
-        .with_protocol_versions(&[&TLS13])
-        .expect("ring supports TLS 1.3")
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
-        .with_no_client_auth();
-    config.resumption = Resumption::disabled();
-    config
+/// The CA whose public key has this hash.
+#[derive(Debug)]
+struct PinnedCa(Digest);
+
+impl TrustedCas for PinnedCa {
+    fn verify(&self, server: &ServerChain<'_>, _: UnixTime) -> Result<(), rustls::Error> {
+        let expires = Duration::from_millis(Certificate::parse(server.own)?.expires.0);
+        let pinned = roots(server.issuers.iter().filter(|der| key_id(der) == Some(self.0)).cloned())?;
+        server.verify(&pinned, UnixTime::since_unix_epoch(expires))
+    }
 }
 
-fn roots<'a>(certificates: impl IntoIterator<Item = CertificateDer<'a>>) -> Result<Arc<RootCertStore>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    certificates.into_iter().try_for_each(|der| roots.add(der))?;
-    Ok(Arc::new(roots))
-}
+/// A machine's CAs, for certificates of the named cluster only.
+#[derive(Debug)]
+struct ClusterCas(Arc<RootCertStore>, String);
 
-fn roots_in(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
-    from_pem(&read(path)?).and_then(roots).map_err(|error| error.about(path.display()))
+impl TrustedCas for ClusterCas {
+    fn verify(&self, server: &ServerChain<'_>, now: UnixTime) -> Result<(), rustls::Error> {
+        server.verify(&self.0, now)?;
+        Ok(check_cluster(&Certificate::parse(server.own)?, &self.1)?)
+    }
 }
 
 fn check_cluster(certificate: &Certificate, own: &str) -> Result<(), TlsError> {
     let other = &certificate.cluster;
     let wrong = || TlsError::new(Code::WrongCa, format!("the certificate is for cluster {other:?}, not {own:?}"));
     (other == own).then_some(()).ok_or_else(wrong)
-}
-
-/// Verifies that a server is a node.
-#[derive(Debug)]
-enum NodeVerifier {
-    Cluster(Arc<RootCertStore>, String),
-    File(Arc<RootCertStore>, PathBuf),
-    Pin(Digest),
-}
-
-/// The methods that both verifier traits have.
-macro_rules! verify_signatures {
-    () => {
-        fn verify_tls12_signature(
-            &self,
-            _: &[u8],
-            _: &CertificateDer<'_>,
-            _: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            Err(rustls::PeerIncompatible::Tls12NotOffered.into())
-        }
-
-        fn verify_tls13_signature(
-            &self,
-            message: &[u8],
-            certificate: &CertificateDer<'_>,
-            signature: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            verify_tls13_signature(message, certificate, signature, &PROVIDER.signature_verification_algorithms)
-        }
-
-        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            PROVIDER.signature_verification_algorithms.supported_schemes()
-        }
-    };
-}
-
-impl ServerCertVerifier for NodeVerifier {
-    fn verify_server_cert(
-        &self,
-        own: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let (parsed, certificate) = (ParsedCertificate::try_from(own)?, Certificate::parse(own)?);
-        let verify = |roots: &RootCertStore, at| {
-            let algorithms = PROVIDER.signature_verification_algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(&parsed, roots, chain, at, algorithms)
-        };
-        match self {
-            Self::Cluster(roots, cluster) => {
-                verify(roots, now)?;
-                check_cluster(&certificate, cluster)?;
-            }
-            Self::File(roots, path) => verify(roots, now).or_else(|_| verify(&*roots_in(path)?, now))?,
-            Self::Pin(pin) => {
-                let pinned = roots(chain.iter().filter(|der| key_id(der) == Some(*pin)).cloned())?;
-                verify(&pinned, UnixTime::since_unix_epoch(Duration::from_millis(certificate.expires.0)))?;
-            }
-        }
-        if !certificate.subject.role.is_node() {
-            return Err(TlsError::unusable("the certificate is a member's, not a node's").into());
-        }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    verify_signatures!();
 }
 
 /// Accepts any client that has the key of its certificate, and clients without one.

@@ -2,8 +2,10 @@
 
 use std::fmt::Display;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use leaseward_state::Code;
 use leaseward_state::propose::NotCommitted;
 use rustls::pki_types::UnixTime;
@@ -48,9 +50,13 @@ impl TlsError {
     }
 }
 
+pub(super) fn failed(verb: &str, path: &Path, error: &io::Error) -> TlsError {
+    TlsError::new(Code::LocalFile, format!("cannot {verb} {}: {error}", path.display()))
+}
+
 fn show(time: UnixTime) -> String {
-    let at = rcgen::date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(time.as_secs());
-    format!("{}T{:02}:{:02}:{:02}Z", at.date(), at.hour(), at.minute(), at.second())
+    let at = i64::try_from(time.as_secs()).ok().and_then(|seconds| Timestamp::from_second(seconds).ok());
+    at.unwrap_or(Timestamp::MAX).to_string()
 }
 
 impl From<rustls::Error> for TlsError {
@@ -97,12 +103,6 @@ impl From<TlsError> for rustls::Error {
     }
 }
 
-impl From<rcgen::Error> for TlsError {
-    fn from(error: rcgen::Error) -> Self {
-        Self::unusable(error)
-    }
-}
-
 impl From<leaseward_state::Refusal> for TlsError {
     fn from(refusal: leaseward_state::Refusal) -> Self {
         Self::with_code(refusal.code(), refusal)
@@ -118,5 +118,16 @@ impl From<NotCommitted> for TlsError {
                 Self::with_code(Code::split(why).map_or(Code::Overloaded.as_str(), |(code, _)| code), why)
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_shown_in_utc() {
+        let time = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_000_000_000));
+        assert_eq!(show(time), "2001-09-09T01:46:40Z");
     }
 }

@@ -7,9 +7,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use leaseward_state::Code;
 use leaseward_state::tls::{Authority, Trust};
 
+use super::error::failed;
 use super::{Key, Signer, TlsError, to_pem};
 use crate::codec::{self, Kind};
 use crate::runtime::disk::sync_names;
@@ -116,7 +116,8 @@ impl TlsFiles {
         read_if_present(&self.signer_path(authority))?.map(|key| Signer::new(authority.clone(), &key)).transpose()
     }
 
-    pub(crate) fn save_signer(&self, signer: &Signer) -> Result<(), TlsError> {
+    #[doc(hidden)]
+    pub fn save_signer(&self, signer: &Signer) -> Result<(), TlsError> {
         write(&self.signer_path(signer.authority()), signer.key.to_pem().as_bytes(), PRIVATE)
     }
 
@@ -133,11 +134,7 @@ impl TlsFiles {
     }
 }
 
-fn failed(verb: &str, path: &Path, error: &io::Error) -> TlsError {
-    TlsError::new(Code::LocalFile, format!("cannot {verb} {}: {error}", path.display()))
-}
-
-pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     fs::read(path).map_err(|error| failed("read", path, &error))
 }
 

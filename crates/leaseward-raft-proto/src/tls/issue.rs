@@ -16,11 +16,19 @@ use rustls::pki_types::pem::PemObject;
 use x509_parser::asn1_rs::Tag;
 use x509_parser::extensions::ParsedExtension;
 
-use super::certificate::{SCHEME, from_pem, key_id, sha256, x509};
+use super::certificate::{key_id, sha256, x509};
+use super::client::from_pem;
+use super::identity::SCHEME;
 use super::{TlsError, to_pem};
 use crate::limits::{CA_CHAIN_MAX, CA_LIFETIME, CERTIFICATE_BACKDATE};
 use crate::runtime::clock::wall_millis;
 use crate::runtime::random;
+
+impl From<rcgen::Error> for TlsError {
+    fn from(error: rcgen::Error) -> Self {
+        Self::unusable(error)
+    }
+}
 
 /// A private key.
 pub struct Key(KeyPair);
@@ -64,7 +72,8 @@ impl Key {
 /// A CA with its private key.
 pub struct Signer {
     authority: Authority,
-    pub(crate) key: Key,
+    #[doc(hidden)]
+    pub key: Key,
 }
 
 impl Signer {
@@ -102,7 +111,8 @@ impl Signer {
         Ok(signer)
     }
 
-    pub(crate) fn new(authority: Authority, key: &[u8]) -> Result<Self, TlsError> {
+    #[doc(hidden)]
+    pub fn new(authority: Authority, key: &[u8]) -> Result<Self, TlsError> {
         let key = Key::from_pem(key)?;
         if key_id(&authority.certificate) != Some(sha256(&key.public())) {
             return Err(TlsError::unusable("the CA key does not match the CA certificate"));
@@ -147,7 +157,8 @@ impl Signer {
     }
 
     /// Has `old` certify this CA, so that clients that trust only `old` accept its certificates.
-    pub(crate) fn succeeding(mut self, old: &Self) -> Result<Self, TlsError> {
+    #[doc(hidden)]
+    pub fn succeeding(mut self, old: &Self) -> Result<Self, TlsError> {
         let bridge = old.certify(&self)?;
         let chain = &mut self.authority.chain;
         // OpenSSL ends a path at the first self-signed certificate.

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
 
 use leaseward_state::tls::MachineRole::{self, Member, Voter};
-use leaseward_state::tls::Subject;
-use leaseward_state::{MachineName, Revision};
+use leaseward_state::tls::{Subject, TlsMode, Trust};
+use leaseward_state::{Code, MachineName, Revision};
 
 use super::*;
 use crate::runtime::clock::wall_millis;

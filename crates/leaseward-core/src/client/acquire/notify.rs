@@ -5,7 +5,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
+use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use tokio::time::sleep;
 
 use crate::client::Client;

@@ -1,0 +1,82 @@
+//! The implementation of the `leaseward` crate, which re-exports all of it and has the guide and the examples.
+//!
+//! Depend on this crate directly for a smaller, client-only build. Under the name `leaseward`, the same source compiles
+//! with either crate:
+//!
+//! ```toml
+//! leaseward = { package = "leaseward-core", path = "../leaseward/crates/leaseward-core", default-features = false }
+//! ```
+//!
+//! | Feature | Provides |
+//! |---|---|
+//! | none | A remote [`Cluster`], with TLS and access tokens: leases, holder watches, singletons and timers |
+//! | `config` (default) | Watching and publishing config files |
+//! | `server` | `config`, embedded nodes, the agent, config sets on disk and the test kit |
+
+#![cfg_attr(not(feature = "server"), allow(dead_code, reason = "the full build finds what no feature uses"))]
+
+mod background;
+pub mod client;
+pub mod cluster;
+mod error;
+pub mod limits;
+mod singleton;
+pub mod timer;
+pub mod types;
+
+#[cfg(feature = "config")]
+pub mod config_watch;
+#[cfg(feature = "config")]
+mod fetch;
+#[cfg(feature = "config")]
+mod publish;
+
+#[cfg(feature = "server")]
+pub mod agent;
+#[cfg(feature = "server")]
+mod content;
+#[cfg(feature = "server")]
+pub mod host;
+#[cfg(feature = "server")]
+pub mod remote;
+#[cfg(feature = "server")]
+mod set_sync;
+#[cfg(feature = "server")]
+pub mod testing;
+#[cfg(feature = "server")]
+pub mod voter;
+
+#[doc(hidden)]
+pub use background::Background;
+pub use client::holder::{Holder, HolderWatch};
+pub use client::lease::Lease;
+pub use cluster::{Cluster, LeaseRequest, Node};
+pub use error::{Error, LeaseLost, LostReason, Result};
+pub use leaseward_state::access::Role;
+pub use leaseward_state::{Code, FencingToken, LeaseName, MachineName, ServerName, ServiceName, SetName, TimerName};
+#[doc(hidden)]
+pub use singleton::RestartBackoff;
+pub use singleton::{BoxError, Singleton, SingletonHandle};
+pub use timer::{Misfire, TimerHandle, TimerRequest, TimerRun};
+pub use tokio_util::sync::CancellationToken;
+
+#[cfg(feature = "config")]
+pub use self::{
+    config_watch::{ConfigVersion, ConfigWatch},
+    publish::PublishRequest,
+};
+
+#[cfg(feature = "server")]
+pub use self::{
+    agent::{Agent, AgentConfig},
+    cluster::Builder,
+    content::{Arrivals, PreparedVersion, QuorumContent},
+    set_sync::{SetSync, SyncRequest},
+};
+
+// Released paths of items that live elsewhere.
+#[doc(hidden)]
+pub use self::client::{clock, keepalive as keeper, lease};
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use self::{agent::readiness, content::PreparedVersion as Ready, voter::backup};

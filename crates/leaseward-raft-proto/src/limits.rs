@@ -1,0 +1,97 @@
+//! The limits and timeouts of this crate, each with its unit and reason.
+
+use std::time::Duration;
+
+/// Largest frame on a control connection, in bytes.
+pub const FRAME_BYTES_MAX: usize = 8 << 20;
+
+/// Largest frame on a bulk connection, in bytes: a blob, or a piece of a snapshot.
+pub const BULK_FRAME_BYTES_MAX: usize = 20 << 20;
+
+/// Largest frame before the peer has said who it is, in bytes.
+pub const HELLO_BYTES_MAX: usize = 4 << 10;
+
+/// Requests of one connection that are worked on at the same time.
+pub const REQUESTS_PER_CONNECTION_MAX: usize = 4_096;
+
+/// Bytes of requests in progress on one connection: the largest frame plus headroom. Further requests stay in the
+/// socket.
+pub const QUESTIONS_BYTES_MAX: usize = 32 << 20;
+
+/// Largest request that counts as small, in bytes: renewals, reads and most commands.
+pub const SMALL_QUESTION_BYTES_MAX: usize = 64 << 10;
+
+/// Bytes of small requests in progress for all clients of a node: a million renewals.
+pub const CLIENTS_SMALL_QUESTIONS_BYTES_MAX: usize = 64 << 20;
+
+/// Bytes of larger requests in progress for all clients of a node. Peers are few, and are not counted.
+pub const CLIENTS_LARGE_QUESTIONS_BYTES_MAX: usize = 64 << 20;
+
+/// A client that stalls this long within a request is disconnected, because it holds budget that others need.
+pub const QUESTION_STALLED_MAX: Duration = Duration::from_secs(10);
+
+/// Connections of clients that one node serves.
+pub const CLIENTS_MAX: usize = 4_096;
+
+/// Connections that one node accepts: clients take none of the last ones, so that the nodes can always speak.
+pub const CONNECTIONS_MAX: usize = CLIENTS_MAX + 512;
+
+/// Frames that wait to be written on one connection.
+pub const FRAMES_WAITING_MAX: usize = 1_024;
+
+/// The same in bytes: one of the largest, and what else is on its way. A peer that reads slowly, or not at all, costs no more.
+pub const FRAMES_WAITING_BYTES_MAX: usize = 32 << 20;
+
+/// Concurrent content requests per connection, each with a response of up to one frame. Enough to saturate a link;
+/// the waiting requests are small.
+pub const CONTENT_ANSWERS_MAX: usize = 8;
+
+/// A new connection to a peer is given up after this.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Idle time before the first TCP keepalive probe, and the interval between probes.
+pub const KEEPALIVE_EACH: Duration = Duration::from_secs(1);
+
+/// Unanswered TCP keepalive probes that close a connection.
+pub const KEEPALIVE_LOOKS: u32 = 4;
+
+/// `TCP_USER_TIMEOUT`: closes connections to a machine that lost power and so sends no reset.
+pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
+
+/// Interval between pings on each connection that a node opens to a peer.
+pub const SPEAK_EACH: Duration = Duration::from_millis(500);
+
+/// Silence during a request after which the node is pinged: one round trip around the world.
+pub const QUIET_BEFORE_ASKING: Duration = Duration::from_millis(300);
+
+/// Timeout of that ping, after which the caller tries another node. Together with the silence before it, one
+/// second.
+pub const SILENT_AFTER: Duration = Duration::from_millis(700);
+
+/// Assumed minimum send rate, in bytes per millisecond (1 Mbit/s). Extends the timeout of a ping behind a large
+/// request.
+pub const SENT_AT_LEAST_PER_MILLI: u64 = 125;
+
+/// The other side has this long to say who it is.
+pub const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Certificates are valid from this long before they are issued, which tolerates a clock in the wrong time zone.
+pub const CERTIFICATE_BACKDATE: Duration = Duration::from_secs(86_400);
+
+/// The lifetime of a generated CA.
+pub const CA_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
+
+/// CA certificates in a chain. Each rotation adds one, so a client's CA file survives this many rotations.
+pub const CA_CHAIN_MAX: usize = 4;
+
+/// How often a node with a new address announces it. Peers use an announcement for five times as long.
+pub const ANNOUNCE_EACH: Duration = Duration::from_secs(1);
+
+/// Timeout of a vote request. It covers two consecutive disk syncs: the candidate's and the voter's.
+pub const VOTE_WITHIN: Duration = Duration::from_secs(3);
+
+/// A connection is closed after this long without a request in progress or a byte of a response.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// At the connection limit, a connection that sent a request this recently is closed only after those that never did.
+pub(crate) const RECENTLY_USED: Duration = Duration::from_secs(1);

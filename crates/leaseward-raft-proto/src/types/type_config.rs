@@ -1,0 +1,90 @@
+//! Instantiates openraft with Leaseward's types and runtime.
+
+use std::time::Duration;
+
+use openraft::raft::VoteResponse;
+use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+
+use super::{Batch, BatchReplies, NodeId, NodeInfo, SnapshotFile};
+use crate::limits::VOTE_WITHIN;
+
+openraft::declare_raft_types!(
+    /// How openraft is instantiated.
+    pub TypeConfig:
+        D = Batch,
+        R = BatchReplies,
+        NodeId = NodeId,
+        Node = NodeInfo,
+        Entry = openraft::Entry<TypeConfig>,
+        SnapshotData = SnapshotFile,
+        AsyncRuntime = Runtime,
+);
+
+/// openraft's consensus core.
+#[doc(hidden)]
+pub type Raft = openraft::Raft<TypeConfig>;
+
+/// What it says of itself, as it goes on.
+#[doc(hidden)]
+pub type Metrics = openraft::RaftMetrics<NodeId, NodeInfo>;
+
+/// Tokio, with a source of randomness that a simulation may seed.
+#[derive(Debug, Default, PartialEq, Eq, Clone, Copy, PartialOrd, Ord)]
+pub struct Runtime;
+
+type Tokio = TokioRuntime;
+
+/// Returns whether this is what comes of asking somebody for a vote. openraft gives that no longer than a follower protects its leader,
+/// and has one setting for both: on disks that take longer to keep a vote nobody would ever be elected.
+fn is_vote<R>() -> bool {
+    std::any::type_name::<R>().contains(std::any::type_name::<VoteResponse<NodeId>>())
+}
+
+impl AsyncRuntime for Runtime {
+    type JoinError = <Tokio as AsyncRuntime>::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = <Tokio as AsyncRuntime>::JoinHandle<T>;
+    type Sleep = <Tokio as AsyncRuntime>::Sleep;
+    type Instant = <Tokio as AsyncRuntime>::Instant;
+    type TimeoutError = <Tokio as AsyncRuntime>::TimeoutError;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = <Tokio as AsyncRuntime>::Timeout<R, T>;
+    type ThreadLocalRng = crate::runtime::random::Source;
+    type OneshotSender<T: OptionalSend> = <Tokio as AsyncRuntime>::OneshotSender<T>;
+    type OneshotReceiver<T: OptionalSend> = <Tokio as AsyncRuntime>::OneshotReceiver<T>;
+    type OneshotReceiverError = <Tokio as AsyncRuntime>::OneshotReceiverError;
+
+    fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
+    where
+        T: Future + OptionalSend + 'static,
+        T::Output: OptionalSend + 'static,
+    {
+        Tokio::spawn(future)
+    }
+
+    fn sleep(duration: Duration) -> Self::Sleep {
+        Tokio::sleep(duration)
+    }
+
+    fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
+        Tokio::sleep_until(deadline)
+    }
+
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
+        Tokio::timeout(if is_vote::<R>() { duration.max(VOTE_WITHIN) } else { duration }, future)
+    }
+
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
+        Tokio::timeout_at(deadline, future)
+    }
+
+    fn is_panic(join_error: &Self::JoinError) -> bool {
+        Tokio::is_panic(join_error)
+    }
+
+    fn thread_rng() -> Self::ThreadLocalRng {
+        crate::runtime::random::Source
+    }
+
+    fn oneshot<T: OptionalSend>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
+        Tokio::oneshot()
+    }
+}
