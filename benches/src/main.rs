@@ -15,6 +15,7 @@ mod publish;
 mod singleton;
 mod soak;
 mod sync;
+mod timers;
 mod tls;
 
 use std::process::ExitCode;
@@ -32,6 +33,7 @@ const ALL: &[(&str, Bench)] = &[
     ("renewal-rate", |runtime| runtime.block_on(leases::renewal_rate())),
     ("expiry-overshoot", |runtime| runtime.block_on(leases::expiry_overshoot())),
     ("singleton-hand-over", |runtime| runtime.block_on(singleton::hand_over())),
+    ("timer-start", |runtime| runtime.block_on(timers::start_delay())),
     ("leader-kill", |runtime| runtime.block_on(outage::leader_kill())),
     ("publish-to-applied", |runtime| runtime.block_on(publish::publish_to_applied())),
 ];

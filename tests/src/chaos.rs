@@ -2,8 +2,8 @@
 //!
 //! `nemesis` derives the schedule from a seed. `faults` injects and heals the faults, using `net` for links, `wall` for
 //! wall clocks and `upgrade` for restarts. The workloads are `registers`, `publishes`, `lockset`, `servers`,
-//! `services` and `watchers`. `well` checks recovery, `ends` checks agent exits, [`crate::history`] checks the history,
-//! and `report` prints the result. `peer` runs the lock-set workload against etcd.
+//! `services`, `timers` and `watchers`. `well` checks recovery, `ends` checks agent exits, [`crate::history`] checks the
+//! history, and `report` prints the result. `peer` runs the lock-set workload against etcd.
 //!
 //! The schedule depends only on the seed. The history records each fault's target and times. All faults end before
 //! recovery is required, and a run always cleans up. Root of a user namespace can run everything except faults that
@@ -22,6 +22,7 @@ mod registers;
 pub mod report;
 mod servers;
 mod services;
+mod timers;
 mod upgrade;
 mod wall;
 mod watchers;
@@ -77,7 +78,7 @@ pub enum Workload {
     Unguarded,
     /// The same with careless clients and a resource that refuses smaller tokens.
     Guarded,
-    /// Servers that stamp the time while they execute, and a service that moves between them and does the same.
+    /// Servers that stamp the time while they execute, as do a service that moves between them and a timer.
     Servers,
 }
 
@@ -225,6 +226,7 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         stampers.extend(plan.has_current_features().then(|| services::define(&hosts)));
         stampers
     });
+    let ticker = (servers.is_some() && plan.has_current_features()).then(|| timers::Ticker::define(&hosts));
     let readers = plan.workloads.contains(&Workload::Publishes).then(|| publishes::readers(&scene, &hosts));
     let resources = lockset::resources();
     let threads = [CLIENT, OTHER_CLIENT].map(|host| clients_of(&scene, plan, &hosts, host, &resources));
@@ -247,7 +249,7 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         let ended = tokio::task::spawn_blocking(move || thread.join());
         ended.await.expect("it does not panic").expect("clients do not panic");
     }
-    let sick = well::until_well(&mut hosts, servers.as_deref(), head, &mut ends, healing + HEALED_WITHIN).await;
+    let mut sick = well::until_well(&mut hosts, servers.as_deref(), head, &mut ends, healing + HEALED_WITHIN).await;
     let healed_after = healing.elapsed();
     let (upgraded, unfinished) = match plan.nemeses.contains(&Nemesis::Upgrade) {
         true => upgrade::finish(&hosts, upgraded),
@@ -257,7 +259,15 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         readers.stop();
     }
     for server in servers.iter().flatten() {
-        server.write_down(&history);
+        servers::write_down(&server.name, &server.stamps, &history);
+    }
+    if let Some(ticker) = ticker {
+        // The schedule follows the majority's wall clock, so several wrong clocks may skip runs by design.
+        if planned.iter().filter(|fault| fault.nemesis == Nemesis::WallClock).count() <= 1 {
+            (0..plan.hosts).for_each(|host| hosts.wall_clock(host).set(0, 0));
+            sick.extend(ticker.lost_runs().await);
+        }
+        servers::write_down(timers::NAME, &ticker.stamps, &history);
     }
     lockset::write_down(&resources, &history);
 

@@ -9,7 +9,7 @@ import { quoted } from "./words.js";
 /** Events on a page. */
 const SHOWN = 100;
 
-const KINDS = ["config", "server", "service", "machine", "lease", "session", "token", "cluster"];
+const KINDS = ["config", "server", "service", "timer", "machine", "lease", "session", "token", "cluster"];
 
 /** An object's own page, where it has one. @param {any} event */
 const subject = (event) => (event.kind === "config" ? h("a", { href: `#/config/${encodeURIComponent(event.subject)}` }, event.subject) : event.subject);

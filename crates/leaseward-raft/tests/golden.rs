@@ -100,6 +100,24 @@ fn services() {
 }
 
 #[test]
+fn timers() {
+    use leaseward_raft::net::wire::timer::{TimerQuery as Q, TimerResponse as R};
+    use leaseward_state::timer::{Misfire as M, Outcome as O, TimerCommand as C, TimerEvent as E};
+    check_enum!("timer_command", samples::timers::commands(), C: C::Put(..), C::Remove(..), C::SetPaused(..),
+        C::Trigger(_), C::Declare(..), C::OpenWorker { .. }, C::Offer { .. }, C::Withdraw(_), C::Finish(..),
+        C::Advance { .. });
+    check_enum!("timer_query", samples::timers::queries(), Q: Q::Needed(_), Q::Orders(..), Q::Names, Q::Get(_), Q::Clock);
+    check_enum!("timer_response", samples::timers::responses(), R:
+        R::Needed(_), R::Orders(..), R::Names(_), R::Get(..), R::Clock(_));
+    check(
+        "timer_event",
+        &[E::Defined(2), E::Removed, E::Paused, E::Resumed, E::Triggered, E::Failing(O::Lost), E::Recovered],
+    );
+    check("timer_outcome", &[O::Succeeded, O::Failed, O::TimedOut, O::Interrupted, O::Lost]);
+    check("timer_misfire", &[M::Skip, M::RunOnce, M::RunAll]);
+}
+
+#[test]
 fn commands() {
     use Command::*;
     check_enum!("command", samples::tls::all_commands(), Command:
@@ -111,7 +129,7 @@ fn commands() {
         PutPolicy { .. }, Relocate { .. }, Quarantine { .. }, ProveDead { .. }, EndPauses { .. },
         NoteVoters { .. }, Suspect { .. }, Prepare { .. }, ReportPrepared { .. }, PutSet { .. }, PinSet { .. }, Resync { .. },
         SteerRollout { .. }, StepRollout { .. }, ReportProgram { .. }, ChangeToken { .. }, ReportSyncUnder { .. },
-        As { .. }, Tls(_), Note(_), ReportNetwork { .. }, Service(_));
+        As { .. }, Tls(_), Note(_), ReportNetwork { .. }, Service(_), Timer(_));
     check("request", &samples::requests());
 }
 

@@ -60,6 +60,7 @@ pub const BODIES: &[Body] = bodies! {
     ServiceFile: r#"{"candidates":["a"],"activate":["x"],"deactivate":["y"],"check":{"command":["z"]}}"#;
     SetPolicy and is_written_as_toml: r#"{"members":{"role":"web"},"drift":"repair","scan_each":"5s","check":{"command":["true"]},"ignore":["*.log"],"rollout":{"canaries":2,"bake":"1m"}}"#;
     SteerRollout: r#"{"action":"halt","by":"me"}"#;
+    TimerFile: r#"{"cron":"0 3 * * *","time_zone":"UTC","command":["x"],"misfire":"run-all","timeout":"1m"}"#;
     Transaction:
         r#"{"conditions":[{"if":"fence","lease":"a","token":"7"},{"if":"lease_free","lease":"b"},{"if":"server_version","server":"db","version":1},{"if":"config_version","set":"app","version":2}],"operations":[{"do":"release","lease":"a","token":"7"},{"do":"acquire","lease":"b","session":"7","holder":"me","lock_delay":"1s"}]}"#,
         r#"{"operations":[{"do":"publish","set":"app","parent":1,"manifest":"00"},{"do":"put_server","server":"db","spec":{"command":["true"]}},{"do":"set_wanted","server":"db","wanted":"stopped"},{"do":"remove_server","server":"old"}]}"#;

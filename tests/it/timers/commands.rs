@@ -42,6 +42,7 @@ async fn history_shows_why_a_run_failed() {
         "retries = 1\nretry_delay = '1ms'\ncommand = ['sh', '-c', 'printf $LEASEWARD_RUN_ID >&2; exit 3']",
     );
     site.fails("leaseward timer run a/b", "failed on n1 with exit code 3");
+    site.works("leaseward status | grep 'timer a/b failed'");
     assert_eq!((&*field("attempt"), &*field("exit_code"), field("output")), ("1\n2", "3\n3", field("run_id")));
     for (keys, shown) in [
         ("command = ['/no/program']", "failed .*No such file"),
@@ -97,7 +98,7 @@ async fn bad_specs_are_refused_with_the_cause() {
     assert_eq!(site.works("leaseward timer ls -o name"), "");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn holder_runs_only_its_own_handlers_and_sees_no_secrets() {
     let site = site().await;
     define(&site, "app/command", "env.KEY = 'secret'\ncommand = ['printenv', 'KEY']");

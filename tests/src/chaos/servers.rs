@@ -64,14 +64,14 @@ impl Stamper {
         let stamps = self.stamps.tail().is_some_and(|(is, _)| is == token);
         (!stamps || !stamps_now).then(|| format!("{} should execute under token {token}, and does not", self.name))
     }
+}
 
-    /// Writes down each of its lives.
-    pub(super) fn write_down(&self, history: &History) {
-        for life in self.stamps.lives() {
-            let record = Record::begun(op::LIFE, life.first as u32, &self.name, &self.name, life.first);
-            let (token, machine) = (life.token.to_string(), life.machine.to_string());
-            let output = json!({ "token": token, "machine": machine, "written": boot_ns() });
-            history.add(record.done(life.last, output));
-        }
+/// Adds each life in the timestamps to the history, where overlaps are checked.
+pub(super) fn write_down(name: &str, stamps: &Stamps, history: &History) {
+    for life in stamps.lives() {
+        let record = Record::begun(op::LIFE, life.first as u32, name, name, life.first);
+        let (token, machine) = (life.token.to_string(), life.machine.to_string());
+        let output = json!({ "token": token, "machine": machine, "written": boot_ns() });
+        history.add(record.done(life.last, output));
     }
 }

@@ -81,14 +81,8 @@ async fn find(session: &Session, name: &str) -> Result<Option<Service>, Diagnost
 
 /// Reads a spec file, and returns the service's name with it.
 fn open(file: &Path) -> Result<(String, ServiceFile), Diagnostic> {
-    let text = std::fs::read_to_string(file)
-        .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", file.display())))?;
-    let spec = ServiceFile::from_toml(&text).map_err(|problem| {
-        let diagnostic = Diagnostic::new(&problem.code, format!("{}: {}", file.display(), problem.detail));
-        if problem.hint.is_empty() { diagnostic } else { diagnostic.hint(problem.hint) }
-    })?;
-    let stem = || file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-    Ok((spec.name.clone().unwrap_or_else(stem), spec))
+    let (stem, spec) = super::spec_file::read(file, ServiceFile::from_toml)?;
+    Ok((spec.name.clone().unwrap_or(stem), spec))
 }
 
 async fn apply(session: &Session, name: &str, spec: &ServiceFile) -> Result<(), Diagnostic> {

@@ -130,7 +130,7 @@ async fn history(session: &Session, name: &str) -> Result<(), Diagnostic> {
 }
 
 fn read(path: &Path) -> Result<(String, TimerFile, Calendar), Diagnostic> {
-    let (stem, file): (_, TimerFile) = spec_file::read(path)?;
+    let (stem, file) = spec_file::read(path, TimerFile::from_toml)?;
     let invalid = |refusal: Refusal| Diagnostic::new(refusal.code(), format!("{}: {refusal}", path.display()));
     let calendar = file.clone().into_spec().and_then(|spec| Calendar::new(&spec.schedule)).map_err(invalid)?;
     let name = file.name.clone().unwrap_or(stem);

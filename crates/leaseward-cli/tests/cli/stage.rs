@@ -141,6 +141,7 @@ impl Stage {
             path
         };
         put("pay-1.toml", PAY);
+        put("report.toml", "cron = '0 3 * * *'\ncommand = ['true']\n");
         put("queue.toml", "candidates = ['pay-1']\nactivate = ['true']\ndeactivate = ['true']\n");
         put("etc/app/limits.toml", "max_sessions = 500\n");
         let script = put("nightly.sh", "#!/bin/sh\necho nightly under token $LEASEWARD_TOKEN\n");

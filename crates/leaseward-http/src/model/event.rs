@@ -14,7 +14,7 @@ pub struct EventRecord {
     pub part: u32,
     /// Time of the event, by the proposer's clock.
     pub at: Time,
-    /// The kind of the object: `session`, `lease`, `machine`, `server`, `service`, `config`, `token`, `cluster`.
+    /// The object's kind: `session`, `lease`, `machine`, `server`, `service`, `timer`, `config`, `token`, `cluster`.
     pub kind: String,
     /// The object's name.
     pub subject: String,

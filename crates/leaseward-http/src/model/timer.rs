@@ -8,7 +8,7 @@ use leaseward_state::{MachineName, Refusal};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Duration, Fence, Time, Wide};
+use super::{Duration, Fence, Problem, Time, Wide};
 
 /// A timer spec.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -171,6 +171,14 @@ pub struct RequestedRun {
 }
 
 impl TimerFile {
+    /// Parses the TOML form.
+    ///
+    /// # Errors
+    /// A [`Problem`] that names the line.
+    pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
+        super::server_spec::read_toml(text)
+    }
+
     /// Returns the spec, with every default filled in.
     ///
     /// # Errors

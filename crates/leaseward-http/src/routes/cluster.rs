@@ -84,6 +84,7 @@ pub(crate) fn summary(
         nodes.into_iter().partition(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
     let mut warnings = warnings(state, &voters, &learners);
     warnings.extend(view::service::warnings(state));
+    warnings.extend(view::timer::warning(state));
     let (health, sentence) = health(&voters, leader.as_deref(), &warnings);
     let mut in_sync = Count::default();
     for (name, set, machine, _) in synced(state) {

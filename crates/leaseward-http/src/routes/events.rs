@@ -53,7 +53,7 @@ const KINDS: [&str; 9] = ["session", "lease", "machine", "server", "service", "t
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct EventParams {
-    /// Comma-separated kinds: `session`, `lease`, `machine`, `server`, `service`, `config`, `token`, `cluster`.
+    /// Comma-separated: `session`, `lease`, `machine`, `server`, `service`, `timer`, `config`, `token`, `cluster`.
     #[serde(default)]
     kinds: Option<String>,
     /// Return only events of objects whose name has this prefix.

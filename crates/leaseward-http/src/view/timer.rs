@@ -56,6 +56,18 @@ pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Ti
     }
 }
 
+/// Returns a warning for `status` if timers that are not paused have failed, or are overdue without a run.
+pub(crate) fn warning(state: &State) -> Option<String> {
+    let is_overdue = |timer: &Timer| {
+        timer.running().is_none() && timer.next.is_some_and(|next| next.0 < wall_millis().saturating_sub(OVERDUE_MS))
+    };
+    let mut troubled = state.timers().filter(|(_, timer)| !timer.paused && (timer.failing || is_overdue(timer)));
+    let (name, timer) = troubled.next()?;
+    let what = if timer.failing { "failed in its last run" } else { "is overdue" };
+    let others = if troubled.next().is_some() { ", and other timers need attention" } else { "" };
+    Some(format!("timer {name} {what}{others}: see `leaseward timer ls -o wide`"))
+}
+
 fn of_run(name: &TimerName, occurrence: Occurrence, result: &str) -> TimerAttempt {
     let due = if let Occurrence::Scheduled(due) = occurrence { Some(due.into()) } else { None };
     TimerAttempt { run_id: run_id(name, occurrence), due, result: result.to_owned(), ..TimerAttempt::default() }

@@ -39,6 +39,11 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         ask("PUT", "/v1/services/queue", Some(service())),
         ask("POST", "/v1/services/queue/move?to=host", None),
         ask("DELETE", "/v1/services/queue", None),
+        ask("PUT", "/v1/timers/job", Some(timer())),
+        ask("POST", "/v1/timers/job/run", None),
+        ask("POST", "/v1/timers/job/pause", None),
+        ask("POST", "/v1/timers/job/resume", None),
+        ask("DELETE", "/v1/timers/job", None),
         ask("POST", "/v1/machines/m1/cordon", Some(json!({ "reason": "r" }))),
         ask("POST", "/v1/machines/m1/resume", None),
         ask("POST", "/v1/machines/m1/drain", Some(json!({ "reason": "r" }))),
@@ -89,6 +94,10 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
 
 fn service() -> Value {
     json!({ "candidates": ["host"], "activate": ["true"], "deactivate": ["true"] })
+}
+
+fn timer() -> Value {
+    json!({ "cron": "0 3 * * *" })
 }
 
 fn policy() -> Value {
@@ -154,6 +163,7 @@ async fn furnished() -> (Cluster, Furniture) {
     cluster.put("/v1/servers/pay", json!({ "command": ["/bin/true"], "candidates": ["m1"] })).await.ok(201);
     cluster.put("/v1/servers/host", json!({ "command": ["/bin/true"] })).await.ok(201);
     cluster.put("/v1/services/queue", service()).await.ok(201);
+    cluster.put("/v1/timers/job", timer()).await.ok(201);
     crate::configs::publish(&cluster, b"max = 500\n", "first").await;
     let set = cluster.get("/v1/configs/app").await.ok(200);
     let text = |value: &Value| value.as_str().unwrap().to_owned();
@@ -240,6 +250,7 @@ async fn every_write_heeds_a_version_or_says_that_it_does_not() {
         "/v1/servers/pay",
         "/v1/servers/pay/start",
         "/v1/services/queue",
+        "/v1/timers/job",
         "/v1/machines/m1/cordon",
         "/v1/configs/app",
         "/v1/configs/app/rollback",
@@ -327,6 +338,7 @@ async fn every_object_has_a_version_that_is_its_tag() {
         format!("/v1/sessions/{session}"),
         "/v1/servers/pay".into(),
         "/v1/services/queue".into(),
+        "/v1/timers/job".into(),
         "/v1/machines/m1".into(),
         "/v1/configs/app".into(),
         "/v1/configs/app/versions/1".into(),
@@ -347,6 +359,7 @@ async fn every_list_has_pages() {
     cluster.machine("m2").await;
     cluster.session("other").await;
     cluster.put("/v1/services/queue-2", service()).await.ok(201);
+    cluster.put("/v1/timers/job-2", timer()).await.ok(201);
     cluster.put("/v1/servers/pay-2", json!({ "command": ["/bin/true"] })).await.ok(201);
     for verb in ["stop", "start"] {
         ask(cluster.request("POST", &format!("/v1/servers/pay-2/{verb}"))).await.ok(202);

@@ -7,6 +7,7 @@ mod records;
 mod servers;
 pub(crate) mod services;
 mod sets;
+pub(crate) mod timers;
 pub(crate) mod tls;
 mod wire;
 

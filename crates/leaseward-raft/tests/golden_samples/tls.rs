@@ -11,7 +11,7 @@ use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::tls::*;
 use leaseward_state::{Command, Event, Refusal, Revision, SessionId, UnixMillis};
 
-use super::{machine, node_info, services, token_name};
+use super::{machine, node_info, services, timers, token_name};
 
 const STATUS: CertificateStatus = CertificateStatus {
     fingerprint: Digest([1; 32]),
@@ -103,6 +103,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         super::commands(),
         vec![wrapped, Command::Tls(Box::new(TlsChange::AdvanceRotation)), Command::Note(action()), report],
         services::actions().into_iter().map(|action| action.on(&services::name())).collect(),
+        timers::commands().into_iter().map(Into::into).collect(),
     ]
     .concat()
 }
@@ -122,6 +123,9 @@ pub(crate) fn all_record_keys() -> Vec<RecordKey> {
             RecordKey::Audit(Revision(1)),
             RecordKey::Network(machine()),
             RecordKey::Service(services::name()),
+            RecordKey::Timer(timers::name()),
+            RecordKey::TimerEntry(timers::name(), 2),
+            RecordKey::TimerWorker(SessionId(1)),
         ],
     ]
     .concat()
@@ -149,6 +153,7 @@ pub(crate) fn all_records() -> Vec<Record> {
         Record::Network(4, network().into()),
         Record::Service(services::service().into()),
     ]);
+    all.extend(timers::records());
     all
 }
 
@@ -160,6 +165,7 @@ pub(crate) fn all_events() -> Vec<Event> {
             Event::Requested(action()),
             Event::NetworkChanged { machine: machine(), text: "t".into(), outage: true },
             Event::Service(services::event().into()),
+            Event::Timer(timers::name(), leaseward_state::timer::TimerEvent::Paused),
         ],
     ]
     .concat()
@@ -187,7 +193,7 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::AwaitGrant(SessionId(1)),
         RpcRequest::SetHead(super::set()),
     ];
-    [super::asks(), own].concat()
+    [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect()].concat()
 }
 
 pub(crate) fn all_answers() -> Vec<RpcResponse> {
@@ -205,5 +211,5 @@ pub(crate) fn all_answers() -> Vec<RpcResponse> {
         RpcResponse::ServiceOrder(Some(services::order().into())),
         RpcResponse::Lease(LeaseView { revision: Revision(1), grant: Some(super::grant()) }),
     ];
-    [super::answers(), own].concat()
+    [super::answers(), own, vec![RpcResponse::Timers(timers::responses().remove(0))]].concat()
 }

@@ -28,6 +28,10 @@ fn allowed(name: &str) -> String {
         "CheckIn" => "m1 m2",
         "Members" | "AuthorityKey" => "n1 n2",
         "View" | "Drained" | "Questions" | "ServiceOrder" => "n1 n2 m1",
+        "Needed" => "n1 n2 m1",
+        "Orders" | "Clock" => "n1 n2",
+        "Names" => "n1 n2 READERS",
+        "Get" => "n1 n2 operator admin",
         "Answered" => "n1 n2 m1 m2",
         "Ping" => "n1 n2 m1 m2 metrics READERS",
         "Status" | "Full" | "ReadPoint" | "Renew" | "GetBlob" | "GetFrames" | "Delta" => "n1 n2 m1 m2 READERS",
@@ -50,7 +54,12 @@ fn allowed(name: &str) -> String {
         | "Pause" | "ConfirmDead" | "PutPolicy" | "RemoveSet" | "PutSet" | "PinSet" => "n1 n2 operator admin",
         "put_service" | "remove_service" | "move_service" => "n1 n2 operator admin",
         "report_service" => "n1 n2 m1 m2",
-        "grant_service" | "time_out_service" => "",
+        "grant_service" | "time_out_service" | "advance_timers" => "",
+        "put_timer" | "remove_timer" | "pause_timer" | "run_timer" | "declare_timer" | "offer_timers" => {
+            "n1 n2 operator admin"
+        }
+        "open_timer_worker" => "n1 n2 m1",
+        "withdraw_timer_worker" | "finish_timer_runs" => "n1 n2 m1 m2 READERS",
         "ChangeToken" => "n1 n2 admin",
         "Tls" | "Note" => "n1 n2",
         "As" | "CloseSessions" | "EndDelay" | "Assign" | "GiveUp" | "Settle" | "RaiseFeatureLevel" | "Relocate"
@@ -87,9 +96,9 @@ async fn every_request_is_allowed_only_to_its_callers() {
     let cluster = Cluster::start().await;
     let requests = samples::tls::all_asks().into_iter().filter(|request| !matches!(request, RpcRequest::Propose(_)));
     let (polls, others): (Vec<_>, Vec<_>) =
-        requests.partition(|it| ["View", "Questions", "Set"].contains(&&*variant(it)));
+        requests.partition(|it| ["View", "Questions", "Set", "Timers"].contains(&&*variant(it)));
     let check = async |request: RpcRequest| {
-        let name = variant(&request);
+        let name = if let RpcRequest::Timers(query) = &request { variant(query) } else { variant(&request) };
         assert_eq!(admitted(&cluster, request).await, allowed(&name), "{name}");
     };
     for request in others {
@@ -106,7 +115,11 @@ async fn every_command_is_allowed_only_to_its_callers() {
         if let Command::RemoveMachine { machine } = &mut command {
             *machine = "m9".parse().unwrap();
         }
-        let name = if matches!(command, Command::Service(_)) { command.name().to_owned() } else { variant(&command) };
+        let name = if matches!(command, Command::Service(_) | Command::Timer(_)) {
+            command.name().to_owned()
+        } else {
+            variant(&command)
+        };
         assert_eq!(admitted(&cluster, propose(command)).await, allowed(&name), "{name}");
     }
 }

@@ -2,14 +2,16 @@
 //!
 //! Invariants:
 //! - It works from the replicated state, so the next leader continues where this one stopped.
-//! - It starts nothing while most nodes disagree with this node's wall clock.
+//! - It starts nothing unless a quorum agrees with this node's wall clock.
 
 mod plan;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_raft::Replica;
+use leaseward_raft::consensus::confirm::is_quorum;
 use leaseward_raft::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
@@ -88,31 +90,36 @@ impl Clock {
             {
                 return UnixMillis(now);
             }
-            self.0 = others_agree(replica, now).await.then_some((instant, now));
-            if self.0.is_none() {
-                if !std::mem::replace(&mut is_logged, true) {
-                    error!("{}: timers are on hold: this leader's clock differs from most nodes'", Code::ClockSkew);
+            match compare(replica, now).await {
+                Ok(()) => self.0 = Some((instant, now)),
+                Err(0) => sleep(RETRY_AFTER).await,
+                Err(differing) => {
+                    if !std::mem::replace(&mut is_logged, true) {
+                        error!(differing, "{}: timers are on hold: no quorum agrees with this clock", Code::ClockSkew);
+                    }
+                    sleep(TICK).await;
                 }
-                sleep(TICK).await;
             }
         }
     }
 }
 
-/// A node that does not respond has no say, and the leader wins a tie.
-async fn others_agree(replica: &Replica, now: u64) -> bool {
-    let mut requests = JoinSet::new();
-    for node in replica.status().membership.nodes.into_keys().filter(|node| *node != replica.node()) {
+/// Checks that a quorum agrees with a reading of the clock. The error is the number of voters that differ.
+async fn compare(replica: &Replica, now: u64) -> Result<(), usize> {
+    let (membership, mut requests) = (replica.status().membership, JoinSet::new());
+    for node in membership.voters.iter().flatten().copied().filter(|node| *node != replica.node()) {
         let (replica, request) = (replica.clone(), RpcRequest::Timers(TimerQuery::Clock));
-        requests.spawn(timeout(TICK, async move { replica.ask(node, Purpose::Control, &request, TICK).await }));
+        requests.spawn(timeout(TICK, async move { (node, replica.ask(node, Purpose::Control, &request, TICK).await) }));
     }
-    let (mut agree, mut disagree) = (1, 0);
-    while agree < disagree + requests.len()
-        && let Some(response) = requests.join_next().await
-    {
-        if let Ok(Ok(Ok(RpcResponse::Timers(TimerResponse::Clock(theirs))))) = response {
-            *if theirs.0.abs_diff(now) <= SKEW_MS_MAX { &mut agree } else { &mut disagree } += 1;
+    let (mut agreeing, mut differing) = (BTreeSet::from([replica.node()]), 0);
+    while !is_quorum(&membership, &agreeing) {
+        let response = requests.join_next().await.ok_or(differing)?;
+        let Ok(Ok((node, Ok(RpcResponse::Timers(TimerResponse::Clock(theirs)))))) = response else { continue };
+        if theirs.0.abs_diff(now) <= SKEW_MS_MAX {
+            agreeing.insert(node);
+        } else {
+            differing += 1;
         }
     }
-    agree >= disagree
+    Ok(())
 }
