@@ -2,7 +2,7 @@
 
 use serde::de::DeserializeOwned;
 
-#[cfg(doc)]
+#[allow(unused_imports, reason = "for doc links, which `leaseward` inlines from a build without `cfg(doc)`")]
 use crate::Error;
 use crate::{Cluster, ConfigWatch, PublishRequest, Result, SetName};
 
