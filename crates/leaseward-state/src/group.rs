@@ -132,9 +132,9 @@ impl State {
         // Without its network the server is already out of service, and other machines must not prolong that.
         let is_cut_off = at.moving.as_ref().is_some_and(|to| to.cause == Cause::NetworkLost);
         let blocks = |server: &Server| {
-            server.assignment().is_some_and(|other| !is_cut_off || other.machine == at.machine)
-// A paused dependent is not stopped, so the wait for it would not end.
-&& !(server.is_staying() && self.pause_of(server).is_some())
+            // A paused dependent is not stopped, so the wait for it would not end.
+            let is_paused = server.is_staying() && self.pause_of(server).is_some();
+            !is_paused && server.assignment().is_some_and(|other| !is_cut_off || other.machine == at.machine)
         };
         self.dependents(name).into_iter().find(|(_, server)| blocks(server)).map(|(name, _)| name)
     }

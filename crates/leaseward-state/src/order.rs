@@ -9,7 +9,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::name::{MachineName, ServerName};
-use crate::server::{Connection, Placement, Server, ServerSpec, Wanted};
+use crate::server::{Cause, Connection, Placement, Server, ServerSpec, Wanted};
 use crate::state::State;
 use crate::token::FencingToken;
 
@@ -69,9 +69,11 @@ impl State {
                     let stop = server.wanted == Wanted::Stopped || assignment.moving.is_some();
                     let services = || self.activations().filter(|(_, at)| at.server == *name);
                     // A server stops after its services, and is killed if one cannot be deactivated.
+                    // Without its network it is out of service, and a `deactivate` that hangs must not prolong that.
+                    let is_cut_off = assignment.moving.as_ref().is_some_and(|to| to.cause == Cause::NetworkLost);
                     let action = if services().any(|(_, at)| at.fencing) {
                         Action::Kill
-                    } else if stop && self.stop_blocker(name).is_none() && services().next().is_none() {
+                    } else if stop && self.stop_blocker(name).is_none() && (is_cut_off || services().next().is_none()) {
                         Action::Stop { grace_ms: server.spec.stop_grace_ms }
                     } else {
                         let (version, spec) = (server.version, Box::new(server.spec.clone()));

@@ -22,7 +22,7 @@ pub use self::command::{AttemptReport, Start, Step, TimerCommand, TimerEvent};
 pub use self::spec::{Misfire, Schedule, TimerSpec};
 use crate::name::{LeaseName, MachineName, TimerName};
 use crate::server::{Exit, FenceLevel};
-use crate::session::Owner;
+use crate::session::{Owner, Session};
 use crate::state::State;
 use crate::token::{FencingToken, Revision, SessionId, UnixMillis};
 
@@ -43,6 +43,8 @@ pub struct Timer {
     pub next: Option<UnixMillis>,
     /// The leader's wall clock when it set `next`.
     pub planned_at: UnixMillis,
+    /// Whether the schedule has changed since then. `next` still counts if it is overdue.
+    pub rescheduled: bool,
     /// The request for a manual run that has not started yet.
     pub requested: Option<Revision>,
     /// The run that has started and not ended.
@@ -290,6 +292,17 @@ impl State {
             (Owner::Machine(machine), _) | (_, Some(WorkerKind::Agent { machine, .. })) => Some(machine),
             _ => None,
         }
+    }
+
+    /// Returns the sessions of all workers.
+    pub fn timer_workers(&self) -> impl Iterator<Item = &Session> {
+        self.timers.workers.keys().filter_map(|id| self.session(*id))
+    }
+
+    /// Returns whether a timer's command is running on a machine.
+    #[must_use]
+    pub fn runs_timers(&self, machine: &MachineName) -> bool {
+        self.timer_workers().any(|worker| !worker.leases.is_empty() && self.session_machine(worker.id) == Some(machine))
     }
 
     /// Returns the name of a worker's machine or program.

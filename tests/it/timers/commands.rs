@@ -121,3 +121,16 @@ async fn holder_runs_only_its_own_handlers_and_sees_no_secrets() {
     site.program("ops", "operator").await.timer("app/new").apply(spec).await.expect("allowed");
     site.until("leaseward timer history app/new | grep succeeded").await;
 }
+
+#[tokio::test]
+async fn drain_waits_for_a_run() {
+    let site = site().await;
+    let script = format!("cd {}; touch began; until test -e end; do sleep 0.1; done", site.path("").display());
+    define(&site, "a", &format!("command = ['sh', '-c', '{script}']"));
+    site.works("leaseward timer run a --no-wait");
+    site.until("test -e began").await;
+    site.fails("leaseward machine drain n1 -m repair --timeout 1s", "timed out");
+    site.works(
+        "(sleep 0.5; touch end) & leaseward machine drain n1 -m repair; leaseward timer history a | grep succeeded",
+    );
+}

@@ -39,7 +39,7 @@ fn help_lists_own_flags_apart_from_global_ones() {
     };
     for (command, expected) in [
         ("--help", "--help --version"),
-        ("run --help", "--lease --ttl --wait --grace --allow-unfenced --help"),
+        ("run --help", "--lease --ttl --wait --restart --grace --allow-unfenced --help"),
         ("server move -h", "--to --no-rollback --help"),
         ("server move --help", "--to --no-rollback --help"),
     ] {

@@ -7,7 +7,7 @@ use leaseward_state::audit::Principal;
 use leaseward_state::command::Acquire;
 use leaseward_state::order::Action;
 use leaseward_state::policy::Pause;
-use leaseward_state::server::Wanted;
+use leaseward_state::server::{Cause, Destination, Wanted};
 use leaseward_state::service::MigrationPolicy::{self, ExactlyOnce, FailureRecovery, Manual};
 use leaseward_state::service::ServiceReport::{
     self, ActivateFailed, Activated, Claim, DeactivateFailed, Deactivated, HostExited, Unhealthy,
@@ -274,4 +274,16 @@ fn random_steps_never_grant_a_service_that_may_be_active() {
         assert!(stored.records().eq(scene.world.state.records()), "seed {seed}");
     }
     assert!(claims > 100, "{claims}");
+}
+
+#[test]
+fn host_without_its_network_stops_without_waiting_for_its_service() {
+    let mut scene = Scene::active(ExactlyOnce);
+    scene.world.server("a", |spec| spec.candidates = machines(&["m1", "m3"]));
+    let (token, to) = (
+        scene.activation().unwrap().server_token,
+        Destination { machine: machine("m3"), cause: Cause::NetworkLost, back_to: None },
+    );
+    assert!(scene.accepts(Command::Relocate { server: server("a"), token, to, term: Term(1) }));
+    assert!(matches!(scene.order_of_a(), Action::Stop { .. }) && !scene.grant("b"));
 }

@@ -289,6 +289,7 @@ fn is_so(state: &State, asked: Action<'_>) -> bool {
             matches!(placement(server), Some(Placement::Unplaced { next: Some(next) }) if next.machine == *to)
         }
         Action::Move(server, to) | Action::Restart(server, to) => runs(server).as_ref() == Some(to),
+        Action::Drain(machine) if state.runs_timers(machine) => false,
         Action::Drain(machine) => !state.servers().any(|(name, server)| match &server.placement {
             Placement::Assigned(at) => at.machine == *machine || (at.cause == Cause::Drained && !at.ready),
             Placement::Expired(expired) => expired.machine == *machine,

@@ -12,7 +12,7 @@ const SESSION: SessionId = SessionId(9_999);
 const SKIPPED: Skipped = Skipped { first: UnixMillis(1), last: UnixMillis(2), count: Some(3) };
 
 pub(crate) fn name() -> TimerName {
-    "job".parse().unwrap()
+    "job".parse().expect("a name")
 }
 
 fn spec() -> TimerSpec {
@@ -47,6 +47,7 @@ fn timer() -> Timer {
         paused: false,
         next: Some(UnixMillis(4)),
         planned_at: UnixMillis(5),
+        rescheduled: false,
         requested: Some(Revision(6)),
         run: Some(run()),
         failing: true,

@@ -30,8 +30,8 @@ fn allowed(name: &str) -> String {
         "View" | "Drained" | "Questions" | "ServiceOrder" => "n1 n2 m1",
         "Needed" => "n1 n2 m1",
         "Orders" | "Clock" => "n1 n2",
-        "Names" => "n1 n2 READERS",
-        "Get" => "n1 n2 operator admin",
+        // This cluster does not restrict reads.
+        "Names" | "Get" => "n1 n2 READERS",
         "Answered" => "n1 n2 m1 m2",
         "Ping" => "n1 n2 m1 m2 metrics READERS",
         "Status" | "Full" | "ReadPoint" | "Renew" | "GetBlob" | "GetFrames" | "Delta" => "n1 n2 m1 m2 READERS",

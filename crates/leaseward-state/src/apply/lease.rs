@@ -93,7 +93,11 @@ impl State {
             return Err(server_lease(name));
         }
         self.check_not_of_service(name)?;
-        self.end_grant(name, GrantEnd::Released, self.ttl_ms(name), events);
+        if self.timer_of(name).is_some_and(|(_, timer)| timer.running().is_some()) {
+            let why = "a timer's run holds it: an operator can end that attempt with `leaseward lease revoke`".into();
+            return Err(Refusal::InUse { kind: "lease".into(), name: name.to_string(), why });
+        }
+        self.end_grant(name, GrantEnd::Released, 0, events);
         Ok(Reply::Done)
     }
 

@@ -80,8 +80,8 @@ impl State {
         let timer = match self.timer(name) {
             Some(old) if old.spec == spec => return Ok(Reply::Version(old.version)),
             Some(old) => {
-                let next = old.next.filter(|_| old.spec.schedule == spec.schedule);
-                Timer { version: old.version + 1, spec, next, ..old.clone() }
+                let rescheduled = old.rescheduled || old.spec.schedule != spec.schedule;
+                Timer { version: old.version + 1, spec, rescheduled, ..old.clone() }
             }
             None if self.timers.all.len() >= TIMERS_MAX => return Err(too_many()),
             None => Timer {
@@ -92,6 +92,7 @@ impl State {
                 paused: false,
                 next: None,
                 planned_at: UnixMillis(0),
+                rescheduled: false,
                 requested: None,
                 run: None,
                 failing: false,
@@ -110,7 +111,11 @@ impl State {
             return Err(Refusal::InUse { kind: "timer".into(), name: name.to_string(), why });
         }
         match spec {
-            Some(spec) => self.put_timer(name, spec, events),
+            Some(spec) => {
+                // Only an operator sets or shortens the grace period.
+                let grace_ms = self.timer(name).and_then(|timer| timer.spec.grace_ms);
+                self.put_timer(name, &TimerSpec { grace_ms, ..spec.clone() }, events)
+            }
             None => Ok(Reply::Version(self.find_timer(name)?.version)),
         }
     }

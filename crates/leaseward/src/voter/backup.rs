@@ -17,7 +17,7 @@ mod create;
 mod format;
 mod marks;
 mod recover;
-mod restore;
+pub(super) mod restore;
 mod write;
 
 pub use check::{Contents, inspect, verify};

@@ -111,7 +111,7 @@ async fn compare(replica: &Replica, now: u64) -> Result<(), usize> {
         let (replica, request) = (replica.clone(), RpcRequest::Timers(TimerQuery::Clock));
         requests.spawn(timeout(TICK, async move { (node, replica.ask(node, Purpose::Control, &request, TICK).await) }));
     }
-    let (mut agreeing, mut differing) = (BTreeSet::from([replica.node()]), 0);
+    let (mut agreeing, mut differing) = (BTreeSet::from([replica.node()]), 0_usize);
     while !is_quorum(&membership, &agreeing) {
         let response = requests.join_next().await.ok_or(differing)?;
         let Ok(Ok((node, Ok(RpcResponse::Timers(TimerResponse::Clock(theirs)))))) = response else { continue };

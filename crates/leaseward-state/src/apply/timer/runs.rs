@@ -33,7 +33,7 @@ impl State {
             self.record_timer_entry(name, &mut timer, HistoryEntry::Skipped(skipped));
         }
         if step.next.is_some() {
-            (timer.next, timer.planned_at) = (step.next, now);
+            (timer.next, timer.planned_at, timer.rescheduled) = (step.next, now, false);
         }
         self.store_timer(name, timer);
         Some(())

@@ -154,17 +154,18 @@ fn unpack(file: &Path, dir: &Path, generation: Option<Generation>) -> Result<Unp
     Ok(Unpacked { contents, state, generation, marks })
 }
 
-/// Returns how long a copy of a server may live without a renewal, and how much longer a machine may take to end it, as
-/// far as the backup knows. Of a machine that is away its time to live is known only while a copy of it is waited for.
-fn copies_end_within(state: &State) -> Duration {
+/// Returns the longest TTL plus the longest grace period of the backup's servers and timers. The TTL of a disconnected
+/// machine is known only while one of its servers waits to be fenced.
+pub(crate) fn copies_end_within(state: &State) -> Duration {
     let machines = state.sessions().filter(|(_, session)| matches!(session.owner, Owner::Machine(_)));
-    let open = machines.map(|(_, session)| session.ttl_ms);
+    let open = machines.map(|(_, session)| session).chain(state.timer_workers()).map(|session| session.ttl_ms);
     let waited_for = state.servers().filter_map(|(_, server)| match &server.placement {
         Placement::Expired(expired) => Some(expired.wait_ms),
         _ => None,
     });
     let ttl = open.chain(waited_for).map(Duration::from_millis).max().unwrap_or(TTL).max(TTL);
-    ttl + state.servers().map(|(_, server)| grace(state, server)).max().unwrap_or(GRACE).max(GRACE)
+    let of_timers = state.timers().filter_map(|(_, timer)| timer.spec.grace_ms).map(Duration::from_millis);
+    ttl + state.servers().map(|(_, server)| grace(state, server)).chain(of_timers).max().unwrap_or(GRACE).max(GRACE)
 }
 
 /// The longest grace that the master would wait for this server, whichever machine has it.

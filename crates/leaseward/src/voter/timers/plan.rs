@@ -130,9 +130,9 @@ impl Round<'_> {
     }
 }
 
-/// Returns a timer's next due time, unless a clock that was far ahead planned it.
+/// Returns a timer's next due time, unless it comes from a replaced schedule or a clock that was far ahead.
 fn planned(timer: &Timer, now: UnixMillis) -> Option<UnixMillis> {
-    timer.next.filter(|_| timer.planned_at.0 <= now.0 + SET_BACK_MS_MAX)
+    timer.next.filter(|next| (!timer.rescheduled || *next <= now) && timer.planned_at.0 <= now.0 + SET_BACK_MS_MAX)
 }
 
 /// Chooses the run to start among the due times from `first` to `now`. Earlier ones are skipped.

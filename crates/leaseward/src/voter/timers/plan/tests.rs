@@ -162,17 +162,17 @@ fn scheduled_and_manual_runs_wait_for_the_current_one() {
 
 #[test]
 fn unreported_attempt_is_repeated_only_after_its_worker_is_fenced() {
-    for end in 0..6 {
+    for end in 0..5 {
         let mut world = World::new(|_| ());
         let first = world.start(HOUR).unwrap();
         let (lease, token, session, late) =
             (name().lease(), first.token, world.session(), world.report(Outcome::Succeeded));
+        assert!(matches!(world.apply(Command::Release { lease: lease.clone(), token }), Reply::Refused(_)));
         match end {
             0 => drop(world.apply(Command::CloseSessions { sessions: vec![session], term: TERM })),
             1 => drop(world.apply(Command::EndSession { session })),
-            2 => drop(world.apply(Command::Release { lease: lease.clone(), token })),
-            3 => drop(world.apply(Command::Revoke { lease: lease.clone(), token: None })),
-            4 => drop(world.apply(world.report(Outcome::Lost))),
+            2 => drop(world.apply(Command::Revoke { lease: lease.clone(), token: None })),
+            3 => drop(world.apply(world.report(Outcome::Lost))),
             _ => {
                 world.state = world.state.anew(UnixMillis(0)).unwrap();
                 world.stored = world.state.records().collect();
@@ -256,4 +256,26 @@ fn only_its_own_machine_ends_an_attempt_and_programs_define_no_commands() {
             Reply::Refused(_)
         ));
     }
+}
+
+#[test]
+fn new_schedule_applies_at_once_but_keeps_an_overdue_run() {
+    for (now, runs) in [(HOUR - 1, vec![]), (HOUR + 1, vec![1])] {
+        let mut world = World::new(|_| ());
+        let mut spec = world.state.timer(&name()).unwrap().spec.as_ref().clone();
+        spec.schedule = Schedule::Every(5 * HOUR);
+        world.apply(TimerCommand::Put(name(), spec.into(), None));
+        assert_eq!([now, 4 * HOUR, 5 * HOUR].map(|now| world.catch_up(now)), [runs, vec![], vec![5]]);
+    }
+}
+
+#[test]
+fn operators_grace_survives_a_programs_restart_and_delays_a_restore() {
+    let mut world = World::new(|spec| (spec.command, spec.grace_ms) = (vec![], Some(30_000)));
+    world.apply(TimerCommand::Declare(name(), Some(TimerSpec::new(Schedule::Every(HOUR)).into())));
+    let Reply::Session(session) = world.apply(Command::OpenSession { name: "app".into(), ttl_ms: 60_000 }) else {
+        panic!("no session")
+    };
+    world.apply(TimerCommand::Offer { session, sequence: 0, timers: [name()].into() });
+    assert_eq!(crate::voter::backup::restore::copies_end_within(&world.state).as_secs(), 90);
 }
