@@ -3,13 +3,13 @@
 //! Invariants:
 //! - There is one tree. A key is a kind byte followed by big-endian parts, so disk order equals memory order.
 //! - Values are at most [`SLED_VALUE_BYTES_MAX`], because sled leaks space with larger ones.
-//! - sled's flush is not an fsync on Linux, so the durability barrier is `flush` followed by `fdatasync`.
+//! - sled's flush is not an fsync on Linux, so the durability barrier is a flush followed by `fdatasync`.
 //! - Batches are small, because sled retains every replaced page until a batch ends. A larger change is written
 //!   while the store is marked as empty.
 //! - A store that cannot be opened is moved aside and rebuilt, unless the cause is a full disk.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -35,6 +35,9 @@ const APPLIED: Kind = Kind { name: "applied marker", code: 0x21, version: 2, max
 /// The key of the applied marker: before every record. It holds the sum over them, too: beside it, one of both might be older. Releases
 /// without a sum had another key, so their store counts as empty here, and ours there.
 const APPLIED_KEY: &[u8] = &[0, 1];
+
+/// The page ID under which sled reserves the start of a batch. sled does not export it.
+const BATCH_MANIFEST_PAGE: sled::PageId = sled::PageId::MAX - 666;
 
 /// What a record's values hold together.
 type Stored = (RecordKey, Record);
@@ -129,13 +132,20 @@ impl SledStore {
     }
 
     /// Closes the database that a dropped store left open in `dir`, which frees its thread, its file and its lock.
-    /// Blocks for a few seconds at most.
+    /// Blocks for [`SLED_CLOSE_WITHIN`] at most. A database that cannot be closed delays no other one, and the next
+    /// [`SledStore::open`] moves it aside.
     pub fn close_unused(dir: &Path) {
-        let mut unused: Vec<_> = parked().extract_if(.., |_, (path, _)| path == dir).collect();
+        let unused: Vec<_> = parked().extract_if(.., |_, (path, _)| path == dir).collect();
         let (done, closed) = std::sync::mpsc::channel::<()>();
         let close = move || {
-            let _alone = alone();
-            unused.clear();
+            for (file, (dir, db)) in unused {
+                // The flush in sled's drop then has nothing to wait for, or fails at once with the same error.
+                write_buffers(&db).ok();
+                drop(db);
+                if file_id(&dir) == Some(file) {
+                    wait_until_unlocked(&dir);
+                }
+            }
             drop(done);
         };
         let Ok(thread) = std::thread::Builder::new().name("state-close".into()).spawn(close) else { return };
@@ -205,16 +215,35 @@ fn file_id(dir: &Path) -> Option<FileId> {
     Some((found.dev(), found.ino()))
 }
 
-/// Databases that nobody uses any more. A drop does not close them: closing flushes, and sled's flush may wait forever
-/// for a part of its buffer that nobody writes out (seen where several nodes of one process stop and start under
-/// load). Whoever opens the same file again in this process goes on with the same database.
+/// Writes all of sled's buffers to its file, as `Db::flush` does, but without sled's process-wide lock.
+///
+/// After a failed write, sled can wait forever for a buffer. Under that lock, this would block every database.
+fn write_buffers(db: &sled::Db) -> sled::Result<()> {
+    let log = &db.context.pagecache.log;
+    // Only a reservation reveals where the log ends. Recovery skips an aborted one.
+    let filler = sled::BatchManifest::default();
+    let (end, _) = log.reserve(sled::LogKind::Skip, BATCH_MANIFEST_PAGE, &filler, &sled::pin())?.abort()?;
+    log.make_stable(end).map(drop)
+}
+
+/// Waits until a dropped database's file is closed. A job in sled's pool still holds it after reporting its write.
+fn wait_until_unlocked(dir: &Path) {
+    let Ok(file) = File::open(dir.join("db")) else { return };
+    let mut waited = Duration::ZERO;
+    while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) && waited < SLED_CLOSE_WITHIN {
+        sleep(SLED_LOCK_RETRY);
+        waited += SLED_LOCK_RETRY;
+    }
+}
+
+/// The databases of dropped stores. A drop does not close them, because that can block: see [`write_buffers`].
+/// Reopening the same file in this process reuses its database.
 fn parked() -> MutexGuard<'static, BTreeMap<FileId, (PathBuf, sled::Db)>> {
     static PARKED: Mutex<BTreeMap<FileId, (PathBuf, sled::Db)>> = Mutex::new(BTreeMap::new());
     PARKED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One store of this process at a time changes or flushes: all databases of a process share one lock inside sled,
-/// which a batch takes for writing and a flush for reading, and a flush needs sled's own thread, which reads too.
+/// Serialises opening and changing the stores of this process, which share one lock inside sled. Never flush under it.
 fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -425,7 +454,7 @@ impl StateStore for SledStore {
     }
 
     fn make_durable(&mut self) -> Result<(), Unusable> {
-        self.alone(|db| db.flush())?;
+        write_buffers(self.db()).map_err(|error| Unusable(error.to_string()))?;
         // sled's flush is no fsync on Linux; this one is.
         File::open(self.dir.join("db")).and_then(|file| file.sync_data()).map_err(|error| Unusable(error.to_string()))
     }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::Duration;
 
 use leaseward_raft::limits::STORE_BATCH_RECORDS;
 use leaseward_raft::storage::sled_store::SledStore;
@@ -287,4 +289,45 @@ fn rot_in_a_store_is_never_served_and_it_can_be_used_again() {
         check(&mut store, &model, 21);
     }
     println!("{told} were told to be damaged or empty, {served} served a state that once was");
+}
+
+#[test]
+fn closed_store_frees_its_file_and_keeps_its_records() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let state = dir.path().canonicalize().expect("a path").join("state");
+    for round in 0..30 {
+        let mut store = sled(&state);
+        assert_eq!(store.load().expect("usable").map_or(0, |(_, records)| records.len() as u64), 2 * round);
+        store.write(&events(2 * round, 1), &applied(2 * round)).expect("usable");
+        store.make_durable().expect("usable");
+        store.write(&events(2 * round + 1, 1), &applied(2 * round + 1)).expect("usable");
+        drop(store);
+        SledStore::close_unused(&state);
+        let descriptors = std::fs::read_dir("/proc/self/fd").expect("a list").flatten();
+        let mut open = descriptors.filter_map(|fd| std::fs::read_link(fd.path()).ok());
+        assert_eq!(open.find(|path| path.starts_with(&state)), None, "round {round}");
+    }
+}
+
+#[test]
+fn store_that_cannot_close_blocks_no_other_and_is_replaced() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (state, other) = (dir.path().join("state"), dir.path().join("other"));
+    let mut store = sled(&state);
+    // sled writes a large page to a file of its own. If that fails, it never writes the current buffer.
+    std::fs::remove_dir_all(state.join("blobs")).expect("removed");
+    let large = [(RecordKey::Lease(LeaseName::new("large").expect("a name")), Some(lease(20_000)))];
+    store.write(&large, &applied(1)).expect_err("a large page cannot be written");
+    drop(store);
+    let (done, finished) = mpsc::channel();
+    thread::spawn(move || {
+        SledStore::close_unused(&state);
+        for dir in [other, state] {
+            let mut store = SledStore::open(&dir).expect("it opens");
+            assert_eq!(store.load().expect("usable"), None);
+            store.replace(&[], &applied(1)).expect("usable");
+        }
+        done.send(()).ok();
+    });
+    finished.recv_timeout(Duration::from_secs(90)).expect("both stores work");
 }
