@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use leaseward::Cluster;
+use leaseward_raft::runtime::clock::{ClockKind, read};
 use leaseward_state::Command;
 use leaseward_tests::{Lab, Plan};
 use serde_json::{Value, json};
@@ -35,12 +36,12 @@ async fn measure(groups: usize) -> Value {
             program
                 .timer(format!("t{timer}"))
                 .cron(cron)
-                .spawn(move |run| std::future::ready(sender.send((run.due, SystemTime::now())).map_err(Into::into)))
+                .spawn(move |run| std::future::ready(sender.send((run.due, now())).map_err(Into::into)))
         };
         let registered = (0..TIMERS).map(register).collect::<JoinSet<_>>().join_all().await;
         handles.extend(registered.into_iter().map(|handle| handle.expect("registered")));
     }
-    let (settled, mut delays) = (SystemTime::now() + Duration::from_secs(2), Vec::new());
+    let (settled, mut delays) = (now() + Duration::from_secs(2), Vec::new());
     while delays.len() < TIMERS * ROUNDS {
         let (due, started) = starts.recv().await.expect("the workers run");
         delays.extend(due.filter(|due| *due > settled).map(|due| started.duration_since(due).expect("not early")));
@@ -49,4 +50,8 @@ async fn measure(groups: usize) -> Value {
     let (commit, delay) = (micros(commits), micros(delays));
     let ratio = delay["p99_us"].as_f64().unwrap_or(0.0) / commit["p50_us"].as_f64().unwrap_or(1.0);
     json!({ "commit": commit, "start_delay": delay, "start_delay_p99_to_commit_p50": ratio })
+}
+
+fn now() -> SystemTime {
+    SystemTime::UNIX_EPOCH + read(ClockKind::Wall)
 }

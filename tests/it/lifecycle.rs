@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 /// A request for a lease that cannot expire during a test.
 fn job(cluster: &Cluster) -> LeaseRequest {
-    cluster.lease("job").unwrap().ttl(Duration::from_secs(600))
+    cluster.lease("job").expect("a name").ttl(Duration::from_secs(600))
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
@@ -23,7 +23,7 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
 }
 
 async fn commits(cluster: &Cluster) {
-    within(job(cluster).acquire()).await.unwrap().release().await.unwrap();
+    within(job(cluster).acquire()).await.expect("committed").release().await.expect("committed");
 }
 
 /// Waits until the cluster consists of `count` voters.
@@ -34,7 +34,7 @@ async fn until_voters(cluster: &Cluster, count: usize) {
 }
 
 fn code<T>(result: leaseward::Result<T>) -> String {
-    result.map(drop).unwrap_err().code().to_owned()
+    result.map(drop).expect_err("it fails").code().to_owned()
 }
 
 /// The directories and addresses of three nodes with one peer list.
@@ -45,7 +45,10 @@ struct Trio {
 
 impl Trio {
     fn new() -> Self {
-        Self { dir: tempfile::tempdir().unwrap(), addresses: [(); 3].map(|()| ([127, 0, 0, 1], free_port()).into()) }
+        Self {
+            dir: tempfile::tempdir().expect("a directory"),
+            addresses: [(); 3].map(|()| ([127, 0, 0, 1], free_port()).into()),
+        }
     }
 
     fn node(&self, i: usize) -> Builder {
@@ -54,7 +57,7 @@ impl Trio {
     }
 
     async fn start(&self) -> Vec<Cluster> {
-        let nodes = within(try_join_all((0..3).map(|i| self.node(i).start()))).await.unwrap();
+        let nodes = within(try_join_all((0..3).map(|i| self.node(i).start()))).await.expect("started");
         for node in &nodes {
             until_voters(node, 3).await;
         }

@@ -29,7 +29,7 @@ impl Scene {
     }
 
     fn write(&self, file: &str, text: &str) {
-        fs::write(self.lab.dir().join(file), text).unwrap();
+        fs::write(self.lab.dir().join(file), text).expect("written");
     }
 
     fn apply(&self, keys: &str) {
@@ -46,7 +46,7 @@ impl Scene {
 
     fn run(&self, line: &str) -> Result<String, String> {
         let words: Vec<_> = ["--yes"].into_iter().chain(line.split(' ')).collect();
-        let output = self.lab.command(&words).current_dir(self.lab.dir()).output().unwrap();
+        let output = self.lab.command(&words).current_dir(self.lab.dir()).output().expect("it starts");
         let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }

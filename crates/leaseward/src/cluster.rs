@@ -217,7 +217,7 @@ impl Cluster {
     /// 1. Waiting requests and watches fail with `LW0630`. Singletons and timer runs get 5 s to stop.
     /// 2. The remaining leases are lost, with [`LostReason::ShutDown`](crate::LostReason::ShutDown).
     /// 3. A lease is released when it is dropped, or when its stop budget has passed and no
-    ///    [`Lease::hold`](crate::Lease::hold) runs. The default budget is at most 500 ms here. A lease that needs more
+    ///    [`Lease::hold`](crate::Lease::hold) runs. The default budget is at most 1 s here. A lease that needs more
     ///    than 5 s, or finds no quorum for 3 s, is left to expire.
     /// 4. An embedded node transfers its leadership, stops, and frees its threads, port and data directory. It remains
     ///    a member of the cluster.

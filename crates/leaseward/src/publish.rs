@@ -193,7 +193,7 @@ impl PublishRequest {
                 (None, _) => edit.remove(&path)?,
                 (Some(bytes), None) => edit.put(&path, NewContent::Bytes(bytes), this.mode)?,
                 (Some(bytes), Some(key)) => {
-                    edit.put(&path, NewContent::Bytes(sealed_once(key, &path, bytes)?), this.mode)?
+                    edit.put(&path, NewContent::Bytes(sealed_once(key, &path, bytes)?), this.mode)?;
                 }
             }
             let (encoded, chunks) = edit.finish()?;

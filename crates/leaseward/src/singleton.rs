@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use leaseward_state::{Code, Refusal};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
@@ -22,6 +22,9 @@ use crate::client::lease::Lease;
 use crate::client::negotiate::is_temporary;
 use crate::error::{Error, LostReason, Result};
 use crate::limits::{QUEUE_RETRY, RESTART_BACKOFF};
+
+/// The longest stop budget during a shutdown, which waits 5 s for the hand-over.
+const SHUTDOWN_BUDGET: Duration = Duration::from_secs(4);
 
 /// Any error of the host program.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -49,8 +52,8 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub trait Singleton: Send + Sync + 'static {
     /// Does the work for one term. Each term has a higher fencing token than the one before.
     ///
-    /// Return when [`Lease::lost`] completes; otherwise the future is dropped within the stop budget. Blocking code and
-    /// spawned tasks cannot be stopped that way, so only the fencing token protects their writes.
+    /// Return when [`Lease::lost`] completes; otherwise the future is dropped within the stop budget, or 4 s into a
+    /// shutdown. Blocking code and spawned tasks cannot be stopped that way, so only the fencing token protects them.
     ///
     /// After a return, an error or a panic, the next waiter takes over, and this program queues again after
     /// [`RESTART_BACKOFF`]. Errors and panics are logged.
@@ -130,7 +133,7 @@ async fn run_terms(request: LeaseRequest, singleton: Arc<impl Singleton>) -> Res
         let pause = match request.clone().acquire().await {
             Ok(lease) => {
                 let began = Instant::now();
-                run_term(Arc::clone(&singleton), &lease, stop).await;
+                run_term(Arc::clone(&singleton), &lease, stop, request.client.closing()).await;
                 let pause = backoff.after(began.elapsed());
                 match lease.release().await {
                     Ok(()) | Err(Error::Refused(Refusal::NoSession { .. })) => {}
@@ -152,7 +155,7 @@ async fn run_terms(request: LeaseRequest, singleton: Arc<impl Singleton>) -> Res
 }
 
 /// Returns only once the task has ended.
-async fn run_term(singleton: Arc<impl Singleton>, lease: &Lease, stop: &CancellationToken) {
+async fn run_term(singleton: Arc<impl Singleton>, lease: &Lease, stop: &CancellationToken, closing: CancellationToken) {
     let (name, token) = (lease.name(), lease.token());
     info!(lease = %name, %token, "singleton term began");
     let mut task = tokio::spawn(run_until_deadline(singleton, lease.lend()));
@@ -161,7 +164,12 @@ async fn run_term(singleton: Arc<impl Singleton>, lease: &Lease, stop: &Cancella
         lease.resign();
         // Timers fire late, so a tenth of the budget is kept back.
         let left = lease.standing().borrow().remaining().min(lease.stop_budget());
-        sleep(left - left / 10).await;
+        timeout(left - left / 10, async {
+            closing.cancelled().await;
+            sleep(SHUTDOWN_BUDGET).await;
+        })
+        .await
+        .ok();
     };
     let ended = tokio::select! {
         ended = &mut task => ended,

@@ -165,7 +165,8 @@ impl TestCluster {
     /// Crashes a node together with its handle. Nothing is released or handed over, so other nodes get its leases only
     /// after their TTL.
     ///
-    /// The handle's leases are lost at once, its singletons are stopped, and its requests fail with `LW0630`.
+    /// The handle's leases are lost at once, its singletons are stopped, and its requests fail with `LW0630`. The
+    /// node's port stays reserved, so other clients see a silent node, as after a power loss.
     pub async fn kill(&self, node: usize) {
         self.crash(node);
         self.nodes[node].1.join().await;

@@ -99,7 +99,10 @@ async fn cancelling_one_token_of_a_lease_affects_no_other() {
 async fn renewals_of_a_waiter(cluster: &Cluster) -> u64 {
     let request = cluster.lease("job").expect("a name").ttl(HOUR);
     let first = request.clone().acquire().await.expect("granted");
+    let revision = async || cluster.client().status().await.expect("a status").revision;
+    let before = revision().await;
     let waiting = tokio::spawn(request.acquire());
+    leaseward_tests::eventually("the waiter is queued", async || revision().await > before).await;
     sleep(Duration::from_millis(1_500)).await;
     first.release().await.expect("released");
     // Sooner than a long poll times out.

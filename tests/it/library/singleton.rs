@@ -88,7 +88,8 @@ async fn stop_aborts_a_task_that_hangs_and_only_then_releases() {
 async fn partitioned_task_ends_before_the_next_grant_and_returns_later() {
     let (_dir, cluster) = embedded().await;
     let ((relay, remote), (singleton, mut terms)) = (relayed(&cluster).await, puppet());
-    let _handle = remote.singleton("job", singleton);
+    // The delay keeps a stall of this process from reordering the abort and the grant.
+    let _handle = remote.lease("job").unwrap().lock_delay(std::time::Duration::from_secs(1)).singleton(singleton);
     let term = soon(terms.recv()).await.unwrap();
     term.act.send(Action::Hang).unwrap();
     relay.set(Who::Client, Link::Broken);
@@ -106,6 +107,9 @@ async fn shutdown_and_invalid_requests_end_a_singleton() {
     assert_eq!(soon(remote.singleton("", puppet().0).ended()).await.unwrap_err().code(), "LW0101");
     let handle = remote.lease("job").unwrap().ttl(HOUR).singleton(singleton);
     let term = soon(terms.recv()).await.unwrap();
+    term.act.send(Action::Hang).unwrap();
+    // Lets the task take the action before it learns of the shutdown.
+    cluster.holder("job").await.unwrap();
     remote.shutdown().await;
     assert!(term.running.is_closed());
     assert_eq!(cluster.holder("job").await.unwrap(), None);

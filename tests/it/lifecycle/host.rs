@@ -21,8 +21,8 @@ fn is_own_process(test: &str) -> bool {
         return true;
     }
     let mut child = Command::new("sh");
-    child.args(IGNORING_XFSZ).arg(std::env::current_exe().unwrap()).env("LEASEWARD_OWN_PROCESS", "1");
-    let output = child.args(["--exact", &format!("lifecycle::host::{test}")]).output().unwrap();
+    child.args(IGNORING_XFSZ).arg(std::env::current_exe().expect("a path")).env("LEASEWARD_OWN_PROCESS", "1");
+    let output = child.args(["--exact", &format!("lifecycle::host::{test}")]).output().expect("it starts");
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && printed.contains("1 passed"), "{}: {printed}", output.status);
     false
@@ -34,13 +34,13 @@ fn no_file_writes() -> Rlimit {
 
 /// Leaves out sled's pool, which all nodes of a process share.
 fn threads() -> Vec<String> {
-    let tasks = fs::read_dir("/proc/self/task").unwrap().flatten();
+    let tasks = fs::read_dir("/proc/self/task").expect("readable").flatten();
     let names = tasks.filter_map(|task| fs::read_to_string(task.path().join("comm")).ok());
     names.filter(|name| !name.starts_with("sled-io")).collect()
 }
 
 fn descriptors() -> Vec<std::path::PathBuf> {
-    fs::read_dir("/proc/self/fd").unwrap().flatten().filter_map(|fd| fs::read_link(fd.path()).ok()).collect()
+    fs::read_dir("/proc/self/fd").expect("readable").flatten().filter_map(|fd| fs::read_link(fd.path()).ok()).collect()
 }
 
 #[tokio::test]

@@ -63,10 +63,10 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
             Acquired::Lease(lease) => lease,
             Acquired::Interrupted(signal) => return Ok(code(Exit::Signal(signal)).into()),
         };
-        let (began, given_up) = (Instant::now(), lease.cancelled());
-        let exit = run_term(lease, arguments.command.clone(), unfenced, budget, &mut signals).await?;
-        // A lease that was kept for lack of a proof of death expires only once this process exits.
-        if !arguments.restart || signals.has_received || !given_up.is_cancelled() {
+        let began = Instant::now();
+        let (exit, is_dead) = run_term(lease, arguments.command.clone(), unfenced, budget, &mut signals).await?;
+        // Without a proof of death, a restart could run beside a survivor.
+        if !arguments.restart || signals.has_received || !is_dead {
             return Ok(exit.into());
         }
         let pause = backoff.after(began.elapsed());
@@ -123,14 +123,14 @@ async fn acquire(
     }
 }
 
-/// Runs the command once, and returns its exit code or [`LOST`].
+/// Runs the command once, and returns its exit code or [`LOST`], and whether all its processes are dead.
 async fn run_term(
     lease: Lease,
     command: Vec<OsString>,
     unfenced: bool,
     budget: Duration,
     signals: &mut Signals,
-) -> Result<u8, Diagnostic> {
+) -> Result<(u8, bool), Diagnostic> {
     note!("leaseward: acquired {}, token {}", lease.name(), lease.token());
     let order = guard_order(&lease, command);
     let spawned = if unfenced { Guarded::spawn_unfenced(order).await } else { Guarded::spawn(order).await };
@@ -153,20 +153,20 @@ async fn run_term(
     match outcome {
         Outcome::Ended(certificate) => {
             lease.release().await.ok();
-            Ok(code(certificate.exit))
+            Ok((code(certificate.exit), true))
         }
         Outcome::Lost(why) if unfenced => {
             note!("leaseward: error LW0201 {why}; the command may have outlived the lease");
             // Without a proof of death the lease must expire, not be released.
             std::mem::forget(lease);
-            Ok(LOST)
+            Ok((LOST, !unfenced))
         }
         Outcome::Lost(why) => {
             note!(
                 "leaseward: error LW0201 {why}; the command was stopped before another client could acquire the \
                  lease"
             );
-            Ok(LOST)
+            Ok((LOST, !unfenced))
         }
     }
 }

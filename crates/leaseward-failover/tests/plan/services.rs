@@ -18,7 +18,7 @@ use leaseward_state::{Command, Reply, ServiceName, State, Term, UnixMillis};
 use crate::world::{Dice, World, machine, machines, ms, server};
 
 fn queue() -> ServiceName {
-    "queue".parse().unwrap()
+    "queue".parse().expect("a name")
 }
 
 fn put(policy: MigrationPolicy, candidates: &[&str]) -> ServiceAction {
@@ -256,7 +256,7 @@ fn random_steps_never_grant_a_service_that_may_be_active() {
                 9 => drop(scene.grant(host)),
                 10 if scene.report(Deactivated) || scene.report(HostExited) => live = None,
                 11..14 if scene.report(Claim) && scene.report(Activated) => {
-                    (live, claims) = (scene.activation(), claims + 1)
+                    (live, claims) = (scene.activation(), claims + 1);
                 }
                 14..17 => drop(scene.world.obey(|| true)),
                 _ => drop(scene.host_after(dice.below(4).pow(10))),

@@ -67,6 +67,7 @@ impl<'a> Action<'a> {
             Self::Stop(server) => format!("{server} is stopped"),
             Self::Move(server, to) => format!("{server} runs on {to}"),
             Self::Restart(server, to) => format!("{server} runs again on {to}"),
+            Self::Drain(machine) if state.runs_timers(machine) => format!("{machine} runs no server or timer"),
             Self::Drain(machine) => format!("{machine} runs no server"),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - [`Lease::lost`] completes one stop budget before the lease can expire and be granted again, even if the network is
-//!   down.
+//!   down. A shutdown is a release by the holder, and shortens a default budget to 1 s.
 //! - [`Lease::check`] reads the clock on every call, because timers can fire late.
 //! - A loss is final, and every method reports it consistently.
 //!

@@ -23,7 +23,7 @@ use crate::client::Client;
 const WORK_STOPS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The longest default stop budget during a shutdown. A budget that the program set is never shortened.
-const DEFAULT_BUDGET_MAX: Duration = Duration::from_millis(500);
+const DEFAULT_BUDGET_MAX: Duration = Duration::from_secs(1);
 
 /// How long a shutdown tries to release leases. That covers an election.
 const RELEASE_WITHIN: Duration = Duration::from_secs(3);
