@@ -12,6 +12,11 @@ pub mod relay;
 pub mod site;
 pub mod stamps;
 
+// Compiles the Rust blocks of the embedding guide.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/how-to/embed.md")]
+mod embedding_guide {}
+
 use std::fs::{self, File};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};

@@ -3,8 +3,8 @@
 //! Use this crate to connect a Rust program to a Leaseward cluster, or to run a cluster node inside the program.
 //! Either way, start with [`Cluster`]. The `leaseward` binary is built on this crate.
 //!
-//! The crate needs Linux and a Tokio runtime. It reads no environment variables. It logs through `tracing` and
-//! installs no subscriber.
+//! The crate needs Linux and a Tokio runtime. It logs through `tracing` and installs no subscriber. It ignores the
+//! CLI's `LEASEWARD_*` environment variables, but honours `TMPDIR` for temporary files and `TZDIR` for time zones.
 //!
 //! # Hold a lease
 //!
@@ -61,7 +61,8 @@
 //!
 //! # Embed a node
 //!
-//! The first node bootstraps the cluster. Further nodes join it with [`Builder::peers`].
+//! A node without peers creates a cluster, and further nodes join it with [`Builder::peers`]. Alternatively, give all
+//! nodes the same list with [`Builder::bootstrap`]. [`Cluster::stopped`] reports a fatal error of the node.
 //!
 //! ```no_run
 //! # async fn example() -> leaseward::Result<()> {
@@ -72,12 +73,14 @@
 //!     .start()
 //!     .await?;
 //! let lease = cluster.lease("scheduler")?.acquire().await?;
-//! # lease.release().await
+//! lease.release().await?;
+//! cluster.shutdown().await;
+//! # Ok(())
 //! # }
 //! ```
 //!
-//! Peer connections are not encrypted, so they are limited to this machine by default. On a trusted network, lift that
-//! limit with [`Builder::plain`] or [`Cluster::connect_plain`].
+//! To reach other machines, use TLS: see [`Builder::init_tls`] and [`Cluster::connect_tls`]. Plaintext is limited to
+//! this machine, unless you lift that limit with [`Builder::plain`] or [`Cluster::connect_plain`].
 //!
 //! # Handle errors
 //!
@@ -93,7 +96,12 @@
 //!
 //! | Task | Use |
 //! |---|---|
-//! | Supervise servers and sync config sets on a machine | [`Agent`] |
+//! | Run a task in one program at a time | [`Singleton`] |
+//! | Run a handler on a schedule | [`Cluster::timer`] |
+//! | Find out who holds a lease | [`Cluster::holder`], [`Cluster::watch_holder`] |
+//! | Publish a config set, or keep one on disk | [`Cluster::publish`], [`Cluster::sync`] |
+//! | Test your program's failover | [`testing`] |
+//! | Supervise servers and sync config sets on a machine | [`host`], [`Agent`] |
 //! | Serve the HTTP API and the console | [`http::serve`] |
 //! | Start a node with custom Raft settings | [`voter::Voter`] |
 //! | Send commands or renew sessions directly | [`client::Client`], [`client::keepalive::Keeper`] |
