@@ -59,7 +59,7 @@ impl Trio {
     async fn start(&self) -> Vec<Cluster> {
         let nodes = within(try_join_all((0..3).map(|i| self.node(i).start()))).await.expect("started");
         for node in &nodes {
-            until_voters(node, 3).await;
+            assert_eq!(node.client().status().await.expect("a status").membership.voters[0].len(), 3);
         }
         nodes
     }

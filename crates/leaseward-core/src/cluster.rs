@@ -49,7 +49,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::Unavailable`] or [`Error::Unknown`] if no node responds within 3 s; [`Error::Failed`] if a node rejects
-    /// the client.
+    /// the client, or no address has that form.
     pub async fn connect(addresses: &str) -> Result<Self> {
         Self::connect_by(addresses, Transport::PlainLoopback.into()).await
     }
@@ -81,7 +81,11 @@ impl Cluster {
     }
 
     async fn connect_by(addresses: &str, connector: Connector) -> Result<Self> {
-        let addresses = addresses.split(',').map(|address| address.trim().to_owned()).collect();
+        let addresses: Vec<_> = addresses.split(',').map(|address| address.trim().to_owned()).collect();
+        if addresses.iter().all(|address| !address.contains(':') || address.contains("://")) {
+            let why = format!("{addresses:?} names no peer port: use `host:port`, by default port 7421, and no URL");
+            return Err(Error::Failed { code: leaseward_state::Code::BadValue.into(), why });
+        }
         let client = Client::with_connector(addresses, connector);
         client.learn().await?;
         Ok(Self::with_client(client))

@@ -114,6 +114,9 @@ async fn tls_cluster_is_created_joined_and_repaired() {
 
 #[tokio::test]
 async fn settings_that_cannot_work_are_refused() {
+    for address in ["", "localhost", "http://127.0.0.1:1"] {
+        assert_eq!(code(Cluster::connect(address).await), "LW0104");
+    }
     let dir = tempfile::tempdir().unwrap();
     let (node, peers) = (|| on_any_port(dir.path()), ["127.0.0.1:0"]);
     for wrong in [

@@ -130,7 +130,7 @@ impl Route {
 
 fn refused(bad: &BadName) -> Diagnostic {
     Diagnostic::new(Code::Invalid, bad.to_string())
-        .hint("names may contain letters, digits and . _ -; only lease names may contain /")
+        .hint("names may contain letters, digits and . _ -; only lease and timer names may contain /")
 }
 
 #[cfg(test)]

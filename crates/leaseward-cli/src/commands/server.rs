@@ -329,7 +329,7 @@ pub(super) fn open(file: &Path) -> Result<(String, ServerFile), Diagnostic> {
 
 /// A file may name its server; else its own name does.
 fn read(text: &str, stem: &str, origin: &str) -> Result<(String, ServerFile), Diagnostic> {
-    let mut table: toml::Table = toml::from_str(text)
+    let mut table: toml::Table = toml::from_str(&text.replace("\r\n", "\n"))
         .map_err(|error| Diagnostic::new(Code::BadValue, format!("{origin}: {}", error.message())))?;
     let name = match table.remove("name") {
         Some(toml::Value::String(name)) => name,

@@ -192,7 +192,7 @@ async fn run_now(session: &Session, name: &str) -> Result<(), Diagnostic> {
     patient.until(&format!("{id} to end; it is not cancelled"), has_ended).await?;
     let last = ended.unwrap_or_default();
     if is_table(session) {
-        printer::content(last.output.as_deref().unwrap_or_default().as_bytes());
+        last.output.iter().flat_map(|output| output.lines()).for_each(printer::content_line);
     } else {
         printer::object(&session.output, &last, &[])?;
     }

@@ -4,6 +4,7 @@ use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
@@ -26,6 +27,9 @@ const NAME_FILE: &str = "node-name";
 
 /// The file in the data directory that keeps the port that was chosen for port 0.
 const PORT_FILE: &str = "node-port";
+
+/// How long a start waits for three voters. A node may have died since the cluster was formed.
+const PROMOTED_WITHIN: Duration = Duration::from_secs(20);
 
 /// Configures and starts an embedded node. [`Builder::data_dir`] and [`Builder::listen`] are required.
 #[derive(Debug, Clone, Default)]
@@ -91,7 +95,8 @@ impl Builder {
     /// of [`Builder::peers`].
     ///
     /// The cluster is created only when every listed node runs, so start them concurrently. If it already exists, the
-    /// node joins it, and [replaces](Builder::replace) a stopped node of the same name.
+    /// node joins it, and [replaces](Builder::replace) a stopped node of the same name. With three or more nodes,
+    /// [`Builder::start`] waits up to 20 s until three of them vote.
     #[must_use]
     pub fn bootstrap<S: Into<String>>(self, nodes: impl IntoIterator<Item = S>) -> Self {
         Self { forms_cluster: true, ..self.peers(nodes) }
@@ -176,8 +181,17 @@ impl Builder {
     /// # Cancel safety
     /// Dropping the future stops the node.
     pub async fn start(self) -> Result<Cluster> {
+        let can_tolerate_a_loss = self.forms_cluster && self.peers.len() >= 3;
         let (cluster, node) = self.launch(StartOptions::default()).await?;
-        node.ready().await.map(|()| cluster)
+        node.ready().await?;
+        if can_tolerate_a_loss {
+            // A new cluster begins with one voter.
+            let mut published = node.running()?.replica().published();
+            let promoted = published
+                .wait_for(|now| matches!(&now.applied.membership.membership.voters[..], [voters] if voters.len() >= 3));
+            tokio::time::timeout(PROMOTED_WITHIN, promoted).await.ok();
+        }
+        Ok(cluster)
     }
 
     /// Starts the node, and returns once it listens. `options` may supply the listener and the connector.

@@ -26,6 +26,8 @@ pub(super) fn invalid(detail: impl Into<String>) -> Box<Problem> {
 
 /// Parses a spec file. An error names the line, and suggests a key for an unknown one.
 pub(super) fn read_toml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, Box<Problem>> {
+    // A multi-line string would keep its carriage returns, which break a shell script.
+    let text = &text.replace("\r\n", "\n");
     toml::from_str(text).map_err(|error| {
         let line = error.span().map(|span| text[..span.start.min(text.len())].matches('\n').count() + 1);
         let place = line.map_or_else(String::new, |line| format!("line {line}: "));

@@ -199,3 +199,9 @@ fn contradictory_options_are_refused_with_the_key() {
         assert!(problem.detail.contains(why), "{text}: {}", problem.detail);
     }
 }
+
+#[test]
+fn windows_line_endings_do_not_reach_a_script() {
+    let file = ServerFile::from_toml("command = ['''\r\na\r\nb''', \"\\r\\n\"]\r\n").unwrap();
+    assert_eq!(file.command, ["a\nb", "\r\n"]);
+}

@@ -299,13 +299,7 @@ impl SetPolicy {
     /// # Errors
     /// A [`Problem`]: LW0103 with a suggestion for an unknown key, LW0101 for a wrong value. The detail names the line.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
-        let policy: Self = toml::from_str(text).map_err(|error| {
-            let line = error.span().map(|span| text[..span.start.min(text.len())].matches('\n').count() + 1);
-            let place = line.map_or_else(String::new, |line| format!("line {line}: "));
-            let mut problem = suggest::problem(error.message(), Code::Invalid);
-            problem.detail = format!("{place}{}", problem.detail);
-            Box::new(problem)
-        })?;
+        let policy: Self = super::server_spec::read_toml(text)?;
         for (name, hook) in [("check", &policy.check), ("reload", &policy.reload)] {
             if let Some(hook) = hook {
                 HookAction::read(&hook.command).validate(name).map_err(super::server_spec::invalid)?;

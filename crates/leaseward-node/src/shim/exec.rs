@@ -152,7 +152,8 @@ impl Job {
         // change of user clears the setting.
         let _ = nix::sys::prctl::set_pdeathsig(Some(nix::sys::signal::Signal::SIGKILL));
         if let Some(directory) = &self.directory {
-            nix::unistd::chdir(directory.as_c_str()).map_err(step("change to its directory"))?;
+            nix::unistd::chdir(directory.as_c_str())
+                .map_err(|e| format!("change to its directory {}: {}", directory.to_string_lossy(), e.desc()))?;
         }
         kernel::default_signals();
         nix::sys::signal::pthread_sigmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)
