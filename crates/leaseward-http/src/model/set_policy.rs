@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use leaseward_state::Code;
 use leaseward_state::ServerName;
 use leaseward_state::config::hook::HookAction;
 use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
@@ -14,7 +13,6 @@ use utoipa::ToSchema;
 
 use super::added_keys::with_added_keys;
 use super::{Duration, Problem, Time};
-use crate::suggest;
 
 /// A config set's policy: how versions are distributed and applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
