@@ -7,6 +7,7 @@
 //! - A client never returns to an earlier recovery generation of its cluster.
 
 pub(crate) mod acquire;
+mod agent_polls;
 pub mod clock;
 pub(crate) mod cluster_id;
 pub(crate) mod connect;
@@ -26,13 +27,11 @@ use std::time::Duration;
 use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::connector::Connector;
 use leaseward_raft_proto::net::transport::Transport;
-use leaseward_raft_proto::net::wire::{
-    AgentQuery, AgentQueryResult, MachineView, NodeStatus, Outcome, Renewal, Renewed, RpcRequest, RpcResponse,
-};
+use leaseward_raft_proto::net::wire::{NodeStatus, Outcome, Renewal, Renewed, RpcRequest, RpcResponse};
 use leaseward_raft_proto::runtime::random;
 use leaseward_state::config::Digest;
 use leaseward_state::propose::{Committed, NotCommitted};
-use leaseward_state::{Code, Command, MachineName, Reply, Request, RequestKey, Revision};
+use leaseward_state::{Code, Command, Reply, Request, RequestKey};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -364,7 +363,7 @@ impl Client {
                     nothing_done = no_use(code, why);
                 }
                 Ok((RpcResponse::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
-                Ok((other, _)) => return Err(strange(&other)),
+                Ok((other, _)) => return Err(negotiate::unexpected(&other)),
                 Err(CallError::Refused { code, why }) if !maybe_applied => return Err(Error::Failed { code, why }),
                 Err(CallError::Refused { code, .. }) if code == Code::ShutDown => return Err(Error::Unknown),
                 // A refused connection says nothing about the earlier attempt.
@@ -399,69 +398,6 @@ impl Client {
         }
     }
 
-    /// Long-polls for a machine's orders and config sets. Returns when they change from revision `known`, or after 10
-    /// s.
-    ///
-    /// # Errors
-    /// [`CallError`] if the node is unreachable or rejects the request.
-    pub async fn view(&self, machine: &MachineName, known: Revision) -> Result<MachineView, CallError> {
-        let ask = RpcRequest::View { machine: machine.clone(), known };
-        match self.ask_in_turn(&ask, Duration::from_secs(12)).await? {
-            (RpcResponse::View(view), _) => Ok(*view),
-            (RpcResponse::Failed { code, why }, turn) => {
-                self.rotate(turn).await;
-                Err(CallError::Broken(format!("{code}: {why}")))
-            }
-            (other, _) => Err(CallError::Broken(format!("unexpected response to a poll for orders: {other:?}"))),
-        }
-    }
-
-    /// Returns whether a machine is drained, once that is not what it knows, or after ten seconds.
-    ///
-    /// # Errors
-    /// [`CallError`], also of a node of an earlier release.
-    pub(crate) async fn is_drained(&self, machine: &MachineName, known: bool) -> Result<bool, CallError> {
-        let ask = RpcRequest::Drained { machine: machine.clone(), known };
-        match self.ask_in_turn(&ask, Duration::from_secs(12)).await? {
-            (RpcResponse::Yes(drained), _) => Ok(drained),
-            (other, turn) => {
-                self.rotate(turn).await;
-                Err(CallError::Broken(format!("unexpected response to a drain status request: {other:?}")))
-            }
-        }
-    }
-
-    /// Returns a question to a machine that waits at the connected node, once there is one; `None` after a while.
-    ///
-    /// # Errors
-    /// [`CallError`].
-    pub(crate) async fn question(
-        &self,
-        machine: &MachineName,
-        within: Duration,
-    ) -> Result<Option<AgentQuery>, CallError> {
-        match self.ask_in_turn(&RpcRequest::Questions { machine: machine.clone() }, within).await? {
-            (RpcResponse::Question(question), _) => Ok(question),
-            (other, turn) => {
-                self.rotate(turn).await;
-                Err(CallError::Broken(format!("unexpected response to a poll for agent queries: {other:?}")))
-            }
-        }
-    }
-
-    /// Answers a question of the connected node.
-    ///
-    /// # Errors
-    /// [`CallError`].
-    pub(crate) async fn answered(&self, id: u128, told: AgentQueryResult) -> Result<(), CallError> {
-        self.ask_once(&RpcRequest::Answered { id, told }, ATTEMPT).await.map(drop)
-    }
-
-    /// Returns whether the connected node answers within this. If not, the next question goes to another one.
-    pub(crate) async fn is_heard(&self, within: Duration) -> bool {
-        self.ask_once(&RpcRequest::Status, within).await.is_ok()
-    }
-
     /// Returns the status of the connected node, or of the next one that responds.
     ///
     /// # Errors
@@ -469,7 +405,7 @@ impl Client {
     pub async fn status(&self) -> Result<NodeStatus> {
         match self.ask(&RpcRequest::Status, ATTEMPT * 2).await? {
             RpcResponse::Status(status) => Ok(*status),
-            other => Err(strange(&other)),
+            other => Err(negotiate::unexpected(&other)),
         }
     }
 
@@ -510,10 +446,6 @@ fn refused_or(committed: Committed) -> Result<Committed> {
     }
 }
 
-fn strange(answer: &RpcResponse) -> Error {
-    Error::Failed { code: Code::MalformedMessage.into(), why: format!("unexpected response: {answer:?}") }
-}
-
 #[cfg(test)]
 mod tests {
     use leaseward_raft_proto::net::listener::{self, Serve};
@@ -521,6 +453,7 @@ mod tests {
     use leaseward_raft_proto::net::wire::Welcome;
     use leaseward_state::command::ServerReport;
     use leaseward_state::{FencingToken, LeaseName, ServerName, SessionId};
+    use leaseward_state::{MachineName, Revision};
     use tokio::net::TcpListener;
     use tokio::sync::mpsc;
 

@@ -13,20 +13,23 @@ use std::time::Duration;
 
 use leaseward_raft_proto::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
-use leaseward_state::feature::TIMERS_AND_SERVICES;
 use leaseward_state::limits::{TTL_MS_MAX, TTL_MS_MIN};
 use leaseward_state::timer::TimerCommand;
 pub use leaseward_state::timer::{
     Attempt, AttemptResult, HistoryEntry, Misfire, Occurrence, Outcome, Run, Schedule, Skipped, Timer, TimerSpec,
 };
-use leaseward_state::{Code, MachineName, Refusal, Reply, Revision, TimerName};
+use leaseward_state::{MachineName, Refusal, Reply, Revision, TimerName};
 
 pub use self::calendar::{Calendar, run_id};
 pub(crate) use self::handlers::Workers;
 pub use self::handlers::{TimerHandle, TimerRun};
 use crate::BoxError;
 use crate::client::Client;
-use crate::error::{Error, Result};
+use crate::client::acquire::millis;
+use crate::client::negotiate::{Negotiator, unexpected};
+#[cfg(doc)]
+use crate::error::Error;
+use crate::error::Result;
 use crate::limits::{TTL, WRITE_WITHIN};
 
 /// Defines, runs or controls one timer.
@@ -55,10 +58,6 @@ struct Options {
     retries: Option<u32>,
     retry_delay: Option<Duration>,
     candidates: Vec<String>,
-}
-
-fn millis(duration: Duration) -> u64 {
-    duration.as_millis().try_into().unwrap_or(u64::MAX)
 }
 
 impl Options {
@@ -184,7 +183,8 @@ impl TimerRequest {
     /// # Errors
     /// See [`TimerRequest`].
     pub async fn trigger(&self) -> Result<String> {
-        let Reply::Version(request) = self.write(TimerCommand::Trigger).await? else { return Err(unexpected()) };
+        let reply = self.write(TimerCommand::Trigger).await?;
+        let Reply::Version(request) = reply else { return Err(unexpected(&reply)) };
         Ok(run_id(&self.name.parse()?, Occurrence::Manual(Revision(request))))
     }
 
@@ -237,32 +237,22 @@ impl TimerRequest {
 
     async fn write(&self, command: impl FnOnce(TimerName) -> TimerCommand) -> Result<Reply> {
         let command = command(self.name.parse()?);
-        check_support(&self.client).await?;
+        // Selects a node that can read the command.
+        Negotiator::default().ask(&self.client, &RpcRequest::Ping, WRITE_WITHIN).await?;
         self.client.write(command.into()).await
     }
 }
 
-/// A node of an earlier release would close the connection at a request about timers.
-pub(crate) async fn check_support(client: &Client) -> Result<()> {
-    match client.status().await?.feature_level {
-        TIMERS_AND_SERVICES.. => Ok(()),
-        level => Err(Refusal::FeatureLevel { needs: TIMERS_AND_SERVICES, level }.into()),
-    }
-}
-
 pub(crate) async fn names(client: &Client) -> Result<Vec<TimerName>> {
-    let TimerResponse::Names(names) = query(client, TimerQuery::Names).await? else { return Err(unexpected()) };
-    Ok(names)
+    match query(client, TimerQuery::Names).await? {
+        TimerResponse::Names(names) => Ok(names),
+        other => Err(unexpected(&other)),
+    }
 }
 
 async fn query(client: &Client, query: TimerQuery) -> Result<TimerResponse> {
-    check_support(client).await?;
-    match client.ask(&RpcRequest::Timers(query), WRITE_WITHIN).await? {
+    match Negotiator::default().ask(client, &RpcRequest::Timers(query), WRITE_WITHIN).await? {
         RpcResponse::Timers(response) => Ok(response),
-        _ => Err(unexpected()),
+        other => Err(unexpected(&other)),
     }
-}
-
-fn unexpected() -> Error {
-    Error::Failed { code: Code::MalformedMessage.into(), why: "unexpected response to a request about timers".into() }
 }

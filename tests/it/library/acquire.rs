@@ -126,6 +126,8 @@ async fn waiter_polls_a_node_of_an_earlier_level() {
     settings.feature_level = 18;
     let voter = leaseward::voter::Voter::start(settings, Start::Bootstrap).await.unwrap();
     voter.replica().ready().await;
+    let timer = Cluster::connect(&listen.to_string()).await.unwrap().timer("job");
+    assert_eq!(timer.trigger().await.unwrap_err().code(), "LW0107");
     let cluster = Cluster::connect(&listen.to_string()).await.unwrap();
     assert!(renewals_of_a_waiter(&cluster).await >= 2);
     assert_eq!(cluster.holder("job").await.unwrap_err().code(), "LW0107");

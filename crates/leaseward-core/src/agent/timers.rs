@@ -21,9 +21,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::agent::AgentConfig;
 use crate::client::Client;
+use crate::client::negotiate::Negotiator;
 use crate::timer::attempt::{Assignment, STOP_WITHIN};
+use crate::timer::run_id;
 use crate::timer::worker::{self, Executor, POLL_WITHIN};
-use crate::timer::{check_support, run_id};
 
 /// The pause after a failed poll, and while the cluster runs an earlier release.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -45,9 +46,10 @@ impl Commands {
 
     async fn until_needed(&self, client: &Client) {
         let request = RpcRequest::Timers(TimerQuery::Needed(self.config.machine.clone()));
+        let mut negotiator = Negotiator::default();
         loop {
-            let is_supported = check_support(client).await.is_ok();
-            match if is_supported { client.ask_once(&request, POLL_WITHIN).await.ok() } else { None } {
+            let poll = async { negotiator.connection(client).await.ok()?.call(&request, POLL_WITHIN).await.ok() };
+            match poll.await {
                 Some(RpcResponse::Timers(TimerResponse::Needed(true))) => return,
                 Some(RpcResponse::Timers(_)) => {}
                 _ => sleep(RETRY_AFTER).await,

@@ -256,7 +256,7 @@ impl Timing {
 }
 
 /// Saturates, so that a huge duration cannot wrap into the accepted range.
-fn millis(duration: Duration) -> u64 {
+pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -17,7 +17,8 @@ use leaseward_state::{Code, MachineName, UnixMillis};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::{Client, strange};
+use super::Client;
+use super::negotiate::unexpected;
 use crate::error::{Error, Result};
 use crate::limits::{CHECK_IN_EACH, ENROL_WITHIN};
 
@@ -55,7 +56,7 @@ impl Applicant {
             Issued { trust: Some(trust), certificate: Some(certificate), .. } => {
                 Ok(files.install(&trust, &certificate)?)
             }
-            other => Err(strange(&RpcResponse::Issued(Box::new(other)))),
+            other => Err(unexpected(&RpcResponse::Issued(Box::new(other)))),
         }
     }
 
@@ -89,7 +90,7 @@ impl Applicant {
                     }
                     format!("{address}: {why}")
                 }
-                Ok((_, other)) => return Err(strange(&other)),
+                Ok((_, other)) => return Err(unexpected(&other)),
                 Err(error) => format!("{address}: {error}"),
             };
             sleep(ENROL_WITHIN / 50).await;
@@ -114,7 +115,7 @@ pub async fn keep_current(client: Client, tls: Tls) {
             let request = RpcRequest::CheckIn { status: own.status(), known: own.trust.revision };
             match client.ask(&request, CHECK_IN_EACH).await? {
                 RpcResponse::Issued(issued) => save(&tls, *issued).await,
-                other => Err(strange(&other)),
+                other => Err(unexpected(&other)),
             }
         };
         let result = round.await;

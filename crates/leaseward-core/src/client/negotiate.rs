@@ -22,7 +22,7 @@ pub(crate) struct Negotiator(Option<(u128, u32)>);
 
 impl Negotiator {
     /// Returns the client's connection, or `LW0107` if its node is too old.
-    pub(super) async fn connection(&mut self, client: &Client) -> Result<Connection> {
+    pub(crate) async fn connection(&mut self, client: &Client) -> Result<Connection> {
         let connection = client.connection().await?;
         let level = match self.0 {
             Some((instance, level)) if instance == connection.instance() => level,

@@ -260,7 +260,7 @@ impl Connection {
     }
 }
 
-/// Connections that are closed together, whoever holds them. The group keeps none of them open.
+/// Connections that are closed together, even while tasks hold them. The group keeps none of them open.
 #[derive(Default)]
 pub struct ConnectionGroup(Mutex<GroupState>);
 

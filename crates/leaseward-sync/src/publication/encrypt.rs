@@ -89,7 +89,7 @@ impl<'a> TreeEncryptor<'a> {
             } else if kind.is_symlink() {
                 symlink(std::fs::read_link(&here).map_err(failed(&here))?, &there).map_err(failed(&there))?;
             } else if !kind.is_file() {
-                // To read a pipe would be to wait for somebody who writes.
+                // Reading a pipe would block until a process writes to it.
                 let why = format!("{path} cannot be in a config set: it is not a regular file, directory or link");
                 return Err(Rejection::new(Code::UnusableEntry, why));
             } else {
