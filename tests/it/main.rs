@@ -39,6 +39,7 @@ mod machines;
 mod memory;
 mod output;
 mod placement;
+mod postgres;
 mod power_cut;
 mod program;
 mod proofs;

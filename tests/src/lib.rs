@@ -8,6 +8,7 @@ pub mod chaos;
 pub mod execs;
 pub mod history;
 pub mod hosts;
+pub mod postgres;
 pub mod relay;
 pub mod site;
 pub mod stamps;
@@ -65,6 +66,8 @@ pub struct Plan {
     pub voter_settings: &'static str,
     /// The binary that the processes start with, if not the current one.
     pub binary: Option<PathBuf>,
+    /// The voters' `[leasing]` section, as [`postgres::Postgres::leasing`] returns it. Without it they use Raft.
+    pub leasing: Option<String>,
 }
 
 impl Default for Plan {
@@ -81,6 +84,7 @@ impl Default for Plan {
             machine_settings: Vec::new(),
             voter_settings: "",
             binary: None,
+            leasing: None,
         }
     }
 }
@@ -223,8 +227,9 @@ impl Lab {
             let count = |what: &str| status[what].as_array().map(Vec::len);
             Some((count("voters")?, count("learners")?))
         };
-        let voters = if plan.voters.is_multiple_of(2) { plan.voters - 1 } else { plan.voters };
-        lab.until("an odd number of nodes votes", nodes, (voters, plan.voters - voters)).await;
+        let voters =
+            if plan.voters.is_multiple_of(2) && plan.leasing.is_none() { plan.voters - 1 } else { plan.voters };
+        lab.until("the expected number of nodes votes", nodes, (voters, plan.voters - voters)).await;
         let connected = async |lab: &Self| lab.status().await?["machines"]["connected"].as_u64();
         if plan.machines > 0 {
             lab.until("all machines are connected", connected, plan.machines as u64).await;
@@ -247,6 +252,7 @@ impl Lab {
             plan.log,
             plan.voter_settings,
         );
+        let text = format!("{text}\n{}", plan.leasing.as_deref().unwrap_or_default());
         let process = self.process(name, &text);
         self.voters.push(process);
     }

@@ -13,7 +13,8 @@ use serde_json::Value;
 const FLOORS: &[(&str, &[&str])] = &[
     ("leaseward-state", &[]),
     ("leaseward-raft-proto", &["leaseward-state"]),
-    ("leaseward-raft", &["leaseward-state", "leaseward-raft-proto"]),
+    ("leaseward-postgres", &["leaseward-state"]),
+    ("leaseward-raft", &["leaseward-state", "leaseward-raft-proto", "leaseward-postgres"]),
     ("leaseward-failover", &["leaseward-state"]),
     ("leaseward-node", &["leaseward-state"]),
     ("leaseward-sync", &["leaseward-state"]),

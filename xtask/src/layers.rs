@@ -4,7 +4,7 @@
 const LAYERS: &[(&str, &[&str])] = &[
     ("leaseward-raft-proto", &["runtime", "tls", "net"]),
     // `tls` and `net` are re-exported.
-    ("leaseward-raft", &["storage", "tls", "net", "consensus", "replica"]),
+    ("leaseward-raft", &["storage", "tls", "net", "consensus", "database", "replica"]),
     ("leaseward-node", &["os", "address", "shim", "resources", "supervisor", "doctor"]),
     ("leaseward-sync", &["fs", "format", "store", "install", "scan", "member"]),
     (

@@ -5,6 +5,8 @@
 //! - `Settings::default()` is a working configuration.
 //! - All validation goes through [`Settings::parse`], whose errors name the key and the fix.
 
+pub(crate) mod leasing;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -25,6 +27,7 @@ pub(crate) struct Settings {
     pub(crate) node: Node,
     pub(crate) cluster: Cluster,
     pub(crate) timing: TimingSettings,
+    pub(crate) leasing: leasing::Leasing,
     pub(crate) machine: Machine,
     pub(crate) tls: Tls,
     pub(crate) access: Access,

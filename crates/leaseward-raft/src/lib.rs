@@ -11,20 +11,24 @@
 //! sled and bincode. They neither run servers nor manage config files on members.
 
 pub mod consensus;
+mod database;
 pub mod limits;
 pub mod replica;
 pub mod settings;
 pub mod storage;
 
 pub use consensus::state_machine::Published;
+pub use leaseward_postgres::{self as postgres, Database, DatabaseError};
 #[doc(inline)]
 pub use leaseward_raft_proto::{codec, net, rules, runtime, stored, tls, types};
 pub use replica::blobs::{BlobSender, Blobs, Frames, PublishCheck};
 pub use replica::forward::Internal;
+pub use replica::leasing::LeasingStatus;
 pub use replica::rpc::agent::machine_view;
 pub use replica::{Replica, Start, StartError, StartOptions};
 pub use runtime::BoxedFuture;
 pub use settings::{Settings, Timing};
+pub use storage::identity::Backend;
 pub use types::{NodeId, NodeInfo, VotingEligibility};
 
 #[doc(hidden)]

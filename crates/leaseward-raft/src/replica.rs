@@ -12,6 +12,8 @@ pub(crate) mod divergence;
 mod error;
 pub mod forward;
 pub(crate) mod housekeeping;
+pub(crate) mod leasing;
+mod log;
 mod membership;
 pub(crate) mod open;
 pub mod restore;
@@ -71,6 +73,8 @@ pub struct StartOptions {
     pub listener: Option<Arc<std::net::TcpListener>>,
     /// Opens the streams to other nodes, in place of the transport and the TLS credentials.
     pub connector: Option<Connector>,
+    /// The database that holds the log, in place of Raft. It must be set for all of a cluster's nodes, or for none.
+    pub database: Option<crate::Database>,
 }
 
 /// A node of a cluster. Clones share it.
@@ -177,15 +181,14 @@ impl Replica {
     /// Returns how long the log has waited for its disk since this process began, all its syncs together.
     #[must_use]
     pub fn log_sync_time(&self) -> Duration {
-        let stats = self.shared.core.get().map(|core| core.log.writer().stats());
-        stats.map_or(Duration::ZERO, |stats| Duration::from_micros(stats.sync_us.load(Ordering::Relaxed)))
+        Duration::from_micros(self.shared.log.writer().stats().sync_us.load(Ordering::Relaxed))
     }
 
     /// Returns how long ago each follower was heard, if this node leads: its replication positions.
     #[must_use]
     pub fn replication(&self) -> Vec<(NodeId, Option<u64>)> {
         let Some(core) = self.shared.core.get() else { return Vec::new() };
-        let metrics = core.raft.metrics();
+        let metrics = core.log.metrics();
         let metrics = metrics.borrow();
         metrics
             .replication

@@ -10,7 +10,7 @@ use leaseward_state::feature::FEATURE_LEVEL;
 
 use crate::limits::{FREE_BYTES_MIN, LOG_BYTES_KEPT, SEGMENT_BYTES, SNAPSHOT_AFTER_BYTES};
 use crate::net::transport::Transport;
-use crate::types::VotingEligibility;
+use crate::types::{NodeInfo, VotingEligibility};
 
 /// The heartbeat interval and election timeouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,6 +98,17 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the node's membership record.
+    pub(crate) fn node_info(&self) -> NodeInfo {
+        NodeInfo {
+            name: self.name.clone(),
+            peer_address: self.advertise.clone(),
+            api_address: self.api_address.clone(),
+            standing: self.standing,
+            replaces: None,
+        }
+    }
+
     /// Returns the settings of a node with everything at its default.
     #[must_use]
     pub fn new(name: impl Into<String>, data: impl Into<PathBuf>, listen: SocketAddr) -> Self {

@@ -238,6 +238,16 @@ codes! {
     ShutDown = "LW0630",
     /// The node stopped after a fatal error.
     NodeFailed = "LW0631",
+    /// The leasing database is unreachable, or did not complete a statement.
+    DatabaseUnavailable = "LW0640",
+    /// The settings or privileges for the leasing database are wrong.
+    DatabaseSetup = "LW0641",
+    /// The leasing database may have lost commits.
+    DatabaseLostCommits = "LW0642",
+    /// The leasing backend differs from that of the data directory or the cluster.
+    BackendMismatch = "LW0643",
+    /// A TTL or grace period exceeds what a recovery of the leasing database waits for.
+    ExceedsRecoveryWait = "LW0644",
     /// Malformed or unexpected message.
     MalformedMessage = "LW0701",
     /// Peer message too large.

@@ -146,6 +146,7 @@ async fn start_voter(settings: &Settings, tls: &Tls, tasks: &mut JoinSet<()>) ->
     let (replica, start) = settings.replica();
     let mut options = StartOptions::default();
     (options.tls, options.form_cluster) = (Some(tls.clone()), settings.cluster.bootstrap_expect.is_some());
+    options.database = settings.leasing.database()?;
     let voter = Arc::new(Voter::start_with(replica, start, options, settings.storage.content_kept.0).await?);
     if let Some(trust) = settings.access.trust_local_users {
         voter.replica().trust_local_users(trust);

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_raft::Replica;
-use leaseward_raft::consensus::confirm::is_quorum;
 use leaseward_raft::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
@@ -109,12 +108,16 @@ async fn compare(replica: &Replica, now: u64) -> Result<(), usize> {
     let (membership, mut requests) = (replica.status().membership, JoinSet::new());
     for node in membership.voters.iter().flatten().copied().filter(|node| *node != replica.node()) {
         let (replica, request) = (replica.clone(), RpcRequest::Timers(TimerQuery::Clock));
-        requests.spawn(timeout(TICK, async move { (node, replica.ask(node, Purpose::Control, &request, TICK).await) }));
+        requests.spawn(async move { (node, timeout(TICK, replica.ask(node, Purpose::Control, &request, TICK)).await) });
     }
     let (mut agreeing, mut differing) = (BTreeSet::from([replica.node()]), 0_usize);
-    while !is_quorum(&membership, &agreeing) {
-        let response = requests.join_next().await.ok_or(differing)?;
-        let Ok(Ok((node, Ok(RpcResponse::Timers(TimerResponse::Clock(theirs)))))) = response else { continue };
+    let mut silent = BTreeSet::new();
+    while !replica.is_agreed(&agreeing, &silent) {
+        let Ok((node, response)) = requests.join_next().await.ok_or(differing)? else { continue };
+        let Ok(Ok(RpcResponse::Timers(TimerResponse::Clock(theirs)))) = response else {
+            silent.insert(node);
+            continue;
+        };
         if theirs.0.abs_diff(now) <= SKEW_MS_MAX {
             agreeing.insert(node);
         } else {

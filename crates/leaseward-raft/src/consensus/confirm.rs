@@ -55,9 +55,15 @@ pub(crate) struct Rounds {
 impl Confirmer {
     /// Starts the task that runs the rounds; it ends with the last handle.
     pub(crate) fn start(rounds: Rounds) -> Self {
-        let (waiters, queue) = mpsc::channel(RENEWALS_WAITING_MAX);
+        let (confirmer, queue) = Self::queue();
         tokio::spawn(run(rounds, queue));
-        Self { waiters }
+        confirmer
+    }
+
+    /// Returns a confirmer with the queue of its callers. A caller that is dropped is not confirmed.
+    pub(crate) fn queue() -> (Self, mpsc::Receiver<Waiter>) {
+        let (waiters, queue) = mpsc::channel(RENEWALS_WAITING_MAX);
+        (Self { waiters }, queue)
     }
 
     /// Returns the term in which this node was the leader at some moment after this call began, if a quorum says

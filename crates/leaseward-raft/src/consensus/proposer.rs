@@ -37,6 +37,12 @@ struct Proposal {
     respond: Respond,
 }
 
+/// A log that takes batches.
+pub(crate) trait Append: Clone + Send + Sync + 'static {
+    /// Commits and applies a batch. Returns the index of its entry, and its replies.
+    fn append(&self, batch: Batch) -> impl Future<Output = Result<(u64, BatchReplies), NotCommitted>> + Send;
+}
+
 /// Gathers proposals into entries.
 #[derive(Clone)]
 pub struct Batcher {
@@ -46,9 +52,9 @@ pub struct Batcher {
 }
 
 impl Batcher {
-    pub(crate) fn start(raft: Raft, time: ClusterTime) -> Self {
+    pub(crate) fn start(log: impl Append, time: ClusterTime) -> Self {
         let (batcher, queue) = Self::queue();
-        tokio::spawn(run(raft, time, queue, Arc::clone(&batcher.turns)));
+        tokio::spawn(run(log, time, queue, Arc::clone(&batcher.turns)));
         batcher
     }
 
@@ -149,7 +155,7 @@ impl Queue {
     }
 }
 
-async fn run(raft: Raft, time: ClusterTime, mut queue: Queue, turns: Arc<Semaphore>) {
+async fn run(log: impl Append, time: ClusterTime, mut queue: Queue, turns: Arc<Semaphore>) {
     loop {
         if !queue.wait().await {
             return;
@@ -160,29 +166,37 @@ async fn run(raft: Raft, time: ClusterTime, mut queue: Queue, turns: Arc<Semapho
         if batch.is_empty() {
             continue;
         }
-        let (raft, time) = (raft.clone(), time.clone());
+        let (log, time) = (log.clone(), time.clone());
         tokio::spawn(async move {
-            commit(&raft, &time, batch).await;
+            commit(&log, &time, batch).await;
             drop(turn);
         });
     }
 }
 
-async fn commit(raft: &Raft, time: &ClusterTime, batch: Vec<Proposal>) {
+async fn commit(log: &impl Append, time: &ClusterTime, batch: Vec<Proposal>) {
     let (requests, responds): (Vec<_>, Vec<_>) =
         batch.into_iter().map(|proposal| (proposal.request, proposal.respond)).unzip();
     let data = Batch { at: UnixMillis(clock::wall_millis()), elapsed: time.now(), requests };
+    match log.append(data).await {
+        Ok((_, replies)) => answer(responds, replies),
+        Err(outcome) => responds.into_iter().for_each(|respond| drop(respond.send(Err(outcome.clone())))),
+    }
+}
+
+/// Appends a batch to the Raft log.
+pub(crate) async fn append_to(raft: &Raft, data: Batch) -> Result<(u64, BatchReplies), NotCommitted> {
     let before = standing(raft);
     let written = tokio::select! {
         biased;
         written = raft.client_write(data) => written,
         () = deposed(raft) => {
             debug!("timed out waiting for the result of a batch after losing leadership");
-            return responds.into_iter().for_each(|respond| drop(respond.send(Err(NotCommitted::Unknown))));
+            return Err(NotCommitted::Unknown);
         }
     };
     match written {
-        Ok(response) => answer(responds, response.data),
+        Ok(response) => Ok((response.log_id.index, response.data)),
         Err(error) => {
             let outcome = match &error {
                 // A leader's entry may have been cut off here, and stand in the log of one who leads later. Who did not lead
@@ -195,9 +209,7 @@ async fn commit(raft: &Raft, time: &ClusterTime, batch: Vec<Proposal>) {
                 _ => NotCommitted::Unknown,
             };
             debug!(%error, "a batch was not committed");
-            for respond in responds {
-                respond.send(Err(outcome.clone())).ok();
-            }
+            Err(outcome)
         }
     }
 }

@@ -99,6 +99,15 @@ impl StateMachine {
         self.keep.send(StoreJob::Replace(Box::new(self.state.clone()), self.applied.clone())).ok();
     }
 
+    /// Continues from the state of a snapshot.
+    pub(crate) fn replace(&mut self, state: State, applied: AppliedTo) {
+        (self.state, self.applied, self.began) = (state, applied, None);
+        self.digest = StateDigest::of(&self.state);
+        self.record_digest();
+        self.publish();
+        self.keep_whole();
+    }
+
     fn publish(&self) {
         let state = Arc::new(self.state.clone());
         self.publish.send_replace(Published { state, applied: self.applied.clone(), began: self.began });
@@ -329,14 +338,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             "a snapshot must not be older than the applied state"
         );
         info!(revision = %state.revision(), "installed a snapshot");
-        self.state = state;
-        self.applied = head.applied;
-        self.began = None;
-        self.digest = StateDigest::of(&self.state);
-        self.record_digest();
         self.current = Some((meta.clone(), file));
-        self.publish();
-        self.keep_whole();
+        self.replace(state, head.applied);
         Ok(())
     }
 

@@ -35,6 +35,12 @@ pub enum StartError {
     Core(String),
 }
 
+impl From<leaseward_postgres::DatabaseError> for StartError {
+    fn from(error: leaseward_postgres::DatabaseError) -> Self {
+        Self::Refused { code: error.code().into(), why: error.to_string() }
+    }
+}
+
 impl StartError {
     /// Returns the stable code.
     #[must_use]

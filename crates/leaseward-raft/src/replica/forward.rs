@@ -99,7 +99,7 @@ impl Shared {
 
     /// Returns the leader as this node knows it, also while its core stands still with its disk and believes in another.
     pub(crate) fn leader(&self) -> Option<(NodeId, NodeInfo)> {
-        let metrics = self.core.get()?.raft.metrics();
+        let metrics = self.core.get()?.log.metrics();
         let metrics = metrics.borrow();
         let id = self.heard.successor(metrics.current_term).or(metrics.current_leader)?;
         Some((id, metrics.membership_config.membership().get_node(&id)?.clone()))
@@ -137,7 +137,7 @@ impl Shared {
     /// As [`Shared::propose_here`], until another node is heard to lead: that one knows more.
     async fn propose_while_leading(&self, request: Request) -> Result<Committed, NotCommitted> {
         let Some(core) = self.core.get() else { return Err(NotCommitted::NoLeader) };
-        let term = core.raft.metrics().borrow().current_term;
+        let term = core.log.metrics().borrow().current_term;
         tokio::select! {
             biased;
             outcome = self.propose_here(request) => outcome,
@@ -282,7 +282,7 @@ impl Shared {
     /// Returns once this node has waited for its disk for an election timeout. It applies nothing meanwhile. Cancel safe.
     async fn stands_still(&self) {
         let timing = self.settings.timing;
-        while self.core.get().is_none_or(|core| core.log.waits_for_disk() < timing.election_max) {
+        while self.core.get().is_none() || self.log.waits_for_disk() < timing.election_max {
             sleep(timing.heartbeat).await;
         }
     }
@@ -352,7 +352,7 @@ impl Shared {
 
     /// Waits until this node knows of another leader than this one, or of none. Cancel safe.
     async fn leads_no_more(&self, core: &Core, id: Option<NodeId>) {
-        let mut metrics = core.raft.metrics();
+        let mut metrics = core.log.metrics();
         loop {
             metrics.borrow_and_update();
             let next = self.heard.next();
@@ -381,13 +381,7 @@ impl Shared {
                     if *core.reign.borrow() != Some(term) {
                         return None;
                     }
-                    // Not `with_raft_state`, which logs an error whenever a reader has gone away meanwhile.
-                    let (tell, told) = tokio::sync::oneshot::channel();
-                    // What is committed, applied here or not: a follower may have applied it, and somebody read it there.
-                    core.raft.external_request(|state| {
-                        tell.send(state.committed.map_or(0, |at| at.index)).ok();
-                    });
-                    told.await.ok()
+                    core.log.read_point().await
                 };
                 // The core answers nobody while it waits for its disk; its successor does.
                 tokio::select! {

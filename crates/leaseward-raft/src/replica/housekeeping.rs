@@ -11,6 +11,7 @@ use tokio::time::{Instant, interval};
 use tracing::{error, info, warn};
 
 use crate::limits::{ENTRIES_KEPT, FREE_INODES_MIN, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, STEPS_ASIDE_EACH};
+use crate::replica::log::RaftLog;
 use crate::replica::shared::{Core, Shared};
 use crate::runtime::background;
 use crate::types::{NodeId, Raft};
@@ -52,15 +53,17 @@ pub(crate) async fn run(weak: Weak<Shared>) {
         if is_stuck && stepped_aside.as_ref().is_none_or(is_time) {
             stepped_aside = Some((Instant::now(), tokio::spawn(step_aside(Arc::clone(&shared)))));
         }
-        let snapshot = core.raft.metrics().borrow().snapshot.map_or(0, |at| at.index);
-        let appended = core.log.appended_bytes();
+        // A database's log is compacted by its leader.
+        let Some(RaftLog { raft, log, .. }) = core.log.raft() else { continue };
+        let snapshot = raft.metrics().borrow().snapshot.map_or(0, |at| at.index);
+        let appended = log.appended_bytes();
         behind += appended - counted;
         counted = appended;
         if snapshot_index != Some(snapshot) {
             snapshot_index = Some(snapshot);
-            behind = core.log.bytes_after(snapshot);
+            behind = log.bytes_after(snapshot);
             last_bytes = shared.snapshots.newest_head().ok().flatten().map_or(0, |(file, _)| file.size);
-            let too_large = core.log.index_before(shared.settings.log_bytes_kept).unwrap_or(0);
+            let too_large = log.index_before(shared.settings.log_bytes_kept).unwrap_or(0);
             superfluous = too_large.max(snapshot.saturating_sub(ENTRIES_KEPT)).min(snapshot);
         }
         if superfluous > purged {
@@ -69,20 +72,20 @@ pub(crate) async fn run(weak: Weak<Shared>) {
             let needed = needed.filter(|_| !shared.disk_full.load(Ordering::Relaxed)).map(|needed| {
                 // Whoever is further behind is served better by another snapshot, and the disk is not full for its sake.
                 let most = HELD_FOR_SNAPSHOTS * last_bytes.max(shared.settings.log_bytes_kept);
-                needed.max(core.log.index_before(most).unwrap_or(0))
+                needed.max(log.index_before(most).unwrap_or(0))
             });
             let upto = needed.unwrap_or(u64::MAX).min(superfluous);
             if upto > purged {
                 purged = upto;
-                core.raft.trigger().purge_log(upto).await.ok();
+                raft.trigger().purge_log(upto).await.ok();
             }
         }
         let least = shared.settings.snapshot_after_bytes;
         if is_due(behind, least, last_bytes, |more| shared.has_room_for(last_bytes + more)) {
             behind = 0;
-            core.raft.trigger().snapshot().await.ok();
+            raft.trigger().snapshot().await.ok();
         }
-        remember.now_and_then(&shared, core).await;
+        remember.now_and_then(&shared, core, raft).await;
     }
 }
 
@@ -110,12 +113,12 @@ struct PeerAckPersister {
 }
 
 impl PeerAckPersister {
-    async fn now_and_then(&mut self, shared: &Arc<Shared>, core: &Core) {
+    async fn now_and_then(&mut self, shared: &Arc<Shared>, core: &Core, raft: &Raft) {
         if self.at.is_some_and(|at| at.elapsed() < REMEMBER_EACH) {
             return;
         }
         self.at = Some(Instant::now());
-        let acknowledged = shared.memory.as_leader(&core.raft);
+        let acknowledged = shared.memory.as_leader(raft);
         if !acknowledged.is_empty() && acknowledged != self.told && core.confirmer.confirm().await.is_some() {
             // The round carried it to the others.
             self.told = acknowledged;

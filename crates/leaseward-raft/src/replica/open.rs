@@ -52,13 +52,7 @@ pub(crate) async fn stores(
     let (identity, snapshots) = (identity.clone(), snapshots.clone());
     let (segment_bytes, feature_level, fatal) =
         (settings.segment_bytes, settings.feature_level, settings.fatal.clone());
-    let own = NodeInfo {
-        name: settings.name.clone(),
-        peer_address: settings.advertise.clone(),
-        api_address: settings.api_address.clone(),
-        standing: settings.standing,
-        replaces: None,
-    };
+    let own = settings.node_info();
     let open = move || {
         let io = |what: &str| {
             let what = what.to_owned();

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::consensus::confirm::Confirmer;
-use crate::consensus::election::{Elections, LeaderContact};
+use crate::consensus::election::LeaderContact;
 use crate::consensus::freshness::Freshness;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::outgoing_snapshots::Outgoing;
@@ -28,12 +28,13 @@ use crate::replica::agent_queries::AgentQueries;
 use crate::replica::blobs::{Blobs, PublishCheck};
 use crate::replica::certificates::plaintext::PlaintextUse;
 use crate::replica::divergence::marker::Divergence;
+use crate::replica::log::Log;
 use crate::replica::stop::Failure;
 use crate::settings::Settings;
 use crate::storage::identity::{DataDir, Identity};
 use crate::storage::snapshot::Snapshots;
 use crate::tls::Tls;
-use crate::types::{NodeId, NodeInfo, Raft};
+use crate::types::{NodeId, NodeInfo};
 
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
@@ -41,6 +42,7 @@ pub(crate) struct Shared {
     pub(crate) instance: u128,
     pub(crate) links: Links,
     pub(crate) tls: Option<Tls>,
+    pub(crate) database: Option<crate::Database>,
     pub(crate) plaintext: Mutex<PlaintextUse>,
     pub(crate) memory: Arc<PeerTracker>,
     pub(crate) heard: Arc<LeaderContact>,
@@ -54,7 +56,7 @@ pub(crate) struct Shared {
     pub(crate) quarantined: Mutex<Option<String>>,
     pub(crate) divergence: watch::Sender<Option<Divergence>>,
     pub(crate) digests: DigestHistory,
-    /// The same log as the core's, for when the core does not run.
+    /// The log on this node's disk. With a database, it stays empty.
     pub(crate) log: LogStore,
     /// The operator's choice, if there is one.
     pub(crate) trusts_local_users: OnceLock<bool>,
@@ -76,13 +78,11 @@ pub(crate) struct Shared {
 }
 
 pub(crate) struct Core {
-    pub(crate) raft: Raft,
-    pub(crate) log: LogStore,
+    pub(crate) log: Log,
     pub(crate) confirmer: Confirmer,
     pub(crate) batcher: Batcher,
     pub(crate) sessions: Sessions,
     pub(crate) reign: watch::Receiver<Option<Term>>,
-    pub(crate) elections: Elections,
     pub(crate) changing: tokio::sync::Mutex<()>,
 }
 
@@ -92,13 +92,7 @@ impl Shared {
     }
 
     pub(crate) fn info(&self) -> NodeInfo {
-        NodeInfo {
-            name: self.settings.name.clone(),
-            peer_address: self.settings.advertise.clone(),
-            api_address: self.settings.api_address.clone(),
-            standing: self.settings.standing,
-            replaces: None,
-        }
+        self.settings.node_info()
     }
 
     pub(crate) fn status(&self) -> NodeStatus {
@@ -124,14 +118,14 @@ impl Shared {
             },
         };
         if let Some(core) = self.core.get() {
-            let metrics = core.raft.metrics();
+            let metrics = core.log.metrics();
             let metrics = metrics.borrow();
             status.term = metrics.current_term;
             status.leader = metrics.current_leader;
             status.last_index = metrics.last_log_index.unwrap_or_default();
             status.snapshot_index = metrics.snapshot.map_or(0, |at| at.index);
             status.membership = metrics.membership_config.membership().into();
-            status.log_syncs = core.log.writer().stats().syncs.load(Ordering::Relaxed);
+            status.log_syncs = self.log.writer().stats().syncs.load(Ordering::Relaxed);
         }
         status
     }
@@ -146,7 +140,7 @@ impl Shared {
 
     pub(crate) fn heard_leader_ago(&self) -> Option<Duration> {
         let core = self.core.get()?;
-        let metrics = core.raft.metrics();
+        let metrics = core.log.metrics();
         let metrics = metrics.borrow();
         if metrics.current_leader == Some(self.identity.node) {
             return metrics.millis_since_quorum_ack.map(Duration::from_millis);
@@ -155,7 +149,7 @@ impl Shared {
     }
 
     pub(crate) fn state_age(&self) -> Option<Duration> {
-        let leader = self.core.get()?.raft.metrics().borrow().current_leader;
+        let leader = self.core.get()?.log.metrics().borrow().current_leader;
         // A new leader has no quorum acknowledgement yet, so its age as a follower applies.
         let followed = self.heard_leader_ago().filter(|_| leader == Some(self.identity.node));
         if followed.is_some() {

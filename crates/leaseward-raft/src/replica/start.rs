@@ -1,29 +1,20 @@
 //! Starts a node: opens its data directory, listens, and spawns its tasks.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use leaseward_state::{Code, Term};
-use openraft::error::{InitializeError, RaftError};
-use openraft::{Config, SnapshotPolicy};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::consensus::cluster_time::ClusterTime;
-use crate::consensus::confirm::{Confirmer, Rounds};
-use crate::consensus::election::{self, Elections};
 use crate::consensus::freshness::Freshness;
 use crate::consensus::leader_contact::{Ballots, LastLeaderAck};
-use crate::consensus::leader_ready;
-use crate::consensus::network::{CoreMetrics, Network};
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::consensus::peer_acks::PeerTracker;
 use crate::consensus::proposer::Batcher;
 use crate::consensus::sessions::Sessions;
-use crate::limits::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, DISK_WAIT_MIN, FRAME_BYTES_MAX};
 use crate::net::connector::Connector;
 use crate::net::links::Links;
 use crate::net::listener;
@@ -31,6 +22,7 @@ use crate::net::transport::{Listener, Transport};
 use crate::replica::agent_queries::AgentQueries;
 use crate::replica::divergence::marker::Divergence;
 use crate::replica::error::StartError;
+use crate::replica::log::attach;
 use crate::replica::membership::{addresses, autopilot, formation, join, removal};
 use crate::replica::open::{self, Opened};
 use crate::replica::rpc::Server;
@@ -43,7 +35,7 @@ use crate::storage::cluster_id::ClusterId;
 use crate::storage::identity::{DataDir, Identity};
 use crate::storage::snapshot::Snapshots;
 use crate::tls::Tls;
-use crate::types::{Raft, VotingEligibility};
+use crate::types::VotingEligibility;
 
 impl Replica {
     /// Starts a node. Returns once it listens; it takes part when its peers have said that it may
@@ -83,6 +75,7 @@ impl Replica {
     ) -> BoxedFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             let mut data = DataDir::open(&settings.data)?;
+            attach::check_backend(&data, options.database.as_ref())?;
             let failure = stop::record_failure(&mut settings);
             let connector = match (&options.connector, &options.tls) {
                 (Some(connector), _) => connector.clone(),
@@ -91,10 +84,13 @@ impl Replica {
             };
             let instance = random::unique();
             let is_new = data.identity().is_none();
-            let identity = match data.identity() {
+            let mut identity = match data.identity() {
                 Some(identity) => identity.clone(),
                 None => claim(&mut data, &settings, &start, &options, &connector, instance).await?,
             };
+            if let Some(database) = &options.database {
+                identity = attach::attach(&mut data, identity, database, &settings).await?;
+            }
             let bootstrap = data.is_beginning();
             if !data.is_in_place() {
                 warn!(dir = %settings.data.display(), "this data directory was copied or moved; checking with the peers that it is current");
@@ -115,6 +111,7 @@ impl Replica {
                 instance,
                 links,
                 tls: options.tls,
+                database: options.database,
                 plaintext: Mutex::default(),
                 memory: Arc::new(memory),
                 heard: Arc::default(),
@@ -208,83 +205,29 @@ async fn claim(
                 formation::is_founder(listener, (connector, options.tls.clone()), addresses, is_voter, instance).await
             };
             if !founds {
-                let joined = join::ask(settings, connector, addresses, *replace, instance).await?;
+                let cluster = match &options.database {
+                    Some(database) => Some(attach::cluster_in(database, settings).await?),
+                    None => None,
+                };
+                let joined = join::ask(settings, connector, addresses, *replace, cluster, instance).await?;
                 return Ok(data.claim(joined.cluster, joined.node, ClusterId::of(joined.cluster).generation().0)?);
             }
         }
+    }
+    if let Some(database) = &options.database {
+        attach::prepare(database).await?;
     }
     Ok(data.begin(ClusterId::first(random::unique()).id(), 1)?)
 }
 
 impl Shared {
     async fn start_core(self: Arc<Self>, opened: Opened, clock: Arc<dyn GrantClock>, bootstrap: bool) {
-        let Opened { log, machine, membership, .. } = opened;
-        if election::has_rivals(self.identity.node, &membership) && log.resign(self.identity.node) {
-            self.heard.lost_leader();
-        }
-        let heartbeat = self.settings.timing.heartbeat.as_millis() as u64;
-        let config = Config {
-            cluster_name: "leaseward".into(),
-            heartbeat_interval: heartbeat,
-            // Our own elections decide when to campaign (election.rs). For the core these two only say how long a
-            // follower protects its leader: as long as a heartbeat takes.
-            election_timeout_min: heartbeat + 1,
-            election_timeout_max: heartbeat + 2,
-            enable_elect: false,
-            snapshot_policy: SnapshotPolicy::Never,
-            // housekeeping.rs purges.
-            max_in_snapshot_log_to_keep: u64::MAX,
-            install_snapshot_timeout: 60_000,
-            max_payload_entries: APPEND_ENTRIES_MAX,
-            ..Config::default()
+        let (ballots, (reign_sender, reign)) = (Ballots::of(opened.log.word().clone()), watch::channel(None));
+        let (log, confirmer) = match self.start_log(opened, bootstrap, &ballots, reign_sender).await {
+            Ok(started) => started,
+            Err(why) => return (self.settings.fatal)(&why),
         };
-        const { assert!(APPEND_BYTES_MAX < FRAME_BYTES_MAX, "an append fits a frame") };
-        let config = match config.validate() {
-            Ok(config) => Arc::new(config),
-            Err(error) => return (self.settings.fatal)(&format!("invalid openraft configuration: {error}")),
-        };
-        let ballots = Ballots::of(log.word().clone());
-        let metrics = CoreMetrics::default();
-        let network = Network {
-            links: self.links.clone(),
-            ballots: ballots.clone(),
-            outgoing: self.outgoing.clone(),
-            promise: log.promise(),
-            metrics: Arc::clone(&metrics),
-        };
-        let raft = match Raft::new(self.identity.node, config, network, log.clone(), machine).await {
-            Ok(raft) => raft,
-            Err(error) => return (self.settings.fatal)(&format!("cannot start the consensus core: {error}")),
-        };
-        metrics.get_or_init(|| raft.metrics());
-        if bootstrap {
-            let members = BTreeMap::from([(self.identity.node, self.info())]);
-            match raft.initialize(members).await {
-                Ok(()) => {}
-                // It has begun, and its process ended before that was said.
-                Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-                Err(error) => return (self.settings.fatal)(&format!("cannot bootstrap the cluster: {error}")),
-            }
-        }
-        let confirmer = Confirmer::start(Rounds {
-            node: self.identity.node,
-            raft: raft.clone(),
-            log: log.clone(),
-            patience: self.settings.timing.election_max.max(DISK_WAIT_MIN),
-            links: self.links.clone(),
-            memory: Arc::clone(&self.memory),
-        });
-        let (reign_sender, reign) = watch::channel(None);
-        let batcher = Batcher::start(raft.clone(), ClusterTime::new(self.published.clone()));
-        let elections = Elections {
-            node: self.identity.node,
-            raft: raft.clone(),
-            log: log.clone(),
-            links: self.links.clone(),
-            heard: Arc::clone(&self.heard),
-            timing: self.settings.timing,
-            started: Instant::now(),
-        };
+        let batcher = Batcher::start(log.clone(), ClusterTime::new(self.published.clone()));
         // Nothing here may keep the node alive once nobody wants it any more.
         let internal = Replica { shared: Arc::clone(&self) }.internal();
         let (published, reigns) = (self.published.clone(), reign.clone());
@@ -292,14 +235,10 @@ impl Shared {
         if bootstrap {
             self.spawn(Self::begins(Arc::downgrade(&self), reign.clone()));
         }
-        self.spawn(leader_ready::follow(raft.clone(), reign_sender));
-        self.spawn_until_halted(elections.clone().run());
         self.spawn_until_halted(autopilot::run(Arc::downgrade(&self)));
         self.spawn_until_halted(removal::run(Arc::downgrade(&self)));
         self.spawn(divergence::run(Arc::downgrade(&self)));
-        self.spawn(housekeeping::watchdog(raft.clone(), self.settings.fatal.clone()));
-        let core =
-            Core { raft, log, confirmer, batcher, sessions, reign, elections, changing: tokio::sync::Mutex::new(()) };
+        let core = Core { log, confirmer, batcher, sessions, reign, changing: tokio::sync::Mutex::new(()) };
         if self.core.set(core).is_err() {
             return;
         }

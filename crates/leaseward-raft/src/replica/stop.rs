@@ -63,8 +63,8 @@ impl Replica {
             tasks.shutdown().await;
         }
         if let Some(core) = self.shared.core.get() {
-            self.shared.memory.as_leader(&core.raft);
-            core.raft.shutdown().await.ok();
+            core.log.raft().map(|log| self.shared.memory.as_leader(&log.raft));
+            core.log.shut_down().await;
         }
         self.shared.links.shut_down();
         let shared = Arc::clone(&self.shared);

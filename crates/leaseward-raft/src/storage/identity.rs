@@ -19,8 +19,48 @@ use crate::codec::{self, CodecError, Kind};
 use crate::runtime::disk::sync_names;
 use crate::types::NodeId;
 
-/// The format of data directories that this build writes.
-const FORMAT: u32 = 1;
+/// The newest format of data directories that this build reads.
+const FORMAT: u32 = 2;
+
+/// Where a cluster keeps its log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Backend {
+    /// On the voters.
+    #[default]
+    Raft,
+    /// In a PostgreSQL database.
+    Postgres,
+}
+
+impl Backend {
+    /// Reads the backend of a data directory that has an identity.
+    ///
+    /// # Errors
+    /// [`IdentityError::Io`].
+    pub fn of(dir: &Path) -> Result<Self, IdentityError> {
+        let path = dir.join("VERSION");
+        let found = fs::read_to_string(&path).map_err(|error| IdentityError::Io { path, error })?;
+        Ok(if found.trim() == Self::Postgres.format().trim() { Self::Postgres } else { Self::Raft })
+    }
+
+    /// Returns the content of the `VERSION` file. A release without database leasing refuses format 2.
+    fn format(self) -> &'static str {
+        match self {
+            Self::Raft => "1\n",
+            Self::Postgres => "2\n",
+        }
+    }
+}
+
+impl std::fmt::Display for Backend {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(match self {
+            Self::Raft => "raft",
+            Self::Postgres => "postgres",
+        })
+    }
+}
 
 /// The file that says whose directory it is.
 const FILE: &str = "identity";
@@ -160,6 +200,15 @@ impl DataDir {
         self.identity.as_ref()
     }
 
+    /// Records the backend. Durable when it returns.
+    pub(crate) fn set_backend(&self, backend: Backend) -> Result<(), IdentityError> {
+        if Backend::of(&self.path)? == backend {
+            return Ok(());
+        }
+        write_durably(&self.path, "VERSION", backend.format().as_bytes())
+            .map_err(|error| IdentityError::Io { path: self.join("VERSION"), error })
+    }
+
     /// Makes the directory somebody's. Durable when it returns.
     ///
     /// # Errors
@@ -262,7 +311,7 @@ fn check_format(path: &Path) -> Result<(), IdentityError> {
         Ok(found) if found.trim().parse::<u32>().is_ok_and(|found| found <= FORMAT) => Ok(()),
         Ok(found) => Err(IdentityError::Newer { path: path.to_owned(), found: found.trim().to_owned() }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            write_durably(path, "VERSION", format!("{FORMAT}\n").as_bytes()).map_err(io_error)
+            write_durably(path, "VERSION", Backend::Raft.format().as_bytes()).map_err(io_error)
         }
         Err(error) => Err(io_error(error)),
     }

@@ -89,6 +89,10 @@ impl Snapshots {
         Ok(snapshots)
     }
 
+    pub(crate) fn cluster(&self) -> u128 {
+        self.cluster
+    }
+
     /// The one that is being written.
     fn temporary(&self) -> PathBuf {
         self.dir.join("writing.tmp")

@@ -13,7 +13,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 fn a_newer_format_is_refused_and_nothing_is_changed() {
     let dir = tempfile::tempdir().expect("a directory");
     DataDir::open(dir.path()).expect("free").claim(1, 2, 0).expect("claimed");
-    for newer in ["2\n", "99", "next"] {
+    for newer in ["3\n", "99", "next"] {
         fs::write(dir.path().join("VERSION"), newer).expect("written");
         let before = fs::read(dir.path().join("identity")).expect("readable");
         let error = DataDir::open(dir.path()).expect_err("it is newer");
@@ -101,7 +101,7 @@ async fn a_node_does_not_start_on_what_it_cannot_read() {
         Ok(_) => panic!("it started"),
         Err(error) => error.code().to_owned(),
     };
-    fs::write(dir.path().join("VERSION"), "2").expect("written");
+    fs::write(dir.path().join("VERSION"), "3").expect("written");
     assert_eq!(start().await, "LW0601");
     fs::write(dir.path().join("VERSION"), "1").expect("written");
     let held = DataDir::open(dir.path()).expect("free");

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 /// The file in the data directory that says why the node stopped.
-pub(super) const MARKER: &str = "diverged";
+pub(crate) const MARKER: &str = "diverged";
 
 /// Why the state of this node must not be served.
 #[derive(Debug, Clone)]

@@ -87,7 +87,8 @@ impl Shared {
             this.quarantine(why);
             return false;
         }
-        if broken(Rule::Recall) {
+        // With a database, no commit depends on this node's disk.
+        if broken(Rule::Recall) || node.upgrade().is_some_and(|this| this.database.is_some()) {
             return true;
         }
         let Some((me, timing)) = node.upgrade().map(|shared| (shared.identity.node, shared.settings.timing)) else {
@@ -217,7 +218,8 @@ impl Shared {
 
     /// Returns why this node is kept out of its cluster, if it is.
     pub(crate) fn quarantined(&self) -> Option<String> {
-        self.divergence().or_else(|| self.quarantined.lock().expect("lock is not poisoned").clone())
+        let stopped = || self.core.get()?.log.health()?.stopped().map(|(code, why)| format!("{why} ({code})"));
+        self.divergence().or_else(stopped).or_else(|| self.quarantined.lock().expect("lock is not poisoned").clone())
     }
 }
 

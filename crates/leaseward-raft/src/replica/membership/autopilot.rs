@@ -23,7 +23,7 @@ use crate::net::wire::{MemberChange, NodeStatus, Purpose, RpcRequest, RpcRespons
 use crate::replica::shared::{Core, Shared};
 use crate::stored::Membership;
 use crate::types::{NodeId, NodeInfo};
-use choose::{Bounds, Reachability, VoterCandidate, VoterChoice, choose};
+use choose::{Bounds, Reachability, VoterCandidate, VoterChoice, choose, choose_all};
 
 /// A learner is caught up when it lacks at most this many entries. Far from a busy leader it always lacks some.
 const CAUGHT_UP: u64 = APPEND_ENTRIES_MAX;
@@ -231,6 +231,9 @@ impl Shared {
             }
         };
         let seats: Vec<VoterCandidate> = membership.nodes.iter().map(seat).collect();
+        if !core.log.needs_majority() {
+            return choose_all(&seats);
+        }
         let bounds = Bounds { min: policy.voters_min as usize, max: policy.voters_max as usize };
         let choice = choose(&seats, self.identity.node, bounds, policy.maintenance.is_some());
         // What a leader before us began is brought to an end first.
@@ -245,14 +248,14 @@ impl Shared {
 
     /// Returns the nodes that have almost all of the log.
     pub(crate) fn caught_up(&self, core: &Core) -> BTreeSet<NodeId> {
-        let last = core.raft.metrics().borrow().last_log_index.unwrap_or_default();
-        let has_nearly_all = |at: u64| at + CAUGHT_UP >= last && core.log.bytes_after(at) <= CAUGHT_UP_BYTES;
+        let last = core.log.metrics().borrow().last_log_index.unwrap_or_default();
+        let has_nearly_all = |at: u64| at + CAUGHT_UP >= last && self.log.bytes_after(at) <= CAUGHT_UP_BYTES;
         self.positions(core).into_iter().filter(|(_, at)| has_nearly_all(*at)).map(|(id, _)| id).collect()
     }
 
     /// Returns the last entry that each node is known to have, if this one leads.
     pub(crate) fn positions(&self, core: &Core) -> BTreeMap<NodeId, u64> {
-        let metrics = core.raft.metrics();
+        let metrics = core.log.metrics();
         let metrics = metrics.borrow();
         let positions = metrics.replication.iter().flatten();
         positions.filter_map(|(id, at)| Some((*id, at.as_ref()?.index))).collect()

@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use leaseward_state::propose::NotCommitted;
 use leaseward_state::{ClusterMillis, Code, UnixMillis};
-use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
+use crate::consensus::proposer::Append;
 use crate::net::wire::{MemberChange, Purpose, RpcRequest, RpcResponse};
 use crate::replica::membership::autopilot::SAY_WITHIN;
 use crate::replica::shared::{Core, Shared};
@@ -85,14 +86,7 @@ impl Shared {
         }
         // Nothing is asked of the state, so the entry says no time.
         let nothing = Batch { at: UnixMillis(0), elapsed: ClusterMillis(0), requests: Vec::new() };
-        let reserve = core.raft.client_write(nothing);
-        let node = match timeout(CHANGE_WITHIN, reserve).await {
-            Ok(Ok(reserved)) => {
-                let response: openraft::raft::ClientWriteResponse<crate::types::TypeConfig> = reserved;
-                response.log_id.index
-            }
-            Ok(Err(_)) | Err(_) => return not_now(),
-        };
+        let Ok(Ok((node, _))) = timeout(CHANGE_WITHIN, core.log.append(nothing)).await else { return not_now() };
         info!(node, name = info.name, standing = ?info.standing, "adding a node to the cluster");
         match self.change(ChangeMembers::AddNodes(BTreeMap::from([(node, info)]))).await {
             Ok(()) => RpcResponse::Joined { cluster: self.identity.cluster, node },
@@ -112,14 +106,16 @@ impl Shared {
 
     pub(crate) async fn change(&self, change: ChangeMembers<NodeId, NodeInfo>) -> Result<(), RpcResponse> {
         let Some(core) = self.core.get() else { return Err(not_now()) };
-        match timeout(CHANGE_WITHIN, core.raft.change_membership(change, true)).await {
-            Ok(Ok(_)) => Ok(()),
-            // Its entry may be in the log already, and the next leader may commit it.
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => Err(failed(
+        match timeout(CHANGE_WITHIN, core.log.change_members(change)).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(NotCommitted::NoLeader)) => Err(not_now()),
+            Ok(Err(NotCommitted::Unknown)) => Err(failed(
                 Code::OutcomeUnknown,
                 "the leader changed during the membership change; the outcome is unknown",
             )),
-            Ok(Err(error)) => Err(failed(Code::MembershipBusy, format!("cannot change the membership now: {error}"))),
+            Ok(Err(NotCommitted::Overloaded(error))) => {
+                Err(failed(Code::MembershipBusy, format!("cannot change the membership now: {error}")))
+            }
             Err(_) => Err(failed(
                 Code::OutcomeUnknown,
                 "timed out waiting for the membership change to commit; the outcome is unknown",
@@ -277,11 +273,11 @@ impl Shared {
         let healthy = loop {
             let caught_up = self.caught_up(core);
             let well = answered.iter().filter(|(id, answers)| *answers && caught_up.contains(id)).count();
-            if (own + well) * 2 > left.len() {
+            if own + well >= self.voters_needed(left.len()) {
                 return Ok(());
             }
             // Who leads since a moment ago does not know yet how far the others are.
-            if answering * 2 <= left.len() || Instant::now() >= known_by {
+            if answering < self.voters_needed(left.len()) || Instant::now() >= known_by {
                 break own + well;
             }
             sleep(Duration::from_millis(5)).await;
@@ -324,7 +320,7 @@ impl Shared {
         let caught_up = timeout(Duration::from_secs(3), async {
             until(&|| self.caught_up(core).contains(&target)).await;
             let paused = core.batcher.pause().await;
-            until(&|| positions(&target) >= core.raft.metrics().borrow().last_log_index).await;
+            until(&|| positions(&target) >= core.log.metrics().borrow().last_log_index).await;
             paused
         });
         let Ok(paused) = caught_up.await else {
@@ -333,7 +329,7 @@ impl Shared {
                 format!("cannot transfer leadership: timed out waiting for node {target} to catch up"),
             );
         };
-        let term = core.raft.metrics().borrow().current_term;
+        let term = core.log.metrics().borrow().current_term;
         // Whoever asked may hang up.
         let silence = HeartbeatPause::begin(core);
         let asked = self
@@ -345,7 +341,7 @@ impl Shared {
         if let Ok(RpcResponse::Failed { code, why }) = asked {
             return RpcResponse::Failed { code, why: format!("cannot transfer leadership to node {target}: {why}") };
         }
-        let mut metrics = core.raft.metrics();
+        let mut metrics = core.log.metrics();
         let handed_over = timeout(
             Duration::from_secs(2),
             metrics.wait_for(|metrics| metrics.state != ServerState::Leader && metrics.current_leader.is_some()),
@@ -371,14 +367,14 @@ struct HeartbeatPause<'a>(&'a Core);
 
 impl<'a> HeartbeatPause<'a> {
     fn begin(core: &'a Core) -> Self {
-        core.raft.runtime_config().heartbeat(false);
+        core.log.protect_leader(false);
         Self(core)
     }
 }
 
 impl Drop for HeartbeatPause<'_> {
     fn drop(&mut self) {
-        self.0.raft.runtime_config().heartbeat(true);
+        self.0.log.protect_leader(true);
     }
 }
 

@@ -11,7 +11,7 @@ use crate::net::connector::Connector;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::replica::error::StartError;
 use crate::settings::Settings;
-use crate::types::{NodeId, NodeInfo};
+use crate::types::NodeId;
 
 /// Where it was let in, and as whom.
 pub(crate) struct Joined {
@@ -20,24 +20,20 @@ pub(crate) struct Joined {
 }
 
 /// Nodes that start together fail to join for a moment, which needs no warning.
-pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Tries the addresses in turn until one accepts this node. There is no timeout: the cluster may be starting too.
+/// `cluster` is the one in this node's database, if it has a database.
 pub(crate) async fn ask(
     settings: &Settings,
     connector: &Connector,
     addresses: &[String],
     replace: bool,
+    cluster: Option<u128>,
     instance: u128,
 ) -> Result<Joined, StartError> {
-    let info = NodeInfo {
-        name: settings.name.clone(),
-        peer_address: settings.advertise.clone(),
-        api_address: settings.api_address.clone(),
-        standing: settings.standing,
-        replaces: None,
-    };
-    let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance, purpose: Purpose::Client };
+    let info = settings.node_info();
+    let hello = Hello { protocol: PROTOCOL, cluster, node: None, instance, purpose: Purpose::Client };
     let question = RpcRequest::Join { info, replace, feature_level: settings.feature_level };
     let (began, mut warned) = (Instant::now(), false);
     info!(?addresses, "joining the cluster");
@@ -55,6 +51,10 @@ pub(crate) async fn ask(
                     match Code::parse(&code) {
                         // That node takes no part itself; the next one may.
                         Some(Code::Quarantined) => kept_out.push(why),
+                        Some(Code::WrongCluster) => {
+                            let why = format!("the cluster at {address} does not use this node's database and schema");
+                            return Err(StartError::Refused { code: Code::BackendMismatch.into(), why });
+                        }
                         _ if passes(&code) => {}
                         _ => return Err(StartError::Refused { code, why }),
                     }
@@ -140,9 +140,10 @@ mod tests {
         let cluster = Arc::new(Busy { codes: codes.to_vec(), asked: AtomicUsize::new(0) });
         let serving = tokio::spawn(listener::run(socket, cluster));
         let settings = Settings::new("n", "unused", here);
-        let joined = timeout(Duration::from_secs(20), ask(&settings, &settings.transport.into(), &[address], false, 3))
-            .await
-            .expect("it ends");
+        let joined =
+            timeout(Duration::from_secs(20), ask(&settings, &settings.transport.into(), &[address], false, None, 3))
+                .await
+                .expect("it ends");
         serving.abort();
         joined
     }

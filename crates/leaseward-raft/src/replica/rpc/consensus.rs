@@ -1,19 +1,19 @@
 //! Handles the requests of Raft peers: appends, votes, leadership confirmation and leadership transfer.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use leaseward_state::{Code, SessionId};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::net::wire::{Appended, RpcResponse};
+use crate::replica::log::{Log, RaftLog};
 use crate::replica::rpc::failed;
 use crate::replica::shared::{Core, Shared};
 use crate::stored::{Entry, LogPosition, Vote};
 use crate::types::NodeId;
 
-pub(super) async fn vote_answer(core: &Core, vote: Vote, last: Option<LogPosition>) -> RpcResponse {
+pub(super) async fn vote_answer(core: &RaftLog, vote: Vote, last: Option<LogPosition>) -> RpcResponse {
     let request = VoteRequest { vote: vote.into(), last_log_id: last.map(Into::into) };
     match core.raft.vote(request).await {
         Ok(answer) => RpcResponse::Voted {
@@ -29,16 +29,15 @@ pub(super) async fn vote_answer(core: &Core, vote: Vote, last: Option<LogPositio
 
 /// The leader wants this node to lead: campaign as soon as the others no longer protect the old leader.
 pub(super) async fn take_over(shared: &Shared, core: &Core, term: u64) -> RpcResponse {
-    if core.raft.metrics().borrow().current_term != term {
+    if core.log.metrics().borrow().current_term != term {
         return failed(Code::TransferFailed, "the term has changed");
     }
     if shared.disk_full.load(Ordering::Relaxed) {
         return failed(Code::DiskFull, "the node's disk is nearly full");
     }
-    sleep(shared.settings.timing.heartbeat + Duration::from_millis(10)).await;
-    match core.raft.trigger().elect().await {
+    match core.log.take_over(term, shared.settings.timing.heartbeat).await {
         Ok(()) => RpcResponse::Done,
-        Err(error) => failed(Code::Internal, error.to_string()),
+        Err(why) => failed(Code::TransferFailed, why),
     }
 }
 
@@ -46,7 +45,7 @@ impl Shared {
     /// Reports the highest index that `node` is known to have acknowledged.
     pub(super) fn acknowledged_by(&self, node: NodeId) -> RpcResponse {
         // A leader knows more than its last confirmation round reported, and cannot use a follower that lost it.
-        if let Some(core) = self.core.get() {
+        if let Some(core) = self.core.get().and_then(|core| core.log.raft()) {
             self.memory.as_leader(&core.raft);
         }
         RpcResponse::Recalled { acknowledged: self.memory.acknowledged(node) }
@@ -54,7 +53,7 @@ impl Shared {
 
     pub(super) fn confirm_leader(
         &self,
-        core: &Core,
+        core: &RaftLog,
         vote: &Vote,
         acknowledged: &[(NodeId, u64)],
         renewed: Option<&[SessionId]>,
@@ -76,6 +75,18 @@ impl Shared {
         entries: Vec<Entry>,
         committed: Option<LogPosition>,
     ) -> RpcResponse {
+        let core = match &core.log {
+            Log::Raft(log) => log,
+            Log::Database(log) => {
+                let heard = Instant::now();
+                let (applied, is_newest) = log.receive(vote, previous, entries).await;
+                if let Some(committed) = committed.filter(|_| is_newest) {
+                    self.heard.leader();
+                    self.fresh.heard(committed.index, heard, self.applied());
+                }
+                return RpcResponse::Appended(Appended::Partial(applied));
+            }
+        };
         self.heard.vote(&vote);
         // openraft 0.9 commits nothing while its own log waits for the disk.
         self.memory.learn(committed.map(|at| (vote.node, at.index)).as_slice());

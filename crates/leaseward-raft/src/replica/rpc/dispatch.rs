@@ -29,6 +29,7 @@ impl Shared {
     ) -> Result<RpcResponse, (Code, String)> {
         // Both fail on a node that is starting or quarantined. A request that uses neither is served in any state.
         let core = || self.core_for(from);
+        let raft = || core()?.log.raft().ok_or((Code::BackendMismatch, "this node does not use Raft".to_owned()));
         let active = || core().map(|_| self);
         // A request that a peer forwarded is not forwarded again.
         let may_forward = from.node.is_none();
@@ -50,10 +51,10 @@ impl Shared {
             RpcRequest::Append { vote, previous, entries, committed } => {
                 self.append(core()?, vote, previous, entries, committed).await
             }
-            RpcRequest::Vote { vote, last } => vote_answer(core()?, vote, last).await,
-            RpcRequest::PreVote { term, last } => RpcResponse::Yes(core()?.elections.would_vote(from.node, term, last)),
+            RpcRequest::Vote { vote, last } => vote_answer(raft()?, vote, last).await,
+            RpcRequest::PreVote { term, last } => RpcResponse::Yes(raft()?.elections.would_vote(from.node, term, last)),
             RpcRequest::Confirm { vote, acknowledged, renewed } => {
-                self.confirm_leader(core()?, &vote, &acknowledged, renewed.as_deref())
+                self.confirm_leader(raft()?, &vote, &acknowledged, renewed.as_deref())
             }
             RpcRequest::Digest(index) => RpcResponse::Digest(active()?.digests.at(index)),
             RpcRequest::TakeOver { term } => take_over(self, core()?, term).await,
@@ -63,7 +64,7 @@ impl Shared {
                 active()?.snapshot_piece(transfer, offset, bytes).await
             }
             RpcRequest::SnapshotEnd { vote, transfer, last, membership } => {
-                self.snapshot_end(core()?, vote, &transfer, last, membership).await
+                self.snapshot_end(raft()?, vote, &transfer, last, membership).await
             }
 
             RpcRequest::Propose(request) => active()?.handle_proposal(request, may_forward).await,
@@ -73,6 +74,11 @@ impl Shared {
             RpcRequest::SetHead(set) => active()?.set_head(&set).await,
             RpcRequest::Lease { lease, known } => active()?.lease_view(&lease, known).await,
             RpcRequest::AwaitGrant(session) => active()?.await_grant(session).await,
+            // A node with a database names the cluster that it found there.
+            RpcRequest::Join { .. } if self.database.is_some() && from.cluster.is_none() => {
+                let why = "this cluster uses PostgreSQL for leasing: join with --pg URL, or set leasing.backend";
+                return Err((Code::BackendMismatch, why.to_owned()));
+            }
             RpcRequest::Join { info, replace, feature_level } => {
                 active()?.handle_join(info, replace, feature_level, may_forward).await
             }

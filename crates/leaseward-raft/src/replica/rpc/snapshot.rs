@@ -8,8 +8,9 @@ use tracing::warn;
 
 use crate::limits::SNAPSHOT_PIECE_BYTES;
 use crate::net::wire::RpcResponse;
+use crate::replica::log::RaftLog;
 use crate::replica::rpc::failed;
-use crate::replica::shared::{Core, Shared};
+use crate::replica::shared::Shared;
 use crate::runtime::background;
 use crate::storage::snapshot::SnapshotHead;
 use crate::stored::{LogPosition, StoredMembership, Vote};
@@ -51,7 +52,7 @@ impl Shared {
 
     pub(super) async fn snapshot_end(
         &self,
-        core: &Core,
+        core: &RaftLog,
         vote: Vote,
         transfer: &str,
         last: Option<LogPosition>,

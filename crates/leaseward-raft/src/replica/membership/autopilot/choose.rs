@@ -1,6 +1,6 @@
 //! Chooses the voters. Pure: no clock and no network.
 //!
-//! Invariants:
+//! Invariants, with Raft:
 //! - Whenever autopilot changes the number of voters, the result is odd.
 //! - A change is made only if a majority of the resulting voters is reachable.
 //! - The leader is a voter, and healthy voters keep their votes.
@@ -76,6 +76,17 @@ pub(super) fn choose(seats: &[VoterCandidate], leader: NodeId, bounds: Bounds, c
     }
     let why = reason(seats, &voters, &chosen);
     Some(VoterChoice { voters: chosen, settled: None, why })
+}
+
+/// Returns a change of voters for a backend that needs no majority: every eligible node votes, reachable or not.
+pub(super) fn choose_all(seats: &[VoterCandidate]) -> Option<VoterChoice> {
+    let voters: BTreeSet<NodeId> = seats.iter().filter(|seat| seat.votes).map(|seat| seat.id).collect();
+    seats.iter().find_map(|heir| take_over(seats, &voters, heir)).or_else(|| {
+        let fit = seats.iter().filter(|seat| (seat.votes || seat.ready) && seat.standing != VotingEligibility::Learner);
+        let chosen: BTreeSet<NodeId> = fit.map(|seat| seat.id).collect();
+        let why = reason(seats, &voters, &chosen);
+        (chosen != voters && !chosen.is_empty()).then_some(VoterChoice { voters: chosen, settled: None, why })
+    })
 }
 
 /// A node that stands in for another one, whose disk is gone, does so as soon as it is ready. One that votes already was cut short: the

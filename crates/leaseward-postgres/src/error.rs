@@ -1,0 +1,47 @@
+//! Errors of the leasing database.
+
+use std::error::Error as _;
+
+use leaseward_state::Code;
+use tokio_postgres::error::SqlState;
+
+/// Why the database cannot be used. The text never contains the password.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DatabaseError {
+    /// An outage, which may pass. The outcome of a write is unknown.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The URL, the credentials or the privileges are wrong.
+    #[error("{0}")]
+    Setup(String),
+    /// A table does not exist.
+    #[error("{0}")]
+    NoTables(String),
+}
+
+impl DatabaseError {
+    /// Returns the stable code.
+    #[must_use]
+    pub fn code(&self) -> Code {
+        match self {
+            Self::Unavailable(_) => Code::DatabaseUnavailable,
+            Self::Setup(_) | Self::NoTables(_) => Code::DatabaseSetup,
+        }
+    }
+
+    pub(crate) fn of(error: &tokio_postgres::Error) -> Self {
+        let Some(refusal) = error.as_db_error() else {
+            return Self::Unavailable(
+                error.source().map_or_else(|| error.to_string(), |why| format!("{error}: {why}")),
+            );
+        };
+        let why = format!("PostgreSQL reports: {}", refusal.message());
+        match refusal.code() {
+            &SqlState::UNDEFINED_TABLE | &SqlState::INVALID_SCHEMA_NAME => Self::NoTables(why),
+            // Authorization, the database's name and privileges.
+            code if ["28", "3D", "42"].iter().any(|class| code.code().starts_with(class)) => Self::Setup(why),
+            _ => Self::Unavailable(why),
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! The `head` row: which cluster the tables belong to, who leads it, and where its log ends.
+//!
+//! Invariant: a leader's write succeeds only in its own term, on the timeline that the row names, and if Leaseward
+//! itself wrote the row last. A restored dump fails the last check, because another transaction inserted the row.
+
+use tokio_postgres::Row;
+
+use crate::error::DatabaseError;
+use crate::schema::SCHEMA_VERSION;
+use crate::tables::{DURABLE, Tables, Value, column, number};
+
+/// The server's timeline. It fails on a standby.
+pub(crate) const TIMELINE: &str = "left(pg_walfile_name(pg_current_wal_lsn()), 8)";
+
+/// Whether the row is the one that Leaseward wrote.
+pub(crate) const ORIGINAL: &str = "(head.xmin = written_by AND head.tableoid = written_in)";
+
+/// Part of every update that keeps the row valid.
+pub(crate) const SIGNED: &str = "written_by = pg_current_xact_id()::xid";
+
+/// The condition of a leader's write. `$1` to `$3` are those of [`Reign::and`].
+pub(crate) fn leads() -> String {
+    format!("{} AND timeline = {TIMELINE}", is_current())
+}
+
+fn is_current() -> String {
+    format!("head.cluster = $1 AND head.term = $2 AND head.leader = $3 AND halted IS NULL AND {ORIGINAL} AND {DURABLE}")
+}
+
+/// One term of one leader.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Reign {
+    /// The cluster ID.
+    pub cluster: u128,
+    /// The term.
+    pub term: u64,
+    /// The leader's node ID, or 0 before the first term.
+    pub leader: u64,
+}
+
+impl Reign {
+    /// Returns the parameters of [`leads`], followed by `more`.
+    pub(crate) fn and<'a>(self, more: impl IntoIterator<Item = Value<'a>>) -> Vec<Value<'a>> {
+        [self.cluster.into(), self.term.into(), self.leader.into()].into_iter().chain(more).collect()
+    }
+}
+
+/// Identifies an entry and the whole log before it, because a leader writes an index only once in a term.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Position {
+    /// The entry's index.
+    pub index: u64,
+    /// The term in which it was written.
+    pub term: u64,
+    /// The node that wrote it.
+    pub leader: u64,
+}
+
+/// The `head` row. `schema.sql` describes its columns.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Head {
+    /// The version of the schema.
+    pub version: u64,
+    /// The newest term.
+    pub reign: Reign,
+    /// Grows while the leader is alive.
+    pub beat: u64,
+    /// The oldest entry that is kept.
+    pub first_index: u64,
+    /// The newest entry.
+    pub last_index: u64,
+    /// The newest entry that is known to be durable.
+    pub confirmed_index: u64,
+    /// The last entry that the snapshot covers.
+    pub snapshot_index: u64,
+    /// The number of the snapshot's pieces.
+    pub snapshot_pieces: u64,
+    /// The size of the log after the snapshot, in bytes.
+    pub log_bytes: u64,
+    /// Why the cluster is stopped, if it is.
+    pub halted: Option<String>,
+    /// The server's timeline.
+    pub timeline: String,
+    /// Whether the row was written on another timeline.
+    pub is_promoted: bool,
+    /// Whether the row was restored from a dump, or edited.
+    pub is_copy: bool,
+    /// Whether the start of the log or a piece of the snapshot is missing.
+    pub lacks_rows: bool,
+    /// Whether the server runs with `fsync = on`.
+    pub has_fsync: bool,
+    /// Whether the server has `synchronous_standby_names`.
+    pub has_synchronous_standby: bool,
+}
+
+impl Head {
+    /// Returns the select list for [`Head::of`].
+    pub(crate) fn columns() -> String {
+        format!(
+            "head.*, {TIMELINE} AS timeline_now, NOT {ORIGINAL} AS is_copy,
+             NOT EXISTS (SELECT FROM @.log WHERE log_index = first_index) OR snapshot_pieces <>
+                 (SELECT count(*) FROM @.snapshot WHERE cluster = head.cluster AND log_index = snapshot_index)
+                 AS lacks_rows,
+             current_setting('fsync') = 'on' AS has_fsync,
+             current_setting('synchronous_standby_names') <> '' AS has_synchronous_standby"
+        )
+    }
+
+    pub(crate) fn of(row: &Row) -> Result<Self, DatabaseError> {
+        // An edited ID counts as another cluster's.
+        let cluster = u128::from_str_radix(column(row, "cluster")?, 16).unwrap_or_default();
+        let timeline: String = column(row, "timeline_now")?;
+        Ok(Self {
+            version: number(row, "version")?,
+            reign: Reign { cluster, term: number(row, "term")?, leader: number(row, "leader")? },
+            beat: number(row, "beat")?,
+            first_index: number(row, "first_index")?,
+            last_index: number(row, "last_index")?,
+            confirmed_index: number(row, "confirmed_index")?,
+            snapshot_index: number(row, "snapshot_index")?,
+            snapshot_pieces: number(row, "snapshot_pieces")?,
+            log_bytes: number(row, "log_bytes")?,
+            halted: column(row, "halted")?,
+            is_promoted: timeline != column::<&str>(row, "timeline")?,
+            timeline,
+            is_copy: column(row, "is_copy")?,
+            lacks_rows: column(row, "lacks_rows")?,
+            has_fsync: column(row, "has_fsync")?,
+            has_synchronous_standby: column(row, "has_synchronous_standby")?,
+        })
+    }
+}
+
+impl Tables {
+    /// Reads the row. Returns `None` if it or a table is missing.
+    pub async fn head(&mut self) -> Result<Option<Head>, DatabaseError> {
+        Ok(self.poll(0, None).await?.map(|poll| poll.head))
+    }
+
+    /// Shows that the leader is alive, and records that its log is durable up to `last_index`, where it must end.
+    /// Returns whether it still leads. A read would not do: a primary without its synchronous standby answers reads.
+    pub async fn confirm(&mut self, reign: Reign, last_index: u64) -> Result<bool, DatabaseError> {
+        let sql = format!(
+            "UPDATE @.head SET beat = beat + 1, confirmed_index = $4, {SIGNED} WHERE {} AND last_index = $4 RETURNING 1",
+            leads()
+        );
+        Ok(!self.query(&sql, &reign.and([last_index.into()])).await?.is_empty())
+    }
+
+    /// Starts the next term with `node` as its leader, unless the row has changed since `seen`. With `is_invited`, a
+    /// changed beat does not count. It accepts the timeline on which `seen` was read.
+    pub async fn take_over(
+        &mut self,
+        seen: &Head,
+        node: u64,
+        is_invited: bool,
+    ) -> Result<Option<Reign>, DatabaseError> {
+        let sql = format!(
+            "UPDATE @.head SET term = term + 1, leader = $4, beat = beat + 1, timeline = $5, {SIGNED}
+             WHERE {} AND {TIMELINE} = $5 AND last_index = $6 AND (beat = $7 OR {is_invited}) RETURNING 1",
+            is_current()
+        );
+        let values = [node.into(), seen.timeline.as_str().into(), seen.last_index.into(), seen.beat.into()];
+        let has_won = !self.query(&sql, &seen.reign.and(values)).await?.is_empty();
+        Ok(has_won.then_some(Reign { term: seen.reign.term + 1, leader: node, ..seen.reign }))
+    }
+
+    /// Stops a cluster until [`Tables::install`] replaces it. Returns whether the tables are that cluster's.
+    pub async fn halt(&mut self, cluster: u128, why: &str) -> Result<bool, DatabaseError> {
+        let sql = format!("UPDATE @.head SET halted = $2 WHERE cluster = $1 AND {DURABLE} RETURNING 1");
+        Ok(!self.query(&sql, &[cluster.into(), why.into()]).await?.is_empty())
+    }
+
+    /// Makes the tables those of `cluster`, whose log starts with a snapshot at `index`, in term 0 of leader 0. The
+    /// pieces must be stored already. Returns false, and changes nothing, unless the row is missing or belongs to the
+    /// halted cluster `replaces`.
+    pub async fn install(
+        &mut self,
+        cluster: u128,
+        index: u64,
+        pieces: u64,
+        replaces: Option<u128>,
+    ) -> Result<bool, DatabaseError> {
+        let columns = "version, cluster, timeline, written_in, written_by, halted, term, leader, beat, first_index, \
+                       last_index, confirmed_index, snapshot_index, snapshot_pieces, log_bytes";
+        let row = format!(
+            "{SCHEMA_VERSION}, $1, {TIMELINE}, '@.head'::regclass::oid, pg_current_xact_id()::xid, NULL, 0, 0, 0, \
+             $2, $2, $2, $2, $3, 0"
+        );
+        let sql = format!(
+            "WITH won AS (
+                 INSERT INTO @.head ({columns}) SELECT {row} WHERE {DURABLE}
+                 ON CONFLICT (single) DO UPDATE SET ({columns}) = ({row})
+                 WHERE head.cluster = $4 AND head.halted IS NOT NULL RETURNING 1
+             ), old_log AS (DELETE FROM @.log USING won WHERE log_index <> $2
+             ), old_snapshots AS (DELETE FROM @.snapshot USING won WHERE cluster <> $1)
+             INSERT INTO @.log SELECT $2, 0, 0, '' FROM won
+             ON CONFLICT (log_index) DO UPDATE SET term = 0, leader = 0, entry = '' RETURNING 1"
+        );
+        let values = [cluster.into(), index.into(), pieces.into(), replaces.map_or("".into(), Value::from)];
+        Ok(!self.query(&sql, &values).await?.is_empty())
+    }
+}

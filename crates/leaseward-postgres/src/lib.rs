@@ -1,0 +1,26 @@
+//! The PostgreSQL tables that hold a cluster's log, snapshot and config content.
+//!
+//! This crate connects and runs statements. It does not interpret entries; `leaseward-raft` does.
+//!
+//! Invariants:
+//! - Each operation is one unnamed statement without session state, so it works through a transaction pooler, and a
+//!   lost client leaves no transaction open.
+//! - A write that returns `Ok` is durable, also on the synchronous standbys. After an error its outcome is unknown.
+//! - No statement reads the database's clock.
+
+mod database;
+mod error;
+mod head;
+mod log;
+mod schema;
+mod snapshot;
+mod tables;
+mod target;
+
+pub use self::database::Database;
+pub use self::error::DatabaseError;
+pub use self::head::{Head, Position, Reign};
+pub use self::log::Poll;
+pub use self::schema::SCHEMA_VERSION;
+pub use self::snapshot::PIECE_BYTES;
+pub use self::tables::{BULK_WITHIN, Tables};

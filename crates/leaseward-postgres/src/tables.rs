@@ -1,0 +1,137 @@
+//! Runs statements on one connection, each with a timeout.
+//!
+//! Invariant: a connection is reused only after a clean result. A statement that timed out is cancelled, so that
+//! blocked server processes do not pile up.
+
+use std::future::poll_fn;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tokio_postgres::types::{FromSql, ToSql, Type};
+use tokio_postgres::{AsyncMessage, Client, Row};
+use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::database::Database;
+use crate::error::DatabaseError;
+
+/// A timeout for statements that carry snapshots or content.
+pub const BULK_WITHIN: Duration = Duration::from_secs(30);
+
+/// A condition for every write, which is always true. It makes the commit wait for the disk and the synchronous
+/// standbys, whatever the role's settings are, and lets the warning of a cancelled wait through.
+pub(crate) const DURABLE: &str = "(SELECT set_config('client_min_messages', 'warning', true) || \
+    set_config('synchronous_commit', 'on', true)) IS NOT NULL";
+
+/// The value of a parameter.
+pub(crate) struct Value<'a>(pub(crate) Box<dyn ToSql + Send + Sync + 'a>, pub(crate) Type);
+
+impl From<u64> for Value<'_> {
+    fn from(number: u64) -> Self {
+        Self(Box::new(number.cast_signed()), Type::INT8)
+    }
+}
+
+/// A cluster ID.
+impl From<u128> for Value<'_> {
+    fn from(cluster: u128) -> Self {
+        Self(Box::new(format!("{cluster:032x}")), Type::TEXT)
+    }
+}
+
+impl<'a> From<&'a str> for Value<'a> {
+    fn from(text: &'a str) -> Self {
+        Self(Box::new(text), Type::TEXT)
+    }
+}
+
+impl<'a> From<&'a [u8]> for Value<'a> {
+    fn from(bytes: &'a [u8]) -> Self {
+        Self(Box::new(bytes), Type::BYTEA)
+    }
+}
+
+pub(crate) fn column<'a, T: FromSql<'a>>(row: &'a Row, name: &str) -> Result<T, DatabaseError> {
+    row.try_get(name).map_err(|_| DatabaseError::Setup(format!("the column {name} differs from Leaseward's schema")))
+}
+
+pub(crate) fn number(row: &Row, name: &str) -> Result<u64, DatabaseError> {
+    column(row, name).map(i64::cast_unsigned)
+}
+
+/// A cluster's tables, through one connection that is opened when it is needed.
+///
+/// Every method fails with [`DatabaseError`]. A dropped call closes the connection, and may still take effect.
+pub struct Tables {
+    pub(crate) database: Database,
+    within: Duration,
+    idle: Option<Connection>,
+}
+
+struct Connection {
+    client: Client,
+    tls: MakeRustlsConnect,
+    /// Ends with the reason why the connection closed, if it knows one.
+    driver: AbortOnDropHandle<Option<DatabaseError>>,
+}
+
+impl Tables {
+    /// Returns the tables of a database. `within` is the timeout of each statement.
+    #[must_use]
+    pub fn new(database: Database, within: Duration) -> Self {
+        Self { database, within, idle: None }
+    }
+
+    /// Runs a statement in which `@` stands for the schema.
+    pub(crate) async fn query(&mut self, sql: &str, values: &[Value<'_>]) -> Result<Vec<Row>, DatabaseError> {
+        let connection = match self.idle.take().filter(|idle| !idle.client.is_closed()) {
+            Some(idle) => idle,
+            None => Connection::open(&self.database).await?,
+        };
+        let sql = sql.replace('@', &format!("\"{}\"", self.database.schema));
+        let values: Vec<_> = values.iter().map(|value| (&*value.0 as &(dyn ToSql + Sync), value.1.clone())).collect();
+        match timeout(self.within, connection.client.query_typed(&sql, &values)).await {
+            Ok(Ok(rows)) => {
+                self.idle = Some(connection);
+                Ok(rows)
+            }
+            Ok(Err(error)) if error.is_closed() => {
+                Err(connection.driver.await.ok().flatten().unwrap_or_else(|| DatabaseError::of(&error)))
+            }
+            Ok(Err(error)) => Err(DatabaseError::of(&error)),
+            Err(_) => {
+                tokio::spawn(timeout(self.database.connects_within(), connection.cancel()));
+                Err(DatabaseError::Unavailable(format!("a statement timed out after {:?}", self.within)))
+            }
+        }
+    }
+}
+
+impl Connection {
+    async fn open(database: &Database) -> Result<Self, DatabaseError> {
+        let (client, mut connection, tls) = database.target.connect().await?;
+        let driver = tokio::spawn(async move {
+            loop {
+                match poll_fn(|context| connection.poll_message(context)).await? {
+                    // PostgreSQL reports success after this warning. Closing now keeps that from the caller. The source
+                    // file identifies the warning: it has no code of its own, and its text is translated.
+                    Ok(AsyncMessage::Notice(notice))
+                        if notice.file().is_some_and(|file| file.ends_with("syncrep.c")) =>
+                    {
+                        let why = format!("a commit may not be on the synchronous standby: {}", notice.message());
+                        return Some(DatabaseError::Unavailable(why));
+                    }
+                    Ok(_) => {}
+                    Err(error) => return Some(DatabaseError::of(&error)),
+                }
+            }
+        });
+        Ok(Self { client, tls, driver: AbortOnDropHandle::new(driver) })
+    }
+
+    async fn cancel(self) {
+        self.client.cancel_token().cancel_query(self.tls).await.ok();
+        // A pooler forwards the request only while the connection is open, so wait until the statement has ended.
+        self.client.check_connection().await.ok();
+    }
+}

@@ -1,0 +1,137 @@
+//! The log in a PostgreSQL database, in place of Raft (`docs/design/postgres.md`).
+//!
+//! One task follows the tables, takes over from a silent leader, and then leads until a statement fails.
+//!
+//! Invariants:
+//! - A node applies an entry only after a leader saw a clean commit of it, or of a later statement.
+//! - A node takes over only from a `head` row that it has verified against the last entry that it ever applied.
+//! - The node reports its role as openraft's metrics, so the code above reads one type for both backends.
+
+mod applier;
+mod follower;
+mod health;
+mod leader;
+pub(crate) mod mark;
+mod members;
+pub(crate) mod offline;
+mod push;
+mod snapshots;
+mod verify;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use leaseward_postgres::Database;
+use leaseward_state::Term;
+use leaseward_state::propose::NotCommitted;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use self::applier::Applier;
+pub(crate) use self::health::Health;
+use self::leader::Job;
+pub(crate) use self::leader::Write;
+use crate::consensus::confirm::Waiter;
+use crate::consensus::election::LeaderContact;
+use crate::consensus::state_machine::{Published, StateMachine};
+use crate::limits::DISK_WAIT_MIN;
+use crate::net::links::Links;
+use crate::settings::{Settings, Timing};
+use crate::storage::identity::Identity;
+use crate::storage::snapshot::Snapshots;
+use crate::types::{BatchReplies, Metrics};
+
+/// The longest interval between two beats, whatever the timing profile: renewals wait for the next one.
+const BEAT_MAX: Duration = Duration::from_millis(250);
+
+/// Allows for the statements of a takeover and for a holder's retry, after an outage.
+const RESUME_MARGIN: Duration = Duration::from_millis(300);
+
+fn beat(timing: Timing) -> Duration {
+    timing.heartbeat.min(BEAT_MAX)
+}
+
+/// The timeout of a statement. It ends the leader's term, and the next term starts every deadline anew (rule R6).
+pub(crate) fn patience(timing: Timing) -> Duration {
+    timing.election_max.max(DISK_WAIT_MIN)
+}
+
+/// Returns how long after the end of an outage renewals succeed again, at worst: an attempt that began just before
+/// times out, and a node then watches the beat for an election timeout.
+pub(crate) fn resumes_within(database: &Database, timing: Timing) -> Duration {
+    database.connects_within().max(patience(timing)) + timing.election_max + 2 * beat(timing) + RESUME_MARGIN
+}
+
+/// What the log uses of its node.
+pub(crate) struct Node {
+    pub(crate) database: Database,
+    pub(crate) settings: Settings,
+    pub(crate) identity: Identity,
+    pub(crate) links: Links,
+    pub(crate) heard: Arc<LeaderContact>,
+    pub(crate) snapshots: Snapshots,
+    pub(crate) published: watch::Receiver<Published>,
+    pub(crate) reign: watch::Sender<Option<Term>>,
+}
+
+/// One node's handle to the log.
+pub(crate) struct DatabaseLog {
+    node: Node,
+    pub(crate) metrics: watch::Sender<Metrics>,
+    pub(crate) health: Health,
+    applier: Applier,
+    /// The queue of the last term in which this node led. It is closed when that term ends.
+    jobs: Mutex<Option<mpsc::UnboundedSender<Job>>>,
+    /// The term whose leader asked this node to take over.
+    invited: watch::Sender<Option<u64>>,
+}
+
+impl DatabaseLog {
+    pub(crate) fn new(node: Node, machine: StateMachine) -> Self {
+        let metrics = watch::Sender::new(Metrics::new_initial(node.identity.node));
+        let mark = mark::read(&node.settings.data, node.identity.cluster);
+        let applier = Applier::new(machine, node.published.clone(), metrics.clone(), mark);
+        Self {
+            node,
+            metrics,
+            health: Health::default(),
+            applier,
+            jobs: Mutex::default(),
+            invited: watch::Sender::new(None),
+        }
+    }
+
+    /// Follows and leads in turn, and serves the requests for confirmation. Cancel safe.
+    pub(crate) async fn run(self: Arc<Self>, mut waiters: mpsc::Receiver<Waiter>) {
+        let confirm = async {
+            while let Some(waiter) = waiters.recv().await {
+                self.submit(Job::Confirm(waiter));
+            }
+        };
+        let marks = mark::keep(&self.node.settings.data, self.node.identity.cluster, self.applier.mark.subscribe());
+        tokio::join!(follower::run(&self), confirm, marks);
+    }
+
+    fn submit(&self, job: Job) -> bool {
+        self.jobs.lock().expect("lock is not poisoned").as_ref().is_some_and(|jobs| jobs.send(job).is_ok())
+    }
+
+    /// Commits and applies an entry, if this node leads. Returns its index and its replies.
+    pub(crate) async fn write(&self, write: Write) -> Result<(u64, BatchReplies), NotCommitted> {
+        let (done, outcome) = oneshot::channel();
+        if !self.submit(Job::Write(write, done)) {
+            return Err(NotCommitted::NoLeader);
+        }
+        outcome.await.unwrap_or(Err(NotCommitted::Unknown))
+    }
+
+    /// Takes over from the leader of `term`, although it is alive.
+    pub(crate) fn invite(&self, term: u64) {
+        self.invited.send_replace(Some(term));
+    }
+
+    /// Releases the state machine, after [`DatabaseLog::run`] was cancelled.
+    pub(crate) async fn close(&self) {
+        self.applier.close().await;
+        mark::write(&self.node.settings.data, self.node.identity.cluster, self.applier.known()).await;
+    }
+}

@@ -1,0 +1,155 @@
+//! Polls the tables, and takes over when the leader's beat has stood still for an election timeout.
+//!
+//! The timeout runs on this node's clock, and only decides when to try. A takeover is safe at any time, because the
+//! old leader's statements fail from then on.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward_postgres::{DatabaseError, Head, Reign, SCHEMA_VERSION, Tables};
+use leaseward_state::Code;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::info;
+
+use super::applier::decode;
+use super::verify::{Objection, verify};
+use super::{DatabaseLog, beat, leader, patience, snapshots};
+use crate::runtime::random;
+
+/// How often a node retries after an error that a person must fix.
+const RETRY_EACH: Duration = Duration::from_secs(1);
+
+/// Why following or leading ended.
+pub(super) enum Fault {
+    Database(DatabaseError),
+    Objection(Objection),
+}
+
+impl From<DatabaseError> for Fault {
+    fn from(error: DatabaseError) -> Self {
+        Self::Database(error)
+    }
+}
+
+pub(super) async fn run(log: &Arc<DatabaseLog>) {
+    let timing = log.node.settings.timing;
+    let (mut resumes, mut is_starting) = (None, true);
+    loop {
+        // A new connection, which may lead to another host.
+        let mut tables = Tables::new(log.node.database.clone(), patience(timing));
+        let outcome = match follow(log, &mut tables, resumes, std::mem::take(&mut is_starting)).await {
+            Ok((reign, last_index)) => {
+                let began = Instant::now();
+                let outcome = leader::lead(log, &mut tables, reign, last_index).await;
+                // A leader that keeps failing must not keep the others from taking over.
+                resumes = Some(reign).filter(|_| began.elapsed() > 3 * patience(timing));
+                outcome
+            }
+            Err(fault) => Err(fault),
+        };
+        let pause = match outcome {
+            Ok(()) => continue,
+            Err(Fault::Database(error)) => {
+                log.health.failed(&error);
+                if matches!(error, DatabaseError::Setup(_)) { RETRY_EACH } else { beat(timing) }
+            }
+            Err(Fault::Objection(objection)) => {
+                object(log, &mut tables, objection).await;
+                RETRY_EACH
+            }
+        };
+        if log.node.heard.ago().is_none_or(|ago| ago > timing.election_min) {
+            log.metrics.send_if_modified(|metrics| metrics.current_leader.take().is_some());
+        }
+        sleep(pause).await;
+    }
+}
+
+async fn object(log: &DatabaseLog, tables: &mut Tables, objection: Objection) {
+    let stop = |why: &str| {
+        log.health.stop(Code::DatabaseLostCommits, format!("{why}; `leaseward leasing recover` restarts the cluster"));
+    };
+    match objection {
+        Objection::Evident(why) => stop(&why),
+        Objection::Witnessed(cluster, why) => {
+            stop(&why);
+            // After a failure, the next poll finds the same.
+            tables.halt(cluster, &why).await.ok();
+        }
+        Objection::Recovered => (log.node.settings.fatal)("the cluster was recovered; restart this node to rejoin it"),
+        Objection::Newer(version) => log.health.stop(
+            Code::NewerFormat,
+            format!("the database has schema version {version}, but this release supports only {SCHEMA_VERSION}"),
+        ),
+    }
+}
+
+/// Follows until this node has won a term. Returns it with the index at which the log ends. The node takes over at
+/// once from its own term `resumes`, and as the only voter when it starts.
+async fn follow(
+    log: &DatabaseLog,
+    tables: &mut Tables,
+    resumes: Option<Reign>,
+    is_starting: bool,
+) -> Result<(Reign, u64), Fault> {
+    let (me, timing, mut invited) = (log.node.identity.node, log.node.settings.timing, log.invited.subscribe());
+    let spread = timing.election_max.saturating_sub(timing.election_min);
+    let election = timing.election_min + spread * (random::unique() % 100) as u32 / 100;
+    let mut seen: Option<(Reign, u64, Instant)> = None;
+    loop {
+        let asked = Instant::now();
+        let head = catch_up(log, tables, 0).await?;
+        let since = match seen {
+            Some((reign, beat, since)) if reign == head.reign && beat == head.beat => since,
+            before => {
+                if before.is_some_and(|(reign, ..)| reign == head.reign) {
+                    log.health.works();
+                }
+                seen.insert((head.reign, head.beat, Instant::now())).2
+            }
+        };
+        log.metrics.send_if_modified(|metrics| {
+            let before = (metrics.current_term, metrics.current_leader);
+            metrics.current_term = head.reign.term;
+            metrics.current_leader = Some(head.reign.leader).filter(|leader| ![0, me].contains(leader));
+            before != (metrics.current_term, metrics.current_leader)
+        });
+        if log.applier.index() < head.confirmed_index {
+            continue;
+        }
+        let voters: Vec<_> = log.metrics.borrow().membership_config.membership().voter_ids().collect();
+        let is_invited = *invited.borrow_and_update() == Some(head.reign.term);
+        let is_due = asked >= since + election || resumes == Some(head.reign) || is_starting && voters == [me];
+        if voters.contains(&me) && (is_due || is_invited) {
+            log.invited.send_if_modified(|term| term.take().is_some());
+            if let Some(reign) = tables.take_over(&head, me, is_invited).await? {
+                if head.is_promoted {
+                    info!(timeline = head.timeline, "continuing on the promoted standby");
+                }
+                return Ok((reign, head.last_index));
+            }
+        }
+        timeout(beat(timing), invited.changed()).await.ok();
+    }
+}
+
+/// Verifies the tables, and applies some of the entries that are confirmed or not beyond `durable`.
+pub(super) async fn catch_up(log: &DatabaseLog, tables: &mut Tables, durable: u64) -> Result<Head, Fault> {
+    let (database, cluster) = (&log.node.database, log.node.identity.cluster);
+    let (applied, known) = (log.applier.applied(), log.applier.known());
+    let poll = tables.poll(known.map_or(0, |at| at.index), applied.map(|at| at.index)).await?;
+    let poll = verify(poll, cluster, known, database.lossless_failover).map_err(Fault::Objection)?;
+    let (head, from) = (poll.head, applied.map_or(0, |at| at.index));
+    if from < head.first_index {
+        snapshots::install(log, &head).await?;
+    } else if let wanted @ 1.. = head.confirmed_index.max(durable).saturating_sub(from) {
+        let entries = poll.entries.iter().take(wanted as usize).map(|bytes| decode(bytes));
+        log.applier.apply(applied, entries.collect::<Result<_, _>>()?).await;
+        if log.applier.index() == from {
+            let why = format!("the database has lost the committed log entry {}", from + 1);
+            return Err(Fault::Objection(Objection::Witnessed(cluster, why)));
+        }
+    }
+    log.health.verified(database, &head);
+    Ok(head)
+}

@@ -1,0 +1,69 @@
+//! Tracks this node's problems with the database, and logs each once.
+
+use std::sync::{Mutex, MutexGuard};
+
+use leaseward_postgres::{Database, DatabaseError, Head};
+use leaseward_state::Code;
+use tracing::{error, info, warn};
+
+#[derive(Default)]
+pub(crate) struct Health(Mutex<Known>);
+
+#[derive(Default)]
+struct Known {
+    outage: Option<DatabaseError>,
+    stopped: Option<(Code, String)>,
+    warnings: Vec<&'static str>,
+}
+
+impl Health {
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.0.lock().expect("lock is not poisoned")
+    }
+
+    /// Returns why the node refuses to use the database.
+    pub(crate) fn stopped(&self) -> Option<(Code, String)> {
+        self.known().stopped.clone()
+    }
+
+    pub(crate) fn problem(&self) -> Option<(Code, String)> {
+        self.stopped().or_else(|| self.known().outage.as_ref().map(|error| (error.code(), error.to_string())))
+    }
+
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.known().warnings.iter().map(|&warning| warning.to_owned()).collect()
+    }
+
+    pub(super) fn failed(&self, error: &DatabaseError) {
+        if self.known().outage.replace(error.clone()).is_none_or(|before| before.code() != error.code()) {
+            warn!(why = error.to_string(), "{}: cannot use the leasing database; retrying", error.code());
+        }
+    }
+
+    /// Notes that a write succeeded, here or on the leader. A read does not show that an outage is over.
+    pub(super) fn works(&self) {
+        if self.known().outage.take().is_some() {
+            info!("the leasing database is available again");
+        }
+    }
+
+    pub(super) fn stop(&self, code: Code, why: String) {
+        if self.known().stopped.replace((code, why.clone())).is_none_or(|(_, before)| before != why) {
+            error!(why, "{code}: this node has stopped serving; see `leaseward explain {code}`");
+        }
+    }
+
+    pub(super) fn verified(&self, database: &Database, head: &Head) {
+        let mut known = self.known();
+        if known.stopped.take().is_some() {
+            info!("the leasing database has this cluster's log again");
+        }
+        known.warnings.clear();
+        if !head.has_fsync {
+            known.warnings.push("the database runs with fsync = off, so it can lose commits in a power failure");
+        }
+        if database.lossless_failover && !head.has_synchronous_standby {
+            known.warnings.push("leasing.lossless_failover is set, but the database has no synchronous_standby_names");
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! One term as the leader: writes entries and beats, one statement at a time.
+//!
+//! Invariants:
+//! - R2: a caller is confirmed only by a statement that started after its call. The term is announced only after the
+//!   inherited log and the term's first entry are applied.
+//! - R5 and R6: any error or timeout ends the term. The next term fences a statement that is still in flight.
+//! - Renewals wait for the next beat, so an idle cluster's load does not depend on the number of sessions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use leaseward_postgres::{DatabaseError, Reign, Tables};
+use leaseward_state::Term;
+use leaseward_state::propose::NotCommitted;
+use openraft::{ChangeMembers, ServerState};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+use tracing::info;
+
+use super::applier::encode;
+use super::follower::{Fault, catch_up};
+use super::{DatabaseLog, beat, members, push, snapshots};
+use crate::consensus::confirm::Waiter;
+use crate::stored::{Entry, LogPosition, Payload};
+use crate::types::{Batch, BatchReplies, NodeId, NodeInfo};
+
+/// A session whose TTL is shorter than this many beats cannot wait for the next one.
+const PATIENT_BEATS: u128 = 20;
+
+/// The content of an entry.
+pub(crate) enum Write {
+    Batch(Batch),
+    Members(ChangeMembers<NodeId, NodeInfo>),
+}
+
+pub(super) enum Job {
+    Confirm(Waiter),
+    Write(Write, oneshot::Sender<Result<(u64, BatchReplies), NotCommitted>>),
+}
+
+/// A term in which this node leads. Dropping it ends the term.
+struct Leader<'a> {
+    log: &'a DatabaseLog,
+    tables: &'a mut Tables,
+    reign: Reign,
+    last: LogPosition,
+    jobs: mpsc::UnboundedReceiver<Job>,
+}
+
+/// Leads in a term that this node has just won, with a log that ends at `last_index`. Returns `Ok` once deposed.
+pub(super) async fn lead(
+    log: &Arc<DatabaseLog>,
+    tables: &mut Tables,
+    reign: Reign,
+    last_index: u64,
+) -> Result<(), Fault> {
+    // The takeover's commit has made the rest of the log durable.
+    while log.applier.index() < last_index {
+        catch_up(log, tables, last_index).await?;
+    }
+    let is_voter = log.metrics.borrow().membership_config.membership().voter_ids().any(|id| id == reign.leader);
+    let Some(last) = log.applier.applied().filter(|_| is_voter) else { return Ok(()) };
+    let (queue, jobs) = mpsc::unbounded_channel();
+    let mut leader = Leader { log, tables, reign, last, jobs };
+    if leader.append(Payload::Blank).await?.is_none() {
+        return Ok(());
+    }
+    *log.jobs.lock().expect("lock is not poisoned") = Some(queue);
+    log.health.works();
+    log.metrics.send_modify(|metrics| {
+        (metrics.current_term, metrics.current_leader) = (reign.term, Some(reign.leader));
+        (metrics.state, metrics.replication) = (ServerState::Leader, Some(BTreeMap::new()));
+        metrics.millis_since_quorum_ack = Some(0);
+    });
+    log.node.reign.send_replace(Some(Term(reign.term)));
+    info!(term = reign.term, "this node is the leader");
+    let mut tasks = JoinSet::new();
+    tasks.spawn(push::run(Arc::clone(log), reign));
+    tasks.spawn(snapshots::compact(Arc::clone(log), reign, leader.last.index));
+    Ok(leader.serve().await?)
+}
+
+impl Leader<'_> {
+    async fn serve(&mut self) -> Result<(), DatabaseError> {
+        let mut waiting = Vec::new();
+        loop {
+            let due = Instant::now() + beat(self.log.node.settings.timing);
+            let (mut write, mut is_urgent) = (None, false);
+            while write.is_none() && !(is_urgent && self.jobs.is_empty()) {
+                match timeout_at(due, self.jobs.recv()).await.ok().flatten() {
+                    Some(Job::Confirm(waiter)) => {
+                        is_urgent = is_urgent || self.is_urgent(&waiter);
+                        waiting.push(waiter.done);
+                    }
+                    Some(Job::Write(content, done)) => match self.payload(content) {
+                        Ok(payload) => write = Some((payload, done)),
+                        Err(why) => drop(done.send(Err(NotCommitted::Overloaded(why)))),
+                    },
+                    None => break,
+                }
+            }
+            if let Some((payload, done)) = write {
+                let Some(replies) = self.append(payload).await? else { return Ok(()) };
+                done.send(Ok((self.last.index, replies))).ok();
+            } else if !self.tables.confirm(self.reign, self.last.index).await? {
+                return Ok(());
+            }
+            waiting.drain(..).for_each(|done| _ = done.send(Some(Term(self.reign.term))));
+        }
+    }
+
+    /// Returns whether the caller reads, or renews a session with a short TTL.
+    fn is_urgent(&self, waiter: &Waiter) -> bool {
+        let published = self.log.node.published.borrow();
+        let short_ms = PATIENT_BEATS * beat(self.log.node.settings.timing).as_millis();
+        let mut sessions = waiter.renewed.iter().filter_map(|id| published.state.session(*id));
+        waiter.renewed.is_empty() || sessions.any(|session| u128::from(session.ttl_ms) < short_ms)
+    }
+
+    fn payload(&self, write: Write) -> Result<Payload, String> {
+        match write {
+            Write::Batch(Batch { at, elapsed, requests }) => Ok(Payload::Commands { at, requests, elapsed }),
+            Write::Members(change) => {
+                let now = self.log.node.published.borrow().applied.membership.membership.clone();
+                members::changed(now, change).map(Payload::Membership)
+            }
+        }
+    }
+
+    /// Commits and applies an entry. Returns `None` if another node has taken over.
+    async fn append(&mut self, payload: Payload) -> Result<Option<BatchReplies>, DatabaseError> {
+        let position = LogPosition { term: self.reign.term, node: self.reign.leader, index: self.last.index + 1 };
+        let entry = Entry { position, payload };
+        if !self.tables.append(self.reign, self.last.index, &encode(&entry)).await? {
+            return Ok(None);
+        }
+        let previous = std::mem::replace(&mut self.last, position);
+        Ok(self.log.applier.apply(Some(previous), vec![entry]).await.pop())
+    }
+}
+
+impl Drop for Leader<'_> {
+    fn drop(&mut self) {
+        self.log.node.reign.send_if_modified(|term| term.take().is_some());
+        self.log.metrics.send_modify(|metrics| {
+            (metrics.state, metrics.current_leader) = (ServerState::Follower, None);
+            (metrics.replication, metrics.millis_since_quorum_ack) = (None, None);
+        });
+        self.jobs.close();
+        while let Ok(job) = self.jobs.try_recv() {
+            if let Job::Write(_, done) = job {
+                done.send(Err(NotCommitted::NoLeader)).ok();
+            }
+        }
+    }
+}

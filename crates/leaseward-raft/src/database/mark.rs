@@ -1,0 +1,45 @@
+//! The file in which a node records the last entry that it applied, to notice a database that was rolled back while
+//! the node was down. Commits do not wait for it, so it can lag by [`WRITE_EACH`].
+
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::warn;
+
+use crate::codec::{self, Kind};
+use crate::runtime::background;
+use crate::storage::identity::write_durably;
+use crate::stored::LogPosition;
+
+pub(crate) const FILE: &str = "database-mark";
+const MARK: Kind = Kind { name: "database mark", code: 0x13, version: 1, max: 256 };
+const WRITE_EACH: Duration = Duration::from_millis(200);
+
+/// Returns the mark. Without a readable one, the stored state is the only evidence.
+pub(crate) fn read(dir: &Path, cluster: u128) -> Option<LogPosition> {
+    let bytes = std::fs::read(dir.join(FILE)).ok()?;
+    let (of, position): (u128, _) = codec::decode(MARK.name, codec::open(MARK, &bytes).ok()?).ok()?;
+    (of == cluster).then_some(position)
+}
+
+/// Returns whether it succeeded.
+pub(super) async fn write(dir: &Path, cluster: u128, position: Option<LogPosition>) -> bool {
+    let Some(position) = position else { return true };
+    let (dir, bytes) = (dir.to_owned(), codec::seal(MARK, &codec::encode(&(cluster, position))));
+    matches!(background::blocking(move || write_durably(&dir, FILE, &bytes)).await, Ok(Ok(())))
+}
+
+pub(super) async fn keep(dir: &Path, cluster: u128, mut mark: watch::Receiver<Option<LogPosition>>) {
+    let mut has_failed = false;
+    while has_failed || mark.changed().await.is_ok() {
+        let position = *mark.borrow_and_update();
+        let is_written = write(dir, cluster, position).await;
+        if !is_written && !has_failed {
+            warn!(file = %dir.join(FILE).display(), "cannot record the last applied entry; retrying");
+        }
+        has_failed = !is_written;
+        sleep(WRITE_EACH).await;
+    }
+}

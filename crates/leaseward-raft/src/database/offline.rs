@@ -1,0 +1,80 @@
+//! Reads or replaces the whole content of the tables, for a node that is not running.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use leaseward_postgres::{DatabaseError, Head, Tables};
+use leaseward_state::{State, Term};
+
+use super::applier::decode;
+use super::snapshots::{download, upload};
+use crate::consensus::state_machine::apply_batch;
+use crate::storage::snapshot::Snapshots;
+use crate::storage::store::AppliedTo;
+use crate::stored::{LogPosition, Membership, Payload, StoredMembership};
+use crate::types::Batch;
+
+/// A cluster as of one entry.
+pub(crate) struct Image {
+    pub(crate) cluster: u128,
+    pub(crate) index: u64,
+    pub(crate) state: State,
+    pub(crate) membership: Membership,
+}
+
+/// A directory for the snapshot in transit, apart from the node's own snapshots.
+const SCRATCH: &str = "snapshots/transit";
+
+fn scratch(data: &Path, cluster: u128) -> Result<Snapshots, DatabaseError> {
+    let dir = data.join(SCRATCH);
+    std::fs::remove_dir_all(&dir).ok();
+    Snapshots::open(&dir, cluster).map_err(|error| DatabaseError::Setup(format!("{}: {error}", dir.display())))
+}
+
+/// Returns the snapshot with as much of the log as follows it without a gap, confirmed or not. Returns `None` if the
+/// snapshot is incomplete. `data` is the locked data directory.
+pub(crate) async fn load(tables: &mut Tables, head: &Head, data: &Path) -> Result<Option<Image>, DatabaseError> {
+    let cluster = head.reign.cluster;
+    let snapshot = download(tables, &scratch(data, cluster)?, head).await;
+    std::fs::remove_dir_all(data.join(SCRATCH)).ok();
+    let Some((state, applied)) = snapshot? else { return Ok(None) };
+    let mut image = Image { cluster, index: head.snapshot_index, state, membership: applied.membership.membership };
+    loop {
+        let from = image.index;
+        let poll = tables.poll(0, Some(from)).await?.filter(|poll| poll.head.reign.cluster == cluster);
+        for bytes in poll.into_iter().flat_map(|poll| poll.entries) {
+            let entry = decode(&bytes)?;
+            if entry.position.index != image.index + 1 {
+                break;
+            }
+            image.index += 1;
+            match entry.payload {
+                Payload::Blank => {}
+                Payload::Membership(membership) => image.membership = membership,
+                Payload::Commands { at, requests, elapsed } => {
+                    apply_batch(&mut image.state, Term(entry.position.term), Batch { at, elapsed, requests });
+                    image.state.take_touched();
+                }
+            }
+        }
+        if image.index == from || image.index >= head.last_index {
+            return Ok(Some(image));
+        }
+    }
+}
+
+/// Makes the tables those of a new cluster or generation. Returns false unless they are empty, or those of the halted
+/// cluster `replaces`.
+pub(crate) async fn store(
+    tables: &mut Tables,
+    image: Image,
+    replaces: Option<u128>,
+    data: &Path,
+) -> Result<bool, DatabaseError> {
+    let Image { cluster, index, state, membership } = image;
+    let position = Some(LogPosition { term: 0, node: 0, index });
+    let applied = AppliedTo { position, membership: StoredMembership { at: position, membership } };
+    let pieces = upload(tables, &scratch(data, cluster)?, Arc::new(state), applied).await;
+    std::fs::remove_dir_all(data.join(SCRATCH)).ok();
+    tables.install(cluster, index, pieces?, replaces).await
+}

@@ -1,0 +1,116 @@
+//! Moves snapshots between files and the database, and keeps the tables bounded. It uses connections of its own, so
+//! the leader's beat does not wait for it.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward_postgres::{BULK_WITHIN, DatabaseError, Head, PIECE_BYTES, Reign, Tables};
+use leaseward_state::State;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
+
+use super::DatabaseLog;
+use crate::runtime::background;
+use crate::storage::snapshot::Snapshots;
+use crate::storage::store::AppliedTo;
+
+/// How often the leader checks the size of the log, and that the tables are complete.
+const CHECK_EACH: Duration = Duration::from_secs(1);
+
+fn file_error(error: impl Display) -> DatabaseError {
+    DatabaseError::Setup(format!("cannot copy a snapshot between the database and the data directory: {error}"))
+}
+
+/// Writes a snapshot file, and stores it in the database. Returns the number of pieces.
+pub(super) async fn upload(
+    tables: &mut Tables,
+    snapshots: &Snapshots,
+    state: Arc<State>,
+    applied: AppliedTo,
+) -> Result<u64, DatabaseError> {
+    let (writer, index) = (snapshots.clone(), applied.position.map_or(0, |at| at.index));
+    let written = background::blocking(move || writer.write(&state, &applied)).await;
+    let written = written.map_err(file_error)?.map_err(file_error)?;
+    let mut file = tokio::fs::File::open(written.path).await.map_err(file_error)?;
+    let pieces = written.size.div_ceil(PIECE_BYTES as u64);
+    for piece in 0..pieces {
+        let mut bytes = Vec::with_capacity(PIECE_BYTES);
+        (&mut file).take(PIECE_BYTES as u64).read_to_end(&mut bytes).await.map_err(file_error)?;
+        tables.put_piece(snapshots.cluster(), index, piece, &bytes).await?;
+    }
+    Ok(pieces)
+}
+
+/// Reads the snapshot that `head` names, through a temporary file. Returns `None` if a piece is gone.
+pub(super) async fn download(
+    tables: &mut Tables,
+    snapshots: &Snapshots,
+    head: &Head,
+) -> Result<Option<(State, AppliedTo)>, DatabaseError> {
+    let (snapshots, path) = (snapshots.clone(), snapshots.incoming("database"));
+    let mut file = tokio::fs::File::create(&path).await.map_err(file_error)?;
+    for piece in 0..head.snapshot_pieces {
+        let Some(bytes) = tables.piece(head, piece).await? else { return Ok(None) };
+        file.write_all(&bytes).await.map_err(file_error)?;
+    }
+    file.flush().await.map_err(file_error)?;
+    let read = background::blocking(move || (snapshots.read(&path), std::fs::remove_file(path)).0).await;
+    let (read, state) = read.map_err(file_error)?.map_err(file_error)?;
+    Ok(Some((state, read.applied)))
+}
+
+/// Gives a node the state of the snapshot, unless a newer snapshot has replaced it meanwhile.
+pub(super) async fn install(log: &DatabaseLog, head: &Head) -> Result<(), DatabaseError> {
+    let mut tables = Tables::new(log.node.database.clone(), BULK_WITHIN);
+    if let Some((state, applied)) = download(&mut tables, &log.node.snapshots, head).await? {
+        info!(revision = %state.revision(), "loaded the snapshot from the database");
+        log.applier.install(state, applied).await;
+    }
+    Ok(())
+}
+
+/// Runs while this node leads, in the term that `began` at this index.
+pub(super) async fn compact(log: Arc<DatabaseLog>, reign: Reign, began: u64) {
+    let mut tables = Tables::new(log.node.database.clone(), BULK_WITHIN);
+    let (mut purged, mut has_failed) = (None, false);
+    loop {
+        sleep(CHECK_EACH).await;
+        let round = async {
+            let Some(head) = tables.head().await?.filter(|head| !head.lacks_rows) else {
+                // No other node may be there to notice.
+                return tables.halt(reign.cluster, "rows of the log or the snapshot were deleted").await.map(drop);
+            };
+            if head.reign != reign {
+                return Ok(());
+            }
+            log.health.verified(&log.node.database, &head);
+            if purged != Some(head.snapshot_index) {
+                tables.purge(reign, began).await?;
+                purged = Some(head.snapshot_index);
+            }
+            // Writing a large state must not cost more than the log does.
+            let half = head.snapshot_pieces.saturating_sub(1) * PIECE_BYTES as u64 / 2;
+            if head.log_bytes > log.node.settings.snapshot_after_bytes.max(half) {
+                snapshot(&log, &mut tables, &head).await?;
+            }
+            Ok(())
+        };
+        match round.await {
+            Ok(()) => has_failed = false,
+            Err(error) if std::mem::replace(&mut has_failed, true) => debug!(%error, "cannot compact the log"),
+            Err(error) => warn!(why = error.to_string(), "cannot compact the log in the database; retrying"),
+        }
+    }
+}
+
+async fn snapshot(log: &DatabaseLog, tables: &mut Tables, head: &Head) -> Result<(), DatabaseError> {
+    let now = log.node.published.borrow().clone();
+    let Some(at) = now.applied.position.filter(|at| at.index > head.snapshot_index) else { return Ok(()) };
+    let pieces = upload(tables, &log.node.snapshots, now.state, now.applied).await?;
+    tables.switch_snapshot(head, at.index, pieces).await?;
+    log.metrics.send_modify(|metrics| metrics.snapshot = Some(at.into()));
+    info!(index = at.index, pieces, "wrote a snapshot to the database");
+    Ok(())
+}

@@ -1,0 +1,133 @@
+//! The seam between a node and its backend: the replicated log is Raft's or a database's.
+//!
+//! Forwarding, batching, session deadlines, membership and the state machine are the same for both.
+
+pub(crate) mod attach;
+mod start;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use leaseward_state::propose::NotCommitted;
+use openraft::ChangeMembers;
+use openraft::error::{ClientWriteError, RaftError};
+use tokio::sync::{oneshot, watch};
+
+use crate::consensus::confirm::is_quorum;
+use crate::consensus::election::Elections;
+use crate::consensus::log_store::LogStore;
+use crate::consensus::proposer::{Append, append_to};
+use crate::database::{DatabaseLog, Health, Write};
+use crate::stored::Membership;
+use crate::types::{Batch, BatchReplies, Metrics, NodeId, NodeInfo, Raft};
+
+#[derive(Clone)]
+pub(crate) enum Log {
+    Raft(Arc<RaftLog>),
+    Database(Arc<DatabaseLog>),
+}
+
+pub(crate) struct RaftLog {
+    pub(crate) raft: Raft,
+    pub(crate) log: LogStore,
+    pub(crate) elections: Elections,
+}
+
+impl Append for Log {
+    async fn append(&self, batch: Batch) -> Result<(u64, BatchReplies), NotCommitted> {
+        match self {
+            Self::Raft(log) => append_to(&log.raft, batch).await,
+            Self::Database(log) => log.write(Write::Batch(batch)).await,
+        }
+    }
+}
+
+impl Log {
+    /// Returns Raft's parts, for its own peer requests and maintenance.
+    pub(crate) fn raft(&self) -> Option<&RaftLog> {
+        if let Self::Raft(log) = self { Some(log) } else { None }
+    }
+
+    pub(crate) fn health(&self) -> Option<&Health> {
+        if let Self::Database(log) = self { Some(&log.health) } else { None }
+    }
+
+    /// Watches the term, the leader, the membership and the positions.
+    pub(crate) fn metrics(&self) -> watch::Receiver<Metrics> {
+        match self {
+            Self::Raft(log) => log.raft.metrics(),
+            Self::Database(log) => log.metrics.subscribe(),
+        }
+    }
+
+    /// Returns the last entry that any node may have applied, on a leader that was just confirmed.
+    pub(crate) async fn read_point(&self) -> Option<u64> {
+        match self {
+            Self::Raft(log) => {
+                // Not `with_raft_state`, which logs an error whenever a reader has gone away meanwhile.
+                let (send, committed) = oneshot::channel();
+                log.raft.external_request(|state| _ = send.send(state.committed.map_or(0, |at| at.index)));
+                committed.await.ok()
+            }
+            Self::Database(log) => log.metrics.borrow().last_log_index,
+        }
+    }
+
+    /// Commits a membership change. [`NotCommitted::Overloaded`] gives the reason for a refusal.
+    pub(crate) async fn change_members(&self, change: ChangeMembers<NodeId, NodeInfo>) -> Result<(), NotCommitted> {
+        match self {
+            Self::Raft(log) => log.raft.change_membership(change, true).await.map(drop).map_err(|error| match error {
+                // Its entry may be in the log already, and the next leader may commit it.
+                RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => NotCommitted::Unknown,
+                error => NotCommitted::Overloaded(error.to_string()),
+            }),
+            Self::Database(log) => log.write(Write::Members(change)).await.map(drop),
+        }
+    }
+
+    /// Stops or resumes the heartbeats that make Raft's followers protect their leader.
+    pub(crate) fn protect_leader(&self, protect: bool) {
+        if let Self::Raft(log) = self {
+            log.raft.runtime_config().heartbeat(protect);
+        }
+    }
+
+    /// Starts to take over, at the request of the leader of `term`.
+    pub(crate) async fn take_over(&self, term: u64, heartbeat: Duration) -> Result<(), String> {
+        match self {
+            Self::Raft(log) => {
+                tokio::time::sleep(heartbeat + Duration::from_millis(10)).await;
+                log.raft.trigger().elect().await.map_err(|error| error.to_string())
+            }
+            Self::Database(log) => log.health.problem().map_or_else(
+                || {
+                    log.invite(term);
+                    Ok(())
+                },
+                |(code, why)| Err(code.message(why)),
+            ),
+        }
+    }
+
+    /// Returns whether commits need a majority of the voters. Otherwise one is enough.
+    pub(crate) fn needs_majority(&self) -> bool {
+        matches!(self, Self::Raft(_))
+    }
+
+    /// Returns whether enough voters agree on something. Those that are `silent` count only if commits need a majority.
+    pub(crate) fn is_agreed(&self, membership: &Membership, yes: &BTreeSet<NodeId>, silent: &BTreeSet<NodeId>) -> bool {
+        if self.needs_majority() {
+            return is_quorum(membership, yes);
+        }
+        let voters = membership.voters.iter().map(|voters| voters - silent).collect();
+        is_quorum(&Membership { voters, ..Membership::default() }, yes)
+    }
+
+    pub(crate) async fn shut_down(&self) {
+        match self {
+            Self::Raft(log) => drop(log.raft.shutdown().await),
+            Self::Database(log) => log.close().await,
+        }
+    }
+}

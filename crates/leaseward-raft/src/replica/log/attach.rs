@@ -1,0 +1,144 @@
+//! Ties a data directory to its backend, before the node starts.
+//!
+//! Invariants:
+//! - A directory with an identity starts only with its own backend.
+//! - A start fills the tables only for a cluster that has never run, and only if they are empty.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::{fs, io};
+
+use leaseward_postgres::{BULK_WITHIN, Database, DatabaseError, Head, Tables};
+use leaseward_state::{Code, Generation, State};
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+use crate::database::offline::{self, Image};
+use crate::database::{mark, patience};
+use crate::replica::divergence::marker::MARKER;
+use crate::replica::error::StartError;
+use crate::replica::membership::join::WARN_AFTER;
+use crate::runtime::disk::sync_names;
+use crate::settings::Settings;
+use crate::storage::cluster_id::{ClusterId, ClusterRelation};
+use crate::storage::identity::{Backend, DataDir, Identity};
+use crate::stored::Membership;
+
+fn refused(code: Code, why: String) -> StartError {
+    StartError::Refused { code: code.into(), why }
+}
+
+/// Records the backend in a new directory, and compares it with that of any other.
+pub(crate) fn check_backend(data: &DataDir, database: Option<&Database>) -> Result<(), StartError> {
+    let (wanted, found) = (database.map_or(Backend::Raft, |_| Backend::Postgres), Backend::of(data.path())?);
+    if data.identity().is_some() && wanted != found {
+        let why = format!(
+            "the leasing backend is set to {wanted}, but {} belongs to a {found} cluster: restore the setting, or run \
+             `leaseward leasing convert`",
+            data.path().display()
+        );
+        return Err(refused(Code::BackendMismatch, why));
+    }
+    Ok(data.set_backend(wanted)?)
+}
+
+fn occupied(database: &Database) -> StartError {
+    let why = format!(
+        "{database} already holds a cluster: join it, use another schema, or run `leaseward leasing recover` if all \
+         of its nodes are lost"
+    );
+    refused(Code::AlreadyExists, why)
+}
+
+/// Creates the schema for a new cluster, unless the database holds one.
+pub(crate) async fn prepare(database: &Database) -> Result<(), StartError> {
+    let mut tables = Tables::new(database.clone(), BULK_WITHIN);
+    tables.create_schema().await?;
+    tables.head().await?.map_or(Ok(()), |_| Err(occupied(database)))
+}
+
+/// Waits until the database holds a cluster, and returns its ID. The first node may be starting too.
+pub(crate) async fn cluster_in(database: &Database, settings: &Settings) -> Result<u128, StartError> {
+    let (mut tables, mut began) = (Tables::new(database.clone(), patience(settings.timing)), Some(Instant::now()));
+    loop {
+        let why = match tables.head().await {
+            Ok(Some(head)) => return Ok(head.reign.cluster),
+            Ok(None) => "it holds no cluster".to_owned(),
+            Err(DatabaseError::Unavailable(why)) => why,
+            Err(error) => return Err(error.into()),
+        };
+        if began.take_if(|began| began.elapsed() >= WARN_AFTER).is_some() {
+            warn!(%database, why, "cannot find the cluster in the database; retrying");
+        }
+        sleep(settings.timing.heartbeat).await;
+    }
+}
+
+/// Completes the creation of a cluster, or follows its recovery. Returns the identity with which the node starts.
+pub(crate) async fn attach(
+    data: &mut DataDir,
+    own: Identity,
+    database: &Database,
+    settings: &Settings,
+) -> Result<Identity, StartError> {
+    let mut tables = Tables::new(database.clone(), BULK_WITHIN);
+    if data.is_beginning() {
+        tables.create_schema().await?;
+        let nodes = BTreeMap::from([(own.node, settings.node_info())]);
+        let membership = Membership { voters: vec![BTreeSet::from([own.node])], nodes };
+        let image = Image { cluster: own.cluster, index: 1, state: State::new(Generation(0)), membership };
+        let is_ours = match tables.head().await? {
+            Some(head) => head.reign.cluster == own.cluster,
+            None => offline::store(&mut tables, image, None, data.path()).await?,
+        };
+        if !is_ours {
+            return Err(occupied(database));
+        }
+        data.has_begun().map_err(|error| StartError::Io { what: "cannot record the new cluster".into(), error })?;
+        return Ok(own);
+    }
+    // The node also starts during an outage: its agent has servers to adopt.
+    let head = Tables::new(database.clone(), patience(settings.timing)).head().await.ok().flatten();
+    let is_later =
+        |head: &Head| ClusterId::of(own.cluster).meets(ClusterId::of(head.reign.cluster)) == ClusterRelation::Later;
+    match head.filter(|head| is_later(head) && head.halted.is_none() && !head.is_copy && !head.lacks_rows) {
+        Some(head) => adopt(data, &own, &settings.name, &mut tables, &head).await,
+        None => Ok(own),
+    }
+}
+
+/// Moves a node to the later generation in the tables, if that lists it.
+pub(crate) async fn adopt(
+    data: &mut DataDir,
+    own: &Identity,
+    name: &str,
+    tables: &mut Tables,
+    head: &Head,
+) -> Result<Identity, StartError> {
+    let image = offline::load(tables, head, data.path()).await?;
+    let image =
+        image.ok_or_else(|| DatabaseError::Unavailable("the snapshot was replaced while it was read".into()))?;
+    if image.membership.nodes.get(&own.node).is_none_or(|node| node.name != name) {
+        let why = format!("the recovered cluster has no node {name}: move its data directory away, and join again");
+        return Err(refused(Code::Quarantined, why));
+    }
+    set_aside(data, own).map_err(|error| StartError::Io { what: "cannot move the old state aside".into(), error })?;
+    let generation = ClusterId::of(image.cluster).generation().0;
+    info!(generation, "the cluster was recovered; joining its new generation");
+    Ok(data.claim(image.cluster, own.node, generation)?)
+}
+
+/// Moves the state of a generation that is over into a subdirectory. It can be repeated after an interruption.
+pub(crate) fn set_aside(data: &DataDir, own: &Identity) -> io::Result<()> {
+    let aside = data.join(&format!("generation-{}", own.generation));
+    fs::create_dir_all(&aside)?;
+    for part in ["wal", "state", "snapshots", "recall", mark::FILE, MARKER] {
+        let (from, to) = (data.join(part), aside.join(part));
+        match (from.try_exists()?, to.is_dir()) {
+            (true, true) => fs::remove_dir_all(from)?,
+            (true, false) => fs::rename(from, to)?,
+            (false, _) => {}
+        }
+    }
+    sync_names(&aside)?;
+    sync_names(data.path())
+}

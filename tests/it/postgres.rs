@@ -1,0 +1,8 @@
+//! Database leasing, against a real PostgreSQL.
+
+mod connections;
+mod content;
+mod log;
+mod machines;
+mod recovery;
+mod setup;

@@ -1,0 +1,1 @@
+//! URL forms, TLS and passwords.

@@ -1,0 +1,1 @@
+//! Config content in the database.

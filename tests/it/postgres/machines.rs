@@ -1,0 +1,1 @@
+//! Two machines that lose power, each other or the database.

@@ -1,0 +1,1 @@
+//! `leasing recover` and `leasing convert`.

@@ -1,0 +1,1 @@
+//! Setting up a cluster with a database.
