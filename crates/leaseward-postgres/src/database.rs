@@ -1,6 +1,7 @@
 //! The settings of the leasing database.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::error::DatabaseError;
@@ -48,6 +49,13 @@ impl Database {
             )));
         }
         Ok(Self { schema: name.to_owned(), ..self })
+    }
+
+    /// Takes the password from a file that holds nothing else. It is read for each connection, so it can be replaced.
+    #[must_use]
+    pub fn password_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.target.password_file = Some(path.into());
+        self
     }
 
     /// Returns how long an attempt to connect can take, over all hosts.

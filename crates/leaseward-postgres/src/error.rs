@@ -30,6 +30,15 @@ impl DatabaseError {
         }
     }
 
+    /// As [`DatabaseError::of`], but a refusal by this side, such as for a certificate or a missing password, is no outage.
+    pub(crate) fn of_connect(error: &tokio_postgres::Error) -> Self {
+        let is_refused_here = error.source().is_some_and(|cause| match cause.downcast_ref::<std::io::Error>() {
+            Some(cause) => cause.kind() == std::io::ErrorKind::InvalidData,
+            None => error.as_db_error().is_none(),
+        });
+        if is_refused_here { Self::Setup(Self::of(error).to_string()) } else { Self::of(error) }
+    }
+
     pub(crate) fn of(error: &tokio_postgres::Error) -> Self {
         let Some(refusal) = error.as_db_error() else {
             return Self::Unavailable(
