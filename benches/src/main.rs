@@ -11,6 +11,7 @@ mod leases;
 mod load;
 mod members;
 mod outage;
+mod postgres;
 mod publish;
 mod singleton;
 mod soak;
@@ -56,6 +57,7 @@ const LONG: &[(&str, Bench)] = &[
     ("members", |runtime| runtime.block_on(members::members())),
     ("load", |runtime| runtime.block_on(load::load())),
     ("tls", |runtime| runtime.block_on(tls::cost())),
+    ("postgres", |runtime| runtime.block_on(postgres::leasing())),
     ("soak", |runtime| runtime.block_on(soak::soak())),
 ];
 

@@ -4,5 +4,7 @@ mod connections;
 mod content;
 mod log;
 mod machines;
+mod outages;
 mod recovery;
 mod setup;
+mod statements;

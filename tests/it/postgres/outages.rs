@@ -1,0 +1,89 @@
+//! Outages and failovers of the database.
+
+use std::time::Duration;
+
+use leaseward_raft::net::wire::{Renewal, Renewed};
+use leaseward_state::{Command, Reply, Revision};
+use leaseward_tests::postgres::Postgres;
+use leaseward_tests::stamps::boot_ns;
+use leaseward_tests::{Lab, PATIENCE, Plan, eventually};
+use rustix::process::Signal;
+use tokio::time::sleep;
+
+use super::log::{pair, request};
+use crate::story::{LONG_TTL, Story};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_that_takes_the_survived_outage_stops_nothing() {
+    let Some(mut postgres) = Postgres::new().await else { return };
+    let Some(story) = Story::planned(Plan { ttl: "10s", profile: "default", ..pair(postgres.leasing()) }).await else {
+        return;
+    };
+    story.apply(&[], "");
+    let life = story.newest().await;
+    let survived = story
+        .lab
+        .until_some("the figure", async |lab| lab.status().await?["leasing"]["survived_outage_ms"].as_u64())
+        .await;
+    assert!((2_000..7_500).contains(&survived), "{survived}");
+    postgres.stop();
+    let stopped = boot_ns();
+    sleep(Duration::from_millis(survived)).await;
+    postgres.start().await;
+    story.lives_beyond(&life, stopped + 10_000_000_000).await;
+    assert_eq!(story.stamps.exclusive().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_outage_stops_servers_in_time_and_they_return() {
+    let Some(mut postgres) = Postgres::new().await else { return };
+    let Some(story) = Story::unhurried(pair(postgres.leasing())).await else { return };
+    story.apply(&["--ignore-term"], "");
+    let life = story.newest().await;
+    postgres.kill();
+    let deadline = boot_ns() + LONG_TTL.as_nanos() as u64;
+    eventually("the server stops", async || story.stamps.age() > Some(Duration::from_secs(1)) && boot_ns() > deadline)
+        .await;
+    postgres.start().await;
+    story.other_life(&life).await;
+    assert!(story.stamps.exclusive()[0].last < deadline);
+}
+
+/// Rules R2 and R6.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_frozen_database_neither_renews_nor_expires_a_session() {
+    let Some(postgres) = Postgres::new().await else { return };
+    let lab = Lab::start(pair(postgres.leasing())).await;
+    let (client, open) = (lab.client(), Command::OpenSession { name: "idle".into(), ttl_ms: 4_000 });
+    let Reply::Session(session) = client.write(open).await.unwrap() else { panic!("no session") };
+    let renew = async || client.renew(vec![Renewal { session, known: Revision(0) }], PATIENCE).await.ok().flatten();
+    postgres.signal(Signal::STOP);
+    let until = boot_ns() + 5_000_000_000;
+    while boot_ns() < until {
+        assert_eq!(renew().await, None);
+        sleep(Duration::from_millis(50)).await;
+    }
+    postgres.signal(Signal::CONT);
+    let renewed = lab.until_some("a leader renews", async |_| renew().await).await;
+    assert!(matches!(renewed[..], [Renewed::Alive { .. }]), "{renewed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_survive_the_promotion_of_a_synchronous_standby() {
+    let Some(mut primary) = Postgres::new().await else { return };
+    let mut standby = primary.copy(true);
+    standby.start().await;
+    primary.configure("synchronous_standby_names = '*'");
+    primary.sql("SELECT pg_reload_conf()").await;
+    eventually("it is synchronous", async || primary.sql("SELECT sync_state FROM pg_stat_replication").await == "sync")
+        .await;
+    let leasing = primary.leasing().replace('@', &format!("@127.0.0.1:{},", standby.port));
+    let lab = Lab::start(pair(leasing + "lossless_failover = true")).await;
+    let held = request(&lab, "held").acquire().await.unwrap();
+
+    primary.kill();
+    assert_eq!(standby.sql("SELECT pg_promote()").await, "t");
+    assert!(request(&lab, "next").acquire().await.unwrap().token() > held.token());
+    assert!(request(&lab, "held").try_acquire().await.unwrap().is_none());
+    held.check().unwrap();
+}
