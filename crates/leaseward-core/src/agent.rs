@@ -14,6 +14,7 @@ mod hand_over;
 mod handle;
 mod kills;
 mod network;
+pub mod outage;
 pub(crate) mod queries;
 pub mod readiness;
 pub(crate) mod reconcile;

@@ -52,6 +52,8 @@ pub use client::holder::{Holder, HolderWatch};
 pub use client::lease::Lease;
 pub use cluster::{Cluster, LeaseRequest, Node};
 pub use error::{Error, LeaseLost, LostReason, Result};
+#[cfg(feature = "server")]
+pub use leaseward_raft::{Database, DatabaseError};
 pub use leaseward_state::access::Role;
 pub use leaseward_state::{Code, FencingToken, LeaseName, MachineName, ServerName, ServiceName, SetName, TimerName};
 #[doc(hidden)]

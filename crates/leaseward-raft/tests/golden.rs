@@ -296,7 +296,7 @@ fn the_wire() {
         RpcRequest::Authenticate(_), RpcRequest::Enrol(_), RpcRequest::CheckIn { .. }, RpcRequest::AuthorityKey(_),
         RpcRequest::PlaintextCallers, RpcRequest::Announce { .. }, RpcRequest::ServiceOrder { .. },
         RpcRequest::Lease { .. }, RpcRequest::AwaitGrant(_),
-        RpcRequest::SetHead(_), RpcRequest::Timers(_));
+        RpcRequest::SetHead(_), RpcRequest::Timers(_), RpcRequest::UsesDatabase, RpcRequest::DatabaseHealth);
     check_enum!("answer", samples::tls::all_answers(), RpcResponse:
         RpcResponse::Appended(_), RpcResponse::Voted { .. }, RpcResponse::Yes(_), RpcResponse::Recalled { .. },
         RpcResponse::SnapshotAt(_), RpcResponse::Done, RpcResponse::SnapshotInstalled { .. }, RpcResponse::Proposed(_),

@@ -192,7 +192,7 @@ impl Serving<'_> {
         helpers.spawn(extend_deadlines(self.supervisor.clone(), self.keeper.standing()));
         let mut steps: JoinSet<Step> = JoinSet::new();
         let mut standing = self.keeper.standing();
-        let budget = (self.config.ttl / 3).min(Duration::from_secs(1));
+        let budget = super::outage::stop_budget(self.config.ttl, false);
         // Later than the agent's own stop, so that a shim acts only if the agent does not.
         self.supervisor.stop_before_deadlines(budget.mul_f64(0.8)).await.ok();
         let mut gave_warning = false;

@@ -11,7 +11,7 @@ use leaseward_raft::net::transport::Transport;
 use leaseward_raft::runtime::random;
 use leaseward_raft::tls::tokens::Secret;
 use leaseward_raft::tls::{Tls, TlsFiles};
-use leaseward_raft::{BoxedFuture, Settings, Start, StartOptions, Timing};
+use leaseward_raft::{BoxedFuture, Database, Settings, Start, StartOptions, Timing};
 use leaseward_state::tls::MachineRole;
 use leaseward_state::{Code, MachineName};
 
@@ -28,7 +28,7 @@ const NAME_FILE: &str = "node-name";
 /// The file in the data directory that keeps the port that was chosen for port 0.
 const PORT_FILE: &str = "node-port";
 
-/// How long a start waits for three voters. A node may have died since the cluster was formed.
+/// How long a start waits for enough voters to survive a loss. A node may have died since the cluster was formed.
 const PROMOTED_WITHIN: Duration = Duration::from_secs(20);
 
 /// Configures and starts an embedded node. [`Builder::data_dir`] and [`Builder::listen`] are required.
@@ -46,6 +46,7 @@ pub struct Builder {
     replaces: bool,
     creates_ca: bool,
     join_token: Option<Secret>,
+    database: Option<Database>,
 }
 
 impl Builder {
@@ -96,7 +97,8 @@ impl Builder {
     ///
     /// The cluster is created only when every listed node runs, so start them concurrently. If it already exists, the
     /// node joins it, and [replaces](Builder::replace) a stopped node of the same name. With three or more nodes,
-    /// [`Builder::start`] waits up to 20 s until three of them vote.
+    /// [`Builder::start`] waits up to 20 s until three of them vote. With a [database](Builder::database), it waits
+    /// until two may lead.
     #[must_use]
     pub fn bootstrap<S: Into<String>>(self, nodes: impl IntoIterator<Item = S>) -> Self {
         Self { forms_cluster: true, ..self.peers(nodes) }
@@ -107,6 +109,27 @@ impl Builder {
     #[must_use]
     pub fn replace(mut self) -> Self {
         self.replaces = true;
+        self
+    }
+
+    /// Keeps the log in PostgreSQL instead of Raft, so that one running node is enough. Give every node the same
+    /// database, at every start. The first node creates the tables.
+    ///
+    /// No lease is renewed while the database is down, so choose TTLs well above twice its restart time, and at most
+    /// [`Database::max_ttl`].
+    ///
+    /// ```no_run
+    /// # #[tokio::main] async fn main() -> Result<(), leaseward::BoxError> {
+    /// use leaseward::{Cluster, Database};
+    ///
+    /// let database = Database::new("postgres://app@db.example.com/app")?.password_file("/etc/app/password");
+    /// let node = Cluster::builder().data_dir("/var/lib/app").listen("10.0.0.11:7421".parse()?).plain();
+    /// let cluster = node.database(database).bootstrap(["10.0.0.11:7421", "10.0.0.12:7421"]).start().await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn database(mut self, database: Database) -> Self {
+        self.database = Some(database);
         self
     }
 
@@ -172,7 +195,7 @@ impl Builder {
     }
 
     /// Starts the node on its own threads, and waits until it participates in the cluster. A joining node keeps
-    /// retrying, since its peers may also be starting. A restarted node waits until a majority of the voters runs.
+    /// retrying, since its peers may also be starting. A restarted Raft node waits until a majority of the voters runs.
     ///
     /// # Errors
     /// [`Error::Start`], with a code such as `LW0104` if a required setting is missing, or `LW0603` if the data
@@ -181,14 +204,16 @@ impl Builder {
     /// # Cancel safety
     /// Dropping the future stops the node.
     pub async fn start(self) -> Result<Cluster> {
-        let can_tolerate_a_loss = self.forms_cluster && self.peers.len() >= 3;
+        let enough = if self.database.is_some() { 2 } else { 3 };
+        let can_tolerate_a_loss = self.forms_cluster && self.peers.len() >= enough;
         let (cluster, node) = self.launch(StartOptions::default()).await?;
         node.ready().await?;
         if can_tolerate_a_loss {
             // A new cluster begins with one voter.
             let mut published = node.running()?.replica().published();
-            let promoted = published
-                .wait_for(|now| matches!(&now.applied.membership.membership.voters[..], [voters] if voters.len() >= 3));
+            let promoted = published.wait_for(
+                |now| matches!(&now.applied.membership.membership.voters[..], [voters] if voters.len() >= enough),
+            );
             tokio::time::timeout(PROMOTED_WITHIN, promoted).await.ok();
         }
         Ok(cluster)
@@ -210,6 +235,7 @@ impl Builder {
                 options.listener = Some(Arc::new(bind_free_port(&data, &mut listen)?));
             }
             (options.tls, options.form_cluster) = (self.credentials(&data).await?, self.forms_cluster);
+            options.database.clone_from(&self.database);
             let own = options.tls.as_ref().and_then(Tls::credentials);
             let creates_ca = self.creates_ca && own.is_none();
             let name = self.name.clone().or(own.map(|own| own.certificate.subject.name.to_string()));

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use leaseward_raft::storage::sled_store::SledStore;
-use leaseward_raft::{Replica, Settings, Start, StartOptions};
+use leaseward_raft::{DatabaseError, Replica, Settings, Start, StartOptions};
 use leaseward_state::Code;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -185,6 +185,12 @@ impl EmbeddedNode {
     }
 }
 
+impl From<DatabaseError> for Error {
+    fn from(error: DatabaseError) -> Self {
+        Self::Start { code: error.code().into(), why: error.to_string() }
+    }
+}
+
 fn no_threads(error: &std::io::Error) -> Error {
     Error::Start { code: Code::Io.into(), why: format!("cannot start the node's threads: {error}") }
 }
@@ -216,7 +222,7 @@ impl Shared {
     async fn serve(self: Arc<Self>, launch: Launch, client: Client) -> Result<()> {
         let Launch { settings, start, options, creates_ca } = launch;
         if creates_ca && let Some(tls) = options.tls.clone() {
-            security::create_cluster(settings.clone(), tls).await?;
+            security::create_cluster(settings.clone(), tls, options.database.clone()).await?;
         }
         let starting = Voter::start_with(settings, start, options, PROMISED_FOR);
         let Some(voter) = self.abandoned.run_until_cancelled(starting).await else { return Ok(()) };

@@ -16,7 +16,7 @@ use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::tokens::{Invitation, Secret, hash, spell};
 use leaseward_raft::tls::{Signer, Tls};
-use leaseward_raft::{Replica, Settings, Start, StartOptions};
+use leaseward_raft::{Database, Replica, Settings, Start, StartOptions};
 use leaseward_state::access::{AccessToken, Role};
 use leaseward_state::audit::Principal;
 use leaseward_state::propose::Propose;
@@ -124,7 +124,7 @@ pub fn numbered(word: &str, n: u32) -> String {
 }
 
 /// Creates a cluster that requires TLS and tokens. The node runs briefly on loopback, so its port is never unprotected.
-pub(super) async fn create_cluster(mut settings: Settings, tls: Tls) -> Result<()> {
+pub(super) async fn create_cluster(mut settings: Settings, tls: Tls, database: Option<Database>) -> Result<()> {
     let files = tls.with_files(|files| Ok(files.clone())).await?;
     // The pending key marks the data of an interrupted attempt.
     if !files.has_pending_key() && !matches!(Identity::read(&settings.data), Ok(None)) {
@@ -137,7 +137,7 @@ pub(super) async fn create_cluster(mut settings: Settings, tls: Tls) -> Result<(
     files.pending_key()?;
     (settings.listen, settings.propose_within) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), WRITE_WITHIN);
     let (name, mut options) = (settings.name.clone(), StartOptions::default());
-    options.tls = Some(tls);
+    (options.tls, options.database) = (Some(tls), database);
     let replica =
         Replica::start_with(settings, Start::Bootstrap, options).await.map_err(|error| start_error(&error))?;
     let (admin, path) = (Administrator::new(replica.clone(), name), files.dir.join("admin.token"));

@@ -394,6 +394,12 @@ pub enum RpcRequest {
     SetHead(SetName),
     /// A request about timers.
     Timers(timer::TimerQuery),
+    /// Requests whether the cluster keeps its log in a database, for a machine that is about to enrol. It needs no
+    /// credentials. The response is [`RpcResponse::Yes`]; a node without database leasing closes the connection.
+    UsesDatabase,
+    /// Fails with the reason why the node cannot use its database, or else yields [`RpcResponse::Done`]. Only for the
+    /// nodes of a cluster that has a database.
+    DatabaseHealth,
 }
 
 impl RpcRequest {
@@ -605,6 +611,7 @@ impl RpcRequest {
                 | Self::Digest(_)
                 | Self::PlaintextCallers
                 | Self::Announce { .. }
+                | Self::DatabaseHealth
         )
     }
 }

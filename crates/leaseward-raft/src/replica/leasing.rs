@@ -3,12 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use leaseward_postgres::{BULK_WITHIN, Database, Tables};
 use leaseward_state::Code;
 
-use crate::database::{Health, resumes_within};
+use crate::database::verify::{Objection, verify};
+use crate::database::{Health, mark, resumes_within};
 use crate::replica::Replica;
 use crate::replica::shared::Shared;
-use crate::storage::identity::Backend;
+use crate::settings::Settings;
+use crate::storage::identity::{Backend, Identity};
 use crate::types::NodeId;
 
 /// The backend of a node, and its condition.
@@ -19,6 +22,8 @@ pub struct LeasingStatus {
     pub backend: Backend,
     /// The database's URL, without the password.
     pub database: Option<String>,
+    /// The schema of the cluster's tables.
+    pub schema: Option<String>,
     /// Why this node cannot use the database now.
     pub problem: Option<(Code, String)>,
     /// Settings of the database that put commits at risk.
@@ -27,19 +32,52 @@ pub struct LeasingStatus {
     pub resumes_within: Option<Duration>,
 }
 
+impl LeasingStatus {
+    fn of(database: Option<&Database>, health: Option<&Health>, settings: &Settings) -> Self {
+        Self {
+            backend: database.map_or(Backend::Raft, |_| Backend::Postgres),
+            database: database.map(ToString::to_string),
+            schema: database.map(|database| database.schema_name().to_owned()),
+            problem: health.and_then(Health::problem),
+            warnings: health.map(Health::warnings).unwrap_or_default(),
+            resumes_within: database.map(|database| resumes_within(database, settings.timing)),
+        }
+    }
+
+    /// Returns what a node with these settings would find in the database. It only reads, whether or not the node runs.
+    pub async fn probe(database: &Database, settings: &Settings) -> Self {
+        let health = Health::default();
+        let problem = inspect(database, settings, &health).await.err();
+        Self { problem, ..Self::of(Some(database), Some(&health), settings) }
+    }
+}
+
+async fn inspect(database: &Database, settings: &Settings, health: &Health) -> Result<(), (Code, String)> {
+    let data = &settings.data;
+    let cluster = Identity::read(data).ok().flatten().map(|own| own.cluster);
+    if cluster.is_some() && Backend::of(data).is_ok_and(|found| found == Backend::Raft) {
+        return Err((Code::BackendMismatch, format!("{} belongs to a raft cluster", data.display())));
+    }
+    let known = cluster.and_then(|cluster| mark::read(data, cluster));
+    let poll = Tables::new(database.clone(), BULK_WITHIN).poll(known.map_or(0, |at| at.index), None).await;
+    let poll = poll.map_err(|error| (error.code(), error.to_string()))?;
+    if let Some(poll) = &poll {
+        health.verified(database, &poll.head);
+    }
+    match cluster.and_then(|cluster| verify(poll, cluster, known, database.lossless_failover).err()) {
+        None | Some(Objection::Recovered) => Ok(()),
+        Some(Objection::Evident(why) | Objection::Witnessed(_, why)) => Err((Code::DatabaseLostCommits, why)),
+        Some(Objection::Newer(version)) => {
+            Err((Code::NewerFormat, format!("the database has the newer schema version {version}")))
+        }
+    }
+}
+
 impl Replica {
     /// Describes the backend. Needs no leader.
     #[must_use]
     pub fn leasing(&self) -> LeasingStatus {
-        let (database, health) =
-            (self.shared.database.as_ref(), self.shared.core.get().and_then(|core| core.log.health()));
-        LeasingStatus {
-            backend: database.map_or(Backend::Raft, |_| Backend::Postgres),
-            database: database.map(ToString::to_string),
-            problem: health.and_then(Health::problem),
-            warnings: health.map(Health::warnings).unwrap_or_default(),
-            resumes_within: database.map(|database| resumes_within(database, self.shared.settings.timing)),
-        }
+        self.shared.leasing()
     }
 
     /// Returns how many of `voters` must be up for the cluster to commit.
@@ -57,6 +95,10 @@ impl Replica {
 }
 
 impl Shared {
+    pub(crate) fn leasing(&self) -> LeasingStatus {
+        LeasingStatus::of(self.database.as_ref(), self.core.get().and_then(|core| core.log.health()), &self.settings)
+    }
+
     pub(crate) fn voters_needed(&self, voters: usize) -> usize {
         if self.database.is_some() { 1 } else { voters / 2 + 1 }
     }

@@ -193,7 +193,8 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::AwaitGrant(SessionId(1)),
         RpcRequest::SetHead(super::set()),
     ];
-    [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect()].concat()
+    let leasing = vec![RpcRequest::UsesDatabase, RpcRequest::DatabaseHealth];
+    [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }
 
 pub(crate) fn all_answers() -> Vec<RpcResponse> {

@@ -33,6 +33,7 @@ fn allowed(name: &str) -> String {
         // This cluster does not restrict reads.
         "Names" | "Get" => "n1 n2 READERS",
         "Answered" => "n1 n2 m1 m2",
+        "UsesDatabase" => "anonymous n1 n2 m1 m2 metrics READERS",
         "Ping" => "n1 n2 m1 m2 metrics READERS",
         "Status" | "Full" | "ReadPoint" | "Renew" | "GetBlob" | "GetFrames" | "Delta" => "n1 n2 m1 m2 READERS",
         "Set" | "Lease" => "n1 n2 READERS",
@@ -41,7 +42,7 @@ fn allowed(name: &str) -> String {
         "MissingBlobs" | "PutBlobs" => "n1 n2 publisher other-publisher operator admin",
         "Append" | "Vote" | "PreVote" | "Confirm" | "Recall" | "SnapshotBegin" | "SnapshotPiece" | "SnapshotEnd"
         | "TakeOver" | "Told" | "PutFrames" | "PutDelta" | "Digest" | "PlaintextCallers" | "Announce"
-        | "Authenticate" => "",
+        | "DatabaseHealth" | "Authenticate" => "",
 
         "OpenSession" | "ReportProgram" => "n1 n2 READERS",
         // The samples' session and server do not exist. Other tests cover their owners.

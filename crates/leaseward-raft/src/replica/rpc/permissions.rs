@@ -8,7 +8,7 @@ use crate::net::wire::RpcRequest;
 
 /// Returns whether a caller that uses TLS may send a request. `None` is a caller without credentials.
 pub(super) fn permits(state: &State, who: Option<&Principal>, request: &RpcRequest) -> bool {
-    let Some(who) = who else { return matches!(request, RpcRequest::Enrol(_)) };
+    let Some(who) = who else { return matches!(request, RpcRequest::Enrol(_) | RpcRequest::UsesDatabase) };
     let (is_node, is_member) = (matches!(who, Principal::Node(_)), matches!(who, Principal::Member(_)));
     let is = |machine: &MachineName| matches!(who, Principal::Member(own) if own == machine);
     let reads = || state.grants(who, &Permission::Look);
@@ -18,7 +18,7 @@ pub(super) fn permits(state: &State, who: Option<&Principal>, request: &RpcReque
         RpcRequest::CheckIn { .. } => is_member,
         _ if is_node => true,
 
-        RpcRequest::Ping => true,
+        RpcRequest::Ping | RpcRequest::UsesDatabase => true,
         RpcRequest::Status | RpcRequest::Full | RpcRequest::ReadPoint | RpcRequest::Propose(_) => is_member || reads(),
         RpcRequest::Renew(renewals) => {
             (is_member || reads()) && renewals.iter().all(|renewal| state.may_use(who, renewal.session))
@@ -55,6 +55,7 @@ pub(super) fn permits(state: &State, who: Option<&Principal>, request: &RpcReque
         | RpcRequest::Digest(_)
         | RpcRequest::AuthorityKey(_)
         | RpcRequest::PlaintextCallers
+        | RpcRequest::DatabaseHealth
         | RpcRequest::Announce { .. } => false,
     }
 }
