@@ -33,12 +33,13 @@ export async function overview() {
     h("h1", {}, "Overview"),
     h("p", { class: `notice ${HEALTH[cluster.health].mood}` }, state(HEALTH[cluster.health]), " ", cluster.sentence),
     h("p", { class: "dim" }, `leader ${cluster.leader ?? "none"} · term ${cluster.term} · machines: ${words(cluster.machines) || "none"} · cluster ${cluster.cluster}`),
+    h("p", { class: "dim" }, backend(cluster.leasing)),
     bar("Leases", cluster.leases.held ?? 0, sum(cluster.leases), words(cluster.leases)),
     bar("Servers", cluster.servers.running ?? 0, sum(cluster.servers), words(cluster.servers)),
     bar("Sync", cluster.in_sync.of, cluster.in_sync.all, `${cluster.sets} config ${cluster.sets === 1 ? "set" : "sets"}: members with the newest version, of all that ever reported`),
     cluster.warnings.length > 0 && [h("h2", {}, "Warnings"), h("ul", { "data-warnings": true }, cluster.warnings.map((/** @type {string} */ warning) => h("li", {}, warning)))],
     h("h2", {}, "Voters"),
-    table([["voter"], ["role"], ["status"], ["lag", "number"], ["impact of failure", "text"]], cluster.voters.map((/** @type {any} */ voter) => row(voter, loss(cluster.voters, voter))), "Voters"),
+    table([["voter"], ["role"], ["status"], ["lag", "number"], ["impact of failure", "text"]], cluster.voters.map((/** @type {any} */ voter) => row(voter, loss(cluster.voters, voter, cluster.leasing))), "Voters"),
     cluster.learners.length > 0 && [
       h("h2", {}, "Non-voting nodes"),
       table([["node"], ["role"], ["status"], ["lag", "number"], ["impact of failure", "text"]], cluster.learners.map((/** @type {any} */ node) => row(node, null)), "Non-voting nodes"),
@@ -60,4 +61,11 @@ function row(node, lost) {
     node.lag === null || node.lag === undefined ? "unknown" : String(node.lag),
     lost ? [state(lost), ` ${lost.means}`] : "no effect on quorum",
   ];
+}
+
+/** @param {any} leasing */
+function backend(leasing) {
+  if (!leasing?.database) return "leasing: raft";
+  const outage = leasing.survived_outage_ms === undefined ? "" : ` · servers survive a database outage of ${leasing.survived_outage_ms / 1000}s`;
+  return `leasing: ${leasing.database} · schema ${leasing.schema}${outage}`;
 }

@@ -19,7 +19,7 @@ pub(crate) fn all(replica: &Replica, state: &State, nodes: usize) -> Vec<String>
     let reloads = state.sets().filter_map(|(name, set)| reload_warning(name.as_str(), &set.spec, servers()));
     open_access_warning(replica)
         .into_iter()
-        .chain(shrinking_warning(state, nodes))
+        .chain(shrinking_warning(state, nodes).filter(|_| replica.voters_needed(nodes) > 1))
         .chain(hooks)
         .chain(reloads)
         .chain(tls_warnings(replica, state))

@@ -18,6 +18,7 @@ mod api;
 mod console;
 mod content;
 mod extract;
+mod leasing;
 pub mod limits;
 pub mod model;
 mod openapi;

@@ -16,6 +16,7 @@ mod event;
 mod explain;
 mod history;
 mod lease;
+mod leasing;
 mod machine;
 mod operation;
 mod policy;
@@ -48,6 +49,7 @@ pub use lease::{
     AcquireLease, HeldLease, KeepAlive, Lease, LeaseList, LeaseState, OpenSession, Renew, RenewOne, Renewed,
     RenewedOne, Revoke, Session, SessionList, SessionOwner, Waiter,
 };
+pub use leasing::{DatabaseProblem, Leasing, StatusReport};
 pub use machine::{ConfirmDead, Cordon, CordonShown, Machine, MachineList};
 pub use operation::{Operation, OperationList, OperationPhase, OperationStep, OperationWait};
 pub use policy::{BeginPause, Pause, Policy};

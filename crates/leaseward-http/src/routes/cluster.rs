@@ -17,10 +17,12 @@ use utoipa_axum::routes;
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params};
 use crate::limits::STATUS_READ_WITHIN;
-use crate::model::{ClusterStatus, Count, Duration, Health, Node, NodeRole, ServerPhase};
+use crate::model::{
+    ClusterStatus, Count, DatabaseProblem, Duration, Health, Leasing, Node, NodeRole, ServerPhase, StatusReport,
+};
 use crate::response::{At, Fault};
 use crate::routes::nodes::nodes;
-use crate::{problem, view};
+use crate::{leasing, problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(status)).routes(routes!(openapi))
@@ -29,14 +31,16 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 /// Returns the cluster status.
 ///
 /// Without a leader, the status comes from the responding node's local state.
-#[utoipa::path(get, path = "/v1/cluster", responses((status = 200, body = ClusterStatus)))]
+#[utoipa::path(get, path = "/v1/cluster", responses((status = 200, body = StatusReport)))]
 async fn status(
     State(api): State<Api>,
     fresh: Freshness,
     Params(NoParams {}): Params<NoParams>,
-) -> Result<At<Json<ClusterStatus>>, Fault> {
+) -> Result<At<Json<StatusReport>>, Fault> {
     let stale = fresh.consistency() == Consistency::Stale;
-    takes_part(&api, stale)?;
+    // Lost commits stop every node, so no other one has a better status.
+    let has_stopped = matches!(api.replica.leasing().problem, Some((Code::DatabaseLostCommits, _)));
+    takes_part(&api, stale || has_stopped)?;
     let here = api.read_here(&fresh)?;
     let read = async {
         match stale {
@@ -44,13 +48,15 @@ async fn status(
             false => timeout(STATUS_READ_WITHIN, api.read(&fresh)).await.ok().and_then(Result::ok),
         }
     };
-    let (state, nodes) = tokio::join!(read, nodes(&api));
-    let answers = state.is_some() || (stale && api.leader_heard().is_some());
+    let (state, nodes, node_problems) = tokio::join!(read, nodes(&api), leasing::node_problems(&api.replica));
+    let answers = state.is_some() || (stale && !has_stopped && api.leader_heard().is_some());
     let state = state.unwrap_or(here);
     let status = api.replica.status();
     let leader = api.leader_name().filter(|_| answers);
     let cluster = format!("{:032x}", api.replica.cluster());
-    let mut said = summary(cluster, &state, nodes, leader, status.term);
+    let leasing = Leasing { node_problems, ..leasing::local(&api.replica, &state) };
+    let mut said = summary(cluster, &state, nodes, leader, status.term, &leasing);
+    said.warnings.extend_from_slice(&leasing.warnings);
     said.warnings.extend(crate::advice::all(&api.replica, &state, status.membership.nodes.len()));
     if !answers {
         let since =
@@ -61,7 +67,7 @@ async fn status(
         );
         said.warnings.insert(0, warning);
     }
-    Ok(At(state.revision(), Json(said)))
+    Ok(At(state.revision(), Json(StatusReport { status: said, leasing: Some(leasing) })))
 }
 
 /// Refuses to speak of a cluster that this node knows as it was, unless that is asked for: others know better.
@@ -79,13 +85,14 @@ pub(crate) fn summary(
     nodes: Vec<Node>,
     leader: Option<String>,
     term: u64,
+    leasing: &Leasing,
 ) -> ClusterStatus {
     let (voters, learners): (Vec<_>, Vec<_>) =
         nodes.into_iter().partition(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
-    let mut warnings = warnings(state, &voters, &learners);
+    let mut warnings = warnings(state, &voters, &learners, leasing);
     warnings.extend(view::service::warnings(state));
     warnings.extend(view::timer::warning(state));
-    let (health, sentence) = health(&voters, leader.as_deref(), &warnings);
+    let (health, sentence) = health(&voters, leader.as_deref(), &warnings, leasing);
     let mut in_sync = Count::default();
     for (name, set, machine, _) in synced(state) {
         in_sync.all += 1;
@@ -122,12 +129,23 @@ pub(crate) fn count<'a>(words: impl Iterator<Item = &'a str>) -> BTreeMap<String
     counts
 }
 
-fn health(voters: &[Node], leader: Option<&str>, warnings: &[String]) -> (Health, String) {
+fn health(voters: &[Node], leader: Option<&str>, warnings: &[String], leasing: &Leasing) -> (Health, String) {
     let (all, down) = (voters.len(), voters.iter().filter(|node| !node.up).count());
     let Some(leader) = leader else {
-        return (Health::Down, format!("no leader: {down} of {all} voters down; nothing can be committed"));
+        let sentence = match &leasing.problem {
+            Some(DatabaseProblem { code, detail }) => {
+                format!("no leader: the leasing database is unusable ({code}): {detail}")
+            }
+            // A leader that this node cannot reach continues alone.
+            None if leasing.database.is_some() => {
+                format!("no contact with a leader: {down} of {all} voters unreachable")
+            }
+            None => format!("no leader: {down} of {all} voters down; nothing can be committed"),
+        };
+        return (Health::Down, sentence);
     };
-    let spare = (all.saturating_sub(1) / 2).saturating_sub(down);
+    let able = voters.iter().filter(|node| node.up && !leasing.node_problems.contains_key(&node.name)).count();
+    let spare = able.saturating_sub(leasing.voters_needed);
     if down > 0 {
         let room = match spare {
             0 => "no further failure can be tolerated".to_owned(),
@@ -150,8 +168,13 @@ fn synced(state: &ClusterState) -> impl Iterator<Item = (&SetName, &ConfigSet, &
     })
 }
 
-fn warnings(state: &ClusterState, voters: &[Node], others: &[Node]) -> Vec<String> {
+fn warnings(state: &ClusterState, voters: &[Node], others: &[Node], leasing: &Leasing) -> Vec<String> {
     let mut warnings = Vec::new();
+    for node in voters.iter().chain(others).filter(|node| node.up) {
+        if let Some(DatabaseProblem { code, detail }) = leasing.node_problems.get(&node.name) {
+            warnings.push(format!("node {} cannot use the database, so it cannot lead: {detail} ({code})", node.name));
+        }
+    }
     for node in voters.iter().filter(|node| !node.up) {
         match (&node.quarantined, &node.instead) {
             (Some(why), _) => warnings.push(format!("voter {} is out of service: {why}", node.name)),
@@ -181,7 +204,7 @@ fn warnings(state: &ClusterState, voters: &[Node], others: &[Node]) -> Vec<Strin
             None => format!("non-voting node {} is unreachable", node.name),
         });
     }
-    warnings.extend(missing_votes(voters, others, state.policy().voters_max));
+    warnings.extend(missing_votes(voters, others, state.policy().voters_max, leasing));
     for (name, machine) in state.machines().filter(|(_, machine)| machine.session.is_none()) {
         warnings.push(format!("machine {name} has been lost since {}", crate::model::Time::from(machine.since)));
     }
@@ -244,14 +267,15 @@ fn warnings(state: &ClusterState, voters: &[Node], others: &[Node]) -> Vec<Strin
 }
 
 /// Says which nodes should vote and do not yet: fewer may fail than there are nodes for.
-fn missing_votes(voters: &[Node], others: &[Node], voters_max: u32) -> Option<String> {
+fn missing_votes(voters: &[Node], others: &[Node], voters_max: u32, leasing: &Leasing) -> Option<String> {
     let waiting: Vec<_> = others.iter().filter(|node| node.up && node.role == NodeRole::Standby).collect();
     let may_vote = (voters.len() + waiting.len()).min(voters_max as usize);
-    // An even number of voters bears no more losses than one less.
-    let odd = may_vote.saturating_sub(1) | 1;
+    // With Raft, an even number of voters bears no more losses than one less.
+    let wanted = if leasing.database.is_some() { voters.len() + waiting.len() } else { may_vote.saturating_sub(1) | 1 };
     let names: Vec<_> = waiting.iter().map(|node| node.name.as_str()).collect();
-    (!waiting.is_empty() && odd > voters.len())
-        .then(|| format!("only {} of {odd} nodes are voters so far: waiting for {}", voters.len(), names.join(" and ")))
+    (!waiting.is_empty() && wanted > voters.len()).then(|| {
+        format!("only {} of {wanted} nodes are voters so far: waiting for {}", voters.len(), names.join(" and "))
+    })
 }
 
 /// Returns the OpenAPI document of this API.
@@ -287,6 +311,11 @@ mod tests {
 
     /// `1` votes, `2s` stands by, `3sx` does so and does not answer, `4l` learns only.
     fn says(text: &str) -> String {
+        let voters = text.split(' ').filter(|word| !word.contains(['s', 'l'])).count();
+        says_with(text, &Leasing { voters_needed: voters / 2 + 1, ..Leasing::default() })
+    }
+
+    fn says_with(text: &str, leasing: &Leasing) -> String {
         let node = |word: &str| {
             let role = match (word.contains('s'), word.contains('l')) {
                 (true, _) => NodeRole::Standby,
@@ -295,9 +324,23 @@ mod tests {
             };
             node(&format!("n{}", &word[..1]), role, !word.contains('x'))
         };
-        let status =
-            summary(String::new(), &ClusterState::default(), text.split(' ').map(node).collect(), Some("n1".into()), 1);
+        let status = summary(
+            String::new(),
+            &ClusterState::default(),
+            text.split(' ').map(node).collect(),
+            Some("n1".into()),
+            1,
+            leasing,
+        );
         format!("{:?}: {}", status.health, status.sentence)
+    }
+
+    #[test]
+    fn with_a_database_every_node_votes_and_one_is_enough() {
+        let leasing = Leasing { voters_needed: 1, database: Some(String::new()), ..Leasing::default() };
+        assert_eq!(says_with("1 2", &leasing), "Ok: all 2 voters up, n1 leads, 1 may fail");
+        assert_eq!(says_with("1 2 3x", &leasing), "Degraded: 1 of 3 voters down, 1 more may fail");
+        assert_eq!(says_with("1 2s", &leasing), "Degraded: only 1 of 2 nodes are voters so far: waiting for n2");
     }
 
     #[test]

@@ -8,11 +8,11 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Freshness, NoParams, Params, name, not_found};
-use crate::model::Explanation;
+use crate::model::{Explanation, Leasing};
 use crate::response::{At, Fault};
 use crate::routes::nodes::nodes;
-use crate::suggest;
 use crate::view::explain;
+use crate::{leasing, suggest};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(object))
@@ -56,10 +56,11 @@ async fn object(
         }
         "node" => {
             let state = api.read_here(&fresh.here())?;
-            let all = nodes(&api).await;
+            let (all, node_problems) = tokio::join!(nodes(&api), leasing::node_problems(&api.replica));
+            let leasing = Leasing { node_problems, ..leasing::local(&api.replica, &state) };
             let found = all.iter().find(|node| node.name == what || node.id.to_string() == what);
             let found = found.ok_or_else(|| not_found("node", &what))?;
-            explain::node(&state, &all, found, &api.shared.name, leader.as_deref())
+            explain::node(&state, &all, found, &api.shared.name, leader.as_deref(), &leasing)
         }
         other => return Err(suggest::unknown_word("object kind", other, &KINDS).into()),
     };

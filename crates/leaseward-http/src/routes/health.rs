@@ -122,12 +122,32 @@ async fn metrics(State(api): State<Api>, Params(NoParams {}): Params<NoParams>) 
     let wall = leaseward_raft::runtime::clock::wall_millis() / 1_000;
     page.gauge("leaseward_wall_clock_seconds", "Wall clock of this node, as Unix time", [("", wall)]);
     of_state(&mut page, &api.here());
+    of_leasing(&mut page, &crate::leasing::local(&api.replica, &api.here()));
     if let Some(first) = crate::advice::certificate_expiries(&api.here()).into_values().min() {
         let about = "Earliest expiry of any machine's certificate, as Unix time";
         page.gauge("leaseward_certificate_expiry_timestamp_seconds", about, [("", first / 1_000)]);
     }
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     (kind, page.0).into_response()
+}
+
+fn of_leasing(page: &mut Exposition, leasing: &model::Leasing) {
+    page.gauge("leaseward_leasing_info", "The leasing backend", [(format!("{{backend=\"{}\"}}", leasing.backend), 1)]);
+    if leasing.database.is_none() {
+        return;
+    }
+    let about = "Whether this node can use the leasing database";
+    page.gauge("leaseward_database_up", about, [("", u64::from(leasing.problem.is_none()))]);
+    let has_stopped = leasing.problem.as_ref().is_some_and(|problem| problem.code == Code::DatabaseLostCommits);
+    let about = "Whether this node has stopped because the database may have lost commits";
+    page.gauge("leaseward_database_needs_recovery", about, [("", u64::from(has_stopped))]);
+    page.gauge(
+        "leaseward_database_warnings",
+        "Settings that put commits or servers at risk",
+        [("", leasing.warnings.len())],
+    );
+    let survived = leasing.survived_outage_ms.map(|ms| ("", Duration::from_millis(ms).as_secs_f64()));
+    page.gauge("leaseward_database_survived_outage_seconds", "Longest database outage that stops no server", survived);
 }
 
 fn of_state(page: &mut Exposition, state: &ClusterState) {

@@ -61,6 +61,7 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
     if let Some(PendingProblem(mut problem)) = response.extensions_mut().remove::<PendingProblem>() {
         problem.instance = format!("urn:leaseward:request:{id}");
         problem.leader = api.leader_name();
+        crate::leasing::add_cause(&api.replica, &mut problem);
         if problem.status >= 500 {
             warn!(%method, path, request = id, code = problem.code, detail = problem.detail, "request failed");
         } else {

@@ -14,7 +14,7 @@ use leaseward_state::{LeaseName, MachineName, ServerName, SetName, State};
 use leaseward_sync::rollout::waits_for;
 
 use crate::limits::EXPLAINED_EVENTS;
-use crate::model::{Duration, Explanation, Fact, Hint, MemberSync, Node, NodeRole, SyncPhase, Time};
+use crate::model::{Duration, Explanation, Fact, Hint, Leasing, MemberSync, Node, NodeRole, SyncPhase, Time};
 use crate::view::describe::{describe, proof};
 use crate::view::{self, Remaining};
 
@@ -379,11 +379,19 @@ pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> E
 }
 
 /// Explains a node by how it and the others answered just now.
-pub(crate) fn node(state: &State, nodes: &[Node], node: &Node, asked_by: &str, leader: Option<&str>) -> Explanation {
+pub(crate) fn node(
+    state: &State,
+    nodes: &[Node],
+    node: &Node,
+    asked_by: &str,
+    leader: Option<&str>,
+    leasing: &Leasing,
+) -> Explanation {
     let name = &node.name;
     let role = match node.role {
         NodeRole::Leader => "is the leader",
         NodeRole::Voter => "is a voter",
+        NodeRole::Standby if leasing.database.is_some() => "becomes a voter once it has caught up",
         NodeRole::Standby => {
             "is a standby: it replicates everything, and becomes a voter to replace a lost one or to make the \
              voter count odd"
@@ -417,7 +425,14 @@ pub(crate) fn node(state: &State, nodes: &[Node], node: &Node, asked_by: &str, l
     let votes = |node: &Node| matches!(node.role, NodeRole::Leader | NodeRole::Voter);
     let voters: Vec<_> = nodes.iter().filter(|node| votes(node)).collect();
     let (all, up) = (voters.len(), voters.iter().filter(|node| node.up).count());
-    says.because(format!("{up} of {all} voters are up; a quorum needs {}", all / 2 + 1));
+    let (needed, is_raft) = (leasing.voters_needed, leasing.database.is_none());
+    let rule =
+        if is_raft { format!("a quorum needs {needed}") } else { "one that can use the database is enough".to_owned() };
+    says.because(format!("{up} of {all} voters are up; {rule}"));
+    if let Some(problem) = leasing.node_problems.get(name) {
+        says.because(format!("the node cannot use the database: {}", problem.detail));
+        says.hint(format!("leaseward explain {}", problem.code), "see what to do about the database");
+    }
     if leader.is_none() {
         says.because(format!("{asked_by} knows of no leader"));
     }
@@ -431,25 +446,25 @@ pub(crate) fn node(state: &State, nodes: &[Node], node: &Node, asked_by: &str, l
         };
         says.fact(&other.name, format!("{role}, {state}"));
     }
-    let has_quorum = up > all / 2;
+    let has_quorum = up >= needed;
     if !node.up && has_quorum {
         says.hint(format!("leaseward node rm {name}"), "remove the node if it is permanently lost");
     }
-    if !has_quorum {
+    if !has_quorum && is_raft {
         says.because(
             "without a quorum nothing can change, not even membership: restart the voters that are down, with \
              their data",
         );
         says.hint("leaseward backup restore --help", "restore a backup if their disks are permanently lost");
     }
-    if !node.up && votes(node) && has_quorum {
+    if !node.up && votes(node) && has_quorum && is_raft {
         says.because(format!(
             "after {} without contact the node loses its vote: a standby replaces it, or the other voters continue \
              without it",
             Duration::from_millis(state.policy().voter_silence_ms)
         ));
     }
-    if node.quarantined.is_some() {
+    if node.quarantined.is_some() && !leasing.node_problems.contains_key(name) {
         says.hint("leaseward explain LW0603", "see how to bring the node back");
     }
     says.hint("leaseward node ls -o wide", "list all nodes");

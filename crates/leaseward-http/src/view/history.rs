@@ -257,7 +257,7 @@ impl OpenIncident {
             Some(gap) if self.is_longer => {
                 format!(
                     "{name}{way}: {cause}; out of service {gap} or longer: most machines were lost at once, which \
-                     suggests a loss of quorum"
+                     suggests a loss of quorum or of the leasing database"
                 )
             }
             Some(gap) => format!("{name}{way}: {cause}; out of service {gap} at most{bound}"),

@@ -1,0 +1,58 @@
+//! Types for the leasing backend in the cluster status.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::ClusterStatus;
+
+/// The cluster's status, with its leasing backend.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct StatusReport {
+    /// The summary.
+    #[serde(flatten)]
+    pub status: ClusterStatus,
+    /// The backend. Older nodes, which all use Raft, leave it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leasing: Option<Leasing>,
+}
+
+/// Where the cluster keeps its log, as the responding node sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Leasing {
+    /// `raft` or `postgres`.
+    pub backend: String,
+    /// How many voters must be up for the cluster to commit.
+    pub voters_needed: usize,
+    /// The database's URL, without the password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database: Option<String>,
+    /// The schema of the cluster's tables.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schema: Option<String>,
+    /// Why the responding node cannot use the database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<DatabaseProblem>,
+    /// Every node that responds but cannot use the database, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub node_problems: BTreeMap<String, DatabaseProblem>,
+    /// Settings that put commits or servers at risk.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+    /// The longest database outage that never stops a server, in milliseconds. Absent while no machine is connected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub survived_outage_ms: Option<u64>,
+}
+
+/// Why a node cannot use the leasing database.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct DatabaseProblem {
+    /// The error code, such as `LW0640`.
+    pub code: String,
+    /// The cause.
+    pub detail: String,
+}
