@@ -1,5 +1,6 @@
 //! What the CLI prints: results on standard output, and errors on standard error.
 
 pub(crate) mod diagnostic;
+pub(crate) mod password;
 pub(crate) mod prediction;
 pub(crate) mod printer;

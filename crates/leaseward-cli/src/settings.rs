@@ -14,11 +14,12 @@ use std::time::Duration;
 
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::TlsFiles;
-use leaseward_raft::{Start, Timing, VotingEligibility};
+use leaseward_raft::{Backend, Start, Timing, VotingEligibility};
 use leaseward_state::Code;
 use serde::Deserialize;
 
 use crate::output::diagnostic::Diagnostic;
+use crate::output::password;
 
 /// The settings of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -112,7 +113,7 @@ pub(crate) struct Cluster {
 pub(crate) struct TimingSettings {
     /// `default`, `fast` or `wan`.
     pub(crate) profile: Profile,
-    /// Time to live of the machine's session.
+    /// Time to live of the machine's session. Default: 3 s, or 30 s with PostgreSQL.
     pub(crate) lease_ttl: DurationSetting,
 }
 
@@ -289,6 +290,7 @@ impl Settings {
             ("node", self.node != other.node),
             ("cluster", self.cluster != other.cluster),
             ("timing", self.timing != other.timing),
+            ("leasing", self.leasing != other.leasing),
             ("machine", self.machine != other.machine),
             ("tls", self.tls != other.tls),
             ("access", self.access != other.access),
@@ -315,18 +317,27 @@ impl Settings {
 
     /// As [`Settings::parse`], without checking that the values fit together.
     pub(crate) fn decode(text: &str, origin: &str) -> Result<Self, Diagnostic> {
-        toml::from_str(text).map_err(|error| {
+        let mut settings: Self = toml::from_str(text).map_err(|error| {
             let code = if error.message().starts_with("unknown field") { Code::UnknownKey } else { Code::BadValue };
             let place = error.span().map_or_else(String::new, |span| {
                 let line = text[..span.start.min(text.len())].matches('\n').count() + 1;
                 format!(" line {line}")
             });
+            if password::may_be_in(error.message()) {
+                return Diagnostic::new(code, format!("{origin}{place}: invalid value, which may hold a password"))
+                    .hint("a database URL goes in leasing.url");
+            }
             let diagnostic = Diagnostic::new(code, format!("{origin}{place}: {}", error.message()));
             match suggestion(error.message()) {
                 Some(known) => diagnostic.hint(format!("did you mean `{known}`?")),
                 None => diagnostic.hint("docs/reference/settings.md lists every key"),
             }
-        })
+        })?;
+        let has_ttl = |all: toml::Table| all.get("timing").is_some_and(|timing| timing.get("lease_ttl").is_some());
+        if settings.leasing.backend == Backend::Postgres && !toml::from_str(text).is_ok_and(has_ttl) {
+            settings.timing.lease_ttl.0 = leasing::LEASE_TTL;
+        }
+        Ok(settings)
     }
 
     fn validate(&self) -> Result<(), Diagnostic> {
@@ -414,7 +425,7 @@ impl Settings {
                 return bad("machine.targets", error.to_string(), "use the config set's name as the key");
             }
         }
-        Ok(())
+        self.validate_leasing()
     }
 
     /// Where this node listens for peers.

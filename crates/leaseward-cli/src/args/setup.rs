@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::tls::MachineRole;
 
 use super::OwnCaArguments;
@@ -26,9 +27,18 @@ pub(crate) struct SetupArguments {
     /// Settings file to write. The contents of an existing file are kept.
     #[arg(long, value_name = "FILE", env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
     pub(crate) config: PathBuf,
-    /// Time to live of this machine's session, after which its servers fail over. Default: 3s
+    /// Time to live of this machine's session, after which its servers fail over. Default: 3s, or 30s with PostgreSQL
     #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse)]
     pub(crate) lease_ttl: Option<Duration>,
+    /// Keep the log in this PostgreSQL database instead of Raft, so two machines are enough. Members ignore it.
+    #[arg(long, value_name = "URL", env = "LEASEWARD_PG", hide_env_values = true, value_parser = secret)]
+    pub(crate) pg: Option<Secret>,
+    /// File with the database password, which keeps it out of the process list. The agent reads it for each connection.
+    #[arg(long, value_name = "FILE", requires = "pg")]
+    pub(crate) pg_password_file: Option<PathBuf>,
+    /// Schema of the cluster's tables. Default: leaseward
+    #[arg(long, value_name = "NAME", requires = "pg")]
+    pub(crate) pg_schema: Option<String>,
     /// Do not start the systemd unit.
     #[arg(long)]
     pub(crate) no_start: bool,
@@ -57,6 +67,11 @@ pub(crate) struct JoinArguments {
     pub(crate) role: Option<MachineRole>,
     #[command(flatten)]
     pub(crate) machine: SetupArguments,
+}
+
+/// Never fails, because clap would quote the value.
+fn secret(text: &str) -> Result<Secret, std::convert::Infallible> {
+    Ok(Secret(text.to_owned()))
 }
 
 fn listen(text: &str) -> Result<SocketAddr, &'static str> {

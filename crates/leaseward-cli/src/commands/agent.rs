@@ -54,6 +54,11 @@ pub(crate) async fn main(arguments: AgentArguments) -> Result<(), Diagnostic> {
         if settings.expects_certificate() {
             credentials::load(&settings)?;
         }
+        if let Some(database) = settings.database()?
+            && let Some(path) = settings.leasing.exposed_file(&database, &arguments.config)
+        {
+            printer::note!("warning: every user can read the database password in {}; set mode 600", path.display());
+        }
         printer::line(&format!("{} is valid", arguments.config.display()));
         return Ok(());
     }
@@ -260,6 +265,7 @@ async fn answer_load_balancers(
 /// Reads the settings again at each SIGHUP: how much is logged counts at once, and of the rest it is said that it does not.
 async fn reload(mut known: Settings, file: PathBuf) {
     let mut hangups = signal(SignalKind::hangup()).expect("signal handlers can be installed");
+    let url = known.leasing.url().ok();
     while hangups.recv().await.is_some() {
         let new = match Settings::read(&file) {
             Ok(new) => new,
@@ -273,9 +279,12 @@ async fn reload(mut known: Settings, file: PathBuf) {
             known.log.level.clone_from(&new.log.level);
         }
         info!(level = new.log.level, "settings reloaded");
-        let unlike = known.sections_unlike(&new).join(", ");
+        let mut unlike = known.sections_unlike(&new);
+        if new.leasing == known.leasing && new.leasing.url().ok() != url {
+            unlike.push("leasing");
+        }
         if !unlike.is_empty() {
-            warn!(changed = unlike, "changed settings take effect only after an agent restart");
+            warn!(changed = unlike.join(", "), "changed settings take effect only after an agent restart");
         }
     }
 }

@@ -3,10 +3,12 @@
 //!
 //! Invariants:
 //! - `doctor` contacts a cluster only with `--cluster`, and then only reads.
+//! - The leasing database in the settings is only read.
 //! - No file or process is left behind, even after an interrupt.
 //! - The watchdog device is never opened, because opening it starts its countdown.
 
 mod fence;
+mod leasing;
 mod node;
 mod progress;
 mod ssh;
@@ -71,6 +73,9 @@ pub(crate) async fn run(global: Global, mut doctor: DoctorArguments) -> Result<u
     let (data, watchdog) = (data(&doctor), doctor.watchdog.clone());
     let looked = tokio::task::spawn_blocking(move || checkup::look(&data, watchdog.as_deref())).await;
     let mut items = looked.map_err(|error| broken(error.to_string()))?;
+    if let Some((settings, config)) = settings.as_ref().zip(doctor.config.as_deref()) {
+        items.extend(leasing::check(settings, config).await);
+    }
     if doctor.cluster {
         items.extend(workload.add_cluster(&Session::new(global)?.api, true).await);
     }
@@ -103,6 +108,9 @@ pub(crate) async fn check_machine(
         }
     }
     if !offline {
+        if let Some((settings, config)) = settings.as_ref().zip(config.as_deref()) {
+            items.extend(leasing::check(settings, config).await);
+        }
         items.extend(workload.add_cluster(&session.api, global.addr.is_some() || global.context.is_some()).await);
     }
     items.extend(workload.check(settings.as_ref(), limit).await);

@@ -64,13 +64,13 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
         NodeCommand::Promote { node } => {
             let id = id(api, &node).await?;
             let _: Value = api.call(Method::POST, node_route(id).then("promote"), None::<&()>).await?;
-            done(format!("{node} is eligible to vote, and becomes a voter once that makes the voter count odd"))
+            done(format!("{node} is eligible to vote; with Raft, it votes once that makes the voter count odd"))
         }
         NodeCommand::Demote { node } => {
             session.confirm(&format!("This demotes {node} to a learner."))?;
             let id = id(api, &node).await?;
             let _: Value = api.call(Method::POST, node_route(id).then("demote"), None::<&()>).await?;
-            done(format!("{node} no longer votes; another voter may become a standby to keep the voter count odd"))
+            done(format!("{node} no longer votes; with Raft, another voter may stand by to keep the voter count odd"))
         }
         NodeCommand::Rm { node } => {
             session.confirm(&format!("This removes node {node} from the cluster."))?;

@@ -4,6 +4,7 @@
 //! - Every check runs before the first change, and an interrupted run can be repeated.
 //! - Neither command overwrites a setting, or touches a machine that belongs to another cluster.
 
+pub(crate) mod database;
 pub(crate) mod init;
 pub(crate) mod join;
 mod settings_file;

@@ -1,6 +1,8 @@
 //! `leaseward status`: prints a summary of cluster health.
 
-use leaseward_http::model::{ClusterStatus, Health};
+use std::time::Duration;
+
+use leaseward_http::model::{Health, Leasing, StatusReport};
 
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line};
@@ -12,15 +14,15 @@ pub(crate) async fn run(session: &Session) -> Result<u8, Diagnostic> {
     let shown = std::cell::Cell::new(0);
     session
         .show(|| async {
-            let status: ClusterStatus = session.api.get("/v1/cluster").await?;
-            shown.set(match status.health {
+            let report: StatusReport = session.api.get("/v1/cluster").await?;
+            shown.set(match report.status.health {
                 Health::Ok => 0,
                 Health::Degraded => 1,
                 Health::Down => 6,
             });
             match session.output {
-                Output::Table | Output::Wide => screen(session, &status),
-                _ => printer::object(&session.output, &status, &[column("HEALTH", |status| field(status, "health"))]),
+                Output::Table | Output::Wide => screen(session, &report),
+                _ => printer::object(&session.output, &report, &[column("HEALTH", |status| field(status, "health"))]),
             }
         })
         .await?;
@@ -28,7 +30,8 @@ pub(crate) async fn run(session: &Session) -> Result<u8, Diagnostic> {
     Ok(exit)
 }
 
-fn screen(session: &Session, status: &ClusterStatus) -> Result<(), Diagnostic> {
+fn screen(session: &Session, report: &StatusReport) -> Result<(), Diagnostic> {
+    let status = &report.status;
     let sign = match status.health {
         Health::Ok => "●",
         Health::Degraded => "◐",
@@ -53,6 +56,12 @@ fn screen(session: &Session, status: &ClusterStatus) -> Result<(), Diagnostic> {
         status.in_sync.of,
         status.in_sync.all
     ));
+    if let Some(Leasing { database: Some(url), schema: Some(schema), survived_outage_ms, .. }) = &report.leasing {
+        line(&format!("leasing {url}   schema {schema}"));
+        if let Some(outage) = survived_outage_ms.map(Duration::from_millis).filter(|outage| !outage.is_zero()) {
+            line(&format!("servers survive a database outage of {outage:?}"));
+        }
+    }
     for warning in &status.warnings {
         line(&format!("⚠ {warning}"));
     }

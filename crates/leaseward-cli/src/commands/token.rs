@@ -10,7 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use leaseward_http::access::{hash, spell};
-use leaseward_http::model::{CreateJoinToken, CreateToken, JoinToken, RevokeToken, TlsStatus, Token};
+use leaseward_http::model::{CreateJoinToken, CreateToken, JoinToken, RevokeToken, StatusReport, TlsStatus, Token};
 use leaseward_raft::tls::tokens::{Invitation, Secret};
 use leaseward_state::config::Digest;
 use leaseward_state::{Code, TokenName};
@@ -144,6 +144,9 @@ async fn create_join(session: &Session, arguments: TokenArguments) -> Result<(),
     let is_enrolled = |name: &str| tls.items.iter().any(|known| known.name == name && known.state != "revoked");
     let node = session.api.nodes().await?.into_iter().find(|node| node.up && is_enrolled(&node.name));
     let address = node.map_or_else(|| "ADDRESS".to_owned(), |node| node.peer_address);
+    let status = session.api.get::<StatusReport>("/v1/cluster").await.ok().filter(|_| role != "member");
+    let database = status.and_then(|status| status.leasing).and_then(|leasing| leasing.database.zip(leasing.schema));
+    let pg = database.map(|(url, schema)| super::setup::database::join_flags(&url, &schema)).unwrap_or_default();
     let token = Invitation::generate(token_name(name)?, pin);
     let body = CreateJoinToken {
         secret_hash: hash(&token.secret.0).to_string(),
@@ -158,8 +161,8 @@ async fn create_join(session: &Session, arguments: TokenArguments) -> Result<(),
     note!("✓ join token {name} enrols one {}, until {}", made.role, made.until);
     match &arguments.to {
         _ if *gateway => note!("  put it in a file on the gateway, and name that file in `join_token_file`"),
-        Some(path) => note!("  copy it there, and run: leaseward join {address} --token-file {}", path.display()),
-        None => note!("  run there, with the token below: leaseward join {address} --token TOKEN"),
+        Some(path) => note!("  copy it there, and run: leaseward join {address} --token-file {}{pg}", path.display()),
+        None => note!("  run there, with the token below: leaseward join {address} --token TOKEN{pg}"),
     }
     if arguments.to.is_none() {
         line(&token.reveal());

@@ -8,12 +8,12 @@ use leaseward::voter::security::{Administrator, numbered};
 use leaseward_raft::replica::survivor::Survivor;
 use leaseward_raft::tls::tokens::Invitation;
 use leaseward_raft::tls::{Signer, Tls};
-use leaseward_raft::{Replica, Start, StartOptions};
+use leaseward_raft::{Database, Replica, Start, StartOptions};
 use leaseward_state::limits::CERTIFICATE_LIFETIME_MS;
-use leaseward_state::{Code, TokenName};
+use leaseward_state::{Code, State, TokenName};
 
 use super::settings_file::{SettingsFile, cluster_of};
-use super::{STARTED_WITHIN, confirm, preflight, save_context, start};
+use super::{STARTED_WITHIN, confirm, database, preflight, save_context, start};
 use crate::api::target::Contexts;
 use crate::args::{Global, InitArguments};
 use crate::commands::cert::own_ca;
@@ -45,21 +45,35 @@ pub(crate) async fn run(global: &Global, arguments: InitArguments) -> Result<(),
     if let Some(own) = tls.credentials() {
         file.require("node", "name", own.certificate.subject.name.as_str())?;
     }
+    let database = database::configure(&mut file, &arguments.machine)?;
     file.complete(None)?;
     let settings = file.settings()?;
+    if let Some(database) = database.as_ref().filter(|_| !file.is_in_use || tls.credentials().is_none()) {
+        let checked = database::check(database, cluster_of(&settings)?).await;
+        match checked {
+            // The last run ended before it filled the tables.
+            Err(_) if is_beginning(&settings) => database::check(database, None).await?,
+            other => other?,
+        }
+    }
     let invitation = match tls.credentials() {
         Some(own) => {
             note!("✓ {} already belongs to {}", settings.node.name, own.certificate.cluster);
             None
         }
-        None => Some(create(global, &arguments, &settings, tls, has_data).await?),
+        None => Some(create(global, &arguments, &settings, tls, database.as_ref(), has_data).await?),
     };
     file.save()?;
     note!("✓ settings are in {}", arguments.machine.config.display());
     start(&arguments.machine, &settings).await?;
     if let Some(invitation) = invitation {
         note!("Run this on the next machine within an hour. It works once:");
-        line(&format!("leaseward join {} --token {}", settings.replica().0.advertise, invitation.reveal()));
+        let pg =
+            database.as_ref().map(|at| database::join_flags(&at.to_string(), at.schema_name())).unwrap_or_default();
+        line(&format!("leaseward join {} --token {}{pg}", settings.replica().0.advertise, invitation.reveal()));
+        if database.is_some() {
+            note!("If the database needs a password, add --pg-password-file FILE or set PGPASSWORD.");
+        }
     }
     note!("For each further machine: leaseward token create NAME --join");
     Ok(())
@@ -70,6 +84,7 @@ async fn create(
     arguments: &InitArguments,
     settings: &Settings,
     tls: Tls,
+    database: Option<&Database>,
     has_data: bool,
 ) -> Result<Invitation, Diagnostic> {
     let ca = own_ca(&arguments.ca)?.map_or_else(Signer::generate, |(signer, _)| Ok(signer))?;
@@ -77,7 +92,7 @@ async fn create(
     if !CERTIFICATE_LIFETIME_MS.contains(&lifetime_ms) {
         return Err(Diagnostic::new(Code::BadValue, "--cert-ttl must be between 10s and 365d"));
     }
-    if has_data {
+    if has_data && database.is_none() {
         check_existing(settings, &ca).await?;
     }
     Contexts::load()?;
@@ -86,31 +101,49 @@ async fn create(
     confirm(global, &format!("This creates a cluster with the voter {} at {}.", node.name, node.advertise))?;
     (node.listen, node.propose_within) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), STARTED_WITHIN);
     let mut options = StartOptions::default();
-    options.tls = Some(tls);
+    (options.tls, options.database) = (Some(tls), database.cloned());
+    if let Some(database) = database {
+        database::prepare(database).await?;
+    }
     let replica = Replica::start_with(node, Start::Bootstrap, options).await;
     let replica = replica.map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
-    let secured = secure(&replica, settings, ca, lifetime_ms).await;
+    let secured = async {
+        if has_data && database.is_some() {
+            // The data directory may lag behind the database, so only the running node knows the state.
+            let now = replica.read().await.map_err(|error| in_use(settings).why(error.to_string()))?;
+            check_unused(settings, &now.state, now.applied.membership.membership.nodes.len() > 1, &ca)?;
+        }
+        secure(&replica, settings, ca, lifetime_ms).await
+    }
+    .await;
     replica.stop().await;
     secured
 }
 
-/// Accepts the data of a restore or of an interrupted `init`, and refuses that of a cluster in use.
+fn is_beginning(settings: &Settings) -> bool {
+    settings.node.data.join("beginning").exists()
+}
+
+fn in_use(settings: &Settings) -> Diagnostic {
+    Diagnostic::new(Code::AlreadyExists, format!("{} holds the data of a cluster", settings.node.data.display()))
+        .hint("leaseward cert init      move a running plaintext cluster to TLS")
+        .hint("leaseward join ADDRESS --token TOKEN      get this machine a new certificate")
+}
+
+/// Checks the data directory of a Raft node.
 async fn check_existing(settings: &Settings, ca: &Signer) -> Result<(), Diagnostic> {
-    let in_use = || {
-        Diagnostic::new(Code::AlreadyExists, format!("{} holds the data of a cluster", settings.node.data.display()))
-            .hint("leaseward cert init      move a running plaintext cluster to TLS")
-            .hint("leaseward join ADDRESS --token TOKEN      get this machine a new certificate")
-    };
-    let Survivor { state, others, .. } = match Survivor::open(&settings.node.data).await {
-        Ok(found) => found,
-        Err(error) if error.code() != Code::DataDirLocked && settings.node.data.join("beginning").exists() => {
-            return Ok(());
-        }
-        Err(error) => return Err(in_use().why(error.to_string())),
-    };
+    match Survivor::open(&settings.node.data).await {
+        Ok(Survivor { state, others, .. }) => check_unused(settings, &state, !others.is_empty(), ca),
+        Err(error) if error.code() != Code::DataDirLocked && is_beginning(settings) => Ok(()),
+        Err(error) => Err(in_use(settings).why(error.to_string())),
+    }
+}
+
+/// Accepts the state of a restore or of an interrupted `init`, and refuses that of a cluster in use.
+fn check_unused(settings: &Settings, state: &State, has_other_nodes: bool, ca: &Signer) -> Result<(), Diagnostic> {
     let trust = &state.tls().trust;
-    if !others.is_empty() || trust.current.is_none() && state.sessions().next().is_some() {
-        return Err(in_use());
+    if has_other_nodes || trust.current.is_none() && state.sessions().next().is_some() {
+        return Err(in_use(settings));
     }
     if trust.current.is_some() && trust.authorities().all(|old| old.id != ca.authority().id) {
         note!("warning: this replaces the cluster's CA, so every machine must join again; --ca-cert keeps the CA");

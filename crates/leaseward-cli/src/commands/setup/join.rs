@@ -5,21 +5,23 @@ use std::time::Duration;
 
 use leaseward::MachineName;
 use leaseward::client::enrolment::Applicant;
-use leaseward_raft::net::connection::Connection;
+use leaseward_raft::net::connection::{CallError, Connection};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::wire::{Hello, Issued, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::tokens::Invitation;
-use leaseward_raft::tls::{Tls, TlsFiles};
+use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
+use leaseward_raft::{Backend, Database};
 use leaseward_state::Code;
 use leaseward_state::tls::{MachineRole, TlsMode};
 
 use super::settings_file::{SettingsFile, cluster_of};
-use super::{confirm, preflight, save_context, start};
-use crate::args::{Global, JoinArguments};
+use super::{confirm, database, preflight, save_context, start};
+use crate::args::{Global, JoinArguments, SetupArguments};
 use crate::commands::token::read_invitation;
 use crate::output::diagnostic::Diagnostic;
+use crate::output::password;
 use crate::output::printer::note;
 use crate::settings::{Role, Settings, with_port};
 
@@ -45,7 +47,12 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
     };
     check_same_cluster(&draft, cluster, &offer)?;
     configure(&mut file, &applicant, &offer)?;
+    let database = configure_leasing(&mut file, &arguments.machine, backend_of(&applicant).await?)?;
     let (settings, name, role) = (file.settings()?, &applicant.name, offer.role);
+    if let Some(database) = &database {
+        database::check(database, Some(cluster)).await?;
+        database::prepare(database).await?;
+    }
     if !is_enrolled {
         if !file.is_in_use {
             preflight(&settings).await?;
@@ -65,7 +72,7 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
     let api = own.into_iter().chain(offer.nodes.iter().map(|node| node.api_address.clone())).collect();
     save_context(&trust.cluster, &settings, api, None)?;
     start(&arguments.machine, &settings).await?;
-    if role.is_node() && offer.nodes.len() == 1 && !is_enrolled {
+    if role.is_node() && offer.nodes.len() == 1 && !is_enrolled && database.is_none() {
         note!("A cluster needs three running nodes to survive the loss of one. The third may be a witness.");
     }
     Ok(())
@@ -81,6 +88,10 @@ fn invitation(global: &Global, arguments: &JoinArguments) -> Result<Invitation, 
 }
 
 fn peer_address(text: &str) -> Result<String, Diagnostic> {
+    if password::may_be_in(text) {
+        return Err(Diagnostic::new(Code::BadValue, "the address is not HOST or HOST:PORT")
+            .hint("give the address of a node; a database URL goes after --pg"));
+    }
     let text = text.trim_start_matches("https://").trim_end_matches('/');
     let host = text.trim_matches(['[', ']']);
     match text.rsplit_once(':') {
@@ -162,4 +173,58 @@ fn configure(file: &mut SettingsFile, applicant: &Applicant, offer: &Issued) -> 
         file.set("cluster", "replace", true);
     }
     file.complete(Some(given))
+}
+
+/// Asks for the cluster's backend. A release that has only Raft closes the connection, every time.
+async fn backend_of(applicant: &Applicant) -> Result<Backend, Diagnostic> {
+    let (connector, address) =
+        (Connector::Program(ClientTls::pinned(applicant.token.pin), None), &applicant.addresses[0]);
+    let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance: 0, purpose: Purpose::Client };
+    let failed = |why: String| {
+        Diagnostic::new(Code::Unavailable, format!("cannot ask {address} for its leasing backend: {why}"))
+            .hint("run this command again")
+    };
+    for _ in 0..2 {
+        let node =
+            Connection::open_with(&connector, address, &hello).await.map_err(|error| failed(error.to_string()))?;
+        match node.call(&RpcRequest::UsesDatabase, Duration::from_secs(10)).await {
+            Ok(RpcResponse::Yes(true)) => return Ok(Backend::Postgres),
+            Ok(RpcResponse::Yes(false)) => break,
+            Err(CallError::Broken(_)) => {}
+            Ok(other) => return Err(failed(format!("unexpected response {other:?}"))),
+            Err(error) => return Err(failed(error.to_string())),
+        }
+    }
+    Ok(Backend::Raft)
+}
+
+/// Gives the settings the cluster's backend. Returns the database, if this machine connects to one.
+fn configure_leasing(
+    file: &mut SettingsFile,
+    arguments: &SetupArguments,
+    backend: Backend,
+) -> Result<Option<Database>, Diagnostic> {
+    let draft = file.draft()?;
+    let has_database = arguments.pg.is_some() || draft.leasing.backend == Backend::Postgres;
+    let mismatch = |what: &str, fix: &str| Err(Diagnostic::new(Code::BackendMismatch, what).hint(fix));
+    match backend {
+        Backend::Raft if has_database => mismatch(
+            "this cluster uses Raft, and has no database",
+            "leave out --pg, LEASEWARD_PG and the [leasing] settings",
+        ),
+        Backend::Postgres if draft.node.role == Role::Member => {
+            if arguments.pg.is_some() {
+                note!("  a member does not connect to the database, so the URL is not stored");
+            }
+            if !file.is_in_use && !file.has("leasing", "backend") {
+                file.set("leasing", "backend", "postgres");
+            }
+            Ok(None)
+        }
+        Backend::Postgres if !has_database => mismatch(
+            "this cluster uses PostgreSQL for leasing, so a node needs its database",
+            "add --pg URL; `leaseward status` on a machine of the cluster shows it",
+        ),
+        _ => database::configure(file, arguments),
+    }
 }

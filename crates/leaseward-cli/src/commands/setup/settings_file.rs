@@ -3,9 +3,11 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use leaseward_raft::storage::identity::Identity;
+use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::Code;
 use toml_edit::{DocumentMut, Value};
 
@@ -21,6 +23,8 @@ pub(super) struct SettingsFile {
     path: PathBuf,
     saved: Option<String>,
     document: DocumentMut,
+    /// Private files that the settings name, and that are saved with them.
+    secrets: Vec<(PathBuf, Secret)>,
     /// Whether an agent has run with the saved file, so that its defaults are in use too.
     pub(super) is_in_use: bool,
 }
@@ -37,7 +41,7 @@ impl SettingsFile {
         let settings = Settings::decode(text, &path.display().to_string())?;
         let document = text.parse().map_err(|error| Diagnostic::new(Code::BadValue, format!("{error}")))?;
         let is_in_use = saved.is_some() && cluster_of(&settings)?.is_some();
-        let mut file = Self { path, saved, document, is_in_use };
+        let mut file = Self { path, saved, document, secrets: Vec::new(), is_in_use };
         let ttl = arguments.lease_ttl.map(|ttl| leaseward_http::model::Duration::from(ttl).to_string());
         for (section, key, value) in [
             ("node", "name", arguments.name.clone()),
@@ -73,6 +77,13 @@ impl SettingsFile {
 
     pub(super) fn set(&mut self, section: &str, key: &str, value: impl Into<Value>) {
         self.document.entry(section).or_insert_with(toml_edit::table)[key] = toml_edit::value(value);
+    }
+
+    /// Stores a secret in the file that `leasing.KEY` names: by default beside the settings, with this extension.
+    pub(super) fn set_secret(&mut self, key: &str, extension: &str, secret: Secret) -> Result<(), Diagnostic> {
+        self.set_default("leasing", key, absolute(&self.path.with_extension(extension))?);
+        self.secrets.extend(self.document["leasing"][key].as_str().map(|path| (path.into(), secret)));
+        Ok(())
     }
 
     fn set_default(&mut self, section: &str, key: &str, value: impl Into<Value>) {
@@ -129,6 +140,9 @@ impl SettingsFile {
 
     /// Replaces the file atomically, if it has changed.
     pub(super) fn save(&self) -> Result<(), Diagnostic> {
+        for (path, secret) in &self.secrets {
+            save_secret(path, secret).map_err(|error| failed("write", path, &error))?;
+        }
         let write = || {
             let path = fs::canonicalize(&self.path).or_else(|_| std::path::absolute(&self.path))?;
             let (dir, temporary) = (path.parent().unwrap_or(&path), path.with_added_extension("tmp"));
@@ -144,6 +158,18 @@ impl SettingsFile {
     }
 }
 
+fn save_secret(path: &Path, secret: &Secret) -> io::Result<()> {
+    let (dir, temporary) = (path.parent().unwrap_or(path), path.with_added_extension("tmp"));
+    fs::create_dir_all(dir)?;
+    // An existing file would keep its mode.
+    fs::remove_file(&temporary).ok();
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    writeln!(file, "{}", secret.0)?;
+    file.sync_all()?;
+    fs::rename(temporary, path)?;
+    File::open(dir)?.sync_all()
+}
+
 /// Returns the ID of the cluster whose data this machine has.
 pub(super) fn cluster_of(settings: &Settings) -> Result<Option<u128>, Diagnostic> {
     let data = &settings.node.data;
@@ -157,7 +183,7 @@ fn failed(verb: &str, path: &Path, error: &io::Error) -> Diagnostic {
         .hint("run as root, or choose other paths with --config and --data")
 }
 
-fn absolute(path: &Path) -> Result<String, Diagnostic> {
+pub(super) fn absolute(path: &Path) -> Result<String, Diagnostic> {
     let text = std::path::absolute(path).ok().and_then(|path| path.into_os_string().into_string().ok());
     text.ok_or_else(|| Diagnostic::new(Code::BadValue, format!("{} is not a valid UTF-8 path", path.display())))
 }
