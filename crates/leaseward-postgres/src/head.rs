@@ -172,6 +172,13 @@ impl Tables {
         Ok(!self.query(&sql, &[cluster.into(), why.into()]).await?.is_empty())
     }
 
+    /// As [`Tables::halt`], but only on the timeline on which `seen` was read. A pooler may have switched to a server that
+    /// has lost nothing.
+    pub async fn halt_as_seen(&mut self, seen: &Head, why: &str) -> Result<(), DatabaseError> {
+        let sql = format!("UPDATE @.head SET halted = $2 WHERE cluster = $1 AND {TIMELINE} = $3 AND {DURABLE}");
+        self.query(&sql, &[seen.reign.cluster.into(), why.into(), seen.timeline.as_str().into()]).await.map(drop)
+    }
+
     /// Makes the tables those of `cluster`, whose log starts with a snapshot at `index`, in term 0 of leader 0. The
     /// pieces must be stored already. Returns false, and changes nothing, unless the row is missing or belongs to the
     /// halted cluster `replaces`.

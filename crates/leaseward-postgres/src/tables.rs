@@ -70,6 +70,7 @@ pub struct Tables {
 
 struct Connection {
     client: Client,
+    host: usize,
     tls: MakeRustlsConnect,
     /// Ends with the reason why the connection closed, if it knows one.
     driver: AbortOnDropHandle<Option<DatabaseError>>,
@@ -100,6 +101,7 @@ impl Tables {
             }
             Ok(Err(error)) => Err(DatabaseError::of(&error)),
             Err(_) => {
+                self.database.target.avoid(connection.host);
                 tokio::spawn(timeout(self.database.connects_within(), connection.cancel()));
                 Err(DatabaseError::Unavailable(format!("a statement timed out after {:?}", self.within)))
             }
@@ -109,7 +111,7 @@ impl Tables {
 
 impl Connection {
     async fn open(database: &Database) -> Result<Self, DatabaseError> {
-        let (client, mut connection, tls) = database.target.connect().await?;
+        let ((client, mut connection, tls), host) = database.target.connect().await?;
         let driver = tokio::spawn(async move {
             loop {
                 match poll_fn(|context| connection.poll_message(context)).await? {
@@ -126,7 +128,7 @@ impl Connection {
                 }
             }
         });
-        Ok(Self { client, tls, driver: AbortOnDropHandle::new(driver) })
+        Ok(Self { client, host, tls, driver: AbortOnDropHandle::new(driver) })
     }
 
     async fn cancel(self) {

@@ -10,9 +10,12 @@ mod url;
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::select_ok;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::config::{SslMode, TargetSessionAttrs};
@@ -39,6 +42,8 @@ pub(crate) struct Target {
     /// A host name, an address or a socket directory, with its port.
     hosts: Vec<(String, u16)>,
     within: Duration,
+    /// The host that is tried first, shared by all connections.
+    first: Arc<AtomicUsize>,
     pub(crate) password_file: Option<PathBuf>,
 }
 
@@ -51,6 +56,7 @@ impl Target {
             hosts: options.hosts()?,
             options,
             within: within.min(Duration::from_secs(3600)),
+            first: Arc::default(),
             password_file: None,
         })
     }
@@ -59,30 +65,57 @@ impl Target {
         self.within
     }
 
-    pub(crate) async fn connect(&self) -> Result<Connected, DatabaseError> {
-        let deadline = Instant::now() + self.within;
-        let attempt = |(turn, host): (u32, (String, u16))| async move {
-            sleep(HEAD_START * turn).await;
+    /// Tries another host first from now on. A deposed primary may accept connections, but complete no commit.
+    pub(crate) fn avoid(&self, host: usize) {
+        self.first.store(host + 1, Ordering::Relaxed);
+    }
+
+    /// Returns a connection, and the number of its host.
+    pub(crate) async fn connect(&self) -> Result<(Connected, usize), DatabaseError> {
+        let (deadline, first) = (Instant::now() + self.within, self.first.load(Ordering::Relaxed));
+        let attempt = |turn: usize| async move {
+            if turn > 0 {
+                sleep(HEAD_START * turn as u32).await;
+            }
+            let host = (first + turn) % self.hosts.len();
             let timed_out = DatabaseError::Unavailable(format!("timed out after {:?}", self.within));
-            (address(&host), timeout_at(deadline, self.connect_to(host)).await.unwrap_or(Err(timed_out)))
+            (host, timeout_at(deadline, self.connect_to(self.hosts[host].clone())).await.unwrap_or(Err(timed_out)))
         };
-        let mut attempts: FuturesUnordered<_> = (0..).zip(self.hosts.clone()).map(attempt).collect();
-        let (mut reasons, mut is_setup) = (Vec::new(), false);
-        while let Some((address, outcome)) = attempts.next().await {
-            let Err(error) = outcome else { return outcome };
-            is_setup |= matches!(error, DatabaseError::Setup(_));
-            reasons.push(format!("{address}: {error}"));
+        let mut attempts: FuturesUnordered<_> = (0..self.hosts.len()).map(attempt).collect();
+        let (mut reasons, mut is_setup) = (Vec::new(), true);
+        while let Some((host, outcome)) = attempts.next().await {
+            match outcome {
+                Ok(connected) => {
+                    self.first.store(host, Ordering::Relaxed);
+                    return Ok((connected, host));
+                }
+                Err(error) => {
+                    is_setup &= matches!(error, DatabaseError::Setup(_));
+                    reasons.push(format!("{}: {error}", address(&self.hosts[host])));
+                }
+            }
         }
         let why = format!("cannot connect to the database at {}", reasons.join("; at "));
         Err(if is_setup { DatabaseError::Setup(why) } else { DatabaseError::Unavailable(why) })
     }
 
+    /// Tries all addresses of a host at once.
     async fn connect_to(&self, (host, port): (String, u16)) -> Result<Connected, DatabaseError> {
-        let target = self.clone();
-        let prepared = tokio::task::spawn_blocking(move || target.prepare(&host, port)).await;
+        let (target, name) = (self.clone(), host.clone());
+        let prepared = tokio::task::spawn_blocking(move || target.prepare(&name, port)).await;
         let (config, tls) = prepared.map_err(|error| DatabaseError::Unavailable(error.to_string()))??;
-        let (client, connection) =
-            config.connect(tls.clone()).await.map_err(|error| DatabaseError::of_connect(&error))?;
+        let mut configs = Vec::new();
+        if !host.starts_with('/') {
+            let addresses = tokio::net::lookup_host((host, port))
+                .await
+                .map_err(|error| DatabaseError::Unavailable(error.to_string()))?;
+            configs.extend(addresses.map(|address| config.clone().hostaddr(address.ip()).clone()));
+        }
+        if configs.is_empty() {
+            configs.push(config);
+        }
+        let attempts: Vec<_> = configs.iter().map(|config| Box::pin(config.connect(tls.clone()))).collect();
+        let ((client, connection), _) = select_ok(attempts).await.map_err(|error| DatabaseError::of_connect(&error))?;
         Ok((client, connection, tls))
     }
 
@@ -90,8 +123,6 @@ impl Target {
     fn prepare(&self, host: &str, port: u16) -> Result<(Config, MakeRustlsConnect), DatabaseError> {
         let mut config = self.options.config()?;
         config.host(host).port(port).target_session_attrs(TargetSessionAttrs::ReadWrite);
-        // It applies to each address of the host.
-        config.connect_timeout(self.within / 2);
         config.ssl_mode(if host.starts_with('/') { SslMode::Disable } else { tls::mode(&self.options)? });
         if let Some(password) = password::find(self.password_file.as_deref(), &self.options, host, port)? {
             config.password(password);

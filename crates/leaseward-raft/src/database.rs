@@ -43,14 +43,14 @@ use crate::types::{BatchReplies, Metrics};
 /// The longest interval between two beats, whatever the timing profile: renewals wait for the next one.
 const BEAT_MAX: Duration = Duration::from_millis(250);
 
-/// Allows for the statements of a takeover and for a holder's retry, after an outage.
-const RESUME_MARGIN: Duration = Duration::from_millis(300);
+/// Allows for a new connection, the statements of a takeover and for a holder's retry, after an outage.
+const RESUME_MARGIN: Duration = Duration::from_millis(500);
 
 fn beat(timing: Timing) -> Duration {
     timing.heartbeat.min(BEAT_MAX)
 }
 
-/// The timeout of a statement. It ends the leader's term, and the next term starts every deadline anew (rule R6).
+/// The timeout of a statement. It ends the leader's term, and no session expires until the next one (rule R6).
 pub(crate) fn patience(timing: Timing) -> Duration {
     timing.election_max.max(DISK_WAIT_MIN)
 }

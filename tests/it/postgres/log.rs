@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use leaseward::{Cluster, LeaseRequest};
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
+use leaseward_raft::{Database, Replica, Settings, Start, StartOptions};
 use leaseward_state::Command;
 use leaseward_tests::postgres::{PASSWORD, Postgres};
 use leaseward_tests::{Lab, PATIENCE, Plan, eventually, free_port};
@@ -77,6 +78,7 @@ async fn a_cluster_works_through_pgbouncer_in_transaction_mode() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tables_stay_bounded_and_a_node_that_was_away_leads_from_the_snapshot() {
     let Some(postgres) = Postgres::new().await else { return };
+    postgres.sql("ALTER ROLE app SET default_transaction_isolation = serializable").await;
     let voter_settings = "[storage]\nsnapshot_after_bytes = 1048576";
     let mut lab = Lab::start(Plan { voter_settings, ..pair(postgres.leasing()) }).await;
     lab.kill_voter(1);
@@ -115,4 +117,24 @@ async fn renewals_add_no_writes() {
     let writes = number(&postgres, "beat FROM leaseward.head").await - before;
     assert!(u128::from(writes) <= began.elapsed().as_millis() / 100 + 5, "{writes} writes in {:?}", began.elapsed());
     lease.check().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_of_a_running_node_is_quarantined() {
+    let Some(postgres) = Postgres::new().await else { return };
+    let lab = Lab::start(pair(postgres.leasing())).await;
+    let (copy, nowhere) = (lab.dir().join("copy"), ([127, 0, 0, 1], free_port()).into());
+    // The follower connects to the leader for this.
+    lab.client_of(1).write(Command::OpenSession { name: "a".into(), ttl_ms: 60_000 }).await.unwrap();
+    fs::create_dir(&copy).unwrap();
+    for file in ["VERSION", "identity"] {
+        fs::copy(lab.voter_data(1).join(file), copy.join(file)).unwrap();
+    }
+    let mut options = StartOptions::default();
+    options.database = Some(Database::new(&postgres.url()).unwrap());
+    let start = Start::Join { addresses: vec![lab.peer(0).to_string()], replace: false };
+    let copy = Replica::start_with(Settings::new("n2", copy, nowhere), start, options).await.unwrap();
+    let why = tokio::time::timeout(PATIENCE, copy.ready_or_kept_out()).await.unwrap().unwrap_err();
+    assert!(why.contains("copied data directory"), "{why}");
+    copy.stop().await;
 }

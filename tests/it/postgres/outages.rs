@@ -70,20 +70,35 @@ async fn a_frozen_database_neither_renews_nor_expires_a_session() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_survive_the_promotion_of_a_synchronous_standby() {
-    let Some(mut primary) = Postgres::new().await else { return };
+    let Some(primary) = Postgres::new().await else { return };
     let mut standby = primary.copy(true);
     standby.start().await;
     primary.configure("synchronous_standby_names = '*'");
     primary.sql("SELECT pg_reload_conf()").await;
     eventually("it is synchronous", async || primary.sql("SELECT sync_state FROM pg_stat_replication").await == "sync")
         .await;
-    let leasing = primary.leasing().replace('@', &format!("@127.0.0.1:{},", standby.port));
+    let leasing = primary.leasing().replace("/postgres", &format!(",127.0.0.1:{}/postgres", standby.port));
     let lab = Lab::start(pair(leasing + "lossless_failover = true")).await;
     let held = request(&lab, "held").acquire().await.unwrap();
 
-    primary.kill();
+    // The old primary stays up, but can no longer commit.
     assert_eq!(standby.sql("SELECT pg_promote()").await, "t");
     assert!(request(&lab, "next").acquire().await.unwrap().token() > held.token());
     assert!(request(&lab, "held").try_acquire().await.unwrap().is_none());
     held.check().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recurring_errors_do_not_postpone_an_expiry_forever() {
+    let Some(postgres) = Postgres::new().await else { return };
+    let lab = Lab::start(Plan { voters: 1, ..pair(postgres.leasing()) }).await;
+    let (began, open) = (boot_ns(), Command::OpenSession { name: "dead".into(), ttl_ms: 5_000 });
+    let Reply::Session(session) = lab.client().write(open).await.unwrap() else { panic!("no session") };
+    eventually("the session expires", async || {
+        postgres.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'").await;
+        sleep(Duration::from_secs(4)).await;
+        matches!(lab.call(reqwest::Method::GET, &format!("/v1/sessions/{session}"), None).await, Some((404 | 410, _)))
+    })
+    .await;
+    assert!(boot_ns() - began > 5_000_000_000);
 }

@@ -14,7 +14,7 @@
 //! `leaseward-state` defines what a session holds, and what happens when it ends.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use leaseward_state::propose::Propose;
@@ -67,6 +67,8 @@ struct Shared {
     reign: watch::Receiver<Option<Term>>,
     table: Mutex<Table>,
     changed: Notify,
+    /// See [`Sessions::resume_after_own_term`].
+    resume_slack: OnceLock<Duration>,
     /// How often somebody asked for the table.
     #[cfg(test)]
     asked: std::sync::atomic::AtomicU64,
@@ -132,11 +134,19 @@ impl Sessions {
             reign,
             table,
             changed,
+            resume_slack: OnceLock::new(),
             #[cfg(test)]
             asked: Default::default(),
         });
         tokio::spawn(keep_time(Arc::clone(&shared), propose));
         Self { shared }
+    }
+
+    /// Keeps the deadlines when this node leads two successive terms, extended by the interruption and by `slack`, the
+    /// time that it can take to notice one. Otherwise recurring errors would postpone every expiry forever. Only for a
+    /// log that has one leader per term, so that no other node can have renewed a session in between.
+    pub(crate) fn resume_after_own_term(&self, slack: Duration) {
+        self.shared.resume_slack.set(slack).ok();
     }
 
     /// Renews sessions. Returns the answers in the order of the renewals, or `None` if this node does not lead or
@@ -265,6 +275,14 @@ impl Table {
         *self = Self { term, began: Some(now), earlier, ..Self::default() };
     }
 
+    /// Takes over the deadlines of `before`, if that is the term just before this one.
+    fn resume(&mut self, before: Self, gap: Duration) {
+        if before.term.map(|term| Term(term.0 + 1)) == self.term {
+            (self.sessions, self.delays, self.seen) = (before.sessions, before.delays, before.seen);
+            self.shift(gap);
+        }
+    }
+
     /// Brings the timers up to the state. New ones are set after the state was seen, so after the entry was applied.
     fn follow(&mut self, state: &Arc<State>, now: Reading) {
         let changes = self.seen.timed_changes(state);
@@ -365,6 +383,8 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
     let mut published = shared.published.clone();
     let mut reign = shared.reign.clone();
     let mut awake = shared.clock.now();
+    // The table of the last term that this node led, and when it last ran.
+    let (mut ended, mut led_at) = (None, awake);
     loop {
         let term = *reign.borrow_and_update();
         let (state, began) = {
@@ -381,7 +401,13 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                     Some(InheritedRenewals { words, upto })
                 });
                 let heard = earlier.as_ref().map(|earlier| now.since(earlier.words.newest()));
+                if let Some(slack) = shared.resume_slack.get().filter(|_| table.term.is_some()) {
+                    ended = Some((std::mem::take(&mut *table), *slack));
+                }
                 table.begin_reign(term, earlier, now);
+                if let Some((before, slack)) = ended.take_if(|_| term.is_some()) {
+                    table.resume(before, now.since(led_at) + slack);
+                }
                 // Nothing was to be heard before.
                 awake = now;
                 if let Some(term) = term {
@@ -399,6 +425,7 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                     table.shift(gap);
                 }
                 table.follow(&state, now);
+                led_at = now;
             }
             awake = now;
             let (sessions, delays) = if term.is_some() { table.take_due(now) } else { Default::default() };

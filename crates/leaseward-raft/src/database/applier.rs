@@ -139,6 +139,10 @@ impl Applier {
         });
     }
 
+    pub(super) async fn is_open(&self) -> bool {
+        self.machine.lock().await.is_some()
+    }
+
     pub(super) async fn close(&self) {
         self.machine.lock().await.take();
     }

@@ -71,10 +71,10 @@ async fn object(log: &DatabaseLog, tables: &mut Tables, objection: Objection) {
     };
     match objection {
         Objection::Evident(why) => stop(&why),
-        Objection::Witnessed(cluster, why) => {
+        Objection::Witnessed(head, why) => {
             stop(&why);
             // After a failure, the next poll finds the same.
-            tables.halt(cluster, &why).await.ok();
+            tables.halt_as_seen(&head, &why).await.ok();
         }
         Objection::Recovered => (log.node.settings.fatal)("the cluster was recovered; restart this node to rejoin it"),
         Objection::Newer(version) => log.health.stop(
@@ -145,9 +145,9 @@ pub(super) async fn catch_up(log: &DatabaseLog, tables: &mut Tables, durable: u6
     } else if let wanted @ 1.. = head.confirmed_index.max(durable).saturating_sub(from) {
         let entries = poll.entries.iter().take(wanted as usize).map(|bytes| decode(bytes));
         log.applier.apply(applied, entries.collect::<Result<_, _>>()?).await;
-        if log.applier.index() == from {
+        if log.applier.index() == from && log.applier.is_open().await {
             let why = format!("the database has lost the committed log entry {}", from + 1);
-            return Err(Fault::Objection(Objection::Witnessed(cluster, why)));
+            return Err(Fault::Objection(Objection::Witnessed(Box::new(head), why)));
         }
     }
     log.health.verified(database, &head);

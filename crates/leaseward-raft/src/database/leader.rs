@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leaseward_postgres::{DatabaseError, Reign, Tables};
+use leaseward_postgres::{DatabaseError, Head, Reign, Tables};
 use leaseward_state::Term;
 use leaseward_state::propose::NotCommitted;
 use openraft::{ChangeMembers, ServerState};
@@ -36,6 +36,9 @@ pub(crate) enum Write {
 
 pub(super) enum Job {
     Confirm(Waiter),
+    /// Points `head` at a stored snapshot, with its index and pieces. On another connection, that would conflict with the
+    /// beat under a stricter isolation level.
+    Snapshot(Head, u64, u64),
     Write(Write, oneshot::Sender<Result<(u64, BatchReplies), NotCommitted>>),
 }
 
@@ -97,6 +100,9 @@ impl Leader<'_> {
                         Ok(payload) => write = Some((payload, done)),
                         Err(why) => drop(done.send(Err(NotCommitted::Overloaded(why)))),
                     },
+                    Some(Job::Snapshot(seen, index, pieces)) => {
+                        self.tables.switch_snapshot(&seen, index, pieces).await?
+                    }
                     None => break,
                 }
             }

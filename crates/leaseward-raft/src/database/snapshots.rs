@@ -12,6 +12,8 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use super::DatabaseLog;
+use super::leader::Job;
+use crate::consensus::state_machine::Published;
 use crate::runtime::background;
 use crate::storage::snapshot::Snapshots;
 use crate::storage::store::AppliedTo;
@@ -75,6 +77,8 @@ pub(super) async fn install(log: &DatabaseLog, head: &Head) -> Result<(), Databa
 pub(super) async fn compact(log: Arc<DatabaseLog>, reign: Reign, began: u64) {
     let mut tables = Tables::new(log.node.database.clone(), BULK_WITHIN);
     let (mut purged, mut has_failed) = (None, false);
+    // A retry stores the same snapshot, so failed uploads do not pile up.
+    let mut pending = None;
     loop {
         sleep(CHECK_EACH).await;
         let round = async {
@@ -88,12 +92,15 @@ pub(super) async fn compact(log: Arc<DatabaseLog>, reign: Reign, began: u64) {
             log.health.verified(&log.node.database, &head);
             if purged != Some(head.snapshot_index) {
                 tables.purge(reign, began).await?;
-                purged = Some(head.snapshot_index);
+                (purged, pending) = (Some(head.snapshot_index), None);
             }
             // Writing a large state must not cost more than the log does.
             let half = head.snapshot_pieces.saturating_sub(1) * PIECE_BYTES as u64 / 2;
-            if head.log_bytes > log.node.settings.snapshot_after_bytes.max(half) {
-                snapshot(&log, &mut tables, &head).await?;
+            if log.applier.index() > head.snapshot_index
+                && head.log_bytes > log.node.settings.snapshot_after_bytes.max(half)
+            {
+                let now = pending.get_or_insert_with(|| log.node.published.borrow().clone()).clone();
+                snapshot(&log, &mut tables, head, now).await?;
             }
             Ok(())
         };
@@ -105,11 +112,10 @@ pub(super) async fn compact(log: Arc<DatabaseLog>, reign: Reign, began: u64) {
     }
 }
 
-async fn snapshot(log: &DatabaseLog, tables: &mut Tables, head: &Head) -> Result<(), DatabaseError> {
-    let now = log.node.published.borrow().clone();
-    let Some(at) = now.applied.position.filter(|at| at.index > head.snapshot_index) else { return Ok(()) };
+async fn snapshot(log: &DatabaseLog, tables: &mut Tables, head: Head, now: Published) -> Result<(), DatabaseError> {
+    let Some(at) = now.applied.position else { return Ok(()) };
     let pieces = upload(tables, &log.node.snapshots, now.state, now.applied).await?;
-    tables.switch_snapshot(head, at.index, pieces).await?;
+    log.submit(Job::Snapshot(head, at.index, pieces));
     log.metrics.send_modify(|metrics| metrics.snapshot = Some(at.into()));
     info!(index = at.index, pieces, "wrote a snapshot to the database");
     Ok(())

@@ -1,6 +1,6 @@
 //! Decides whether the tables still hold every commit of this cluster (rule R7). Pure.
 
-use leaseward_postgres::{Poll, Position, SCHEMA_VERSION};
+use leaseward_postgres::{Head, Poll, Position, SCHEMA_VERSION};
 
 use crate::storage::cluster_id::{ClusterId, ClusterRelation};
 use crate::stored::LogPosition;
@@ -10,8 +10,8 @@ use crate::stored::LogPosition;
 pub(super) enum Objection {
     /// Commits may be lost, and every node can see that.
     Evident(String),
-    /// Commits are lost, and only this node may know. It must halt the cluster with this ID.
-    Witnessed(u128, String),
+    /// Commits are lost, and only this node may know. It must halt the cluster of this row.
+    Witnessed(Box<Head>, String),
     /// The tables hold a later generation of the cluster.
     Recovered,
     /// The tables have this later schema version.
@@ -30,7 +30,7 @@ pub(super) fn verify(
         return evident("the cluster's tables are missing or empty: they were reset, or this is another database");
     };
     let head = &poll.head;
-    let witnessed = |why: String| Err(Objection::Witnessed(head.reign.cluster, why));
+    let witnessed = |why: String| Err(Objection::Witnessed(Box::new(head.clone()), why));
     let (own, found) = (ClusterId::of(cluster), ClusterId::of(head.reign.cluster));
     if head.version > SCHEMA_VERSION {
         return Err(Objection::Newer(head.version));
@@ -112,7 +112,7 @@ mod tests {
         let meeting = |cluster| objection(false, |poll| poll.head.reign.cluster = cluster);
         assert_eq!(meeting(generation(2, 0)), Some(Objection::Recovered));
         for rival in [generation(0, 0), generation(1, 5)] {
-            assert!(matches!(meeting(rival), Some(Objection::Witnessed(cluster, _)) if cluster == rival));
+            assert!(matches!(meeting(rival), Some(Objection::Witnessed(head, _)) if head.reign.cluster == rival));
         }
         assert!(matches!(meeting(9 << 64), Some(Objection::Evident(_))));
     }

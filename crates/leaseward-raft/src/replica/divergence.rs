@@ -14,6 +14,7 @@ use leaseward_state::feature::STATE_DIGESTS;
 use tokio::time::sleep;
 use tracing::{error, info};
 
+use crate::consensus::confirm::is_quorum;
 use crate::limits::{COMPARE_DIGESTS_EACH, DISPUTES_MAX};
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::replica::divergence::marker::{Divergence, MARKER};
@@ -23,7 +24,7 @@ use crate::replica::shared::Shared;
 use crate::rules::{Rule, broken};
 use crate::runtime::background;
 use crate::storage::identity::write_durably;
-use crate::stored::{LogPosition, Vote};
+use crate::stored::{LogPosition, Membership, Vote};
 use crate::types::NodeId;
 
 fn is_final(divergence: &Option<Divergence>) -> bool {
@@ -41,9 +42,9 @@ enum Verdict {
     Unknown,
 }
 
-fn judge(is_agreed: impl Fn(&BTreeSet<NodeId>) -> bool, own: u64, digests: &BTreeMap<NodeId, u64>) -> Verdict {
+fn judge(membership: &Membership, own: u64, digests: &BTreeMap<NodeId, u64>) -> Verdict {
     let holders = |digest: u64| digests.iter().filter(|(_, has)| **has == digest).map(|(id, _)| *id).collect();
-    match digests.values().find(|digest| is_agreed(&holders(**digest))) {
+    match digests.values().find(|digest| is_quorum(membership, &holders(**digest))) {
         Some(agreed) if *agreed == own => Verdict::Confirmed,
         Some(_) => Verdict::Outvoted,
         None => digests.iter().find(|(_, has)| **has != own).map_or(Verdict::Unknown, |(id, _)| Verdict::Disputed(*id)),
@@ -113,16 +114,13 @@ impl Shared {
         let voters: BTreeSet<_> = membership.voters.iter().flatten().collect();
         let others = membership.nodes.iter().filter(|(id, _)| **id != me && voters.contains(id));
         let calls = others.map(|(id, node)| async move {
-            (*id, self.links.call(*id, &node.peer_address, Purpose::Control, ask, SAY_WITHIN).await)
-        });
-        let (mut digests, mut silent) = (BTreeMap::from([(me, own)]), BTreeSet::new());
-        for (id, response) in join_all(calls).await {
-            match response {
-                Ok(RpcResponse::Digest(digest)) => digests.extend(digest.map(|digest| (id, digest))),
-                _ => _ = silent.insert(id),
+            match self.links.call(*id, &node.peer_address, Purpose::Control, ask, SAY_WITHIN).await {
+                Ok(RpcResponse::Digest(Some(digest))) => Some((*id, digest)),
+                _ => None,
             }
-        }
-        judge(|yes| self.core.get().is_some_and(|core| core.log.is_agreed(&membership, yes, &silent)), own, &digests)
+        });
+        let digests = join_all(calls).await.into_iter().flatten().chain([(me, own)]).collect();
+        judge(&membership, own, &digests)
     }
 
     /// Halts the node if the current leader's log, of which these are ascending positions, lacks a committed entry.
@@ -167,15 +165,11 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::consensus::confirm::is_quorum;
-    use crate::stored::Membership;
 
     #[test]
     fn only_a_quorum_decides_which_digest_is_right() {
         let membership = Membership { voters: vec![BTreeSet::from([1, 2, 3])], ..Membership::default() };
-        let verdict = |digests: &[u64]| {
-            judge(|yes| is_quorum(&membership, yes), digests[0], &(1..).zip(digests.iter().copied()).collect())
-        };
+        let verdict = |digests: &[u64]| judge(&membership, digests[0], &(1..).zip(digests.iter().copied()).collect());
         assert_eq!(verdict(&[7]), Verdict::Unknown);
         assert_eq!(verdict(&[7, 8, 7]), Verdict::Confirmed);
         assert_eq!(verdict(&[7, 8, 8]), Verdict::Outvoted);

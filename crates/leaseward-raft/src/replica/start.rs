@@ -232,6 +232,9 @@ impl Shared {
         let internal = Replica { shared: Arc::clone(&self) }.internal();
         let (published, reigns) = (self.published.clone(), reign.clone());
         let sessions = Sessions::start(Box::new(clock), confirmer.clone(), ballots, published, reigns, internal);
+        if self.database.is_some() {
+            sessions.resume_after_own_term(crate::database::patience(self.settings.timing));
+        }
         if bootstrap {
             self.spawn(Self::begins(Arc::downgrade(&self), reign.clone()));
         }

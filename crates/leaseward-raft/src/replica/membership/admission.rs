@@ -87,10 +87,11 @@ impl Shared {
             this.quarantine(why);
             return false;
         }
-        // With a database, no commit depends on this node's disk.
-        if broken(Rule::Recall) || node.upgrade().is_some_and(|this| this.database.is_some()) {
+        if broken(Rule::Recall) {
             return true;
         }
+        // With a database, no commit depends on this node's disk. One round then shows whether it is a running node's copy.
+        let holds_log = node.upgrade().is_none_or(|this| this.database.is_none());
         let Some((me, timing)) = node.upgrade().map(|shared| (shared.identity.node, shared.settings.timing)) else {
             return false;
         };
@@ -99,7 +100,7 @@ impl Shared {
             true => (false, join),
             false => (own.voters.iter().flatten().all(|id| *id == me), &[][..]),
         };
-        if own.voters.is_empty() && join.is_empty() {
+        if holds_log && own.voters.is_empty() && join.is_empty() {
             let why = format!(
                 "node {me} has lost its log, and `cluster.join` lists no peer that could report which entries \
                      it acknowledged"
@@ -144,7 +145,9 @@ impl Shared {
                         hearing.answered.insert(id);
                         unclear.remove(&id);
                     }
-                    Err(CallError::Refused { code, why }) if code == Code::Quarantined || this.is_over(&code, &why) => {
+                    Err(CallError::Refused { code, why })
+                        if code == Code::Quarantined || holds_log && this.is_over(&code, &why) =>
+                    {
                         this.quarantine(why);
                         return false;
                     }
@@ -157,7 +160,7 @@ impl Shared {
             unclear.retain(|_, said| said.elapsed() < SILENT_MAX);
             // Whom it has only just heard of may be the one who remembers.
             let are_all_asked = hearing.missed(false).keys().all(|id| asked.contains(id));
-            if hearing.is_enough() && are_all_asked && unclear.is_empty() {
+            if (!holds_log || hearing.is_enough()) && are_all_asked && unclear.is_empty() {
                 return true;
             }
             if begun.elapsed() >= RECALL_MISSED_AFTER && !std::mem::replace(&mut said, true) {
