@@ -44,3 +44,11 @@ CREATE TABLE IF NOT EXISTS "leaseward".snapshot (
     bytes     bytea  NOT NULL,
     PRIMARY KEY (cluster, log_index, piece)
 );
+
+-- Config content. A blob is named by its hash, so it stays valid across a recovery.
+CREATE TABLE IF NOT EXISTS "leaseward".blob (
+    digest bytea PRIMARY KEY CHECK (length(digest) = 32),
+    -- The transaction in which a leader found the blob unused. A publish that needs the blob clears this.
+    mark   bigint,
+    frame  bytea NOT NULL
+);

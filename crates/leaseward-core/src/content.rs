@@ -3,6 +3,7 @@
 //! Invariant: for every blob of a committed manifest, a quorum of voters durably holds either the blob or the means to
 //! rebuild it: the log entry with the version's delta, and the base version's blobs. Published content therefore
 //! travels in its log entry or reaches a quorum first. This is checked again before the commit, for every entry point.
+//! With a leasing database, a table takes the place of the quorum: see `home`.
 
 mod catch_up;
 mod delta_commit;
@@ -10,12 +11,14 @@ mod deltas;
 mod disk_full;
 mod forward;
 mod gc_pins;
+mod home;
 mod in_flight;
 mod publication;
 mod quorum;
 mod read_through;
 mod ready;
 mod recent;
+pub(crate) mod shared;
 mod timeouts;
 
 use std::collections::BTreeSet;
@@ -41,6 +44,7 @@ use self::deltas::Deltas;
 use self::disk_full::DiskFullBackoff;
 use self::forward::Backlogs;
 use self::gc_pins::GcPins;
+use self::home::Home;
 use self::publication::Prepared;
 use self::quorum::OutgoingTransfers;
 use self::recent::ManifestCache;
@@ -201,6 +205,7 @@ enum FetchScope {
 #[derive(Clone)]
 pub struct QuorumContent {
     replica: Replica,
+    home: Home,
     store: Arc<BlobStore>,
     promises: Arc<GcPins>,
     /// For how long content that no version names stays.
@@ -230,6 +235,7 @@ impl QuorumContent {
     pub fn new(replica: Replica, store: Arc<BlobStore>) -> Self {
         Self {
             arrivals: Arrivals::new(Arc::clone(&store)).and_log(replica.published()),
+            home: Home::of(&replica),
             replica,
             store,
             promises: Arc::default(),
@@ -289,11 +295,7 @@ impl QuorumContent {
         &self,
         work: impl FnOnce(&BlobStore) -> leaseward_sync::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let store = Arc::clone(&self.store);
-        match spawn_blocking(move || work(&store)).await {
-            Ok(done) => done.map_err(failed),
-            Err(error) => Err(Error::Failed { code: Code::CorruptData.into(), why: error.to_string() }),
-        }
+        with_store(&self.store, work).await
     }
 
     /// Returns the digests that this voter lacks, and pins the others against garbage collection, for an hour by
@@ -416,6 +418,7 @@ impl QuorumContent {
             return Ok(digests);
         }
         self.promises.keep(&digests);
+        let digests = self.fetch_shared(digests).await?;
         let (others, rest) = (self.others(), self.others_who_do_not_vote());
         let mut running = JoinSet::new();
         let mut waiting: Vec<Vec<Digest>> = digests.chunks(FRAMES_ASKED_MAX / 8).map(<[_]>::to_vec).collect();
@@ -442,6 +445,17 @@ impl QuorumContent {
                 }
             }
         }
+    }
+
+    /// Fetches the blobs that need no peer, and returns the others.
+    async fn fetch_shared(&self, mut digests: Vec<Digest>) -> Result<Vec<Digest>> {
+        let (mut left, mut fetched) = (digests.as_slice(), DigestSet::default());
+        while let Some(frames) = self.shared_frames(&mut left).await {
+            fetched.extend(frames.iter().map(|(digest, _)| *digest));
+            self.with(move |store| store.put_checked(&frames)).await?;
+        }
+        digests.retain(|digest| !fetched.contains(digest));
+        Ok(digests)
     }
 
     /// As [`QuorumContent::fetch`]; what another voter is giving this one is waited for instead.
@@ -514,6 +528,21 @@ impl QuorumContent {
         let me = self.replica.node();
         let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().filter(|id| *id != me).collect();
         voters.into_iter().collect()
+    }
+}
+
+async fn with_store<T: Send + 'static>(
+    store: &Arc<BlobStore>,
+    work: impl FnOnce(&BlobStore) -> leaseward_sync::Result<T> + Send + 'static,
+) -> Result<T> {
+    let store = Arc::clone(store);
+    blocking(move || work(&store)).await
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> leaseward_sync::Result<T> + Send + 'static) -> Result<T> {
+    match spawn_blocking(work).await {
+        Ok(done) => done.map_err(failed),
+        Err(error) => Err(Error::Failed { code: Code::CorruptData.into(), why: error.to_string() }),
     }
 }
 

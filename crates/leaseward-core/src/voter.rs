@@ -29,6 +29,8 @@ use tokio::task::JoinSet;
 use tracing::warn;
 
 use crate::content::QuorumContent;
+#[doc(hidden)]
+pub use crate::content::shared::{download_all, upload_all};
 use crate::error::{Error, Result};
 use crate::limits::PROMISED_FOR;
 
@@ -88,6 +90,7 @@ impl Voter {
             replica.serve_blobs(Arc::new(content.local()));
             let mut tasks = JoinSet::new();
             tasks.spawn(content.clone().catch_up());
+            tasks.spawn(content.clone().maintain_home());
             tasks.spawn(audit_log::run(replica.published(), settings_data));
             tasks.spawn(run_master(replica.clone(), content, fences));
             Ok(Self { replica, content: shared, _tasks: tasks })

@@ -8,6 +8,7 @@
 //! - A write that returns `Ok` is durable, also on the synchronous standbys. After an error its outcome is unknown.
 //! - No statement reads the database's clock.
 
+mod blobs;
 mod database;
 mod error;
 mod head;

@@ -131,7 +131,7 @@ impl QuorumContent {
     /// Makes or fetches what kept versions name. Returns whether everything is here; it may not be durable yet.
     async fn complete(&self, state: &State, seen: &mut VersionKeys) -> bool {
         let mut complete = true;
-        let (mut kept, mut givers) = (VersionKeys::new(), self.others());
+        let (mut kept, mut givers) = (VersionKeys::new(), self.durable_peers());
         for (name, set) in state.sets() {
             // Ascending, so that what a delta builds on is here before it.
             for version in set.versions.values() {
@@ -306,7 +306,7 @@ impl QuorumContent {
     }
 }
 
-fn manifests(state: &State) -> BTreeSet<Digest> {
+pub(super) fn manifests(state: &State) -> BTreeSet<Digest> {
     state.sets().flat_map(|(_, set)| set.versions.values().map(|version| version.manifest)).collect()
 }
 

@@ -90,7 +90,7 @@ impl QuorumContent {
     }
 
     /// Asks voters up to which revision they hold all content, until a quorum holds it up to this one. What is known is not asked.
-    async fn is_held(&self, needed: Revision) -> bool {
+    pub(super) async fn quorum_holds(&self, needed: Revision) -> bool {
         let own = self.replica.status();
         if needed <= self.held.by(&own.membership) {
             return true;

@@ -64,7 +64,7 @@ impl QuorumContent {
     /// Starts sending locally stored blobs to the other voters in the background. Blobs that do not arrive are sent
     /// before the commit. Use it for new content only: edits are cheaper as a delta.
     pub fn forward(&self, digests: &[Digest]) {
-        for id in self.others() {
+        for id in self.durable_peers() {
             let mut all = self.backlogs.all();
             let backlog = all.entry(id).or_insert_with(|| {
                 let sending = Arc::default();

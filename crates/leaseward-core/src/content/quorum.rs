@@ -90,22 +90,18 @@ impl OutgoingTransfers {
 
 impl QuorumContent {
     /// Makes these blobs durable on a quorum that includes this voter. Also waits briefly for the other voters, so that
-    /// they can serve the blobs; slower transfers continue in the background.
+    /// they can serve the blobs; slower transfers continue in the background. With a leasing database, stores them
+    /// there instead.
     ///
     /// # Errors
     /// [`Error::Failed`] with `LW0801` if this voter cannot obtain a blob, or with the store's code.
     /// [`Error::Unavailable`] if too few voters store the blobs.
     pub async fn make_quorum(&self, digests: &[Digest]) -> Result<()> {
-        self.make_quorum_by(None, digests).await
+        self.make_durable(None, digests).await
     }
 
-    /// As [`QuorumContent::make_quorum`]; whoever can make some of them from `change` is given that.
-    pub(super) async fn make_quorum_by(&self, change: Option<Arc<Change>>, digests: &[Digest]) -> Result<()> {
-        let lacking = self.lacking(digests).await;
-        let missing = self.fetch_or_make(lacking).await?;
-        if let Some(first) = missing.first() {
-            return Err(nobody_has(&missing, digests.len(), *first));
-        }
+    /// Replicates local blobs to a quorum. A voter that can build some of them from `change` is sent that.
+    pub(super) async fn store_on_quorum(&self, change: Option<Arc<Change>>, digests: &[Digest]) -> Result<()> {
         let (mut under_way, has_quorum) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
         for id in self.others() {
             let (content, change, digests) = (self.clone(), change.clone(), digests.to_vec());
@@ -142,7 +138,7 @@ impl QuorumContent {
     }
 
     /// Returns whether a quorum of voters confirms that it lacks a blob which this node cannot read.
-    pub(crate) async fn quorum_lacks(&self, digest: Digest) -> bool {
+    pub(super) async fn voters_lack(&self, digest: Digest) -> bool {
         let mut lacking = BTreeSet::from([self.replica.node()]);
         for id in self.others() {
             if matches!(self.ask_for_frames(id, &[digest]).await, Ok(RpcResponse::Frames { frames, .. }) if frames.is_empty())

@@ -23,6 +23,9 @@ impl QuorumContent {
     pub(crate) async fn frames_elsewhere(&self, digests: &[Digest]) -> Result<Frames> {
         let Some(first) = digests.first() else { return Ok(Frames::new()) };
         let asked = &digests[..digests.len().min(FRAMES_ASKED_MAX)];
+        if let Some(frames) = self.shared_frames(&mut &*asked).await {
+            return Ok(frames);
+        }
         for id in self.others().into_iter().chain(self.others_who_do_not_vote()) {
             let Ok(RpcResponse::Frames { mut frames, .. }) = self.ask_for_frames(id, asked).await else {
                 continue;

@@ -70,7 +70,8 @@ impl QuorumContent {
         };
         if let Some(change) = &change {
             if change.fits_entry() {
-                self.fits(next, beside).await?;
+                self.fits(Arc::clone(&next), beside).await?;
+                self.make_inline_durable(&next).await?;
                 let base = base.flatten().map_or(0, |(number, _)| number);
                 return Ok(PreparedVersion {
                     files,
@@ -89,7 +90,7 @@ impl QuorumContent {
         }
         let first: DigestSet = named.iter().copied().collect();
         named.extend(next.chunk_names().into_iter().filter(|name| !first.contains(name)));
-        self.make_quorum_by(change.map(Arc::new), &named).await?;
+        self.make_durable(change.map(Arc::new), &named).await?;
         self.fits(next, beside).await?;
         Ok(PreparedVersion { files, bytes, delta: None })
     }

@@ -9,11 +9,20 @@ use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 
 use crate::net::BytesReceived;
+use crate::replica::Replica;
 use crate::runtime::BoxedFuture;
 use crate::types::NodeId;
 
 /// Blobs in their stored form, each with its name.
 pub type Frames = Vec<(Digest, SharedBytes)>;
+
+impl Replica {
+    /// Returns the database that holds the durable copy of config content, unless the voters do.
+    #[must_use]
+    pub fn content_database(&self) -> Option<&crate::Database> {
+        self.shared.database.as_ref()
+    }
+}
 
 /// A peer that sends blobs to this node.
 #[derive(Debug, Clone)]
