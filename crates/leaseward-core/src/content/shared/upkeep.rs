@@ -26,6 +26,9 @@ use crate::limits::COLLECT_EACH;
 /// How often a node checks whether the table was emptied or set back.
 const PROBE_EACH: Duration = Duration::from_secs(2);
 
+/// The longest wait between audits during an outage, which may have cost the table rows.
+const OUTAGE_BACKOFF_MAX: Duration = Duration::from_secs(30);
+
 /// How many reads of about 1 MiB an audit spends on finding damaged rows.
 const SCRUB_READS: usize = 16;
 
@@ -51,13 +54,14 @@ impl Upkeep {
         let mut backoff = probe;
         loop {
             if let Err(error) = self.audit().await {
+                let is_outage = matches!(error, Error::Unavailable(_) | Error::Unknown);
                 // The log reports outages, and at the first failure this node may still be building its versions.
-                if backoff == probe || matches!(error, Error::Unavailable(_) | Error::Unknown) {
+                if backoff == probe || is_outage {
                     debug!(%error, "cannot check the config content in the database; retrying");
                 } else {
                     warn!(%error, "cannot repair or collect the config content in the database; retrying");
                 }
-                sleep(backoff).await;
+                sleep(if is_outage { backoff.min(OUTAGE_BACKOFF_MAX) } else { backoff }).await;
                 backoff = period.min(backoff * 2);
                 continue;
             }
