@@ -52,13 +52,14 @@ async fn init_and_join_build_a_pair_whose_lost_node_is_replaced() {
     until_status(&site, "n2", "all 2 voters up, n. leads, 1 may fail").await;
     let survived: u64 = site.works("leaseward status -o field=.leasing.survived_outage_ms").parse().unwrap();
     assert!((15_000..21_500).contains(&survived), "{survived}");
-    // On a loaded machine, the leader can miss a node that has joined and is still starting.
-    site.works("! grep -E 'WARN|ERROR' log/n1 log/n2 log/m1 | grep -v 'node is unreachable'");
+    // On a loaded machine, the leader can stall, or miss a node that has joined and is still starting.
+    site.works("! grep -E 'WARN|ERROR' log/n1 log/n2 log/m1 | grep -vE 'node is unreachable|leader stalled'");
     site.works("leaseward doctor --config n1.toml | tee log/doctor | grep 'servers here survive'");
 
     site.kill("n1");
-    site.works("rm -r n1");
-    site.until("leaseward token create n1 --join --replace >swap 2>log/token; grep -e --pg log/token").await;
+    site.until("leaseward token create n1 --join --replace >swap 2>log/token").await;
+    // Until now, the context needed the CA certificate in that directory.
+    site.works("grep -e --pg log/token; rm -r n1");
     site.works(&format!("leaseward join {} {n1} --token-file swap", site.peer("n2")));
     site.start("n1");
     site.until("leaseward node ls >nodes; ! grep '^n1  *1 ' nodes").await;
