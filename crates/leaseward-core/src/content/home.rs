@@ -77,6 +77,10 @@ impl QuorumContent {
     /// Returns the next verified frames that need no peer, and advances `left`. `None` leaves the rest to the peers.
     pub(super) async fn shared_frames(&self, left: &mut &[Digest]) -> Option<Frames> {
         let Home::Table(table) = &self.home else { return None };
+        // Peers respond sooner than a statement times out.
+        if self.replica.leasing().problem.is_some() {
+            return None;
+        }
         let frames = table.read(left).await.inspect_err(|error| debug!(%error, "cannot read blobs from the database"));
         frames.ok().filter(|frames| !frames.is_empty())
     }
