@@ -8,6 +8,8 @@ mod backup;
 mod cert;
 #[path = "args/config.rs"]
 mod config;
+#[path = "args/leasing.rs"]
+mod leasing;
 #[path = "args/local.rs"]
 mod local;
 #[path = "args/machine.rs"]
@@ -37,6 +39,7 @@ pub(crate) use self::agent::AgentArguments;
 pub(crate) use self::backup::BackupCommand;
 pub(crate) use self::cert::{CertCommand, OwnCaArguments};
 pub(crate) use self::config::{ConfigCommand, PublishArguments, PutArguments, RolloutAction};
+pub(crate) use self::leasing::{LeasingBackend, LeasingCommand};
 pub(crate) use self::local::{DevArguments, DoctorArguments, RunArguments};
 pub(crate) use self::machine::{CordonArguments, MachineCommand, MaintenanceCommand, PolicyCommand};
 pub(crate) use self::remote::{RemoteAgent, RemoteCommand, RemoteRun};
@@ -99,8 +102,8 @@ pub(crate) struct Global {
     #[arg(long, global = true, env = "LEASEWARD_YES", value_parser = FalseyValueParser::new())]
     pub(crate) yes: bool,
     /// Show what would be done without changing anything. Rejected by dev, init, join, agent, doctor, machine check, run,
-    /// remote, man --dir, backup restore, node recover, cert export-ca, context add/use/rm, config pull and config key
-    /// --create.
+    /// remote, man --dir, backup restore, node recover, leasing recover/convert, cert export-ca, context add/use/rm,
+    /// config pull and config key --create.
     #[arg(long, global = true)]
     pub(crate) dry_run: bool,
     /// Return once a change is accepted, without waiting for the operation to finish or for members to apply the config
@@ -239,6 +242,9 @@ pub(crate) enum Command {
         after_help = "Examples:\n  leaseward backup create wednesday.lwb\n  leaseward backup verify app.lwb"
     )]
     Backup(BackupCommand),
+    /// Set up and recover a PostgreSQL leasing database, or convert between backends.
+    #[command(subcommand, after_help = "Examples:\n  leaseward leasing ddl\n  leaseward leasing recover")]
+    Leasing(LeasingCommand),
     /// Manage the CA and the machines' TLS certificates.
     #[command(subcommand, after_help = "Examples:\n  leaseward cert ls\n  leaseward cert rotate-ca")]
     Cert(CertCommand),

@@ -10,6 +10,7 @@ pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod lease;
+pub(crate) mod leasing;
 pub(crate) mod machine;
 pub(crate) mod manual;
 pub(crate) mod node;

@@ -6,8 +6,8 @@
 use leaseward_state::Code;
 
 use crate::args::{
-    BackupCommand, CertCommand, Command, ConfigCommand, ContextCommand, MachineCommand, NodeCommand, RemoteAgent,
-    RemoteCommand, RemoteRun, TokenCommand,
+    BackupCommand, CertCommand, Command, ConfigCommand, ContextCommand, LeasingCommand, MachineCommand, NodeCommand,
+    RemoteAgent, RemoteCommand, RemoteRun, TokenCommand,
 };
 use crate::commands::run::OWN_ERROR;
 use crate::output::diagnostic::Diagnostic;
@@ -37,6 +37,8 @@ fn acts(command: &Command) -> Option<&'static str> {
         Command::Remote(RemoteCommand::Agent(RemoteAgent { check: false, .. })) => "remote agent",
         Command::Backup(BackupCommand::Restore { .. }) => "backup restore",
         Command::Node(NodeCommand::Recover { .. }) => "node recover",
+        Command::Leasing(LeasingCommand::Recover { .. }) => "leasing recover",
+        Command::Leasing(LeasingCommand::Convert { .. }) => "leasing convert",
         Command::Context(ContextCommand::Add { .. }) => "context add",
         Command::Context(ContextCommand::Use { .. }) => "context use",
         Command::Context(ContextCommand::Rm { .. }) => "context rm",
@@ -68,6 +70,7 @@ fn acts(command: &Command) -> Option<&'static str> {
             | ConfigCommand::Key { .. }
             | ConfigCommand::Rm { .. },
         )
+        | Command::Leasing(LeasingCommand::Ddl { .. })
         | Command::Status
         | Command::Events(_)
         | Command::Explain { .. }

@@ -133,6 +133,9 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
                 .await
                 .map(ok)
         }
+        Command::Leasing(command) => {
+            commands::leasing::run(&output::printer::Output::parse(&global.output)?, command).await.map(ok)
+        }
         Command::Remote(remote) => commands::remote::run(remote).await.map(ok),
         Command::Run(run) => {
             let target = Target::resolve(&global).map_err(|error| error.exit(125))?;
@@ -175,6 +178,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         | Command::Dev(_)
         | Command::Init(_)
         | Command::Join(_)
+        | Command::Leasing(_)
         | Command::Doctor(_)
         | Command::Man { .. }
         | Command::Remote(_)

@@ -200,7 +200,7 @@ fn shown(contents: &Contents) -> Value {
     })
 }
 
-fn show(output: &Output, object: &Value) -> Result<(), Diagnostic> {
+pub(super) fn show(output: &Output, object: &Value) -> Result<(), Diagnostic> {
     if !matches!(output, Output::Table | Output::Wide) {
         return printer::object(output, object, &[]);
     }

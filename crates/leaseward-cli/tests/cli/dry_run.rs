@@ -24,6 +24,8 @@ const REFUSED: &[&str] = &[
     "man --dir",
     "backup restore",
     "node recover",
+    "leasing recover",
+    "leasing convert",
     "context add",
     "context use",
     "context rm",

@@ -134,7 +134,7 @@ fn every_example_does_what_its_help_says() {
     let mut all: Vec<String> = Vec::new();
     walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
         for line in examples(command) {
-            if !all.contains(&line) && !is_of_setup(&line) && !LAST.contains(&line.as_str()) {
+            if !all.contains(&line) && !is_of_setup(&line) && !needs_database(&line) && !LAST.contains(&line.as_str()) {
                 all.push(line);
             }
         }
@@ -166,6 +166,21 @@ fn every_example_does_what_its_help_says() {
         wrong.extend(failure(&stage, line));
     }
     assert!(wrong.is_empty(), "{} of {} examples:\n{}", wrong.len(), all.len() + LAST.len(), wrong.join("\n"));
+}
+
+fn needs_database(line: &str) -> bool {
+    line.starts_with("leaseward leasing ") && !line.contains(" ddl")
+}
+
+#[test]
+fn the_postgres_tests_run_every_example_that_needs_a_database() {
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/it/postgres/recovery/conversion.rs");
+    let tests = std::fs::read_to_string(file).unwrap();
+    walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
+        for line in examples(command).iter().filter(|line| needs_database(line)) {
+            assert!(tests.contains(&format!("{line:?}")), "{file} lacks: {line}");
+        }
+    });
 }
 
 /// These examples need the default paths and an address of their own.

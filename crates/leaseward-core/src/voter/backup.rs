@@ -2,6 +2,7 @@
 //!
 //! Create a backup with [`crate::QuorumContent::backup`], check it with [`verify`] and restore it with [`restore()`].
 //! After the loss of a majority, [`recover()`] works from a surviving node's data directory instead.
+//! [`OfflineLeasing`] recovers a leasing database, and converts between the backends.
 //!
 //! Invariants:
 //! - A backup holds the state at one revision, every blob that its retained versions reference, and a hash of the whole
@@ -15,6 +16,7 @@
 mod check;
 mod create;
 mod format;
+mod leasing;
 mod marks;
 mod recover;
 pub(super) mod restore;
@@ -23,6 +25,7 @@ mod write;
 pub use check::{Contents, inspect, verify};
 pub use create::Backup;
 pub use format::{BackupError, Head};
+pub use leasing::{KeptState, OfflineLeasing};
 pub use recover::{Recovered, recover};
 pub use restore::{Restored, restore};
 

@@ -1,5 +1,7 @@
 //! Reads or replaces the whole content of the tables, for a node that is not running.
 
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -8,6 +10,7 @@ use leaseward_state::{State, Term};
 
 use super::applier::decode;
 use super::snapshots::{download, upload};
+use super::verify::{Objection, verify};
 use crate::consensus::state_machine::apply_batch;
 use crate::storage::snapshot::Snapshots;
 use crate::storage::store::AppliedTo;
@@ -15,11 +18,45 @@ use crate::stored::{LogPosition, Membership, Payload, StoredMembership};
 use crate::types::Batch;
 
 /// A cluster as of one entry.
+#[derive(Clone)]
 pub(crate) struct Image {
     pub(crate) cluster: u128,
     pub(crate) index: u64,
     pub(crate) state: State,
     pub(crate) membership: Membership,
+}
+
+impl Image {
+    /// Returns the position of the image as the first snapshot of a generation.
+    pub(crate) fn as_start(&self) -> AppliedTo {
+        let position = Some(LogPosition { term: 0, node: 0, index: self.index });
+        AppliedTo { position, membership: StoredMembership { at: position, membership: self.membership.clone() } }
+    }
+}
+
+/// Whether a node could use the tables.
+pub(crate) enum Verdict {
+    Intact,
+    /// Every node can see this fault.
+    Evident(String),
+    /// Other nodes may continue despite this fault, until the tables are halted.
+    Witnessed(String),
+}
+
+/// Checks the tables for a node that has applied the entry `known`.
+pub(crate) async fn check(
+    tables: &mut Tables,
+    cluster: u128,
+    known: Option<LogPosition>,
+    lossless_failover: bool,
+) -> Result<Verdict, DatabaseError> {
+    let poll = tables.poll(known.map_or(0, |at| at.index), None).await?;
+    match verify(poll, cluster, known, lossless_failover) {
+        Ok(_) => Ok(Verdict::Intact),
+        Err(Objection::Evident(why)) => Ok(Verdict::Evident(why)),
+        Err(Objection::Witnessed(_, why)) => Ok(Verdict::Witnessed(why)),
+        Err(_) => Err(DatabaseError::Unavailable("the tables were replaced while they were read".into())),
+    }
 }
 
 /// A directory for the snapshot in transit, apart from the node's own snapshots.
@@ -28,7 +65,10 @@ const SCRATCH: &str = "snapshots/transit";
 fn scratch(data: &Path, cluster: u128) -> Result<Snapshots, DatabaseError> {
     let dir = data.join(SCRATCH);
     std::fs::remove_dir_all(&dir).ok();
-    Snapshots::open(&dir, cluster).map_err(|error| DatabaseError::Setup(format!("{}: {error}", dir.display())))
+    // The state may hold secrets.
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+    made.and_then(|()| Snapshots::open(&dir, cluster))
+        .map_err(|error| DatabaseError::Setup(format!("{}: {error}", dir.display())))
 }
 
 /// Returns the snapshot with as much of the log as follows it without a gap, confirmed or not. Returns `None` if the
@@ -71,9 +111,8 @@ pub(crate) async fn store(
     replaces: Option<u128>,
     data: &Path,
 ) -> Result<bool, DatabaseError> {
-    let Image { cluster, index, state, membership } = image;
-    let position = Some(LogPosition { term: 0, node: 0, index });
-    let applied = AppliedTo { position, membership: StoredMembership { at: position, membership } };
+    let applied = image.as_start();
+    let Image { cluster, index, state, .. } = image;
     let pieces = upload(tables, &scratch(data, cluster)?, Arc::new(state), applied).await;
     std::fs::remove_dir_all(data.join(SCRATCH)).ok();
     tables.install(cluster, index, pieces?, replaces).await

@@ -4,6 +4,8 @@
 //! - A retried proposal keeps its idempotency key, so it is applied once however often the leader changes.
 //! - The leader's internal commands are never forwarded.
 
+mod caps;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -125,6 +127,9 @@ impl Shared {
         }
         if self.disk_full.load(Ordering::Relaxed) {
             return Err(NotCommitted::Overloaded(Code::DiskFull.message("the leader's disk is nearly full")));
+        }
+        if let Some(database) = &self.database {
+            caps::check(&request.command, database).map_err(NotCommitted::Overloaded)?;
         }
         let needs = request.command.feature_level();
         let submit = async {

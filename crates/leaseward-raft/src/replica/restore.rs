@@ -6,6 +6,13 @@
 //! - The result is an ordinary data directory, which needs no special startup.
 //! - A directory that is not empty is never written to.
 //! - The identity is written last, so an interrupted restore cannot be started.
+//!
+//! [`StoppedNode`] starts a new generation in place instead, for a cluster with a leasing database.
+
+mod convert;
+mod peers;
+mod recover;
+mod stopped;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,6 +27,8 @@ use crate::storage::snapshot::{SnapshotError, Snapshots};
 use crate::storage::store::AppliedTo;
 use crate::stored::{LogPosition, Membership, StoredMembership};
 use crate::types::{NodeId, NodeInfo, VotingEligibility};
+
+pub use self::stopped::{StoppedNode, Transition};
 
 /// The node that begins a cluster.
 const FIRST: NodeId = 1;

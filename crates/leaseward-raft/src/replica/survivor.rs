@@ -13,13 +13,15 @@ use openraft::EntryPayload;
 use crate::consensus::leader_contact::LastLeaderAck;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::state_machine::{Published, apply_batch};
+use crate::database::offline::Image;
 use crate::replica::divergence::marker::Divergence;
 use crate::replica::error::StartError;
 use crate::replica::{Replica, open};
 use crate::runtime::background;
 use crate::settings::Settings;
-use crate::storage::identity::DataDir;
+use crate::storage::identity::{DataDir, Identity};
 use crate::storage::snapshot::Snapshots;
+use crate::stored::LogPosition;
 
 /// The data directory of a stopped node. The node cannot start until this is dropped.
 #[derive(Debug)]
@@ -51,25 +53,37 @@ impl Survivor {
         }
         let data = DataDir::open(dir)?;
         let identity = data.identity().ok_or_else(not_a_node)?;
-        let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster).map_err(io)?;
-        let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        let settings =
-            Settings { advertise: String::new(), fatal: Arc::new(|_| ()), ..Settings::new("", dir, nowhere) };
-        let (opened, published, keeper) =
-            open::stores(&settings, &data, identity, &snapshots, LastLeaderAck::default()).await?;
-        let others = opened.membership.nodes.iter().filter(|(id, _)| **id != identity.node);
-        let others = others.map(|(_, node)| node.name.clone()).collect();
-        let applied = published.borrow().clone();
-        let state = replay(applied, opened.log.clone()).await;
-        let close = move || {
-            opened.log.writer().close();
-            drop(opened);
-            drop(keeper.map(std::thread::JoinHandle::join));
-        };
-        background::blocking(close).await.ok();
+        let (Image { cluster, state, membership, .. }, _) = read_image(&data, identity).await?;
+        let others = membership.nodes.into_iter().filter(|(id, _)| *id != identity.node);
+        let others = others.map(|(_, node)| node.name).collect();
         let divergence = Divergence::recorded(dir).map(|found| found.why);
-        Ok(Self { cluster: identity.cluster, state: state?, others, divergence, _lock: data })
+        Ok(Self { cluster, state, others, divergence, _lock: data })
     }
+}
+
+/// Returns the cluster as of the end of a stopped node's log, and the last entry of its stored state.
+pub(crate) async fn read_image(
+    data: &DataDir,
+    identity: &Identity,
+) -> Result<(Image, Option<LogPosition>), StartError> {
+    let dir = data.path();
+    let io = |error| StartError::Io { what: format!("cannot read {}", dir.display()), error };
+    let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster).map_err(io)?;
+    let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+    let settings = Settings { advertise: String::new(), fatal: Arc::new(|_| ()), ..Settings::new("", dir, nowhere) };
+    let (opened, published, keeper) =
+        open::stores(&settings, data, identity, &snapshots, LastLeaderAck::default()).await?;
+    let applied = published.borrow().clone();
+    let (position, membership) = (applied.applied.position, opened.membership.clone());
+    let index = opened.log.last().map_or(0, |last| last.index).max(position.map_or(0, |at| at.index));
+    let state = replay(applied, opened.log.clone()).await;
+    let close = move || {
+        opened.log.writer().close();
+        drop(opened);
+        drop(keeper.map(std::thread::JoinHandle::join));
+    };
+    background::blocking(close).await.ok();
+    Ok((Image { cluster: identity.cluster, index, state: state?, membership }, position))
 }
 
 impl Replica {

@@ -20,6 +20,9 @@ use crate::config::rollout::Rollout;
 use crate::event::Event;
 use crate::limits::{ANEW_REVISIONS, ANEW_VERSIONS};
 use crate::machine::Machine;
+use crate::name::ServerName;
+use crate::policy::Pause;
+use crate::server::{FenceEarned, Placement, Server};
 use crate::session::SessionEnd;
 use crate::state::{ConfigSet, State};
 use crate::token::{Generation, REVISION_BITS, Revision, SessionId, UnixMillis};
@@ -28,6 +31,34 @@ use crate::token::{Generation, REVISION_BITS, Revision, SessionId, UnixMillis};
 const AUTHOR: &str = "leaseward backup restore";
 
 impl State {
+    /// Pauses the servers that only a proof of death can fence, and returns their names. Call it before
+    /// [`State::anew_as`] if commits may be lost: a proof for the machine known here says nothing of a later one.
+    pub fn pause_servers_without_grace(&mut self) -> Vec<ServerName> {
+        let mut paused = Vec::new();
+        for (name, server) in self.servers.clone() {
+            let lacks_grace = |machine: &Arc<Machine>| {
+                let level = machine.profile.fence;
+                let earned = FenceEarned { level, watchdog_ms: machine.profile.watchdog_ms };
+                (level >= server.spec.requires_fence).then(|| server.spec.effective_grace_ms(earned).is_none())
+            };
+            // Without a known machine that fits, assume the weakest one that does.
+            let weakest = FenceEarned { level: server.spec.requires_fence, watchdog_ms: None };
+            let known = self.machines.values().filter_map(lacks_grace).max();
+            if known.unwrap_or_else(|| server.spec.effective_grace_ms(weakest).is_none()) {
+                let mut server = Server::clone(&server);
+                let why = "lost commits may have moved it: check that it runs on no machine, then resume it".into();
+                server.paused = Some(Pause { why, until: None });
+                // A pending move would override the pause.
+                if let Placement::Unplaced { next } = &mut server.placement {
+                    *next = None;
+                }
+                self.put(&name, server);
+                paused.push(name);
+            }
+        }
+        paused
+    }
+
     /// Returns the state with which a cluster goes on that is restored from this one at `at`, by a wall clock; `None` if
     /// it was restored too often for tokens to grow on.
     #[must_use]

@@ -9,10 +9,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use leaseward_raft::Backend;
 use leaseward_raft::replica::restore::claimable;
 use leaseward_raft::replica::survivor::Survivor;
 use leaseward_state::config::{Digest, Version};
-use leaseward_state::{Generation, SetName, UnixMillis};
+use leaseward_state::{Code, Generation, SetName, UnixMillis};
 use leaseward_sync::BlobStore;
 
 use super::restore::{refused, spawn};
@@ -55,6 +56,15 @@ pub async fn recover(
     at_least: Duration,
     generation: Option<Generation>,
 ) -> Result<Recovered, BackupError> {
+    // Its other nodes need no majority, so they would continue beside the new cluster.
+    if matches!(Backend::of(&from), Ok(Backend::Postgres)) {
+        let why = format!(
+            "{} belongs to a PostgreSQL cluster, which needs no majority: start the node, or run `leaseward leasing \
+             recover` if the database lost commits",
+            from.display()
+        );
+        return Err(BackupError::Directory { code: Code::BackendMismatch.into(), why });
+    }
     let survivor = Survivor::open(&from).await.map_err(refused)?;
     claimable(&to).map_err(refused)?;
     let file = from.join(BACKUP);

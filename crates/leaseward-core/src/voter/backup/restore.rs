@@ -157,15 +157,22 @@ fn unpack(file: &Path, dir: &Path, generation: Option<Generation>) -> Result<Unp
 /// Returns the longest TTL plus the longest grace period of the backup's servers and timers. The TTL of a disconnected
 /// machine is known only while one of its servers waits to be fenced.
 pub(crate) fn copies_end_within(state: &State) -> Duration {
+    longest_ttl(state) + longest_grace(state)
+}
+
+pub(super) fn longest_ttl(state: &State) -> Duration {
     let machines = state.sessions().filter(|(_, session)| matches!(session.owner, Owner::Machine(_)));
     let open = machines.map(|(_, session)| session).chain(state.timer_workers()).map(|session| session.ttl_ms);
     let waited_for = state.servers().filter_map(|(_, server)| match &server.placement {
         Placement::Expired(expired) => Some(expired.wait_ms),
         _ => None,
     });
-    let ttl = open.chain(waited_for).map(Duration::from_millis).max().unwrap_or(TTL).max(TTL);
+    open.chain(waited_for).map(Duration::from_millis).max().unwrap_or(TTL).max(TTL)
+}
+
+pub(super) fn longest_grace(state: &State) -> Duration {
     let of_timers = state.timers().filter_map(|(_, timer)| timer.spec.grace_ms).map(Duration::from_millis);
-    ttl + state.servers().map(|(_, server)| grace(state, server)).chain(of_timers).max().unwrap_or(GRACE).max(GRACE)
+    state.servers().map(|(_, server)| grace(state, server)).chain(of_timers).max().unwrap_or(GRACE).max(GRACE)
 }
 
 /// The longest grace that the master would wait for this server, whichever machine has it.

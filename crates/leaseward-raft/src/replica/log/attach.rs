@@ -23,12 +23,20 @@ use crate::storage::cluster_id::{ClusterId, ClusterRelation};
 use crate::storage::identity::{Backend, DataDir, Identity};
 use crate::stored::Membership;
 
-fn refused(code: Code, why: String) -> StartError {
+/// The file that marks an unfinished conversion.
+pub(crate) const CONVERTING: &str = "converting";
+
+pub(crate) fn refused(code: Code, why: String) -> StartError {
     StartError::Refused { code: code.into(), why }
 }
 
 /// Records the backend in a new directory, and compares it with that of any other.
 pub(crate) fn check_backend(data: &DataDir, database: Option<&Database>) -> Result<(), StartError> {
+    if data.join(CONVERTING).exists() {
+        let why =
+            format!("the conversion of {} was interrupted: repeat `leaseward leasing convert`", data.path().display());
+        return Err(refused(Code::BackendMismatch, why));
+    }
     let (wanted, found) = (database.map_or(Backend::Raft, |_| Backend::Postgres), Backend::of(data.path())?);
     if data.identity().is_some() && wanted != found {
         let why = format!(
@@ -107,7 +115,7 @@ pub(crate) async fn attach(
 }
 
 /// Moves a node to the later generation in the tables, if that lists it.
-pub(crate) async fn adopt(
+async fn adopt(
     data: &mut DataDir,
     own: &Identity,
     name: &str,

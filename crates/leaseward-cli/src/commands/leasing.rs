@@ -1,0 +1,116 @@
+//! `leaseward leasing`: prints the database schema, and recovers or converts a stopped node.
+
+use std::path::Path;
+
+use leaseward::voter::backup::{BackupError, KeptState, OfflineLeasing};
+use leaseward_http::model::Time;
+use leaseward_raft::tls::Tls;
+use leaseward_raft::{Backend, Database};
+use leaseward_state::{Code, Generation};
+use serde_json::json;
+
+use super::backup::show;
+use crate::args::{LeasingBackend, LeasingCommand};
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, note};
+use crate::settings::{Role, Settings};
+
+pub(crate) async fn run(output: &Output, command: LeasingCommand) -> Result<(), Diagnostic> {
+    match command {
+        LeasingCommand::Ddl { schema } => {
+            Database::ddl_for(&schema)?.lines().for_each(printer::line);
+            Ok(())
+        }
+        LeasingCommand::Recover { config, generation } => recover(output, &config, generation.map(Generation)).await,
+        LeasingCommand::Convert { to: LeasingBackend::Raft, config } => convert(output, &config, Backend::Raft).await,
+        LeasingCommand::Convert { to: LeasingBackend::Postgres, config } => {
+            convert(output, &config, Backend::Postgres).await
+        }
+    }
+}
+
+async fn recover(output: &Output, config: &Path, generation: Option<Generation>) -> Result<(), Diagnostic> {
+    let mut node = open(config)?;
+    let was_empty = node.generation().is_none();
+    let kept = node.recover(generation).await.map_err(diagnostic)?;
+    report(output, &node, Backend::Postgres, kept.as_ref())?;
+    let Some(kept) = kept else {
+        note!("nothing to recover: the database has everything that this node knows of. Start the agent");
+        return Ok(());
+    };
+    note!("may be lost: every write after revision {} ({})", kept.revision, Time::from(kept.last_write));
+    note!("all sessions and leases have ended; timer runs since then may repeat, and revocations may be undone");
+    if was_empty {
+        note!("next: run `leaseward init --ca-cert FILE` with the exported CA, or start the agent if there is no CA");
+        note!("then: join the other nodes with empty data directories");
+    } else {
+        note!("next: start the agent; the other nodes exit, and rejoin at their next start");
+    }
+    Ok(())
+}
+
+async fn convert(output: &Output, config: &Path, to: Backend) -> Result<(), Diagnostic> {
+    let mut node = open(config)?;
+    let kept = node.convert(to).await.map_err(diagnostic)?;
+    report(output, &node, to, kept.as_ref())?;
+    match to {
+        Backend::Raft => note!("next: remove [leasing] from {}, and start the agent", config.display()),
+        Backend::Postgres => note!("next: start the agent"),
+    }
+    if let Some(kept) = kept.filter(|kept| !kept.others.is_empty()) {
+        note!("every other node needs the same steps: {}", kept.others.join(", "));
+        for name in &kept.demoted {
+            note!("then, so that it can lead: leaseward node promote {name}");
+        }
+    }
+    Ok(())
+}
+
+fn open(config: &Path) -> Result<OfflineLeasing, Diagnostic> {
+    let settings = Settings::read(config)?;
+    let unfit = |why| Diagnostic::new(Code::BadValue, format!("{} {why}", config.display()));
+    if settings.node.role == Role::Member {
+        return Err(unfit("is for a member, which keeps no cluster state").hint("run this on a voter"));
+    }
+    let database = settings.leasing.database()?.ok_or_else(|| {
+        unfit("does not use a database")
+            .hint("set leasing.backend = \"postgres\" and leasing.url; a conversion to Raft needs them too")
+    })?;
+    let tls = Tls::open(settings.tls_files(), settings.tls.plain)?;
+    let node = OfflineLeasing::open(settings.replica().0, database, Some(tls)).map_err(diagnostic)?;
+    Ok(node.on_wait(|wait| note!("waiting {wait:?}, until every lease of the old generation has ended")))
+}
+
+fn diagnostic(error: BackupError) -> Diagnostic {
+    let diagnostic = Diagnostic::new(error.code(), error.to_string());
+    if error.code() == Code::DataDirLocked { diagnostic.hint("stop this node's agent first") } else { diagnostic }
+}
+
+fn report(
+    output: &Output,
+    node: &OfflineLeasing,
+    backend: Backend,
+    kept: Option<&KeptState>,
+) -> Result<(), Diagnostic> {
+    let mut shown = json!({ "backend": backend, "generation": node.generation().map(|generation| generation.0) });
+    let Some(kept) = kept else { return show(output, &shown) };
+    shown["kept_from"] = json!(if kept.is_from_database { "database" } else { "node" });
+    shown["kept_revision"] = json!(kept.revision.0.to_string());
+    shown["last_write"] = json!(Time::from(kept.last_write));
+    (shown["servers"], shown["sets"], shown["timers"]) = (json!(kept.servers), json!(kept.sets), json!(kept.timers));
+    let missing: Vec<_> = kept.missing.iter().map(|(set, number)| format!("{set} v{number}")).collect();
+    if !missing.is_empty() {
+        note!("warning LW0801: neither this node nor the database has the content of: {}", missing.join(", "));
+        shown["missing"] = json!(missing);
+    }
+    if !kept.paused.is_empty() {
+        shown["paused"] = json!(kept.paused);
+    }
+    for name in &kept.paused {
+        note!(
+            "warning: {name} is paused: it has no grace period, and may have moved. Check that it runs on no machine, \
+             then: leaseward server resume {name}"
+        );
+    }
+    show(output, &shown)
+}
