@@ -42,12 +42,7 @@ impl Database {
     /// # Errors
     /// [`DatabaseError::Setup`] unless the name has 1 to 63 lower-case letters, digits and underscores.
     pub fn schema(self, name: &str) -> Result<Self, DatabaseError> {
-        let is_plain = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
-        if !is_plain || !(1..=63).contains(&name.len()) {
-            return Err(DatabaseError::Setup(format!(
-                "invalid schema name {name:?}: use 1 to 63 lower-case letters, digits and underscores"
-            )));
-        }
+        check_schema(name)?;
         Ok(Self { schema: name.to_owned(), ..self })
     }
 
@@ -63,6 +58,16 @@ impl Database {
     pub fn connects_within(&self) -> Duration {
         self.target.connects_within()
     }
+}
+
+pub(crate) fn check_schema(name: &str) -> Result<(), DatabaseError> {
+    let is_plain = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
+    if !is_plain || !(1..=63).contains(&name.len()) {
+        return Err(DatabaseError::Setup(format!(
+            "invalid schema name {name:?}: use 1 to 63 lower-case letters, digits and underscores"
+        )));
+    }
+    Ok(())
 }
 
 impl fmt::Display for Database {

@@ -166,16 +166,20 @@ impl Tables {
         Ok(has_won.then_some(Reign { term: seen.reign.term + 1, leader: node, ..seen.reign }))
     }
 
-    /// Stops a cluster until [`Tables::install`] replaces it. Returns whether the tables are that cluster's.
+    /// Stops a cluster until [`Tables::install`] replaces it. The first reason is kept. Returns whether the tables are
+    /// that cluster's.
     pub async fn halt(&mut self, cluster: u128, why: &str) -> Result<bool, DatabaseError> {
-        let sql = format!("UPDATE @.head SET halted = $2 WHERE cluster = $1 AND {DURABLE} RETURNING 1");
+        let sql =
+            format!("UPDATE @.head SET halted = coalesce(halted, $2) WHERE cluster = $1 AND {DURABLE} RETURNING 1");
         Ok(!self.query(&sql, &[cluster.into(), why.into()]).await?.is_empty())
     }
 
     /// As [`Tables::halt`], but only on the timeline on which `seen` was read. A pooler may have switched to a server that
     /// has lost nothing.
     pub async fn halt_as_seen(&mut self, seen: &Head, why: &str) -> Result<(), DatabaseError> {
-        let sql = format!("UPDATE @.head SET halted = $2 WHERE cluster = $1 AND {TIMELINE} = $3 AND {DURABLE}");
+        let sql = format!(
+            "UPDATE @.head SET halted = $2 WHERE cluster = $1 AND halted IS NULL AND {TIMELINE} = $3 AND {DURABLE}"
+        );
         self.query(&sql, &[seen.reign.cluster.into(), why.into(), seen.timeline.as_str().into()]).await.map(drop)
     }
 

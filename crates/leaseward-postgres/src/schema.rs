@@ -1,6 +1,6 @@
 //! Creates the tables.
 
-use crate::database::Database;
+use crate::database::{Database, check_schema};
 use crate::error::DatabaseError;
 use crate::tables::{Tables, column};
 
@@ -13,8 +13,20 @@ impl Database {
     /// Returns the SQL that creates the schema and its tables.
     #[must_use]
     pub fn ddl(&self) -> String {
-        DDL.replace("\"leaseward\"", &format!("\"{}\"", self.schema))
+        ddl(&self.schema)
     }
+
+    /// As [`Database::ddl`], without a database.
+    ///
+    /// # Errors
+    /// As [`Database::schema`].
+    pub fn ddl_for(schema: &str) -> Result<String, DatabaseError> {
+        check_schema(schema).map(|()| ddl(schema))
+    }
+}
+
+fn ddl(schema: &str) -> String {
+    DDL.replace("\"leaseward\"", &format!("\"{schema}\""))
 }
 
 impl Tables {

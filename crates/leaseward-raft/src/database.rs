@@ -35,6 +35,7 @@ use crate::consensus::election::LeaderContact;
 use crate::consensus::state_machine::{Published, StateMachine};
 use crate::limits::DISK_WAIT_MIN;
 use crate::net::links::Links;
+use crate::runtime::background;
 use crate::settings::{Settings, Timing};
 use crate::storage::identity::Identity;
 use crate::storage::snapshot::Snapshots;
@@ -131,7 +132,15 @@ impl DatabaseLog {
 
     /// Releases the state machine, after [`DatabaseLog::run`] was cancelled.
     pub(crate) async fn close(&self) {
-        self.applier.close().await;
+        // After an earlier call, the data directory may have another owner.
+        if !self.applier.close().await {
+            return;
+        }
         mark::write(&self.node.settings.data, self.node.identity.cluster, self.applier.known()).await;
+        // The state store can lag, and a recovery may have no other copy. A failure only makes that copy older.
+        let (last, snapshots) = (self.node.published.borrow().clone(), self.node.snapshots.clone());
+        if last.applied.position.is_some() {
+            background::blocking(move || drop(snapshots.write(&last.state, &last.applied))).await.ok();
+        }
     }
 }

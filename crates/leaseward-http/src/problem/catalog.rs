@@ -16,6 +16,9 @@ pub(super) fn page(code: &str) -> Page {
             (422, "unknown key", false, "correct the key; GET /v1/openapi.json lists all of them")
         }
         Some(Code::BadValue) => (400, "malformed request", false, "check the request against GET /v1/openapi.json"),
+        Some(Code::ExceedsRecoveryWait) => {
+            (422, "time exceeds the leasing limit", false, "shorten it, or raise the setting on every node")
+        }
         Some(Code::LimitReached) => (429, "limit reached", true, "remove unused objects, or use another cluster"),
         Some(Code::PathEscapes) => {
             (422, "path escapes the tree", false, "use a path inside the tree, without `.` and `..`")

@@ -143,7 +143,8 @@ impl Applier {
         self.machine.lock().await.is_some()
     }
 
-    pub(super) async fn close(&self) {
-        self.machine.lock().await.take();
+    /// Returns whether it was open.
+    pub(super) async fn close(&self) -> bool {
+        self.machine.lock().await.take().is_some()
     }
 }
