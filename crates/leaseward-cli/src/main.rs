@@ -84,7 +84,7 @@ fn main() -> ExitCode {
 /// Returns what the command line says, and the environment where it says nothing: a context that is named here is not overruled by
 /// an address that is set there.
 fn arguments() -> Arguments {
-    let matches = Arguments::command().get_matches();
+    let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| output::password::hide(error).exit());
     let from = |name| matches.value_source(name);
     let is_overruled =
         from("context") == Some(ValueSource::CommandLine) && from("addr") == Some(ValueSource::EnvVariable);

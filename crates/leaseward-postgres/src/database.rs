@@ -1,7 +1,7 @@
 //! The settings of the leasing database.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::error::DatabaseError;
@@ -23,6 +23,9 @@ pub struct Database {
 }
 
 impl Database {
+    /// The default of [`Database::max_ttl`].
+    pub const DEFAULT_MAX_TTL: Duration = Duration::from_secs(60);
+
     /// Parses a connection URL, or a string of `key=value` pairs.
     ///
     /// # Errors
@@ -32,7 +35,7 @@ impl Database {
             target: Target::parse(url)?,
             schema: "leaseward".to_owned(),
             lossless_failover: false,
-            max_ttl: Duration::from_secs(60),
+            max_ttl: Self::DEFAULT_MAX_TTL,
             max_grace: Duration::from_secs(60),
         })
     }
@@ -51,6 +54,24 @@ impl Database {
     pub fn password_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.target.password_file = Some(path.into());
         self
+    }
+
+    /// Returns the name of the schema.
+    #[must_use]
+    pub fn schema_name(&self) -> &str {
+        &self.schema
+    }
+
+    /// Returns whether the URL itself holds a password.
+    #[must_use]
+    pub fn has_password(&self) -> bool {
+        self.target.option("password").is_some()
+    }
+
+    /// Returns the files that the URL names, each with its option.
+    pub fn files(&self) -> impl Iterator<Item = (&'static str, &Path)> {
+        let file = |key| Some((key, Path::new(self.target.option(key).filter(|value| *value != "system")?)));
+        ["passfile", "sslrootcert", "sslcert", "sslkey"].into_iter().filter_map(file)
     }
 
     /// Returns how long an attempt to connect can take, over all hosts.

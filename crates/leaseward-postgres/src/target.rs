@@ -61,6 +61,10 @@ impl Target {
         })
     }
 
+    pub(crate) fn option(&self, key: &str) -> Option<&str> {
+        self.options.get(key)
+    }
+
     pub(crate) fn connects_within(&self) -> Duration {
         self.within
     }

@@ -16,7 +16,7 @@ mod members;
 pub(crate) mod offline;
 mod push;
 mod snapshots;
-mod verify;
+pub(crate) mod verify;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

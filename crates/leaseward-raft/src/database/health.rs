@@ -53,7 +53,7 @@ impl Health {
         }
     }
 
-    pub(super) fn verified(&self, database: &Database, head: &Head) {
+    pub(crate) fn verified(&self, database: &Database, head: &Head) {
         let mut known = self.known();
         if known.stopped.take().is_some() {
             info!("the leasing database has this cluster's log again");

@@ -7,7 +7,7 @@ use crate::stored::LogPosition;
 
 /// Why a node must not use the tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Objection {
+pub(crate) enum Objection {
     /// Commits may be lost, and every node can see that.
     Evident(String),
     /// Commits are lost, and only this node may know. It must halt the cluster of this row.
@@ -19,7 +19,7 @@ pub(super) enum Objection {
 }
 
 /// Checks a poll that started after this node had applied the entry `known`.
-pub(super) fn verify(
+pub(crate) fn verify(
     poll: Option<Poll>,
     cluster: u128,
     known: Option<LogPosition>,
