@@ -27,7 +27,9 @@ CREATE TABLE IF NOT EXISTS "leaseward".head (
     snapshot_index  bigint NOT NULL,
     snapshot_pieces bigint NOT NULL,
     -- The size of the log after the snapshot.
-    log_bytes       bigint NOT NULL
+    log_bytes       bigint NOT NULL,
+    -- The greatest max_ttl plus max_grace of any leader, which a recovery must wait for.
+    wait_ms         bigint NOT NULL
 );
 
 CREATE TABLE IF NOT EXISTS "leaseward".log (

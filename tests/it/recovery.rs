@@ -40,6 +40,9 @@ async fn survivor_of_a_lost_majority_gives_a_backup_and_a_new_generation() {
         fs::write(path("tree/file"), text).expect("written");
         lab.works(&["config", "publish", "app", "--from", &path("tree")]);
     }
+    let hooks = serde_json::json!({ "fence": { "command": ["/bin/true"] } });
+    let spec = serde_json::json!({ "command": ["true"], "requires_fence": "F4", "hooks": hooks });
+    assert!(lab.call(reqwest::Method::PUT, "/v1/servers/hooked", Some(&spec)).await.expect("a response").0 < 300);
     let token = acquire(&lab, "job");
     lab.until_some("n2 has the lease", async |lab| lab.get_at(1, "/v1/leases/job").await).await;
     lab.kill_voter(0);
@@ -81,6 +84,7 @@ async fn survivor_of_a_lost_majority_gives_a_backup_and_a_new_generation() {
     lab.leader().await;
     assert!(acquire(&lab, "other") > token + (1 << 40));
     assert_eq!(lab.works(&["lease", "get", "job", "-o", "field=.state"]).trim(), "delayed");
+    assert!(lab.works(&["server", "get", "hooked", "-o", "json"]).contains("lost commits"), "it is not paused");
     lab.works(&["config", "rollback", "app", "--to", "1", "--no-wait"]);
     let live = lab.set_dir(0, "app").join("file");
     eventually("the member follows the new generation", async || fs::read(&live).is_ok_and(|text| text == b"one"))

@@ -74,6 +74,12 @@ impl Database {
         ["passfile", "sslrootcert", "sslcert", "sslkey"].into_iter().filter_map(file)
     }
 
+    /// Returns how long a recovery waits for the sessions that this node may have granted.
+    #[must_use]
+    pub fn recovery_wait(&self) -> Duration {
+        self.max_ttl.saturating_add(self.max_grace)
+    }
+
     /// Returns how long an attempt to connect can take, over all hosts.
     #[must_use]
     pub fn connects_within(&self) -> Duration {

@@ -3,6 +3,8 @@
 //! Invariant: a leader's write succeeds only in its own term, on the timeline that the row names, and if Leaseward
 //! itself wrote the row last. A restored dump fails the last check, because another transaction inserted the row.
 
+use std::time::Duration;
+
 use tokio_postgres::Row;
 
 use crate::error::DatabaseError;
@@ -78,6 +80,8 @@ pub struct Head {
     pub snapshot_pieces: u64,
     /// The size of the log after the snapshot, in bytes.
     pub log_bytes: u64,
+    /// The greatest [`Database::recovery_wait`](crate::Database::recovery_wait) of any leader of this generation.
+    pub recovery_wait: Duration,
     /// Why the cluster is stopped, if it is.
     pub halted: Option<String>,
     /// The server's timeline.
@@ -121,6 +125,7 @@ impl Head {
             snapshot_index: number(row, "snapshot_index")?,
             snapshot_pieces: number(row, "snapshot_pieces")?,
             log_bytes: number(row, "log_bytes")?,
+            recovery_wait: Duration::from_millis(number(row, "wait_ms")?),
             halted: column(row, "halted")?,
             is_promoted: timeline != column::<&str>(row, "timeline")?,
             timeline,
@@ -157,11 +162,14 @@ impl Tables {
         is_invited: bool,
     ) -> Result<Option<Reign>, DatabaseError> {
         let sql = format!(
-            "UPDATE @.head SET term = term + 1, leader = $4, beat = beat + 1, timeline = $5, {SIGNED}
+            "UPDATE @.head SET term = term + 1, leader = $4, beat = beat + 1, timeline = $5,
+                 wait_ms = greatest(wait_ms, $8), {SIGNED}
              WHERE {} AND {TIMELINE} = $5 AND last_index = $6 AND (beat = $7 OR {is_invited}) RETURNING 1",
             is_current()
         );
-        let values = [node.into(), seen.timeline.as_str().into(), seen.last_index.into(), seen.beat.into()];
+        let wait_ms = self.database.recovery_wait().as_millis() as u64;
+        let values =
+            [node.into(), seen.timeline.as_str().into(), seen.last_index.into(), seen.beat.into(), wait_ms.into()];
         let has_won = !self.query(&sql, &seen.reign.and(values)).await?.is_empty();
         Ok(has_won.then_some(Reign { term: seen.reign.term + 1, leader: node, ..seen.reign }))
     }
@@ -194,10 +202,10 @@ impl Tables {
         replaces: Option<u128>,
     ) -> Result<bool, DatabaseError> {
         let columns = "version, cluster, timeline, written_in, written_by, halted, term, leader, beat, first_index, \
-                       last_index, confirmed_index, snapshot_index, snapshot_pieces, log_bytes";
+                       last_index, confirmed_index, snapshot_index, snapshot_pieces, log_bytes, wait_ms";
         let row = format!(
             "{SCHEMA_VERSION}, $1, {TIMELINE}, '@.head'::regclass::oid, pg_current_xact_id()::xid, NULL, 0, 0, 0, \
-             $2, $2, $2, $2, $3, 0"
+             $2, $2, $2, $2, $3, 0, 0"
         );
         let sql = format!(
             "WITH won AS (

@@ -16,7 +16,7 @@ use crate::story::{LONG_TTL, Story};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_that_takes_the_survived_outage_stops_nothing() {
     let Some(mut postgres) = Postgres::new().await else { return };
-    let Some(story) = Story::planned(Plan { ttl: "10s", profile: "default", ..pair(postgres.leasing()) }).await else {
+    let Some(story) = Story::planned(Plan { ttl: "11s", profile: "default", ..pair(postgres.leasing()) }).await else {
         return;
     };
     story.apply(&[], "");
@@ -30,7 +30,7 @@ async fn a_restart_that_takes_the_survived_outage_stops_nothing() {
     let stopped = boot_ns();
     sleep(Duration::from_millis(survived)).await;
     postgres.start().await;
-    story.lives_beyond(&life, stopped + 10_000_000_000).await;
+    story.lives_beyond(&life, stopped + 11_000_000_000).await;
     assert_eq!(story.stamps.exclusive().len(), 1);
 }
 

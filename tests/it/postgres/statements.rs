@@ -94,3 +94,13 @@ async fn no_write_succeeds_without_the_synchronous_standby() {
     let left = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'";
     eventually("the blocked statements are cancelled", async || postgres.sql(left).await == "0").await;
 }
+
+#[tokio::test]
+async fn a_leader_with_lower_limits_does_not_shorten_the_recovery_wait() {
+    let Some(postgres) = Postgres::new().await else { return };
+    let (seen, mut database) = (head(&mut led(&postgres).await.0).await, Database::new(&postgres.url()).unwrap());
+    database.max_ttl = Duration::from_secs(1);
+    let mut tables = Tables::new(database, PATIENCE);
+    tables.take_over(&seen, 2, false).await.unwrap().unwrap();
+    assert_eq!(head(&mut tables).await.recovery_wait, Duration::from_secs(120));
+}

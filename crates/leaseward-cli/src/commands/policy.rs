@@ -78,7 +78,7 @@ pub(crate) async fn maintenance(session: &Session, command: MaintenanceCommand) 
                 .until
                 .map_or_else(|| "until `leaseward maintenance off`".to_owned(), |until| format!("until {until}"));
             note!("✓ maintenance mode is on: no automatic moves or restarts {end}");
-            note!("warning: servers still stop if their machine loses contact with a quorum of voters");
+            note!("warning: servers still stop if their machine cannot renew its session with the cluster");
         }
     }
     Ok(())

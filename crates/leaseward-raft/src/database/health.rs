@@ -59,6 +59,11 @@ impl Health {
             info!("the leasing database has this cluster's log again");
         }
         known.warnings.clear();
+        if database.recovery_wait() < head.recovery_wait {
+            known
+                .warnings
+                .push("leasing.max_ttl and max_grace are lower than a leader's were; set them alike on all nodes");
+        }
         if !head.has_fsync {
             known.warnings.push("the database runs with fsync = off, so it can lose commits in a power failure");
         }

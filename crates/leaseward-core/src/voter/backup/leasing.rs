@@ -114,6 +114,7 @@ impl OfflineLeasing {
         if next.may_lack_commits {
             let wait = longest_ttl(&next.state).max(self.database.max_ttl)
                 + longest_grace(&next.state).max(self.database.max_grace);
+            let wait = wait.max(next.recorded_wait);
             (self.on_wait)(wait);
             safe_at += wait;
             paused = next.state.pause_servers_without_grace();

@@ -54,6 +54,8 @@ pub struct Restored {
 /// The call waits until the old cluster's servers must have stopped, judging by the TTLs and grace periods in the
 /// backup. `at_least` is a minimum for that wait, to cover settings changed after the backup.
 ///
+/// A server that no grace period fences is paused, because it may have moved after the backup.
+///
 /// `generation` must be higher than the cluster's latest one. `None` picks the next one after the backup's and after
 /// every restore marker in the backup's directory.
 ///
@@ -74,7 +76,8 @@ pub async fn restore(
         raft::claimable(&to).map_err(refused)?;
         unpack(&file, &to, generation)
     };
-    let Unpacked { contents, state, generation, marks } = spawn(reading).await?;
+    let Unpacked { contents, mut state, generation, marks } = spawn(reading).await?;
+    state.pause_servers_without_grace();
     let anew = next_life(&state, generation)?;
     let (life, revision) =
         (ClusterId::of(contents.head.cluster).restored(generation, random::unique()), anew.revision());

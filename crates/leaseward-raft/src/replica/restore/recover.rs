@@ -89,6 +89,7 @@ impl StoppedNode {
             state: best.state,
             is_from_database,
             may_lack_commits: true,
+            recorded_wait: head.map(|head| head.recovery_wait).unwrap_or_default(),
             membership,
             node,
             index: best.index,

@@ -6,6 +6,7 @@
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
+use std::time::Duration;
 
 use leaseward_postgres::{BULK_WITHIN, Database, Head, SCHEMA_VERSION, Tables};
 use leaseward_state::{Code, Generation, State, UnixMillis};
@@ -54,6 +55,8 @@ pub struct Transition {
     pub is_from_database: bool,
     /// Whether sessions may exist that the state does not know.
     pub may_lack_commits: bool,
+    /// How long those sessions can last, as far as the tables recorded their leaders' settings.
+    pub recorded_wait: Duration,
     /// The nodes of the new generation.
     pub membership: Membership,
     /// This node.
