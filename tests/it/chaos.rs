@@ -1,4 +1,4 @@
-//! Short chaos runs, one with its own seed and one as an unprivileged user, that keep the harness working. Use
+//! Short chaos runs, one on each backend and one as an unprivileged user, that keep the harness working. Use
 //! `cargo xtask chaos` for long runs.
 
 use std::fs;
@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use leaseward_tests::chaos::nemesis::{Fault, NEMESES, Nemesis, Target, schedule};
+use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, Fault, NEMESES, Nemesis, Target, schedule};
+use leaseward_tests::chaos::report::Report;
 use leaseward_tests::chaos::{Plan, WORKLOADS, Workload, left_out, missing, run};
 use leaseward_tests::hosts::{HOSTS, Hosts, Setup, clock};
 use leaseward_tests::{binary, is_root, print_logs_of, victim};
@@ -100,6 +101,22 @@ fn what_a_run_wrote_stays_if_its_test_fails_and_only_then() {
     fs::remove_dir_all(kept).expect("our own");
 }
 
+fn first_seed() -> u64 {
+    let drawn = || RandomState::new().hash_one(std::process::id()) % 1_000_000_000;
+    std::env::var("LEASEWARD_SEED").map_or_else(|_| drawn(), |text| text.parse().expect("a number"))
+}
+
+/// Checks that a run found nothing, and that every checker had work to judge.
+fn assert_well(report: &Report, out: &mut Out) {
+    out.report = report.to_string();
+    assert!(report.is_well(), "it was not well: see below");
+    println!("{report}");
+    for kind in ["write", "read", "once", "event", "disk", "hold", "add", "effect", "life"] {
+        let ok = report.operations.get(kind).map_or(0, |counts| counts[0]);
+        assert!(ok > 0, "no {kind} went well, so nothing was looked at");
+    }
+}
+
 /// Returns the plan of a short run: the first seed from here on in which everything comes at least once.
 fn short(from: u64, out: &Path) -> Plan {
     let workloads = WORKLOADS.map(|(_, workload)| workload).to_vec();
@@ -117,6 +134,7 @@ fn short(from: u64, out: &Path) -> Plan {
     };
     Plan {
         hosts: HOSTS.len(),
+        with_database: false,
         seed: (from..from + 10_000).find(has_all).expect("some order has all of them"),
         lasting: LASTING,
         nemeses,
@@ -139,24 +157,41 @@ fn each_nemesis_has_its_turn_in_a_short_run() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_short_run_finds_nothing() {
     let mut out = Out::new();
-    let drawn = || RandomState::new().hash_one(std::process::id()) % 1_000_000_000;
-    let plan = short(
-        std::env::var("LEASEWARD_SEED").map_or_else(|_| drawn(), |text| text.parse().expect("a number")),
-        out.path(),
-    );
+    let plan = short(first_seed(), out.path());
     let in_turn: Vec<_> =
         plan.nemeses.iter().filter(|nemesis| IN_TURN.contains(nemesis)).map(|nemesis| nemesis.name()).collect();
     // Past what tests capture: people want to see it of a run that went well, too.
     writeln!(std::io::stderr(), "chaos: seed {}, this time with {}", plan.seed, in_turn.join(", ")).ok();
     let Some(report) = run(&plan).await else { return };
-    out.report = report.to_string();
-    assert!(report.is_well(), "it was not well: see below");
-    println!("{report}");
-    for kind in ["write", "read", "once", "event", "disk", "hold", "add", "effect", "life"] {
-        let ok = report.operations.get(kind).map_or(0, |counts| counts[0]);
-        assert!(ok > 0, "no {kind} went well, so nothing was looked at");
-    }
+    assert_well(&report, &mut out);
     assert!(report.clocks_seen > 0, "no wall clock was stepped: {:?}", report.faults);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_run_on_postgres_finds_nothing() {
+    let (mut out, hosts, lasting, overlap) = (Out::new(), 2, Duration::from_secs(22), 1);
+    let mut nemeses = DATABASE_NEMESES.map(|(_, nemesis)| nemesis).to_vec();
+    nemeses.extend([Nemesis::Partition, Nemesis::Power]);
+    // Every kind is planned once before any repeats.
+    let has_all = |seed: &u64| schedule(*seed, &nemeses, hosts, lasting, overlap).len() >= nemeses.len();
+    let seed = (first_seed()..).take(10_000).find(has_all).expect("some seed has all of them");
+    writeln!(std::io::stderr(), "chaos on postgres: seed {seed}").ok();
+    let plan = Plan {
+        hosts,
+        with_database: true,
+        seed,
+        lasting,
+        nemeses,
+        overlap,
+        workloads: WORKLOADS.map(|(_, workload)| workload).to_vec(),
+        out: out.path().to_owned(),
+        previous: None,
+    };
+    let Some(report) = run(&plan).await else { return };
+    assert_well(&report, &mut out);
+    for nemesis in plan.nemeses {
+        assert!(report.faults.contains_key(nemesis.name()), "{nemesis:?} never happened");
+    }
 }
 
 /// Nobody leads for as long as a leader's disk stands still and the others believe that it does. They must not believe it:

@@ -1,7 +1,8 @@
 //! Chaos testing: the real binary runs on separate hosts under scheduled faults, while clients record a history.
 //!
 //! `nemesis` derives the schedule from a seed. `faults` injects and heals the faults, using `net` for links, `wall` for
-//! wall clocks and `upgrade` for restarts. The workloads are `registers`, `publishes`, `lockset`, `servers`,
+//! wall clocks, `database` for PostgreSQL and `upgrade` for restarts.
+//! The workloads are `registers`, `publishes`, `lockset`, `servers`,
 //! `services`, `timers` and `watchers`. `well` checks recovery, `ends` checks agent exits, [`crate::history`] checks the
 //! history, and `report` prints the result. `peer` runs the lock-set workload against etcd.
 //!
@@ -10,6 +11,7 @@
 //! need devices ([`left_out`]). Without any root, the run reports that it was skipped.
 
 mod clients;
+mod database;
 mod ends;
 mod eye;
 mod faults;
@@ -94,8 +96,10 @@ pub const WORKLOADS: [(&str, Workload); 5] = [
 /// What is to be done.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Hosts with an agent each: three to five.
+    /// Hosts with an agent each: up to five.
     pub hosts: usize,
+    /// Whether the backend is PostgreSQL instead of Raft.
+    pub with_database: bool,
     /// Decides the schedule.
     pub seed: u64,
     /// So long something is broken again and again.
@@ -126,7 +130,8 @@ impl Plan {
         let workloads: Vec<&str> = self.workloads.iter().map(name).collect();
         let previous = self.previous.as_ref().map(|path| format!(" --previous {}", path.display()));
         format!(
-            "cargo xtask chaos --nemesis {} --workload {} --for {}s --seed {} --hosts {} --overlap {}{}{}",
+            "cargo xtask chaos{} --nemesis {} --workload {} --for {}s --seed {} --hosts {} --overlap {}{}{}",
+            if self.with_database { " --backend postgres" } else { "" },
             nemeses.join(","),
             workloads.join(","),
             self.lasting.as_secs(),
@@ -204,6 +209,7 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     let mut setup = Setup { count: plan.hosts, more_clients: vec![OTHER_CLIENT], ..Setup::default() };
     setup.disk_bytes = Some(DISK_BYTES);
     setup.wall_clocks = true;
+    setup.with_database = plan.with_database;
     setup.boot_clocks = (0..plan.hosts).map(|host| boot_clock(plan.seed, host)).collect();
     setup.binary = plan.previous.clone();
     let mut hosts = Hosts::set_up(setup).await?;
@@ -289,6 +295,9 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     report.healed_after = healed_after;
     report.ended_by_themselves = expected;
     if !report.is_well() {
+        if let Some(database) = hosts.database() {
+            std::fs::copy(database.server.lock().await.path("log"), hosts.dir().join("log/database.log")).ok();
+        }
         report.keep_logs(&hosts.dir().join("log"));
     }
     Some(report)

@@ -7,6 +7,7 @@
 //! Hosts share one kernel. They also share the boot clock, wall clock and disk unless given their own.
 
 pub mod clock;
+pub mod database;
 pub mod delay;
 pub mod disk;
 pub mod filter;
@@ -34,6 +35,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{LABS, PATIENCE, binary, end_child, is_root, print_logs_of, signal};
 use clock::WallClock;
+use database::Database;
 use disk::Disk;
 use network::Network;
 use outage::Timing;
@@ -75,6 +77,8 @@ pub struct Setup {
     pub binary: Option<PathBuf>,
     /// Whether the agents are started.
     pub with_agents: bool,
+    /// Whether the cluster keeps its log in PostgreSQL, on a further host.
+    pub with_database: bool,
 }
 
 impl Default for Setup {
@@ -89,6 +93,7 @@ impl Default for Setup {
             wall_clocks: false,
             binary: None,
             with_agents: true,
+            with_database: false,
         }
     }
 }
@@ -96,6 +101,8 @@ impl Default for Setup {
 /// Hosts with an agent each, three if nothing else is asked for, and one for clients.
 #[derive(Debug)]
 pub struct Hosts {
+    // Before the network, which would kill the server.
+    database: Option<Database>,
     // Before the disks, the directory and the turn: its processes use them all.
     network: Network,
     disks: Vec<Disk>,
@@ -164,6 +171,7 @@ impl Hosts {
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("our own directory");
         let names = HOSTS_MAX[..setup.count].to_vec();
         let mut hosts = Self {
+            database: None,
             network: Network::new(),
             disks: Vec::new(),
             wall_clocks: Vec::new(),
@@ -196,6 +204,9 @@ impl Hosts {
         }
         for name in hosts.clients.clone() {
             hosts.add_host(name);
+        }
+        if setup.with_database {
+            hosts.add_database().await?;
         }
         if !setup.with_agents {
             return Some(hosts);
@@ -237,12 +248,14 @@ impl Hosts {
         let network_fence = self.fenced.contains(&host);
         let own = self.own_dir();
         let own = own.display();
+        let leasing = self.database.as_ref().map_or("", |database| &database.leasing);
         format!(
             "[node]\nname = \"{name}\"\nlisten = \"{address}:{API_PORT}\"\npeer_listen = \"{address}:{}\"\n\
              advertise = \"{address}\"\ndata = \"{own}/data\"\n[cluster]\njoin = [{join}]\nreplace = {replace}\n\
              [timing]\nprofile = \"{profile}\"\nlease_ttl = \"{ttl}\"\n\
              [machine]\nrun_dir = \"{own}/run\"\nconfig_dir = \"{own}/sets\"\n\
-             network_fence = {network_fence}\n[tls]\nplain = true\n[log]\nformat = \"text\"\nlevel = \"info\"\n",
+             network_fence = {network_fence}\n[tls]\nplain = true\n[log]\nformat = \"text\"\nlevel = \"info\"\n\
+             {leasing}",
             API_PORT + 1
         )
     }

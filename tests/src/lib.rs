@@ -288,6 +288,12 @@ impl Lab {
         self.dir.path()
     }
 
+    /// Returns the number of nodes that may vote.
+    #[must_use]
+    pub fn voter_count(&self) -> usize {
+        self.voters.len()
+    }
+
     /// Returns the data directory of a voter.
     #[must_use]
     pub fn voter_data(&self, i: usize) -> PathBuf {

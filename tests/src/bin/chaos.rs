@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use leaseward_tests::chaos::nemesis::{NEMESES, Nemesis};
+use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, NEMESES, Nemesis};
 use leaseward_tests::chaos::peer::{compare, no_difference, table};
 use leaseward_tests::chaos::{Plan, WORKLOADS, left_out, run};
 use leaseward_tests::is_root;
@@ -118,11 +118,13 @@ fn peer(words: &[String]) -> ExitCode {
 fn usage() -> String {
     format!(
         "cargo xtask chaos [--nemesis LIST] [--workload LIST] [--for 60s] [--seed N] [--hosts 5] [--overlap 1]\n\
-         \x20                 [--out DIR] [--previous BINARY | --from-commit COMMIT]\n\
+         \x20                 [--backend raft|postgres] [--out DIR] [--previous BINARY | --from-commit COMMIT]\n\
          cargo xtask chaos --peer etcd [--stalls 3] [--out DIR]\n\
          nemeses:   all, or some of {}\n\
+         \x20          and with --backend postgres {}\n\
          workloads: all, or some of {}",
         NEMESES.map(|(name, _)| name).join(","),
+        DATABASE_NEMESES.map(|(name, _)| name).join(","),
         WORKLOADS.map(|(name, _)| name).join(",")
     )
 }
@@ -136,12 +138,17 @@ fn chosen<T: Copy>(text: &str, known: &[(&str, T)]) -> Result<Vec<T>, String> {
 }
 
 fn plan(words: &[String]) -> Result<Plan, String> {
+    // The backend decides what the other options default to and accept.
+    let backend = words.chunks_exact(2).rfind(|pair| pair[0] == "--backend");
+    let with_database = backend.is_some_and(|pair| pair[1] == "postgres");
+    let known = [&NEMESES[..], if with_database { &DATABASE_NEMESES } else { &[] }].concat();
     let mut plan = Plan {
-        hosts: 5,
+        hosts: if with_database { 2 } else { 5 },
+        with_database,
         // Another one each time, and said, so that the run can be repeated.
         seed: boot_ns() / 1_000_000,
         lasting: Duration::from_secs(60),
-        nemeses: NEMESES.map(|(_, nemesis)| nemesis).to_vec(),
+        nemeses: chosen("all", &known)?,
         overlap: 1,
         workloads: WORKLOADS.map(|(_, workload)| workload).to_vec(),
         out: PathBuf::from(OUT),
@@ -152,7 +159,9 @@ fn plan(words: &[String]) -> Result<Plan, String> {
         let value = words.next().ok_or_else(|| format!("{word} needs a value"))?;
         let wrong = |why: &str| format!("{word} {value}: {why}");
         match word.as_str() {
-            "--nemesis" => plan.nemeses = chosen(value, &NEMESES)?,
+            "--backend" if ["raft", "postgres"].contains(&value.as_str()) => {}
+            "--backend" => return Err(wrong("raft or postgres")),
+            "--nemesis" => plan.nemeses = chosen(value, &known)?,
             "--overlap" => match value.parse() {
                 Ok(overlap @ 1..=OVERLAP_MAX) => plan.overlap = overlap,
                 _ => return Err(wrong(&format!("a number up to {OVERLAP_MAX}"))),
@@ -165,7 +174,8 @@ fn plan(words: &[String]) -> Result<Plan, String> {
             "--seed" => plan.seed = value.parse().map_err(|_| wrong("a number"))?,
             "--hosts" => match value.parse() {
                 Ok(hosts @ (3 | 5)) => plan.hosts = hosts,
-                _ => return Err(wrong("3 or 5")),
+                Ok(hosts @ (2 | 4)) if with_database => plan.hosts = hosts,
+                _ => return Err(wrong("3 or 5, or 2 to 5 with --backend postgres")),
             },
             "--out" => plan.out = PathBuf::from(value),
             "--previous" => plan.previous = Some(PathBuf::from(value)),

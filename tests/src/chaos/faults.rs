@@ -19,10 +19,10 @@ use super::eye::Eye;
 use super::nemesis::{Fault, Nemesis, Target};
 use super::net::{Line, Lines};
 use super::upgrade::Upgraded;
-use super::wall;
-use super::{OTHER_CLIENT, boot_clock};
+use super::{OTHER_CLIENT, boot_clock, database, wall};
 use crate::history::{History, Record, op};
 use crate::hosts::Hosts;
+use crate::hosts::database::DATABASE;
 use crate::hosts::delay::Latency;
 use crate::hosts::filter::Filter;
 use crate::hosts::outage::quarantined;
@@ -162,7 +162,10 @@ impl<'a> Faults<'a> {
         };
         let wanted = if fault.nemesis == Nemesis::Churn { wanted.max(1) } else { wanted };
         let whole = if meets_whole_host(fault.nemesis) { self.take(wanted, fault).await } else { Some(wanted) };
-        let name = self.names[whole.unwrap_or(wanted)];
+        let name = match fault.nemesis {
+            Nemesis::DatabaseKill | Nemesis::DatabasePause | Nemesis::DatabaseCutAll => DATABASE,
+            _ => self.names[whole.unwrap_or(wanted)],
+        };
         let record = Record::begun(op::FAULT, 0, name, fault.nemesis.name(), boot_ns());
         let Some(host) = whole else {
             let why = "every host that it could meet has its fault, or no server";
@@ -285,6 +288,12 @@ impl<'a> Faults<'a> {
                 let id = self.lines.borrow_mut().add(self.wrong_lines(fault, host), self.hosts.borrow().network());
                 sleep_until(until).await;
                 self.lines.borrow_mut().remove(id, self.hosts.borrow().network());
+            }
+            Nemesis::DatabaseKill | Nemesis::DatabasePause => {
+                missed_if(!database::interrupt(&self.hosts, fault).await, "the database still answered")?;
+            }
+            Nemesis::DatabaseCutOne | Nemesis::DatabaseCutAll => {
+                missed_if(!database::cut(&self.hosts, &self.lines, fault, host).await, "the database was reachable")?;
             }
             Nemesis::Latency => {
                 let (on, latency) = latency(fault, host, self.names.len());
@@ -420,6 +429,9 @@ impl<'a> Faults<'a> {
         // What nobody else had yet has its copies again.
         let meanwhile = self.until_up(all - 1, BACK_WITHIN).await;
         self.boot(fault, host);
+        if self.hosts.borrow().database().is_some() {
+            return Ok("it must catch up from the database, without being replaced".to_owned());
+        }
         let deadline = Instant::now() + BACK_WITHIN;
         let why = loop {
             let why = self.quarantined(host).await;

@@ -59,9 +59,25 @@ pub enum Nemesis {
     Churn,
     /// Every host gets the newer release, one after the other, and the upgrade is ended. Once.
     Upgrade,
+    /// SIGKILL for all processes of the database, which starts again later.
+    DatabaseKill,
+    /// SIGSTOP for all processes of the database.
+    DatabasePause,
+    /// Packets between the database and one host are dropped, in one direction or both.
+    DatabaseCutOne,
+    /// Packets between the database and all hosts are dropped, in one direction or both.
+    DatabaseCutAll,
 }
 
-/// All of them, by name.
+/// Those that need the PostgreSQL backend, by name.
+pub const DATABASE_NEMESES: [(&str, Nemesis); 4] = [
+    ("db-kill", Nemesis::DatabaseKill),
+    ("db-pause", Nemesis::DatabasePause),
+    ("db-cut-one", Nemesis::DatabaseCutOne),
+    ("db-cut-all", Nemesis::DatabaseCutAll),
+];
+
+/// Those that work on either backend, by name.
 pub const NEMESES: [(&str, Nemesis); 22] = [
     ("partition", Nemesis::Partition),
     ("isolate", Nemesis::Isolate),
@@ -98,7 +114,7 @@ impl Nemesis {
     /// Returns its name.
     #[must_use]
     pub fn name(self) -> &'static str {
-        NEMESES.iter().find(|(_, nemesis)| *nemesis == self).map_or("?", |(name, _)| name)
+        NEMESES.iter().chain(&DATABASE_NEMESES).find(|(_, nemesis)| *nemesis == self).map_or("?", |(name, _)| name)
     }
 }
 
