@@ -11,6 +11,8 @@ use leaseward_tests::{Lab, PATIENCE, Plan};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use crate::backends::on_both_backends;
+
 const TTL: Duration = Duration::from_secs(1);
 
 fn text(path: &Path) -> &str {
@@ -290,5 +292,31 @@ async fn what_programs_wrote_under_a_policy_that_is_newer_than_the_backup_stays(
     for (machine, own) in own.iter().enumerate() {
         on_disk(&lab, machine, "one").await;
         assert_eq!(fs::read_to_string(own).expect("it is there"), "its own");
+    }
+}
+
+on_both_backends!(backup_is_complete_after_the_leader_is_lost);
+async fn backup_is_complete_after_the_leader_is_lost(base: Plan) {
+    let mut lab = Lab::start(Plan { machines: 1, ttl: "10s", ..base }).await;
+    publish(&lab, "app", "one");
+    lab.kill_voter(lab.leader().await);
+    held(&lab, "first").await.release().await.expect("released");
+    publish(&lab, "app", "two");
+    let (file, made) = backup(&lab, "monday.lwb");
+    assert_eq!(works(&lab, &["backup", "verify", text(&file)])["blobs"], made["blobs"]);
+    let kept = tempfile::tempdir().expect("a directory");
+    let copy = kept.path().join("monday.lwb");
+    fs::copy(file, &copy).expect("copied");
+    drop(lab);
+
+    // A backup does not depend on the backend that it came from.
+    let mut lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
+    lab.kill_voter(0);
+    fs::remove_dir_all(lab.voter_data(0)).expect("removed");
+    works(&lab, &["backup", "restore", text(&copy), "--to", text(&lab.voter_data(0))]);
+    lab.start_voter(0);
+    lab.leader().await;
+    for (version, content) in [("1", "one"), ("2", "two")] {
+        assert_eq!(lab.works(&["config", "get", "app", "app.toml", "--version", version]).trim(), content);
     }
 }

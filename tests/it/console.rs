@@ -10,6 +10,7 @@ use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::json;
 
+use crate::backends::on_both_backends;
 use crate::browser::Browser;
 
 /// What the file of each secret says.
@@ -73,9 +74,13 @@ fn publish(lab: &Lab, set: &str, files: &[(&str, u32, &str)], more: &[&str]) {
     lab.works(&[&["config", "publish", set, "--from", from, "--no-wait"], more].concat());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_and_nothing_of_a_forgotten_set() {
-    let lab = Lab::start(Plan { machines: 0, ..Plan::default() }).await;
+on_both_backends!(
+    a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_and_nothing_of_a_forgotten_set
+);
+async fn a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_and_nothing_of_a_forgotten_set(
+    base: Plan,
+) {
+    let lab = Lab::start(Plan { machines: 0, ..base }).await;
     let dir = lab.dir().join("tree");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir.join("private")).expect("made");
     let publish_dir = |files: &[(&str, &str)]| {

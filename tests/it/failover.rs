@@ -13,11 +13,12 @@ use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::backends::on_both_backends;
 use crate::story::{GRACE_AND_START, NAME, Story, TTL, after, machine_of, token_of, victim};
 
-#[tokio::test]
-async fn a_machine_dies_and_its_server_goes_elsewhere() {
-    let Some(mut story) = Story::start(&[], "").await else { return };
+on_both_backends!(a_machine_dies_and_its_server_goes_elsewhere);
+async fn a_machine_dies_and_its_server_goes_elsewhere(base: Plan) {
+    let Some(mut story) = Story::start_on(base, &[], "").await else { return };
     let here = story.machine().await;
     let old = story.newest().await;
     let killed = boot_ns();
@@ -184,9 +185,9 @@ async fn a_shim_stands_still_and_its_agent_dies() {
     story.stamps.exclusive();
 }
 
-#[tokio::test]
-async fn the_leader_dies_with_the_machine() {
-    let Some(mut story) = Story::start(&[], "").await else { return };
+on_both_backends!(the_leader_dies_with_the_machine);
+async fn the_leader_dies_with_the_machine(base: Plan) {
+    let Some(mut story) = Story::start_on(base, &[], "").await else { return };
     let here = story.machine().await;
     let old = story.newest().await;
     let leader = story.lab.leader().await;
@@ -224,10 +225,10 @@ async fn a_server_that_always_crashes_is_restarted_then_moved_then_failed() {
     assert_eq!(story.stamps.exclusive().len(), 5);
 }
 
-#[tokio::test]
-async fn an_operator_stops_starts_and_moves() {
+on_both_backends!(an_operator_stops_starts_and_moves);
+async fn an_operator_stops_starts_and_moves(base: Plan) {
     let settings = "candidates = [\"m2\", \"m3\", \"m1\"]";
-    let Some(mut story) = Story::start(&["--ignore-term"], settings).await else { return };
+    let Some(mut story) = Story::start_on(base, &["--ignore-term"], settings).await else { return };
     assert_eq!(story.machine().await, 1, "its first candidate");
 
     assert_eq!(story.operate(&["server", "stop", NAME]), 0);

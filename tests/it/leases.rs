@@ -10,6 +10,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
+use crate::backends::on_both_backends;
+
 const TTL: Duration = Duration::from_secs(2);
 
 const NAME: &str = "job";
@@ -35,9 +37,9 @@ async fn waited_for(lab: &Lab, by: usize) {
     lab.until(&format!("{by} wait for the lease"), waiting, by).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_held_by_one_until_it_is_given_back() {
-    let lab = Lab::start(Plan::default()).await;
+on_both_backends!(a_lease_is_held_by_one_until_it_is_given_back);
+async fn a_lease_is_held_by_one_until_it_is_given_back(base: Plan) {
+    let lab = Lab::start(base).await;
     let first = acquired(&lab, "first").await;
     first.check().expect("it is held");
     assert!(first.remaining() <= TTL);
@@ -80,14 +82,14 @@ async fn whoever_waits_and_lost_its_session_meanwhile_waits_on() {
     drop(within("its turn comes", second).await.expect("no panic").expect("it is granted"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_lost_here_before_anybody_else_can_have_it() {
-    let lab = Lab::start(Plan::default()).await;
+on_both_backends!(a_lease_is_lost_here_before_anybody_else_can_have_it);
+async fn a_lease_is_lost_here_before_anybody_else_can_have_it(base: Plan) {
+    let lab = Lab::start(base).await;
     let first = acquired(&lab, "first").await;
     let waiting = request(&lab, "second");
     let second = tokio::spawn(async move { (waiting.acquire().await, boot_ns()) });
     waited_for(&lab, 1).await;
-    for voter in 0..3 {
+    for voter in 0..lab.voter_count() {
         lab.signal_voter(voter, Signal::STOP);
     }
     let stopped = Instant::now();
@@ -104,7 +106,7 @@ async fn a_lease_is_lost_here_before_anybody_else_can_have_it() {
     }
     assert!(!second.is_finished());
     drop(first);
-    for voter in 0..3 {
+    for voter in 0..lab.voter_count() {
         lab.signal_voter(voter, Signal::CONT);
     }
     let (second, granted_at) = within("the next one gets it", second).await.expect("no panic");
@@ -113,9 +115,9 @@ async fn a_lease_is_lost_here_before_anybody_else_can_have_it() {
     assert!(second.token() > lost.token);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_outlives_its_leader() {
-    let mut lab = Lab::start(Plan::default()).await;
+on_both_backends!(a_lease_outlives_its_leader);
+async fn a_lease_outlives_its_leader(base: Plan) {
+    let mut lab = Lab::start(base).await;
     let lease = acquired(&lab, "steady").await;
     let cancelled = lease.cancelled();
     for _ in 0..2 {
@@ -141,9 +143,9 @@ async fn a_lease_outlives_its_leader() {
     lease.release().await.expect("it is given back");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_waits_longest_is_next() {
-    let lab = Lab::start(Plan::default()).await;
+on_both_backends!(whoever_waits_longest_is_next);
+async fn whoever_waits_longest_is_next(base: Plan) {
+    let lab = Lab::start(base).await;
     let mut holder = acquired(&lab, "w0").await;
     let mut waiters = Vec::new();
     for i in 1..=4 {

@@ -10,6 +10,8 @@ use leaseward_tests::{Lab, Plan, eventually, signal};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
+use crate::backends::on_both_backends;
+
 const TTL: Duration = Duration::from_secs(2);
 
 fn victim() -> &'static str {
@@ -198,12 +200,12 @@ async fn who_gives_up_waiting_leaves_the_queue() {
     lab.works(&["wait", "lease/batch/nightly=free", "--timeout", "2s"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restart_runs_the_command_again_after_an_exit_or_a_loss_until_a_signal() {
-    let lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
+on_both_backends!(restart_runs_the_command_again_after_an_exit_or_a_loss_until_a_signal);
+async fn restart_runs_the_command_again_after_an_exit_or_a_loss_until_a_signal(base: Plan) {
+    let lab = Lab::start(base).await;
     let file = lab.dir().join("tokens");
     let script = "echo $LEASEWARD_TOKEN >>$0; case $(wc -l <$0) in 1) exit 0;; 2) exit 3;; esac; exec sleep 600";
-    let mut run = Run::start(&lab, &["--restart"], &["sh", "-c", script, file.to_str().unwrap()]);
+    let mut run = Run::start(&lab, &["--restart"], &["sh", "-c", script, file.to_str().expect("text")]);
     let tokens =
         || -> Vec<u64> { std::fs::read_to_string(&file).unwrap_or_default().lines().flat_map(str::parse).collect() };
     eventually("the third term begins", async || tokens().len() >= 3).await;

@@ -6,6 +6,8 @@ use leaseward_tests::site::Site;
 use leaseward_tests::stamps::Stamps;
 use leaseward_tests::{Lab, Plan, victim};
 
+use crate::backends::on_both_backends;
+
 const EXAMPLE: &str = include_str!("../../config/examples/queue.toml");
 
 /// The servers `a` on m1 and `b` on m2, and the service `queue`. Its commands also run the file `STEP-SERVER`.
@@ -16,7 +18,11 @@ struct Scene {
 
 impl Scene {
     async fn start(ttl: &'static str, policy: &str) -> Self {
-        let lab = Lab::start(Plan { voters: 1, machines: 2, ttl, ..Plan::default() }).await;
+        Self::start_on(Plan { voters: 1, ..Plan::default() }, ttl, policy).await
+    }
+
+    async fn start_on(base: Plan, ttl: &'static str, policy: &str) -> Self {
+        let lab = Lab::start(Plan { machines: 2, ttl, ..base }).await;
         let scene = Self { stamps: Stamps::at(&lab.dir().join("stamps")), lab };
         for (name, machine) in [("a", "m1"), ("b", "m2")] {
             let place = format!("candidates = ['{machine}']\ncwd = {:?}", scene.lab.dir());
@@ -78,9 +84,9 @@ impl Scene {
     }
 }
 
-#[tokio::test]
-async fn service_moves_changes_and_is_removed_without_disturbing_its_hosts() {
-    let scene = Scene::start("10s", "exactly-once").await;
+on_both_backends!(service_moves_changes_and_is_removed_without_disturbing_its_hosts);
+async fn service_moves_changes_and_is_removed_without_disturbing_its_hosts(base: Plan) {
+    let scene = Scene::start_on(base, "10s", "exactly-once").await;
     let hosts = scene.host_tokens();
     for line in ["service move queue --to b --dry-run", "server stop a --dry-run", "whatif machine m1 down"] {
         assert!(scene.works(line).contains("service queue would move from a to b"), "{line}");
@@ -88,18 +94,18 @@ async fn service_moves_changes_and_is_removed_without_disturbing_its_hosts() {
     scene.write("deactivate-a", "sleep 0.3");
     scene.works("service move queue --to b");
     let token = scene.active_on("b", 0).await;
-    assert!(scene.run("service move queue --to c").unwrap_err().contains("not a candidate"));
-    assert!(scene.run("lease revoke service/queue").unwrap_err().contains("belongs to the service"));
+    assert!(scene.run("service move queue --to c").expect_err("refused").contains("not a candidate"));
+    assert!(scene.run("lease revoke service/queue").expect_err("refused").contains("belongs to the service"));
 
     scene.apply("candidates = ['a', 'b']\ndeactivate_timeout = '1m'");
     assert_eq!(scene.active_on("b", 0).await, token);
     scene.write("deactivate-b", "echo \"[$MODE]\" >>modes");
     scene.apply("candidates = ['a', 'b']\nenv.MODE = 'new'");
     scene.active_on("b", token).await;
-    assert!(scene.run("server rm b").unwrap_err().contains("service/queue names it"));
+    assert!(scene.run("server rm b").expect_err("refused").contains("service/queue names it"));
     scene.apply("candidates = ['a']");
     scene.active_on("a", token).await;
-    assert_eq!(fs::read_to_string(scene.lab.dir().join("modes")).unwrap(), "[]\n[new]\n");
+    assert_eq!(fs::read_to_string(scene.lab.dir().join("modes")).expect("readable"), "[]\n[new]\n");
     assert_eq!(scene.host_tokens(), hosts);
     scene.works("server stop b");
     scene.works("server rm b");

@@ -57,7 +57,12 @@ impl Story {
 
     /// Starts a lab with a server that runs.
     pub(crate) async fn start(options: &[&str], settings: &str) -> Option<Self> {
-        let story = Self::lab().await?;
+        Self::start_on(Plan::default(), options, settings).await
+    }
+
+    /// As [`Story::start`], with this plan.
+    pub(crate) async fn start_on(plan: Plan, options: &[&str], settings: &str) -> Option<Self> {
+        let story = Self::planned(plan).await?;
         story.apply(options, settings);
         story.next_life(0).await;
         Some(story)

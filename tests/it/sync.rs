@@ -14,6 +14,8 @@ use leaseward_tests::{Lab, PATIENCE, Plan};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use serde_json::{Value, json};
 
+use crate::backends::on_both_backends;
+
 const SET: &str = "app";
 
 /// What is at a path: everything that a version promises to keep.
@@ -128,7 +130,7 @@ async fn history(lab: &Lab, voter: usize, consistency: &str) -> Option<Vec<(u64,
 async fn agreed(lab: &Lab) -> Vec<(u64, String)> {
     let all = async |lab: &Lab| {
         let truth = history(lab, 0, "linearizable").await?;
-        for voter in 1..3 {
+        for voter in 1..lab.voter_count() {
             (history(lab, voter, "stale").await? == truth).then_some(())?;
         }
         Some(truth)
@@ -144,9 +146,9 @@ async fn everywhere(lab: &Lab, machines: usize, source: &Path) {
     }
 }
 
-#[tokio::test]
-async fn what_is_published_is_everywhere_and_can_be_taken_back() {
-    let lab = lab(2).await;
+on_both_backends!(what_is_published_is_everywhere_and_can_be_taken_back);
+async fn what_is_published_is_everywhere_and_can_be_taken_back(base: Plan) {
+    let lab = Lab::start(Plan { machines: 2, ..base }).await;
     let first = example(&lab, "one", "limit = 1\n");
     assert_eq!(published(&lab, &first), 1);
     synced(&lab);
@@ -222,9 +224,9 @@ fn publishing(lab: &Lab, from: &Path) -> Child {
     child
 }
 
-#[tokio::test]
-async fn a_member_that_was_down_catches_up() {
-    let mut lab = lab(2).await;
+on_both_backends!(a_member_that_was_down_catches_up);
+async fn a_member_that_was_down_catches_up(base: Plan) {
+    let mut lab = Lab::start(Plan { machines: 2, ..base }).await;
     let source = large(&lab, "large", 1);
     let publishing = publishing(&lab, &source);
     lab.kill_agent(0);

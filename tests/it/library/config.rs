@@ -9,22 +9,23 @@ use leaseward_tests::site::Site;
 use leaseward_tests::{Lab, Plan};
 
 use super::soon;
+use crate::backends::on_both_backends;
 
 fn code<T: std::fmt::Debug>(result: leaseward::Result<T>) -> String {
     result.expect_err("it is refused").code().to_owned()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishes_through_a_follower_survive_it_and_lose_no_concurrent_change() {
-    let mut lab = Lab::start(Plan::default()).await;
-    let follower = (lab.leader().await + 1) % 3;
+on_both_backends!(publishes_through_a_follower_survive_it_and_lose_no_concurrent_change);
+async fn publishes_through_a_follower_survive_it_and_lose_no_concurrent_change(base: Plan) {
+    let mut lab = Lab::start(base).await;
+    let follower = (lab.leader().await + 1) % lab.voter_count();
     let (cluster, from) = (Cluster::with_client(lab.client_of(follower)), lab.dir().join("from"));
-    let publish = || cluster.publish("app").unwrap();
+    let publish = || cluster.publish("app").expect("a name");
     // More than one batch.
     let large: Vec<u8> = (0..700_000_u64).flat_map(u64::to_le_bytes).collect();
-    fs::create_dir(&from).unwrap();
-    fs::write(from.join("large"), &large).unwrap();
-    assert_eq!(publish().if_version(0).directory(&from).await.unwrap(), 1);
+    fs::create_dir(&from).expect("created");
+    fs::write(from.join("large"), &large).expect("written");
+    assert_eq!(publish().if_version(0).directory(&from).await.expect("published"), 1);
     let names = ["a", "b", "c/d"];
     assert!(join_all(names.map(|name| publish().file(name, name))).await.iter().all(Result::is_ok));
     lab.kill_voter(follower);
@@ -32,12 +33,13 @@ async fn publishes_through_a_follower_survive_it_and_lose_no_concurrent_change()
     let (cluster, target) = (Cluster::with_client(lab.client()), lab.dir().join("target"));
     // The second sync finds the version in place.
     for _ in 0..2 {
-        let sync = soon(cluster.sync("app", &target, lab.dir().join("state")).unwrap().start()).await.unwrap();
+        let sync =
+            soon(cluster.sync("app", &target, lab.dir().join("state")).expect("a name").start()).await.expect("synced");
         assert_eq!(sync.version(), 4);
-        sync.stop().await.unwrap();
+        sync.stop().await.expect("stopped");
     }
-    assert_eq!(names.map(|name| fs::read_to_string(target.join(name)).unwrap()), names);
-    assert!(fs::read(target.join("large")).unwrap() == large);
+    assert_eq!(names.map(|name| fs::read_to_string(target.join(name)).expect("readable")), names);
+    assert!(fs::read(target.join("large")).expect("readable") == large);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,12 +3,14 @@
 use std::future::pending;
 use std::time::Duration;
 
-use leaseward::{BoxError, Lease, Singleton};
+use leaseward::{BoxError, Cluster, Lease, Singleton};
 use leaseward_tests::relay::{Link, Who};
+use leaseward_tests::{Lab, Plan};
 use tokio::sync::{mpsc, oneshot};
 
 use super::acquire::relayed;
 use super::{HOUR, embedded, soon, until_queued};
+use crate::backends::on_both_backends;
 
 #[derive(Debug, Clone, Copy)]
 enum Action {
@@ -114,4 +116,21 @@ async fn shutdown_and_invalid_requests_end_a_singleton() {
     assert!(term.running.is_closed());
     assert_eq!(cluster.holder("job").await.unwrap(), None);
     soon(handle.ended()).await.unwrap();
+}
+
+on_both_backends!(term_survives_the_leader_and_then_hands_over);
+async fn term_survives_the_leader_and_then_hands_over(base: Plan) {
+    let mut lab = Lab::start(base).await;
+    let cluster = Cluster::with_client(lab.client());
+    let request = cluster.lease("job").expect("a name").ttl(Duration::from_secs(30));
+    let ((first, mut first_terms), (second, mut second_terms)) = (puppet(), puppet());
+    let handle = request.clone().singleton(first);
+    let term = soon(first_terms.recv()).await.expect("a term");
+    let _standby = request.clone().singleton(second);
+    lab.kill_voter(lab.leader().await);
+    assert!(soon(request.try_acquire()).await.expect("the new leader answers").is_none());
+    assert!(!term.running.is_closed() && second_terms.is_empty());
+    drop(handle);
+    soon(second_terms.recv()).await.expect("a term");
+    assert!(term.running.is_closed());
 }

@@ -14,6 +14,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use crate::backends::on_both_backends;
+
 fn define(lab: &Lab, name: &str, spec: &Value) {
     lab.works(&["api", "PUT", &format!("/v1/timers/{name}"), &spec.to_string()]);
 }
@@ -69,9 +71,9 @@ async fn run_of_a_frozen_dead_or_stopped_worker_is_repeated_without_overlap() {
     assert!(lab.works(&["timer", "history", "job"]).contains("lost"));
 }
 
-#[tokio::test]
-async fn leader_change_at_the_due_time_and_an_outage_lose_no_run() {
-    let mut lab = Lab::start(Plan { machines: 2, ttl: "3s", ..Plan::default() }).await;
+on_both_backends!(leader_change_at_the_due_time_and_an_outage_lose_no_run);
+async fn leader_change_at_the_due_time_and_an_outage_lose_no_run(base: Plan) {
+    let mut lab = Lab::start(Plan { machines: 2, ttl: "3s", ..base }).await;
     for policy in ["run-all", "run-once"] {
         define(&lab, policy, &json!({ "every": "1s", "misfire": policy, "command": ["true"] }));
         completed_after(&lab, policy, 0).await;
@@ -83,10 +85,10 @@ async fn leader_change_at_the_due_time_and_an_outage_lose_no_run() {
         completed_after(&lab, "run-all", wall_millis()).await;
         lab.start_voter(leader);
     }
-    (0..3).for_each(|voter| lab.kill_voter(voter));
+    (0..lab.voter_count()).for_each(|voter| lab.kill_voter(voter));
     let missed = wall_millis() / 1_000 + 1;
     eventually("the outage exceeds the TTL", async || wall_millis() / 1_000 > missed + 2).await;
-    (0..3).for_each(|voter| lab.start_voter(voter));
+    (0..lab.voter_count()).for_each(|voter| lab.start_voter(voter));
 
     let all = completed_after(&lab, "run-all", wall_millis()).await;
     assert!(all.contains(&missed) && all.windows(2).all(|pair| pair[1] == pair[0] + 1), "{all:?}");
