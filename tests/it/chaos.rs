@@ -13,7 +13,9 @@ use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, Fault, NEMESES, Nemesis,
 use leaseward_tests::chaos::report::Report;
 use leaseward_tests::chaos::{Plan, WORKLOADS, Workload, left_out, missing, run};
 use leaseward_tests::hosts::{HOSTS, Hosts, Setup, clock};
-use leaseward_tests::{binary, is_root, print_logs_of, victim};
+use leaseward_tests::stamps::Stamps;
+use leaseward_tests::{binary, is_root, owns_machine, print_logs_of, victim};
+use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
@@ -225,6 +227,29 @@ async fn a_leader_whose_disk_stands_still_is_replaced_while_it_does() {
     hosts.disk(old).thaw();
     hosts.until_connected(HOSTS.len() as u64).await;
     println!("{} led, now {}", HOSTS[old], HOSTS[new]);
+}
+
+/// A shim that waits for a disk cannot be killed, so it must not use one while its server runs.
+#[tokio::test]
+async fn server_ends_at_its_deadline_while_the_disk_is_stalled() {
+    if missing().is_some() || !owns_machine() {
+        return println!("left out: needs root of the machine, with loop devices");
+    }
+    let mut setup = Setup { count: 1, disk_bytes: Some(512 << 20), ..Setup::default() };
+    setup.timing.ttl = "3s".to_owned();
+    let Some(mut hosts) = Hosts::set_up(setup).await else { return };
+    let stamps = Stamps::at(&hosts.dir().join("stamps"));
+    let spec = json!({ "command": [victim(), "stamp", stamps.path(), "--ignore-term"] });
+    hosts.must(&["api", "PUT", "/v1/servers/pay", &spec.to_string()]);
+    hosts.until_some("it executes", async |_| stamps.tail()).await;
+    hosts.kill_agent(0);
+    hosts.disk(0).freeze();
+    let stalled = Instant::now();
+    let has_ended = async |hosts: &Hosts| {
+        assert!(stalled.elapsed() < Duration::from_secs(15), "the last stamp is {:?} old", stamps.age());
+        hosts.shims(0).is_empty() && stamps.age() > Some(Duration::from_millis(500))
+    };
+    hosts.until("it has ended", has_ended).await;
 }
 
 /// Nothing of it needs root but devices: an ordinary user is root of a namespace of his own.

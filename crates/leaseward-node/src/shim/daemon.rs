@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::exec::main_variables;
-use super::reaper::{Event, Killed, Reaper};
+use super::reaper::{Event, Killed, Reaper, in_child};
 use crate::limits::{PID_FILE_HANDOVER, PID_FILE_POLL};
 use crate::os::clock::BootInstant;
 
@@ -121,7 +121,7 @@ fn ask_to_stop(reaper: &Reaper<'_>) {
     if let Some(spec) = spec.filter(|spec| !spec.stop_command.is_empty()) {
         match reaper.server.job.with(&spec.stop_command, main_variables(&main)).and_then(|job| job.start(|| ())) {
             Ok(_) => signal = None,
-            Err(why) => eprintln!("stop command: {why}; sending the stop signal"),
+            Err(why) => in_child(|| eprintln!("stop command: {why}; sending the stop signal")),
         }
     }
     main.extend(reaper.main.filter(|old| !main.contains(old)));

@@ -186,10 +186,22 @@ impl<'a> Reaper<'a> {
         if let (Some(files), Work::Server { log, .. }, false) =
             (self.server.files, &self.server.order.work, self.is_stopping)
         {
-            let why = files::with_log_tail(why, log, self.log_start);
-            let _ = files::write(&files.cause(), &CauseRecord { why, is_permanent });
+            in_child(|| {
+                let why = files::with_log_tail(why, log, self.log_start);
+                let _ = files::write(&files.cause(), &CauseRecord { why, is_permanent });
+            });
         }
     }
+}
+
+/// Does optional file I/O in a child, and waits for it. If init itself waited for a stalled disk, it could not be
+/// killed, and the server would outlive its deadline.
+pub(super) fn in_child(work: impl FnOnce()) {
+    let child = kernel::fork(|| {
+        work();
+        0
+    });
+    let _ = child.map(|pid| nix::sys::wait::waitpid(Pid::from_raw(pid), None));
 }
 
 /// Returns how a process ended, or `None` if it only stopped. Uses numbers, because `Signal` lacks the real-time ones.

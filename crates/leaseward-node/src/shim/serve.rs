@@ -4,6 +4,8 @@
 //! - A deadline is armed before it is acknowledged.
 //! - A request for another token or boot changes nothing.
 //! - The exit record is written only after the kernel reports that init has exited.
+//! - No file is touched before then. SIGKILL does not end a wait for a stalled disk, so the server would outlive its
+//!   deadline.
 
 use std::io::{ErrorKind, IoSliceMut, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -68,7 +70,7 @@ impl Shim {
     /// Serves until every process of the server is gone.
     pub(super) fn serve(mut self, channel: Channel) -> Result<(), String> {
         self.plan_stop();
-        let mut clients = Vec::new();
+        let (mut clients, mut is_unrenewed) = (Vec::new(), false);
         if let Some(stream) = channel.stream {
             set_nonblocking(&stream)?;
             clients.push(Client { stream, pending: Vec::new(), starter: true });
@@ -82,7 +84,7 @@ impl Shim {
                 self.hear_init(&clients);
             }
             if ended {
-                return self.finish(&clients);
+                return self.finish(&clients, is_unrenewed);
             }
             if signalled && matches!(self.signals.read_signal(), Ok(Some(_))) && self.files.is_some() {
                 self.stop(self.stop_grace);
@@ -97,11 +99,7 @@ impl Shim {
             let now = BootInstant::now();
             if self.stop_at.take_if(|at| *at <= now).is_some() && self.kill_at.is_none() {
                 self.stop(self.stop_grace);
-                let why = "stopped because the agent did not renew the lease in time".to_owned();
-                let _ = self
-                    .files
-                    .as_ref()
-                    .map(|files| files::write(&files.cause(), &CauseRecord { why, is_permanent: false }));
+                is_unrenewed = true;
             }
             if self.kill_at.is_some_and(|at| at <= now) {
                 self.init_fd.kill();
@@ -268,7 +266,7 @@ impl Shim {
     }
 
     /// Records the end and tells it to everybody. Init is gone, and the kernel ends a namespace's init last.
-    fn finish(self, clients: &[Client]) -> Result<(), String> {
+    fn finish(self, clients: &[Client], is_unrenewed: bool) -> Result<(), String> {
         let status = self.status;
         let init = waitpid(Pid::from_raw(i32::try_from(status.init.pid).unwrap_or(0)), None);
         if self.unfenced {
@@ -283,6 +281,10 @@ impl Shim {
             (None, _) => Exit::Unseen,
         };
         if let Some(files) = &self.files {
+            if is_unrenewed {
+                let why = "stopped because the agent did not renew the lease in time".to_owned();
+                let _ = files::write(&files.cause(), &CauseRecord { why, is_permanent: false });
+            }
             let record = ExitRecord { order: self.order, init: status.init, at, exit };
             match files::write(&files.exit(), &record) {
                 Ok(()) => files.forget_live(),
