@@ -297,7 +297,7 @@ async fn what_programs_wrote_under_a_policy_that_is_newer_than_the_backup_stays(
 
 on_both_backends!(backup_is_complete_after_the_leader_is_lost);
 async fn backup_is_complete_after_the_leader_is_lost(base: Plan) {
-    let mut lab = Lab::start(Plan { machines: 1, ttl: "10s", ..base }).await;
+    let mut lab = Lab::start(base).await;
     publish(&lab, "app", "one");
     lab.kill_voter(lab.leader().await);
     held(&lab, "first").await.release().await.expect("released");
