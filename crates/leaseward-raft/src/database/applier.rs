@@ -139,7 +139,12 @@ impl Applier {
         });
     }
 
-    pub(super) async fn close(&self) {
-        self.machine.lock().await.take();
+    pub(super) async fn is_open(&self) -> bool {
+        self.machine.lock().await.is_some()
+    }
+
+    /// Returns whether it was open.
+    pub(super) async fn close(&self) -> bool {
+        self.machine.lock().await.take().is_some()
     }
 }
