@@ -52,7 +52,8 @@ fn of_document(name: &str, text: &str, read: &dyn Fn(&str) -> Option<String>) ->
     problems
 }
 
-/// Returns whether a source has a function of this name that is run as a test: one of its attributes says so.
+/// Returns whether a source has a function of this name that is run as a test: by an attribute, or by
+/// `on_both_backends!`.
 fn has_test(source: &str, name: &str) -> bool {
     let lines: Vec<&str> = source.lines().map(str::trim_start).collect();
     let head = format!("fn {name}(");
@@ -60,7 +61,8 @@ fn has_test(source: &str, name: &str) -> bool {
     let is_test = |line: &&str| line.starts_with("#[test]") || line.starts_with("#[tokio::test");
     let above =
         |at: usize| lines[..at].iter().rev().take_while(|line| line.starts_with("#[") || line.starts_with("//"));
-    (0..lines.len()).any(|at| is_head(lines[at]) && above(at).any(is_test))
+    let is_shared = lines.contains(&format!("on_both_backends!({name});").as_str());
+    (0..lines.len()).any(|at| is_head(lines[at]) && (is_shared || above(at).any(is_test)))
 }
 
 /// A test that a document names.
