@@ -96,12 +96,16 @@ fn wait_for(reaper: &mut Reaper<'_>, main: Pid) -> Result<Exit, Killed> {
 
 /// Returns the child of init that the first line of a PID file names.
 fn read_pid_file(reaper: &Reaper<'_>, path: &str) -> Option<Pid> {
+    let pid = Pid::from_raw(in_child(|| first_number(path))?);
+    reaper.children().contains(&pid).then_some(pid)
+}
+
+fn first_number(path: &str) -> Option<i32> {
     // The server's user may have replaced the file with a FIFO or a link to a device.
     std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file)?;
     let mut head = Vec::new();
     File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path).ok()?.take(32).read_to_end(&mut head).ok()?;
-    let pid = Pid::from_raw(String::from_utf8_lossy(&head).split_whitespace().next()?.parse().ok()?);
-    reaper.children().contains(&pid).then_some(pid)
+    String::from_utf8_lossy(&head).split_whitespace().next()?.parse().ok()
 }
 
 /// Returns the processes that get the server's signals now. After a reload, the old main process may still be draining.

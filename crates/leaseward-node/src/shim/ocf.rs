@@ -21,7 +21,7 @@ use super::context::Exec;
 use super::exec::Job;
 use super::isolate::{self, Maps};
 use super::protocol::{Order, Work};
-use super::reaper::{Event, Killed, Reaper, exit_of};
+use super::reaper::{Event, Killed, Reaper, exit_of, in_child};
 use super::{launch, unfenced};
 use crate::files;
 use crate::os::kernel;
@@ -131,7 +131,7 @@ pub(super) fn supervise(reaper: &mut Reaper<'_>) -> Result<Exit, Killed> {
     let stopped = run(reaper, "stop")?;
     // An agent that rejects its parameters in both actions has done nothing, and could never succeed in stopping.
     if is_stopped(stopped) || is_permanent(started) && is_permanent(stopped) {
-        let _ = std::fs::remove_file(record);
+        in_child(|| _ = std::fs::remove_file(record));
     }
     Ok(if is_running(started) { stopped } else { started })
 }

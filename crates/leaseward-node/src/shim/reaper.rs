@@ -1,6 +1,8 @@
 //! Init's event loop: reaps children, receives the shim's stop requests, and forks a runner for each context call.
 //!
-//! Invariant: no context call is accepted before the server has finished starting. Until then, callers wait.
+//! Invariants:
+//! - No context call is accepted before the server has finished starting. Until then, callers wait.
+//! - While the server runs, init touches files outside `/proc` only through [`in_child`].
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -15,6 +17,8 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::socket::{MsgFlags, recv};
 use nix::unistd::Pid;
 use rustix::process::{WaitOptions, WaitStatus};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::exec::Job;
 use super::init::STOP;
@@ -113,7 +117,7 @@ impl<'a> Reaper<'a> {
             Some(Ok(0) | Err(Errno::ECONNRESET)) => Err(Killed),
             Some(Ok(_)) if request[0] == STOP => {
                 self.is_stopping = true;
-                if self.server.files.is_some_and(|files| files.suspended().exists()) {
+                if self.server.files.is_some_and(|files| in_child(|| files.suspended().exists())) {
                     self.signal_all(Signal::SIGCONT);
                 }
                 Ok(Event::Stop)
@@ -194,14 +198,14 @@ impl<'a> Reaper<'a> {
     }
 }
 
-/// Does optional file I/O in a child, and waits for it. If init itself waited for a stalled disk, it could not be
-/// killed, and the server would outlive its deadline.
-pub(super) fn in_child(work: impl FnOnce()) {
-    let child = kernel::fork(|| {
-        work();
-        0
-    });
+/// Does file I/O in a child, and returns its result, or the default if the child fails. If init itself waited for a
+/// stalled disk, it could not be killed, and the server would outlive its deadline.
+pub(super) fn in_child<T: Default + Serialize + DeserializeOwned>(work: impl FnOnce() -> T) -> T {
+    let Ok((result, sender)) = std::io::pipe() else { return T::default() };
+    let child = kernel::fork(move || serde_json::to_writer(sender, &work()).map_or(1, |()| 0));
+    let result = serde_json::from_reader(result);
     let _ = child.map(|pid| nix::sys::wait::waitpid(Pid::from_raw(pid), None));
+    result.unwrap_or_default()
 }
 
 /// Returns how a process ended, or `None` if it only stopped. Uses numbers, because `Signal` lacks the real-time ones.
