@@ -66,7 +66,7 @@ async fn idle(lab: &Lab, postgres: &Postgres) -> Value {
     };
     for count in [1, 100, 5_000] {
         while leases.len() < count {
-            let request = cluster.lease(&format!("idle/{}", leases.len())).expect("a name").ttl(TTL);
+            let request = cluster.lease(format!("idle/{}", leases.len())).expect("a name").ttl(TTL);
             leases.push(request.acquire().await.expect("granted"));
         }
         // Autovacuum has nothing left to do, and the statistics catch up.

@@ -26,7 +26,7 @@ pub(crate) fn local(replica: &Replica, state: &State) -> Leasing {
             Duration::from(ttl)
         ));
     }
-    let voters = replica.status().membership.voters.iter().map(|voters| voters.len()).min().unwrap_or(1);
+    let voters = replica.status().membership.voters.iter().map(std::collections::BTreeSet::len).min().unwrap_or(1);
     Leasing {
         backend: own.backend.to_string(),
         voters_needed: replica.voters_needed(voters),

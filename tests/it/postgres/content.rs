@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use leaseward::Cluster;
 use leaseward::types::{Settings, Start, StartOptions, Timing};
@@ -15,6 +15,7 @@ use leaseward_sync::{BlobStore, digest_of};
 use leaseward_tests::postgres::Postgres;
 use leaseward_tests::{Lab, Plan, eventually, free_port};
 use rustix::process::Signal;
+use tokio::time::Instant;
 
 const ROWS: &str = "SELECT count(*) FROM leaseward.blob";
 const CHECKSUM: &str = "SELECT md5(string_agg(frame, '' ORDER BY digest)) FROM leaseward.blob";

@@ -101,7 +101,7 @@ impl Leader<'_> {
                         Err(why) => drop(done.send(Err(NotCommitted::Overloaded(why)))),
                     },
                     Some(Job::Snapshot(seen, index, pieces)) => {
-                        self.tables.switch_snapshot(&seen, index, pieces).await?
+                        self.tables.switch_snapshot(&seen, index, pieces).await?;
                     }
                     None => break,
                 }

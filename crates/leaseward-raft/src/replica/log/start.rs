@@ -50,7 +50,7 @@ impl Shared {
         let (log, (confirmer, waiters)) = (Arc::new(DatabaseLog::new(node, opened.machine)), Confirmer::queue());
         let (run, fatal) = (AssertUnwindSafe(Arc::clone(&log).run(waiters)), Arc::clone(&self.settings.fatal));
         self.spawn_until_halted(async move {
-            run.catch_unwind().await.unwrap_or_else(|_| fatal("the database log panicked"))
+            run.catch_unwind().await.unwrap_or_else(|_| fatal("the database log panicked"));
         });
         Ok((Log::Database(log), confirmer))
     }
