@@ -40,9 +40,6 @@ async fn survivor_of_a_lost_majority_gives_a_backup_and_a_new_generation() {
         fs::write(path("tree/file"), text).expect("written");
         lab.works(&["config", "publish", "app", "--from", &path("tree")]);
     }
-    let hooks = serde_json::json!({ "fence": { "command": ["/bin/true"] } });
-    let spec = serde_json::json!({ "command": ["true"], "requires_fence": "F4", "hooks": hooks });
-    assert!(lab.call(reqwest::Method::PUT, "/v1/servers/hooked", Some(&spec)).await.expect("a response").0 < 300);
     let token = acquire(&lab, "job");
     lab.until_some("n2 has the lease", async |lab| lab.get_at(1, "/v1/leases/job").await).await;
     lab.kill_voter(0);
@@ -84,9 +81,27 @@ async fn survivor_of_a_lost_majority_gives_a_backup_and_a_new_generation() {
     lab.leader().await;
     assert!(acquire(&lab, "other") > token + (1 << 40));
     assert_eq!(lab.works(&["lease", "get", "job", "-o", "field=.state"]).trim(), "delayed");
-    assert!(lab.works(&["server", "get", "hooked", "-o", "json"]).contains("lost commits"), "it is not paused");
     lab.works(&["config", "rollback", "app", "--to", "1", "--no-wait"]);
     let live = lab.set_dir(0, "app").join("file");
     eventually("the member follows the new generation", async || fs::read(&live).is_ok_and(|text| text == b"one"))
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_pauses_a_server_that_only_its_hook_can_fence() {
+    let mut lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
+    let hooks = serde_json::json!({ "fence": { "command": ["/bin/true"] } });
+    for (name, level) in [("hooked", "F0"), ("timed", "F1")] {
+        let spec = serde_json::json!({ "command": ["true"], "requires_fence": level, "hooks": hooks });
+        lab.works(&["api", "PUT", &format!("/v1/servers/{name}"), &spec.to_string()]);
+    }
+    let [backup, data] = ["backup.lwb", "n1"].map(|name| lab.dir().join(name).display().to_string());
+    lab.works(&["backup", "create", &backup]);
+    lab.kill_voter(0);
+    fs::remove_dir_all(&data).expect("removed");
+    lab.works(&["backup", "restore", &backup, "--to", &data]);
+    lab.start_voter(0);
+    lab.leader().await;
+    let is_paused = |name| lab.works(&["server", "get", name, "-o", "json"]).contains("lost commits");
+    assert!(is_paused("hooked") && !is_paused("timed"));
 }
