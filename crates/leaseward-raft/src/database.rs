@@ -32,6 +32,7 @@ use self::leader::Job;
 pub(crate) use self::leader::Write;
 use crate::consensus::confirm::Waiter;
 use crate::consensus::election::LeaderContact;
+use crate::consensus::freshness::Freshness;
 use crate::consensus::state_machine::{Published, StateMachine};
 use crate::limits::DISK_WAIT_MIN;
 use crate::net::links::Links;
@@ -68,6 +69,7 @@ pub(crate) struct Node {
     pub(crate) settings: Settings,
     pub(crate) identity: Identity,
     pub(crate) links: Links,
+    pub(crate) fresh: Arc<Freshness>,
     pub(crate) heard: Arc<LeaderContact>,
     pub(crate) snapshots: Snapshots,
     pub(crate) published: watch::Receiver<Published>,
@@ -84,6 +86,8 @@ pub(crate) struct DatabaseLog {
     jobs: Mutex<Option<mpsc::UnboundedSender<Job>>>,
     /// The term whose leader asked this node to take over.
     invited: watch::Sender<Option<u64>>,
+    /// The greatest recovery wait of this node and of the leaders that it has seen.
+    wait: watch::Sender<Duration>,
 }
 
 impl DatabaseLog {
@@ -92,6 +96,7 @@ impl DatabaseLog {
         let mark = mark::read(&node.settings.data, node.identity.cluster);
         let applier = Applier::new(machine, node.published.clone(), metrics.clone(), mark);
         Self {
+            wait: watch::Sender::new(node.database.recovery_wait()),
             node,
             metrics,
             health: Health::default(),
@@ -109,7 +114,12 @@ impl DatabaseLog {
             }
         };
         let marks = mark::keep(&self.node.settings.data, self.node.identity.cluster, self.applier.mark.subscribe());
-        tokio::join!(follower::run(&self), confirm, marks);
+        tokio::join!(
+            follower::run(&self),
+            confirm,
+            marks,
+            mark::keep_wait(&self.node.settings.data, self.wait.subscribe())
+        );
     }
 
     fn submit(&self, job: Job) -> bool {

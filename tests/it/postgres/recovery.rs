@@ -194,6 +194,10 @@ async fn a_grant_and_a_recovery_that_only_another_node_saw_are_not_repeated() {
     refuses(&lab, 1, &[], "no response from n1");
     refuses(&lab, 1, &["--generation", "0"], "must be higher");
     refuses(&lab, 1, &["--generation", "60000"], "out of range");
+    // Neither lower limits nor the loss of the recorded ones shortens the wait.
+    postgres.sql("UPDATE leaseward.head SET wait_ms = 0").await;
+    let settings = lab.voter_settings(1);
+    std::fs::write(settings, std::fs::read_to_string(settings).unwrap().replace("\"4s\"", "\"3s\"")).unwrap();
     let began = Instant::now();
     assert_eq!(recover(&lab, 1, &["--generation", "1"]).unwrap()["paused"], json!(["hooked"]));
     assert!(began.elapsed() >= Duration::from_secs(4 + 2));

@@ -106,6 +106,9 @@ fn report(
     if !kept.paused.is_empty() {
         shown["paused"] = json!(kept.paused);
     }
+    if backend == Backend::Raft && kept.others.len() < 2 {
+        note!("warning: Raft needs three nodes to survive the loss of one; the third may be a witness");
+    }
     for name in &kept.paused {
         note!(
             "warning: {name} is paused: it has no grace period, and may have moved. Check that it runs on no machine, \

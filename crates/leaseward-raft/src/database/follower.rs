@@ -150,6 +150,9 @@ pub(super) async fn catch_up(log: &DatabaseLog, tables: &mut Tables, durable: u6
             return Err(Fault::Objection(Objection::Witnessed(Box::new(head), why)));
         }
     }
+    if head.recovery_wait > *log.wait.borrow() {
+        log.wait.send_replace(head.recovery_wait);
+    }
     log.health.verified(database, &head);
     Ok(head)
 }

@@ -106,12 +106,15 @@ impl Leader<'_> {
                     None => break,
                 }
             }
+            let sent = Instant::now();
             if let Some((payload, done)) = write {
                 let Some(replies) = self.append(payload).await? else { return Ok(()) };
                 done.send(Ok((self.last.index, replies))).ok();
             } else if !self.tables.confirm(self.reign, self.last.index).await? {
                 return Ok(());
             }
+            self.log.node.heard.leader();
+            self.log.node.fresh.heard(self.last.index, sent, self.last.index);
             waiting.drain(..).for_each(|done| _ = done.send(Some(Term(self.reign.term))));
         }
     }

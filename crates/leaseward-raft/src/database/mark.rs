@@ -1,5 +1,7 @@
 //! The file in which a node records the last entry that it applied, to notice a database that was rolled back while
 //! the node was down. Commits do not wait for it, so it can lag by [`WRITE_EACH`].
+//!
+//! A second file keeps the wait that a recovery needs, in case the tables are emptied.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use crate::storage::identity::write_durably;
 use crate::stored::LogPosition;
 
 pub(crate) const FILE: &str = "database-mark";
+pub(crate) const WAIT_FILE: &str = "database-wait";
 const MARK: Kind = Kind { name: "database mark", code: 0x13, version: 1, max: 256 };
 const WRITE_EACH: Duration = Duration::from_millis(200);
 
@@ -41,5 +44,22 @@ pub(super) async fn keep(dir: &Path, cluster: u128, mut mark: watch::Receiver<Op
         }
         has_failed = !is_written;
         sleep(WRITE_EACH).await;
+    }
+}
+
+/// Returns the greatest recovery wait that this node has seen in its generation.
+pub(crate) fn read_wait(dir: &Path) -> Duration {
+    let text = std::fs::read_to_string(dir.join(WAIT_FILE)).unwrap_or_default();
+    Duration::from_millis(text.trim().parse().unwrap_or(0))
+}
+
+pub(super) async fn keep_wait(dir: &Path, mut wait: watch::Receiver<Duration>) {
+    let mut saved = read_wait(dir);
+    while let Ok(longer) = wait.wait_for(|wait| *wait > saved).await.map(|wait| *wait) {
+        let (dir, text) = (dir.to_owned(), format!("{}\n", longer.as_millis()));
+        match background::blocking(move || write_durably(&dir, WAIT_FILE, text.as_bytes())).await {
+            Ok(Ok(())) => saved = longer,
+            _ => sleep(WRITE_EACH).await,
+        }
     }
 }

@@ -46,7 +46,7 @@ pub(crate) struct Shared {
     pub(crate) plaintext: Mutex<PlaintextUse>,
     pub(crate) memory: Arc<PeerTracker>,
     pub(crate) heard: Arc<LeaderContact>,
-    pub(crate) fresh: Freshness,
+    pub(crate) fresh: Arc<Freshness>,
     pub(crate) snapshots: Snapshots,
     pub(crate) outgoing: Outgoing,
     pub(crate) blobs: OnceLock<Arc<dyn Blobs>>,

@@ -9,7 +9,6 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::consensus::cluster_time::ClusterTime;
-use crate::consensus::freshness::Freshness;
 use crate::consensus::leader_contact::{Ballots, LastLeaderAck};
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::consensus::peer_acks::PeerTracker;
@@ -115,7 +114,7 @@ impl Replica {
                 plaintext: Mutex::default(),
                 memory: Arc::new(memory),
                 heard: Arc::default(),
-                fresh: Freshness::default(),
+                fresh: Arc::default(),
                 snapshots,
                 outgoing: Outgoing::default(),
                 blobs: OnceLock::new(),

@@ -107,8 +107,9 @@ fn detach_from_shell(file: &mut SettingsFile, database: &Database) -> Result<(),
 /// Checks that the database holds `cluster`, or none if that is `None`. Only reads.
 pub(super) async fn check(database: &Database, cluster: Option<u128>) -> Result<(), Diagnostic> {
     let head = Tables::new(database.clone(), STATEMENT_WITHIN).head().await.map_err(|error| {
-        Diagnostic::from(error)
-            .hint("check the URL and the role; a password can also come from --pg-password-file FILE")
+        Diagnostic::from(error).hint(
+            "check the URL, the role's grants (see `leaseward leasing ddl`) and its password (--pg-password-file)",
+        )
     })?;
     let place = format!("schema {} of {database}", database.schema_name());
     let holds = match (head, cluster.map(ClusterId::of)) {

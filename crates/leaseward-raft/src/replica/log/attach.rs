@@ -40,7 +40,7 @@ pub(crate) fn check_backend(data: &DataDir, database: Option<&Database>) -> Resu
     let (wanted, found) = (database.map_or(Backend::Raft, |_| Backend::Postgres), Backend::of(data.path())?);
     if data.identity().is_some() && wanted != found {
         let why = format!(
-            "the leasing backend is set to {wanted}, but {} belongs to a {found} cluster: restore the setting, or run \
+            "the leasing backend is set to {wanted}, but {} belongs to a {found} cluster: correct [leasing], or run \
              `leaseward leasing convert`",
             data.path().display()
         );
@@ -139,7 +139,7 @@ async fn adopt(
 pub(crate) fn set_aside(data: &DataDir, own: &Identity) -> io::Result<()> {
     let aside = data.join(&format!("generation-{}", own.generation));
     fs::create_dir_all(&aside)?;
-    for part in ["wal", "state", "snapshots", "recall", mark::FILE, MARKER] {
+    for part in ["wal", "state", "snapshots", "recall", mark::FILE, mark::WAIT_FILE, MARKER] {
         let (from, to) = (data.join(part), aside.join(part));
         match (from.try_exists()?, to.is_dir()) {
             (true, true) => fs::remove_dir_all(from)?,

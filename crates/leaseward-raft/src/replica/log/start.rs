@@ -43,6 +43,7 @@ impl Shared {
             identity: self.identity.clone(),
             links: self.links.clone(),
             heard: Arc::clone(&self.heard),
+            fresh: Arc::clone(&self.fresh),
             snapshots: self.snapshots.clone(),
             published: self.published(),
             reign,

@@ -15,6 +15,7 @@ use tracing::warn;
 use super::FIRST;
 use super::peers::Peer;
 use super::stopped::{StoppedNode, Transition, changed_meanwhile, generation_of, is_converted, next_state};
+use crate::database::mark::read_wait;
 use crate::database::offline::{self, Verdict};
 use crate::database::resumes_within;
 use crate::replica::divergence::marker::Divergence;
@@ -89,7 +90,7 @@ impl StoppedNode {
             state: best.state,
             is_from_database,
             may_lack_commits: true,
-            recorded_wait: head.map(|head| head.recovery_wait).unwrap_or_default(),
+            recorded_wait: head.map(|head| head.recovery_wait).unwrap_or_default().max(read_wait(self.data.path())),
             membership,
             node,
             index: best.index,

@@ -55,7 +55,7 @@ pub struct Transition {
     pub is_from_database: bool,
     /// Whether sessions may exist that the state does not know.
     pub may_lack_commits: bool,
-    /// How long those sessions can last, as far as the tables recorded their leaders' settings.
+    /// How long those sessions can last, by the recorded settings of the leaders.
     pub recorded_wait: Duration,
     /// The nodes of the new generation.
     pub membership: Membership,
@@ -86,7 +86,7 @@ pub(super) fn is_converted(head: &Head) -> bool {
 }
 
 pub(super) fn changed_meanwhile() -> StartError {
-    let why = "the tables changed meanwhile, probably by a command on another node: run this command again";
+    let why = "a command on another node changed the tables: run this one again to see if it is still needed";
     refused(Code::OutdatedView, why.into())
 }
 
