@@ -1,0 +1,1 @@
+//! Stock trees from `/etc`, with their real programs.

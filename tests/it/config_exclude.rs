@@ -1,0 +1,1 @@
+//! Leaving files out of a publish, and what patterns mean.

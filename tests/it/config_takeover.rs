@@ -1,0 +1,1 @@
+//! Taking over a directory that exists, and targets that are mounted.

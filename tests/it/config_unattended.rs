@@ -1,0 +1,1 @@
+//! Publishing from cron and CI.
