@@ -58,6 +58,7 @@ fn acts(command: &Command) -> Option<&'static str> {
             | ConfigCommand::Put(_)
             | ConfigCommand::Edit { .. }
             | ConfigCommand::Diff { .. }
+| ConfigCommand::Render { .. }
             | ConfigCommand::Verify { .. }
             | ConfigCommand::History { .. }
             | ConfigCommand::Rollback { .. }

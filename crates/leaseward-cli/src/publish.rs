@@ -13,8 +13,11 @@ use leaseward_state::Code;
 use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_sync::format::frame;
 use leaseward_sync::format::patch::Part;
+use leaseward_sync::format::secret;
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
-use leaseward_sync::{DigestSet, Scanned, digest_of, scan_again, scan_some};
+use leaseward_sync::member::template::{Filler, Source, check_syntax};
+use leaseward_sync::patterns::Excludes;
+use leaseward_sync::{DigestSet, Scanned, digest_of, scan_some, scan_some_again};
 use reqwest::Method;
 use tokio::task::JoinSet;
 
@@ -40,19 +43,19 @@ pub(crate) const TRIES: usize = 3;
 
 /// A directory that was read.
 pub(crate) struct Tree {
-    scanned: Scanned,
+    pub(crate) scanned: Scanned,
     /// Where is noted what was read, for the next time.
     seen: Option<PathBuf>,
 }
 
 impl Tree {
     /// Reads a directory, with the extended attributes of its files if the set keeps them.
-    pub(crate) async fn of(from: &Path, xattrs: bool) -> Result<Self, Diagnostic> {
+    pub(crate) async fn of(from: &Path, xattrs: bool, excludes: Excludes) -> Result<Self, Diagnostic> {
         let (dir, seen) = (from.to_owned(), seen_file(from));
         let known = seen.clone();
         let scanned = blocking(move || match known {
-            Some(known) => scan_again(&dir, xattrs, &known),
-            None => scan_some(&dir, xattrs, &|_| true),
+            Some(known) => scan_some_again(&dir, xattrs, &known, &|path| excludes.keeps(&dir, path)),
+            None => scan_some(&dir, xattrs, &|path| excludes.keeps(&dir, path)),
         });
         Ok(Self { scanned: scanned.await?, seen })
     }
@@ -84,7 +87,7 @@ fn failed(error: &leaseward_sync::Error) -> Diagnostic {
     Diagnostic::new(error.code(), error.to_string())
 }
 
-async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> leaseward_sync::Result<T> + Send + 'static,
 ) -> Result<T, Diagnostic> {
     tokio::task::spawn_blocking(work)
@@ -142,6 +145,12 @@ impl PreparedPublish {
     /// Returns what the directory holds.
     pub(crate) fn tree(&self) -> &Manifest {
         self.scanned.manifest()
+    }
+
+    /// Refuses templates with syntax errors.
+    pub(crate) async fn check_templates(&self, key: Option<secret::Key>) -> Result<(), Diagnostic> {
+        let scanned = Arc::clone(&self.scanned);
+        blocking(move || check_syntax(Source::all(&scanned, key.as_ref()), Some(&Filler::this_program()))).await
     }
 
     /// Says what there is to send.
@@ -361,7 +370,7 @@ mod tests {
         std::fs::write(dir.path().join("a"), "a").expect("written");
 
         let api = Api::new(&Target { api: vec![address], timeout: Duration::from_secs(10), ..Target::default() });
-        let tree = Tree::of(dir.path(), false).await.expect("it is read");
+        let tree = Tree::of(dir.path(), false, Excludes::default()).await.expect("it is read");
         let mut prepared = PreparedPublish::of(&api, "web", tree).await.expect("it is asked about");
         let version = prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
         server.abort();
@@ -435,7 +444,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("a"), "a").expect("written");
         let api = Api::new(&Target { api: nodes, timeout: Duration::from_secs(10), ..Target::default() });
-        let tree = Tree::of(dir.path(), false).await.expect("it is read");
+        let tree = Tree::of(dir.path(), false, Excludes::default()).await.expect("it is read");
         let mut prepared = PreparedPublish::of(&api, "web", tree).await.expect("it is asked about");
         prepared.send(&api).await.expect("it is sent to the first one");
         let version = prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
@@ -453,7 +462,10 @@ mod tests {
         let api = Api::new(&Target { api: nodes, timeout: Duration::from_secs(10), ..Target::default() });
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("a"), "edited").expect("written");
-        let mut prepared = PreparedPublish::unasked("web", Tree::of(dir.path(), false).await.expect("it is read"));
+        let mut prepared = PreparedPublish::unasked(
+            "web",
+            Tree::of(dir.path(), false, Excludes::default()).await.expect("it is read"),
+        );
         assert!(!prepared.offer(&api).await);
         // As if another node had asked for them, and was gone.
         let new = vec![digest_of(b"edited"), prepared.manifest()];

@@ -18,7 +18,8 @@ use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_state::{Code, Command, Refusal, Reply, SetName};
 use leaseward_sync::format::manifest;
 use leaseward_sync::format::secret::Key;
-use leaseward_sync::patterns::Patterns;
+use leaseward_sync::member::template::{Source, check_syntax, is_template};
+use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::Rejection;
 use leaseward_sync::publication::edit::{NewContent, TreeEdit};
 use leaseward_sync::publication::encrypt::{TreeEncryptor, check_key, has_other_key, refuse_sealed, sealed_once};
@@ -57,6 +58,8 @@ pub struct PublishRequest {
     key: Option<Key>,
     mode: Option<u32>,
     allows_empty: bool,
+    if_changed: bool,
+    exclude: Vec<String>,
 }
 
 impl PublishRequest {
@@ -72,6 +75,8 @@ impl PublishRequest {
             key: None,
             mode: None,
             allows_empty: false,
+            if_changed: false,
+            exclude: Vec::new(),
         }
     }
 
@@ -83,6 +88,18 @@ impl PublishRequest {
     /// Publishes only if the newest version is `version`; 0 means that the set has none.
     pub fn if_version(self, version: u64) -> Self {
         Self { if_version: Some(version), ..self }
+    }
+
+    /// Returns the newest version's number instead of publishing an identical version.
+    pub fn if_changed(self) -> Self {
+        Self { if_changed: true, ..self }
+    }
+
+    /// Adds a gitignore pattern for paths that [`PublishRequest::directory`] leaves out. These patterns apply after
+    /// those in the directory's `.leasewardignore`, and the last match wins.
+    pub fn exclude(mut self, pattern: impl Into<String>) -> Self {
+        self.exclude.push(pattern.into());
+        self
     }
 
     /// Encrypts the files in this process. Required if, and only if, the set's policy names a key.
@@ -104,7 +121,7 @@ impl PublishRequest {
     /// Adds or replaces one file and keeps the others, like `leaseward config put`. Creates the set if necessary.
     ///
     /// # Errors
-    /// - [`Error::Config`] for an invalid path, mode or key.
+    /// - [`Error::Config`] for an invalid path, mode, key or template.
     /// - [`Error::Refused`] if [`PublishRequest::if_version`] does not match, or a quota is exceeded.
     /// - `LW0403` without the role `publisher:SET`, and `LW0107` if no node supports feature level 19.
     /// - Otherwise as [`Client::write`].
@@ -130,7 +147,14 @@ impl PublishRequest {
         let (head, from) = (self.head().await?, from.as_ref());
         check_key(self.set.as_str(), head.spec.key.as_deref(), self.key.as_ref())?;
         let (this, dir, spec) = (self.clone(), from.to_owned(), Arc::clone(&head.spec));
-        let (scanned, _encrypted) = blocking(move || this.scan(&dir, &spec)).await?;
+        let (scanned, _encrypted) = blocking(move || {
+            let (scanned, encrypted) = this.scan(&dir, &spec)?;
+            if spec.templates {
+                check_syntax(Source::all(&scanned, this.key.as_ref()), None)?;
+            }
+            Ok((scanned, encrypted))
+        })
+        .await?;
 
         let new = count_files(scanned.manifest(), &head.spec);
         if !self.allows_empty && new.synced == 0 {
@@ -148,18 +172,19 @@ impl PublishRequest {
         }
         let manifest = scanned.spelled().name();
         let blobs = BTreeMap::from([(manifest, scanned.spelled().text().to_vec())]);
-        self.commit(Upload { manifest, blobs, scanned: Some(scanned) }, self.if_version).await
+        self.commit(&head, Upload { manifest, blobs, scanned: Some(scanned) }, self.if_version).await
     }
 
     fn scan(&self, from: &Path, spec: &SetSpec) -> Result<(Scanned, Option<TempDir>)> {
+        let excludes = Excludes::of_directory(from, &self.exclude)?;
         let Some(key) = &self.key else {
-            let scanned = scan_some(from, spec.xattrs, &|_| true)?;
+            let scanned = scan_some(from, spec.xattrs, &|path| excludes.keeps(from, path))?;
             refuse_sealed(self.set.as_str(), from, scanned.manifest())?;
             return Ok((scanned, None));
         };
         let temp = TempDir::create()?;
         let tree = temp.0.join("tree");
-        TreeEncryptor::new(key, spec.xattrs, spec.overlays).directory(from, &tree, "")?;
+        TreeEncryptor::new(key, spec.xattrs, spec.overlays).excluding(excludes).directory(from, &tree, "")?;
         Ok((scan_some(&tree, spec.xattrs, &|_| true)?, Some(temp)))
     }
 
@@ -186,9 +211,17 @@ impl PublishRequest {
             check_key(self.set.as_str(), head.spec.key.as_deref(), self.key.as_ref())?;
             self.refuse_mixed_keys(&base, path).await?;
         }
-        let (this, path) = (self.clone(), path.to_owned());
+        let (this, path, spec) = (self.clone(), path.to_owned(), Arc::clone(&head.spec));
         let upload = blocking(move || {
-            let mut edit = TreeEdit::new(&this.set, head.spec.key.as_deref(), &base);
+            if let Some(bytes) = content.as_ref().filter(|_| spec.templates && is_template(&path)) {
+                let mode = match base.entry(&path).map(|entry| &entry.node) {
+                    Some(ManifestNode::File { mode, .. }) => this.mode.or(Some(*mode)),
+                    _ => this.mode,
+                };
+                let is_private = mode.is_some_and(|mode| mode & 0o077 == 0);
+                check_syntax([Source::new(&path, bytes.clone(), is_private, this.key.as_ref())], None)?;
+            }
+            let mut edit = TreeEdit::new(&this.set, spec.key.as_deref(), &base);
             match (content, &this.key) {
                 (None, _) => edit.remove(&path)?,
                 (Some(bytes), None) => edit.put(&path, NewContent::Bytes(bytes), this.mode)?,
@@ -201,7 +234,7 @@ impl PublishRequest {
             let blobs = chunks.into_iter().chain([encoded]).map(|blob| (digest_of(&blob), blob)).collect();
             Ok(Upload { manifest, blobs, scanned: None })
         });
-        self.commit(upload.await?, Some(current)).await
+        self.commit(&head, upload.await?, Some(current)).await
     }
 
     /// All files of a version have the same key, so it is enough to check the smallest one that stays.
@@ -240,7 +273,14 @@ impl PublishRequest {
         blocking(move || Ok(manifest::decode(&encoded)?)).await
     }
 
-    async fn commit(&self, upload: Upload, parent: Option<u64>) -> Result<u64> {
+    async fn commit(&self, head: &SetView, upload: Upload, parent: Option<u64>) -> Result<u64> {
+        if let Some(newest) = head.version
+            && self.if_changed
+            && newest.manifest == upload.manifest
+            && parent.is_none_or(|parent| parent == newest.number)
+        {
+            return Ok(newest.number);
+        }
         // The voter validates the version, and fills in its size.
         let set =
             PublishSet { set: self.set.clone(), parent, manifest: upload.manifest, files: 0, bytes: 0, delta: None };

@@ -1,24 +1,32 @@
-//! Glob patterns for paths in a set, such as the ignored paths that programs write themselves.
+//! Patterns for paths in a set, in gitignore syntax: the policy's `ignore`, and what a publish excludes.
 //!
 //! Invariants:
-//! - `*` and `?` match within one path component; `**` matches across components.
 //! - A matching directory includes everything below it.
+//! - An `ignore` list matches at least what it matches as plain globs, which is how the baseline release reads it.
+//!   Members delete the files that stop matching.
+
+mod exclude;
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use leaseward_state::config::{Manifest, ManifestNode};
 
+pub use self::exclude::{Excludes, IGNORE_FILE};
 use crate::error::{Error, Result};
 
 /// Patterns of paths.
 #[derive(Debug, Clone, Default)]
 pub struct Patterns {
+    /// The patterns as plain globs from the top of the set.
     set: GlobSet,
+    /// The patterns as gitignore rules.
+    rules: Option<Gitignore>,
     texts: Vec<String>,
 }
 
 impl PartialEq for Patterns {
     fn eq(&self, other: &Self) -> bool {
-        self.texts == other.texts
+        self.texts == other.texts && self.rules.is_some() == other.rules.is_some()
     }
 }
 
@@ -30,15 +38,47 @@ impl Patterns {
     /// # Errors
     /// [`Error::Unusable`] for what is no pattern.
     pub fn new(patterns: &[String]) -> Result<Self> {
+        let globs = Self::anchored(patterns)?;
+        let mut rules = rule_builder();
+        for pattern in patterns {
+            let escape = if pattern.starts_with('!') { "\\" } else { "" };
+            // A stored glob that is no gitignore rule must stay usable, and still matches as a glob.
+            add_rule(&mut rules, &format!("{escape}{pattern}")).ok();
+        }
+        Ok(Self {
+            rules: Some(rules.build().map_err(|error| Error::unusable("`ignore`", error.to_string()))?),
+            ..globs
+        })
+    }
+
+    /// Reads patterns that match only from the top of the set. For `owner`, where a wider match would give files away.
+    pub(crate) fn anchored(patterns: &[String]) -> Result<Self> {
         let mut builder = GlobSetBuilder::new();
         for pattern in patterns {
-            let glob = GlobBuilder::new(pattern).literal_separator(true).build();
+            let glob = GlobBuilder::new(pattern.trim_start_matches("./")).literal_separator(true).build();
             builder.add(
                 glob.map_err(|error| Error::unusable(format!("invalid path pattern `{pattern}`"), error.to_string()))?,
             );
         }
         let set = builder.build().map_err(|error| Error::unusable("`ignore`", error.to_string()))?;
-        Ok(Self { set, texts: patterns.to_vec() })
+        Ok(Self { set, rules: None, texts: patterns.to_vec() })
+    }
+
+    /// Checks the `ignore` list that replaces `current`, and returns the form to store. `/a` becomes `./a`, because the
+    /// state machine refuses a leading slash.
+    ///
+    /// # Errors
+    /// [`Error::Unusable`] for an invalid pattern, or a new one that is negated or can match nothing.
+    pub fn for_policy(patterns: &[String], current: &[String]) -> Result<Vec<String>> {
+        for pattern in patterns.iter().filter(|pattern| !current.contains(pattern)) {
+            if pattern.starts_with('!') {
+                let why = "a policy cannot negate a pattern: use narrower patterns, or `\\!` for a literal `!`";
+                return Err(invalid(pattern, why));
+            }
+            add_rule(&mut rule_builder(), pattern)?;
+        }
+        let store = |pattern: &String| if pattern.starts_with('/') { format!(".{pattern}") } else { pattern.clone() };
+        Ok(Self::new(&patterns.iter().map(store).collect::<Vec<_>>())?.texts)
     }
 
     /// Returns whether nothing is ignored.
@@ -47,14 +87,16 @@ impl Patterns {
         self.texts.is_empty()
     }
 
-    /// Returns whether a path, or a directory above it, is ignored.
+    /// Returns whether a path, or a directory above it, is ignored. `a/` also protects a file or link named `a`.
     #[must_use]
     pub fn ignores(&self, path: &str) -> bool {
         if self.is_empty() {
             return false;
         }
         let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
-        ends.into_iter().any(|end| self.set.is_match(&path[..end]))
+        ends.map(|end| &path[..end]).any(|path| {
+            self.set.is_match(path) || self.rules.as_ref().is_some_and(|rules| rules.matched(path, true).is_ignore())
+        })
     }
 
     /// Returns the paths and sizes of a tree's regular files that are not ignored.
@@ -66,21 +108,75 @@ impl Patterns {
     }
 }
 
+fn invalid(pattern: &str, why: impl Into<String>) -> Error {
+    Error::unusable(format!("invalid path pattern `{pattern}`"), why)
+}
+
+fn rule_builder() -> GitignoreBuilder {
+    let mut builder = GitignoreBuilder::new(".");
+    builder.allow_unclosed_class(false);
+    builder
+}
+
+/// Adds one pattern, which is never a comment. `./a` means `/a`; git would accept it and match nothing.
+fn add_rule(rules: &mut GitignoreBuilder, pattern: &str) -> Result<()> {
+    let (negation, rest) = pattern.strip_prefix('!').map_or(("", pattern), |rest| ("!", rest));
+    let (prefix, rest) = match rest.strip_prefix("./").or_else(|| rest.strip_prefix('/')) {
+        Some(rest) => ("/", rest),
+        None => (if rest.starts_with('#') { "\\" } else { "" }, rest),
+    };
+    let path = rest.trim_end();
+    if path.strip_suffix('/').unwrap_or(path).split('/').any(|part| matches!(part, "" | "." | "..")) {
+        return Err(invalid(pattern, "it must be relative to the set and not empty, without `.`, `..` or `//`"));
+    }
+    let added = rules.add_line(None, &format!("{negation}{prefix}{rest}"));
+    added.map(drop).map_err(|error| invalid(pattern, error.to_string()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_stays_within_its_part_and_takes_everything_below() {
-        let patterns: Vec<String> = ["*.pid", "cache", "run/**", "log/?.txt"].map(str::to_owned).into();
-        let patterns = Patterns::new(&patterns).unwrap();
-        for ignored in ["app.pid", "cache", "cache/a/b", "run/x/y.sock", "log/1.txt"] {
-            assert!(patterns.ignores(ignored), "{ignored}");
+    fn ignore_and_exclude_agree() {
+        for (pattern, matched, other) in [
+            ("*.pid", "sub/app.pid", "app.conf"),
+            ("cache", "a/cache/b", "caches"),
+            ("uploads/", "a/uploads/x", "upload/x"),
+            ("./cache", "cache/x", "a/cache/x"),
+            ("/cache/", "cache/x", "a/cache/x"),
+            ("run/**", "run/x/y.sock", "run"),
+            ("log/?.txt", "log/1.txt", "a/log/1.txt"),
+            ("#*#", "a/#b#", "b"),
+            ("\\!a", "b/!a", "a"),
+            ("*.{a,b}", "d/x.b", "x.c"),
+        ] {
+            let list = [pattern.to_owned()];
+            let ignore = Patterns::new(&Patterns::for_policy(&list, &[]).unwrap()).unwrap();
+            let exclude = Excludes::new(b"", &list).unwrap();
+            assert!(ignore.ignores(matched) && exclude.matches(matched, false), "{pattern}");
+            assert!(!ignore.ignores(other) && !exclude.matches(other, false), "{pattern}");
         }
-        for kept in ["sub/app.pid", "caches", "run", "log/12.txt", "app.conf"] {
-            assert!(!patterns.ignores(kept), "{kept}");
+        for bad in ["a[", "", " ", "/", ".", "./", "../a", "a//b", "!"] {
+            let list = [bad.to_owned()];
+            assert!(Patterns::for_policy(&list, &[]).is_err() && Excludes::new(b"", &list).is_err(), "{bad}");
         }
-        assert!(Patterns::new(&["a[".into()]).is_err());
-        assert!(!Patterns::default().ignores("x"));
+    }
+
+    #[test]
+    fn stored_patterns_protect_what_they_did_as_globs() {
+        let stored = ["*.log", "!keep.log", "#a", "b ", " ", "../c"].map(str::to_owned);
+        let patterns = Patterns::new(&Patterns::for_policy(&stored, &stored).unwrap()).unwrap();
+        for path in ["keep.log", "!keep.log", "#a", "b ", " /x"] {
+            assert!(patterns.ignores(path), "{path}");
+        }
+        assert!(!patterns.ignores("c") && !Patterns::default().ignores("c"));
+        assert!(Patterns::for_policy(&stored[..2], &[]).is_err());
+    }
+
+    #[test]
+    fn owner_patterns_match_only_from_the_top() {
+        let owners = crate::Owners::find("keys=1, ./db=2").unwrap();
+        assert_eq!(["keys/a", "db", "sub/keys"].map(|path| owners.of(path).is_some()), [true, true, false]);
     }
 }

@@ -64,6 +64,36 @@ pub(crate) enum ConfigCommand {
         from: u64,
         /// Newer version. Default: the latest.
         to: Option<u64>,
+        /// Skip paths that match this gitignore pattern; repeat for several.
+        #[arg(long, value_name = "PATTERN")]
+        exclude: Vec<String>,
+    },
+    /// Print files as a machine would get them, with overlays and templates applied.
+    ///
+    /// Changes nothing. Fails if the machine could not render the version.
+    #[command(after_help = "Examples:\n  \
+            leaseward config render app limits.toml --machine m1\n  \
+            leaseward config render app --machine m1 --from ./etc/app")]
+    Render {
+        /// Name of the config set.
+        set: String,
+        /// Path of the file to print. Default: all files that come from a template or an overlay.
+        path: Option<String>,
+        /// Machine whose name and labels to use.
+        #[arg(long)]
+        machine: String,
+        /// Version to render. Default: the latest.
+        #[arg(long)]
+        version: Option<u64>,
+        /// Render this directory instead of a published version.
+        #[arg(long, value_name = "DIR", conflicts_with = "version")]
+        from: Option<PathBuf>,
+        /// Skip paths that match this gitignore pattern; repeat for several.
+        #[arg(long, value_name = "PATTERN", requires = "from", conflicts_with = "version")]
+        exclude: Vec<String>,
+        /// Key file of an encrypted set.
+        #[arg(long, value_name = "FILE")]
+        key: Option<PathBuf>,
     },
     /// Download a version of a set to a directory or a tar file.
     #[command(after_help = "Examples:\n  \
@@ -87,7 +117,8 @@ pub(crate) enum ConfigCommand {
     },
     /// Check that a directory matches a version of a set.
     ///
-    /// Skips paths that match the policy's `ignore` patterns. Exits with 1 if there are differences.
+    /// Skips paths that match the policy's `ignore` patterns or the directory's .leasewardignore. Exits with 1 if there
+    /// are differences.
     #[command(after_help = "Examples:\n  \
             leaseward config verify app --dir ./etc/app\n  \
             leaseward config verify app --dir ./etc/app --version 1")]
@@ -97,6 +128,9 @@ pub(crate) enum ConfigCommand {
         /// Directory to check.
         #[arg(long)]
         dir: PathBuf,
+        /// Skip paths that match this gitignore pattern; repeat for several.
+        #[arg(long, value_name = "PATTERN")]
+        exclude: Vec<String>,
         /// Version to compare against. Default: the latest.
         #[arg(long)]
         version: Option<u64>,
@@ -143,7 +177,7 @@ pub(crate) enum ConfigCommand {
         /// Policy keys to change; other keys keep their values. An empty VALUE resets the key.
         #[arg(value_name = "KEY=VALUE")]
         values: Vec<String>,
-        /// Replace the entire policy with this TOML file.
+        /// Replace the entire policy with this TOML file. A file without keys needs confirmation.
         #[arg(short, long, conflicts_with = "values")]
         file: Option<PathBuf>,
     },
@@ -232,6 +266,13 @@ pub(crate) struct PublishArguments {
     /// if VERSION is that set's latest version.
     #[arg(long, value_name = "SET=DIR", requires = "from", conflicts_with_all = ["tar", "from_member"])]
     pub(crate) also: Vec<String>,
+    /// Leave out paths that match this gitignore pattern; repeat for several. Applies after the source's
+    /// .leasewardignore.
+    #[arg(long, value_name = "PATTERN")]
+    pub(crate) exclude: Vec<String>,
+    /// Create no version if the latest one is identical.
+    #[arg(long)]
+    pub(crate) if_changed: bool,
     /// Key file with which to encrypt every file.
     #[arg(long, value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,

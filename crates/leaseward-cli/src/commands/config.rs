@@ -1,6 +1,7 @@
 //! `leaseward config`: dispatches the subcommands for config sets.
 
 mod archive;
+mod checks;
 mod contents;
 mod edit;
 mod export;
@@ -13,6 +14,7 @@ mod policy;
 mod prepare;
 mod publish;
 mod query;
+mod render;
 mod secrets;
 mod wait;
 
@@ -68,12 +70,16 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
         ConfigCommand::Publish(arguments) => publish::publish(session, arguments).await?,
         ConfigCommand::Put(arguments) => files::put(session, arguments).await?,
         ConfigCommand::Edit { set, path, key, message } => edit::edit(session, &set, &path, key, message).await?,
-        ConfigCommand::Diff { set, from, to } => return files::diff(session, &set, from, to).await,
+        ConfigCommand::Diff { set, from, to, exclude } => return files::diff(session, &set, from, to, &exclude).await,
+        ConfigCommand::Render { set, path, machine, version, from, exclude, key } => {
+            let input = from.map_or(render::Input::Version(version), |from| render::Input::Directory { from, exclude });
+            render::run(session, &set, &machine, input, path, key).await?;
+        }
         ConfigCommand::Pull { set, to, tar, version, key } => {
             export::pull(session, &set, to, tar, version, key).await?;
         }
-        ConfigCommand::Verify { set, dir, version, key } => {
-            return export::verify(session, &set, &dir, version, key).await;
+        ConfigCommand::Verify { set, dir, exclude, version, key } => {
+            return export::verify(session, &set, &dir, &exclude, version, key).await;
         }
         ConfigCommand::History { set } => {
             session

@@ -4,36 +4,60 @@
 //! empties the other members' directories only if the caller allows it.
 
 use axum::extract::{Path, State};
+use axum::http::StatusCode;
 use axum::response::Response;
+use leaseward_state::config::{Digest, ManifestNode};
 use leaseward_state::{Code, MachineName, Refusal, SetName};
-use leaseward_sync::patterns::Patterns;
+use leaseward_sync::EncodedManifest;
+use leaseward_sync::format::frame;
+use leaseward_sync::limits::CHUNK_BYTES_MAX;
+use leaseward_sync::patterns::{Excludes, IGNORE_FILE, Patterns};
+use serde::Deserialize;
+use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
-use crate::extract::{Body, NoParams, Params, Write, name};
+use crate::extract::{Body, Params, Write, name};
 use crate::model::{AdoptFiles, ConfigVersion};
-use crate::problem;
-use crate::response::{At, Fault};
+use crate::response::{At, Fault, tagged};
 use crate::routes::publish::{again, commit, content, manifest};
+use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(adopt))
 }
 
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct AdoptParams {
+    /// Gitignore patterns to leave out, one per line. They apply after the member's `.leasewardignore`.
+    #[serde(default)]
+    exclude: String,
+    /// Return the newest version, with status 200, if it is identical. Not for dry runs.
+    #[serde(default)]
+    if_changed: bool,
+}
+
 /// Publishes the files on a member's disk as a new version.
 #[utoipa::path(
-    post, path = "/v1/configs/{set}/adopt", params(("set" = String, Path)), request_body = AdoptFiles,
-    responses((status = 201, body = ConfigVersion))
+    post, path = "/v1/configs/{set}/adopt", params(("set" = String, Path), AdoptParams), request_body = AdoptFiles,
+    responses((status = 201, body = ConfigVersion), (status = 200, body = ConfigVersion))
 )]
 async fn adopt(
     State(api): State<Api>,
     Path(set): Path<String>,
-    Params(NoParams {}): Params<NoParams>,
+    Params(params): Params<AdoptParams>,
     write: Write,
     Body(body): Body<AdoptFiles>,
 ) -> Result<At<Response>, Fault> {
     let (set, machine): (SetName, MachineName) = (name(&set)?, name(&body.machine)?);
+    if params.if_changed && write.dry_run {
+        return Err(
+            problem::of(Code::Invalid, "a dry run of an adoption does not support `if_changed`: omit one").into()
+        );
+    }
     // As new as the caller's last write.
     let state = api.read_now().await?;
     if let Some(answer) = again(&api, &write, &state, &set) {
@@ -53,6 +77,13 @@ async fn adopt(
     // What this node knew before the disk was read: a version since then is a conflict.
     let head = state.set(&set).map_or(0, |found| found.head);
     let named = api.content.adopt(set.clone(), machine.clone()).await.map_err(content)?;
+    let named = without_excluded(&api, named, &params.exclude).await?;
+    if params.if_changed
+        && let Some(newest) = state.set(&set).and_then(|found| found.newest())
+        && newest.manifest == named
+    {
+        return Ok(At(state.revision(), tagged(StatusCode::OK, newest.number, view::version(&set, newest))));
+    }
     let ignore = state.set(&set).and_then(|found| Patterns::new(&found.spec.ignore).ok()).unwrap_or_default();
     if !body.may_be_empty && ignore.other_files(&*manifest(&api, named).await?).next().is_none() {
         let detail = format!("config/{set} has no files left on {machine}{}", AdoptFiles::UNLESS_MEANT);
@@ -61,4 +92,29 @@ async fn adopt(
     let message = if body.message.is_empty() { format!("adopted from {machine}") } else { body.message };
     // Somebody else's version since would be lost: that is a conflict.
     commit(&api, &write, &set, Some(parent.unwrap_or(head)), named, body.author, message).await
+}
+
+/// Stores a member's tree without its excluded paths, and returns the digest of that manifest.
+async fn without_excluded(api: &Api, digest: Digest, patterns: &str) -> Result<Digest, Fault> {
+    let refused = |error: leaseward_sync::Error| problem::with_code(error.code(), error.to_string());
+    let (tree, mut file) = (manifest(api, digest).await?, Vec::new());
+    match tree.entry(IGNORE_FILE).map(|entry| &entry.node) {
+        None if patterns.is_empty() => return Ok(digest),
+        None => {}
+        Some(ManifestNode::File { chunks, .. }) if chunks.len() <= 1 => {
+            if let Some(chunk) = chunks.first() {
+                let found = api.content.get(chunk.digest).await.map_err(content)?;
+                file = found.ok_or_else(|| problem::of(Code::ContentMissing, format!("{IGNORE_FILE} is missing")))?;
+            }
+        }
+        Some(_) => {
+            let detail = format!("{IGNORE_FILE} must be a regular file of at most {CHUNK_BYTES_MAX} bytes");
+            return Err(problem::of(Code::UnusableEntry, detail).into());
+        }
+    }
+    let patterns: Vec<String> = patterns.lines().map(str::to_owned).collect();
+    let kept = EncodedManifest::new(Excludes::new(&file, &patterns).map_err(refused)?.filter(&tree));
+    let frame = frame::pack_later(kept.text()).map_err(refused)?;
+    api.content.keep(vec![(kept.name(), frame.into())]).await.map_err(content)?;
+    Ok(kept.name())
 }

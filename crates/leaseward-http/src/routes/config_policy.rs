@@ -67,8 +67,9 @@ async fn put_policy(
     Body(body): Body<SetPolicy>,
 ) -> Result<At<Response>, Fault> {
     let set: SetName = name(&set)?;
-    let spec = SetSpec::from(&body);
-    leaseward_sync::patterns::Patterns::new(&spec.ignore)
+    let mut spec = SetSpec::from(&body);
+    let current = api.here().set(&set).map(|found| found.spec.ignore.clone()).unwrap_or_default();
+    spec.ignore = leaseward_sync::patterns::Patterns::for_policy(&spec.ignore, &current)
         .map_err(|error| problem::of(Code::Invalid, format!("`ignore`: {error}")))?;
     if let Some(owner) = &spec.owner {
         leaseward_sync::Owners::check(owner).map_err(|error| problem::of(Code::Invalid, error.to_string()))?;

@@ -125,6 +125,10 @@ fn look(
     for name in dir.names()? {
         let part = name.to_str().ok_or_else(|| Error::illegal(dir.path().join(&name), "the name is not UTF-8"))?;
         let path = if above.is_empty() { part.to_owned() } else { [above, part].join("/") };
+        // An excluded directory is not entered: it may be unreadable, or change all the time.
+        if !is_part(&path) {
+            continue;
+        }
         let stat = dir.stat(&name)?.ok_or_else(|| Error::Changed { path: dir.path().join(&name) })?;
         if kind(&stat) == Kind::Directory {
             if depth + 1 >= DEPTH_MAX {
@@ -133,9 +137,7 @@ fn look(
             }
             below.push((path.clone(), depth + 1));
         }
-        if is_part(&path) {
-            found.push((path, Box::new(stat)));
-        }
+        found.push((path, Box::new(stat)));
     }
     Ok(())
 }

@@ -103,13 +103,16 @@ fn only_what_counts_counts_and_too_much_is_told_before_anything_else() {
     assert_eq!(list_at_most(11, &root, &counts).unwrap().len(), 11);
     assert_eq!(list_at_most(10, &root, &counts).unwrap_err().code(), "LW0808");
     assert_eq!(list_at_most(21, &root, &everything).unwrap_err().code(), "LW0808");
+    spoil(temp.path(), "cache");
+    assert_eq!(list_at_most(11, &root, &counts).unwrap().len(), 11, "an excluded directory is not entered");
     // In whatever order they are found.
-    for dir in ["a", "cache", "z"] {
+    for dir in ["a", "z"] {
         spoil(temp.path(), dir);
     }
+    let counts = |path: &str| !path.starts_with("cache");
     for _ in 0..50 {
-        assert_eq!(list_at_most(10, &root, &counts).unwrap_err().code(), "LW0808");
-        assert_eq!(list_at_most(11, &root, &counts).unwrap_err().code(), "LW0804");
+        assert_eq!(list_at_most(12, &root, &counts).unwrap_err().code(), "LW0808");
+        assert_eq!(list_at_most(13, &root, &counts).unwrap_err().code(), "LW0804");
     }
 }
 

@@ -20,7 +20,7 @@ use crate::limits::{CHUNK_BYTES_MAX, RENDERED_BYTES_MAX};
 use crate::member::template::{Facts, Filling};
 
 /// The ending of a file that is filled in.
-const TEMPLATE: &str = ".tmpl";
+pub(crate) const TEMPLATE: &str = ".tmpl";
 
 /// The tree rendered for one member.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ pub(crate) struct Rendered {
 pub(crate) struct OverlaidManifest {
     pub(crate) manifest: Manifest,
     /// Where files of layers were published: a secret is bound to that path.
-    from: BTreeMap<String, String>,
+    pub(crate) from: BTreeMap<String, String>,
 }
 
 impl From<Manifest> for OverlaidManifest {

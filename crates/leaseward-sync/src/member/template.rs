@@ -7,6 +7,8 @@
 //! The engine limits only the number of steps. A separate process ([`Filler`]) limits memory, stack and CPU time.
 
 mod filler;
+mod preview;
+mod syntax;
 
 use std::collections::BTreeMap;
 
@@ -15,6 +17,8 @@ use minijinja::{Environment, ErrorKind, State, UndefinedBehavior, Value, context
 
 pub(crate) use filler::Filling;
 pub use filler::{Filler, WORD, main};
+pub use preview::{Preview, PreviewFile};
+pub use syntax::{Source, check_syntax, is_template};
 
 use crate::limits::{OUTPUT_BYTES_MAX, TEMPLATE_STEPS_MAX};
 

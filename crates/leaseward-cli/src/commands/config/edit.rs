@@ -210,6 +210,7 @@ async fn edit_draft(
     }
     let ask = ChangeFiles { parent: Some(read.version), changes: vec![change], author: person(), message };
     small_enough(&ask)?;
+    unless_interrupted(super::checks::file_changes(session, read, &ask.changes, key.cloned())).await?;
     let set = &read.name;
     // The numbers of a set that is made anew may begin alike, so its parent tells nothing.
     if unless_interrupted(session.api.get::<ConfigSet>(Route::set(set)?)).await?.created != read.created {

@@ -4,17 +4,17 @@
 
 use std::path::PathBuf;
 
-use leaseward_http::model::{Change, Transaction, TransactionResult};
+use leaseward_http::model::{Change, Condition, Transaction, TransactionResult};
 use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::json;
 
-use super::prepare::prepared;
+use super::prepare::{Options, Prepared, prepared};
 use super::wait;
 use crate::api::Key;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, column, field, note};
-use crate::publish::TRIES;
+use crate::publish::{PreparedPublish, TRIES};
 use crate::session::{Session, person};
 
 /// A directory that becomes the next version of a set.
@@ -40,7 +40,7 @@ pub(super) async fn publish(
     session: &Session,
     first: Part,
     also: &[String],
-    key: Option<PathBuf>,
+    options: &Options,
     message: String,
 ) -> Result<(), Diagnostic> {
     if session.api.is_dry_run() {
@@ -55,56 +55,77 @@ pub(super) async fn publish(
         }
         parts.push(part);
     }
-    let mut ready = Vec::new();
+    let mut ask = Transaction { conditions: Vec::new(), operations: Vec::new() };
+    // The encrypted copies must outlive the upload.
+    let (mut ready, mut encrypted, mut unchanged) = (Vec::new(), Vec::new(), Vec::new());
     for part in &parts {
-        ready.push(prepared(session, &part.set, &part.from, key.clone()).await?);
-    }
-    let publish = |(part, (prepared, _)): (&Part, &(crate::publish::PreparedPublish, _))| Change::Publish {
-        set: part.set.clone(),
-        parent: part.if_version,
-        manifest: prepared.manifest().to_string(),
-        author: person(),
-        message: message.clone(),
-    };
-    let ask = Transaction { conditions: Vec::new(), operations: parts.iter().zip(&ready).map(publish).collect() };
-    for (prepared, _) in &ready {
-        prepared.send(&session.api).await?;
-    }
-    // A node that is gone may have committed it before the next one said that it lacks the content.
-    let key = Key::new();
-    let mut tries = 1;
-    let done: TransactionResult = loop {
-        match session.api.call_again(&key, Method::POST, "/v1/transaction", Some(&ask)).await {
-            Err(diagnostic) if diagnostic.code == Code::ContentMissing && tries < TRIES => {
-                for (prepared, _) in &mut ready {
-                    prepared.send_again(&session.api).await?;
-                }
-                tries += 1;
+        let set = part.set.clone();
+        match prepared(session, &set, &part.from, part.if_version, options).await? {
+            Prepared::New(prepared, sealed) => {
+                let (parent, manifest) = (part.if_version, prepared.manifest().to_string());
+                ask.operations.push(Change::Publish {
+                    set,
+                    parent,
+                    manifest,
+                    author: person(),
+                    message: message.clone(),
+                });
+                ready.push(prepared);
+                encrypted.push(sealed);
+                unchanged.push(None);
             }
-            done => break done?,
+            Prepared::Unchanged(newest) => {
+                // The sets belong together, so the others are committed only while this one stays as it is.
+                ask.conditions.push(Condition::ConfigVersion { set, version: newest.version });
+                unchanged.push(Some(newest.version));
+            }
         }
-    };
-    let versions: Vec<_> = parts
-        .iter()
-        .zip(&done.outcomes)
-        .map(|(part, done)| json!({ "set": part.set, "version": done.version }))
-        .collect();
-    for version in &versions {
-        note!("✓ {} v{}", field(version, "set"), field(version, "version"));
     }
+    let outcomes = if ready.is_empty() { Vec::new() } else { commit(session, &ask, &mut ready).await?.outcomes };
+    drop(encrypted);
+    let (mut outcomes, mut versions) = (outcomes.into_iter(), Vec::new());
+    for (Part { set, .. }, unchanged) in parts.iter().zip(unchanged) {
+        let Some(version) = unchanged.or_else(|| outcomes.next()?.version) else { continue };
+        note!("✓ {set} v{version}{}", if unchanged.is_some() { " is unchanged" } else { "" });
+        versions.push((set, version));
+    }
+    let items: Vec<_> = versions.iter().map(|(set, version)| json!({ "set": set, "version": version })).collect();
     let columns =
         [column("SET", |version| field(version, "set")), column("VERSION", |version| field(version, "version"))];
-    printer::list(&session.output, &json!({ "items": versions }), &columns)?;
+    printer::list(&session.output, &json!({ "items": items }), &columns)?;
     let mut outcome = Ok(());
-    for (part, done) in parts.iter().zip(&done.outcomes) {
-        let Some(version) = done.version else { continue };
-        match wait::everywhere(session, &part.set, version).await {
+    for (set, version) in versions {
+        match wait::everywhere(session, set, version).await {
             Err(error) if outcome.is_err() => note!("✗ {}: {}", error.code, error.what()),
             Err(error) => outcome = Err(error),
             Ok(()) => {}
         }
     }
     outcome
+}
+
+async fn commit(
+    session: &Session,
+    ask: &Transaction,
+    ready: &mut [PreparedPublish],
+) -> Result<TransactionResult, Diagnostic> {
+    for prepared in &*ready {
+        prepared.send(&session.api).await?;
+    }
+    // A node that is gone may have committed it before the next one said that it lacks the content.
+    let key = Key::new();
+    let mut tries = 1;
+    loop {
+        match session.api.call_again(&key, Method::POST, "/v1/transaction", Some(ask)).await {
+            Err(diagnostic) if diagnostic.code == Code::ContentMissing && tries < TRIES => {
+                for prepared in &mut *ready {
+                    prepared.send_again(&session.api).await?;
+                }
+                tries += 1;
+            }
+            done => return done,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use leaseward_sync::format::secret::Key;
 use reqwest::Method;
 use toml::Value;
 
+use super::checks;
 use super::monitor::rollout_line;
 use crate::api::route::Route;
 use crate::args::RolloutAction;
@@ -54,8 +55,8 @@ pub(super) async fn policy(
     };
     let version = known.as_ref().map_or(0, |set| set.policy_version);
     let live = known.as_ref().filter(|set| set.version > 0).map(|set| set.policy.clone());
-    let text = match file {
-        Some(file) => std::fs::read_to_string(&file)
+    let text = match &file {
+        Some(file) => std::fs::read_to_string(file)
             .map_err(|error| Diagnostic::new(Code::BadValue, format!("{}: {error}", file.display())))?,
         None => {
             let policy = known.map(|set| set.policy).unwrap_or_default();
@@ -68,6 +69,15 @@ pub(super) async fn policy(
         }
     };
     let policy = SetPolicy::from_toml(&text).map_err(told)?;
+    if let Some(file) = file
+        && text.parse::<toml::Table>().is_ok_and(|table| table.is_empty())
+    {
+        session.confirm(&format!(
+            "{} is empty: this resets the policy of {set}, so every machine gets the set, without hooks or `ignore`.",
+            file.display()
+        ))?;
+    }
+    checks::warn_about_selectors(session, set, &policy).await;
     if live.is_some_and(|before| skips_rollout(&before, &policy)) {
         let what = format!(
             "This can change the files of {set}. Policy changes have no rollout: all members apply them \

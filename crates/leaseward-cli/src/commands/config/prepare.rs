@@ -6,55 +6,88 @@ use std::path::{Path, PathBuf};
 use leaseward_http::model::{ConfigSet, ConfigVersion, FileKind};
 use leaseward_state::Code;
 use leaseward_state::config::{Manifest, ManifestNode};
-use leaseward_sync::patterns::Patterns;
+use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::encrypt::{TreeEncryptor, refuse_sealed};
 
 use crate::api::route::Route;
 use crate::commands::config::contents::key_of;
-use crate::commands::config::plan;
+use crate::commands::config::local_files::refused;
 use crate::commands::config::query::{listing, policy};
 use crate::commands::config::secrets::fits;
+use crate::commands::config::{checks, plan};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::note;
 use crate::publish::{PreparedPublish, Tree};
 use crate::session::Session;
 use crate::unfinished::TempPath;
 
-/// Reads a directory as it is to be published, and asks what of it the cluster lacks. What was encrypted for it lasts as long as
-/// the second one.
+/// The options that apply to every set of one `publish`.
+pub(super) struct Options {
+    pub(super) key: Option<PathBuf>,
+    pub(super) exclude: Vec<String>,
+    pub(super) if_changed: bool,
+}
+
+/// What is left to do for a directory.
+pub(super) enum Prepared {
+    /// Upload and commit it. The temporary directory holds its encrypted copy.
+    New(PreparedPublish, Option<TempPath>),
+    /// Nothing: `--if-changed` found this identical version.
+    Unchanged(ConfigVersion),
+}
+
+/// Reads and checks a directory, and asks which of its content the cluster lacks.
 pub(super) async fn prepared(
     session: &Session,
     set: &str,
     from: &Path,
-    key: Option<PathBuf>,
-) -> Result<(PreparedPublish, Option<TempPath>), Diagnostic> {
+    if_version: Option<u64>,
+    options: &Options,
+) -> Result<Prepared, Diagnostic> {
     let asked = policy(session, set);
-    let (tree, sealed, policy) = match key_of(key)? {
+    let excludes = Excludes::of_directory(from, &options.exclude).map_err(refused)?;
+    let key = key_of(options.key.clone())?;
+    let (tree, sealed, policy) = match &key {
         None => {
             // Few sets keep attributes, so reading need not wait for the answer.
-            let (policy, tree) = tokio::join!(asked, Tree::of(from, false));
+            let (policy, tree) = tokio::join!(asked, Tree::of(from, false, excludes.clone()));
             let policy = policy?;
             fits(set, &policy, None)?;
-            let tree = if policy.xattrs { Tree::of(from, true).await? } else { tree? };
+            let tree = if policy.xattrs { Tree::of(from, true, excludes).await? } else { tree? };
             (tree, None, policy)
         }
         Some(key) => {
             let temp = TempPath::temporary()?;
             let policy = asked.await?;
-            fits(set, &policy, Some(&key))?;
+            fits(set, &policy, Some(key))?;
             let to = temp.path().join("tree");
-            TreeEncryptor::new(&key, policy.xattrs, policy.overlays).directory(from, &to, "")?;
-            (Tree::of(&to, policy.xattrs).await?, Some(temp), policy)
+            TreeEncryptor::new(key, policy.xattrs, policy.overlays).excluding(excludes).directory(from, &to, "")?;
+            (Tree::of(&to, policy.xattrs, Excludes::default()).await?, Some(temp), policy)
         }
     };
     let prepared = PreparedPublish::of(&session.api, set, tree).await?;
+    checks::warn_about_selectors(session, set, &policy).await;
+    // A wrong `--if-version` goes on to the commit, which refuses it.
+    if options.if_changed
+        && let Some(newest) = replaced(session, set).await?
+        && newest.manifest == prepared.manifest().to_string()
+        && if_version.is_none_or(|version| version == newest.version)
+    {
+        if sealed.is_none() && !session.api.is_dry_run() {
+            prepared.remember().await;
+        }
+        return Ok(Prepared::Unchanged(newest));
+    }
+    if policy.templates {
+        prepared.check_templates(key).await?;
+    }
     if sealed.is_none() {
         refuse_sealed(set, from, prepared.tree())?;
         say_if_laid_open(session, set, from, prepared.tree()).await?;
     }
     note!("{set}: {}", prepared.summary());
     let ignore = Patterns::new(&policy.ignore).unwrap_or_default();
-    say_ignored(set, prepared.tree(), &ignore);
+    checks::warn_about_paths(set, files(prepared.tree()), &ignore);
     if files(prepared.tree()).next().is_none() {
         confirm_empty(session, set).await?;
     } else {
@@ -63,22 +96,13 @@ pub(super) async fn prepared(
         }
         plan::confirm(session, set, prepared.tree(), &policy).await?;
     }
-    Ok((prepared, sealed))
+    Ok(Prepared::New(prepared, sealed))
 }
 
 /// Returns the paths of all but directories.
 pub(super) fn files(tree: &Manifest) -> impl Iterator<Item = &str> {
     let files = tree.entries.iter().filter(|entry| !matches!(entry.node, ManifestNode::Directory { .. }));
     files.map(|entry| entry.path.as_str())
-}
-
-/// Says which files of a version members may not take: a directory that is in use has what its programs wrote.
-fn say_ignored(set: &str, tree: &Manifest, ignore: &Patterns) {
-    let mut ignored = files(tree).filter(|path| ignore.ignores(path));
-    if let Some(path) = ignored.next() {
-        let all = ignored.count() + 1;
-        note!("{set}: {all} files match `ignore`, first {path}: members keep any copies that their programs wrote");
-    }
 }
 
 /// Says of a first version that its directory kept others from files which members will not keep them from: its own mode is no part of

@@ -1,72 +1,102 @@
 //! `leaseward config publish`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use leaseward_http::model::{AdoptFiles, ConfigVersion};
 use leaseward_state::Code;
+use leaseward_sync::patterns::Patterns;
 use reqwest::Method;
 
 use crate::api::route::Route;
 use crate::args::PublishArguments;
-use crate::commands::config::archive;
 use crate::commands::config::files::published;
 use crate::commands::config::multi_publish::{self, Part};
-use crate::commands::config::prepare::{confirm_empty, prepared};
-use crate::commands::config::query::policy;
+use crate::commands::config::prepare::{Options, Prepared, confirm_empty, prepared, replaced};
+use crate::commands::config::query::{listing, policy};
+use crate::commands::config::{archive, checks, version_columns, wait};
 use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, note};
 use crate::session::{Session, person};
 use crate::unfinished::TempPath;
 
 pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> Result<(), Diagnostic> {
-    let PublishArguments { set, from, tar, from_member, also, key, message, if_version } = arguments;
-    let version = match (from, tar, from_member) {
+    let PublishArguments { set, from, tar, from_member, also, exclude, if_changed, key, message, if_version } =
+        arguments;
+    let options = Options { key, exclude, if_changed };
+    match (from, tar, from_member) {
         (Some(from), _, _) if !also.is_empty() => {
-            return multi_publish::publish(session, Part { set, from, if_version }, &also, key, message).await;
+            multi_publish::publish(session, Part { set, from, if_version }, &also, &options, message).await
         }
-        (Some(from), _, _) => publish_dir(session, &set, &from, key, message, if_version).await?,
+        (Some(from), _, _) => publish_dir(session, &set, &from, &options, message, if_version).await,
         (None, Some(tar), _) => {
             let temp = TempPath::temporary()?;
             let (unpacked, tar) = (temp.path().join("tree"), archive::spooled(tar, temp.path())?);
             archive::unpack(&tar, &unpacked, policy(session, &set).await?.xattrs)?;
-            publish_dir(session, &set, &unpacked, key, message, if_version).await?
+            publish_dir(session, &set, &unpacked, &options, message, if_version).await
         }
         (None, None, Some(machine)) => {
             let ask = AdoptFiles { machine, parent: if_version, author: person(), message, may_be_empty: false };
-            adopt(session, &set, ask).await?
+            adopt(session, &set, ask, &options).await
         }
-        (None, None, None) => return Err(Diagnostic::new(Code::BadValue, "specify --from, --tar or --from-member")),
-    };
-    published(session, &set, &version).await
+        (None, None, None) => Err(Diagnostic::new(Code::BadValue, "specify --from, --tar or --from-member")),
+    }
 }
 
-async fn adopt(session: &Session, set: &str, mut ask: AdoptFiles) -> Result<ConfigVersion, Diagnostic> {
-    let route = || Route::set(set).map(|route| route.then("adopt"));
-    let mut adopted = session.api.call(Method::POST, route()?, Some(&ask)).await;
+/// Reports the existing version, and waits for it too: a repeated run must not hide that members rejected it.
+async fn unchanged(session: &Session, set: &str, version: &ConfigVersion) -> Result<(), Diagnostic> {
+    note!("✓ {set} v{} is unchanged; nothing was published", version.version);
+    printer::object(&session.output, version, &version_columns())?;
+    if session.api.is_dry_run() { Ok(()) } else { wait::everywhere(session, set, version.version).await }
+}
+
+async fn adopt(session: &Session, set: &str, mut ask: AdoptFiles, options: &Options) -> Result<(), Diagnostic> {
+    // Older nodes refuse these parameters, so they are sent only when needed.
+    let (mut route, mut before) = (Route::set(set)?.then("adopt"), None);
+    if !options.exclude.is_empty() {
+        route = route.with("exclude", options.exclude.join("\n"));
+    }
+    if options.if_changed {
+        route = route.with("if_changed", true);
+        before = replaced(session, set).await?;
+    }
+    let mut adopted = session.api.call(Method::POST, &route, Some(&ask)).await;
     if adopted.as_ref().is_err_and(|error| error.to_string().contains(AdoptFiles::UNLESS_MEANT)) {
         confirm_empty(session, set).await?;
         ask.may_be_empty = true;
-        adopted = session.api.call(Method::POST, route()?, Some(&ask)).await;
+        adopted = session.api.call(Method::POST, &route, Some(&ask)).await;
     }
     let hint = format!("leaseward config publish {set} --from-member {} --if-version N", ask.machine);
-    adopted.map_err(|error| match error.code == Code::VersionConflict {
+    let version: ConfigVersion = adopted.map_err(|error| match error.code == Code::VersionConflict {
         true => error.hint(format!("{hint}      replace vN with the member's files")),
         false => error,
-    })
+    })?;
+    if before.is_some_and(|before| before.version == version.version) {
+        return unchanged(session, set, &version).await;
+    }
+    if let Ok(listing) = listing(session, set, version.version).await {
+        // A member sends no ignored files.
+        checks::warn_about_paths(set, listing.entries.iter().map(|entry| entry.path.as_str()), &Patterns::default());
+    }
+    published(session, set, &version).await
 }
 
 async fn publish_dir(
     session: &Session,
     set: &str,
     from: &Path,
-    key: Option<PathBuf>,
+    options: &Options,
     message: String,
     if_version: Option<u64>,
-) -> Result<ConfigVersion, Diagnostic> {
-    let (mut prepared, sealed) = prepared(session, set, from, key).await?;
+) -> Result<(), Diagnostic> {
+    let (mut prepared, sealed) = match prepared(session, set, from, if_version, options).await? {
+        Prepared::New(prepared, sealed) => (prepared, sealed),
+        Prepared::Unchanged(version) => return unchanged(session, set, &version).await,
+    };
     prepared.send(&session.api).await?;
     let version = prepared.commit(&session.api, if_version, person(), message).await?;
     if sealed.is_none() && !session.api.is_dry_run() {
         prepared.remember().await;
     }
-    Ok(version)
+    drop((prepared, sealed));
+    published(session, set, &version).await
 }

@@ -16,6 +16,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, ExitCode, ExitStatus
 
 use rustix::process::{DumpableBehavior, Resource, Rlimit, Signal, getrlimit, set_dumpable_behavior, setrlimit};
 
+use super::syntax::parse;
 use super::{Facts, fill_in};
 use crate::error::{Error, Result};
 use crate::limits::{TEMPLATE_MEMORY_BYTES, TEMPLATE_STACK_BYTES, TEMPLATES_PROCESSOR_SECONDS};
@@ -65,11 +66,22 @@ enum Kind {
     Secret,
     Filled,
     Refused,
+    Check,
+    CheckSecret,
 }
 
 impl Kind {
-    const ALL: [Self; 7] =
-        [Self::Machine, Self::Label, Self::Value, Self::Template, Self::Secret, Self::Filled, Self::Refused];
+    const ALL: [Self; 9] = [
+        Self::Machine,
+        Self::Label,
+        Self::Value,
+        Self::Template,
+        Self::Secret,
+        Self::Filled,
+        Self::Refused,
+        Self::Check,
+        Self::CheckSecret,
+    ];
 }
 
 fn send(to: &mut impl Write, kind: Kind, bytes: &[u8]) -> io::Result<()> {
@@ -112,15 +124,22 @@ impl<'a> Filling<'a> {
         let filled = match self.filler {
             None => fill_in(template, self.facts, is_secret),
             Some(filler) => {
-                self.ask(filler, template, is_secret).map_err(|error| Error::io("render template", path, error))?
+                let kind = if is_secret { Kind::Secret } else { Kind::Template };
+                self.ask(filler, template, kind).map_err(|error| Error::io("render template", path, error))?
             }
         };
         filled.map_err(|why| Error::unusable(path, format!("cannot render the template: {why}")))
     }
 
-    fn ask(&mut self, filler: &TiedFiller, template: &[u8], is_secret: bool) -> io::Result<Result<Vec<u8>, String>> {
+    /// Returns the syntax error of a template, if it has one. Blocks.
+    pub(super) fn check(&mut self, template: &[u8], is_secret: bool) -> io::Result<Option<String>> {
+        let Some(filler) = self.filler else { return Ok(parse(template, is_secret).err()) };
+        Ok(self.ask(filler, template, if is_secret { Kind::CheckSecret } else { Kind::Check })?.err())
+    }
+
+    fn ask(&mut self, filler: &TiedFiller, template: &[u8], kind: Kind) -> io::Result<Result<Vec<u8>, String>> {
         let mut running = self.running.take().map_or_else(|| Running::start(filler, self.facts), Ok)?;
-        let asked = send(&mut running.input, if is_secret { Kind::Secret } else { Kind::Template }, template);
+        let asked = send(&mut running.input, kind, template);
         let answer = match asked.and_then(|()| receive(&mut running.output, |_| Ok(()))) {
             Ok((Kind::Filled, file)) => Ok(file),
             Ok((_, why)) => Err(String::from_utf8_lossy(&why).into_owned()),
@@ -226,6 +245,10 @@ fn serve() -> io::Result<()> {
             Kind::Value => drop(facts.labels.insert(std::mem::take(&mut label), text(bytes)?)),
             Kind::Template | Kind::Secret => match fill_in(&bytes, &facts, kind == Kind::Secret) {
                 Ok(file) => send(&mut output, Kind::Filled, &file)?,
+                Err(why) => send(&mut output, Kind::Refused, why.as_bytes())?,
+            },
+            Kind::Check | Kind::CheckSecret => match parse(&bytes, kind == Kind::CheckSecret) {
+                Ok(()) => send(&mut output, Kind::Filled, &[])?,
                 Err(why) => send(&mut output, Kind::Refused, why.as_bytes())?,
             },
             Kind::Filled | Kind::Refused => return Err(io::ErrorKind::InvalidData.into()),

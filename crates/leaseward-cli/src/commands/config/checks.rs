@@ -1,0 +1,121 @@
+//! Catches likely mistakes in a new version or policy, especially those that a script would not notice.
+
+use std::collections::BTreeMap;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use leaseward_http::model::{ConfigSet, FileChange, MachineList, SetPolicy};
+use leaseward_sync::format::secret::{Key, MORE_BYTES};
+use leaseward_sync::member::template::{Filler, Source, check_syntax, is_template};
+use leaseward_sync::patterns::{IGNORE_FILE, Patterns};
+
+use super::query::listing;
+use crate::commands::wait::absent;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{note, one_line};
+use crate::publish::blocking;
+use crate::session::Session;
+
+/// Paths that a warning names; the others are counted.
+const NAMED_MAX: usize = 10;
+
+/// Warns about files that probably should have been excluded.
+pub(super) fn warn_about_paths<'a>(set: &str, paths: impl Iterator<Item = &'a str>, ignore: &Patterns) {
+    let (mut has_git, mut ignored, mut nested) = (false, Vec::new(), Vec::new());
+    for path in paths {
+        has_git = has_git || path.contains(".git") && path.split('/').any(|part| part == ".git");
+        if ignore.ignores(path) {
+            ignored.push(path);
+        }
+        if path.strip_suffix(IGNORE_FILE).is_some_and(|above| above.ends_with('/')) {
+            nested.push(path);
+        }
+    }
+    if has_git {
+        note!(
+            "warning: {set}: .git goes to every member, with its history and any credentials; to leave it out, use \
+             --exclude .git or {IGNORE_FILE}"
+        );
+    }
+    if !ignored.is_empty() {
+        note!(
+            "warning: {set}: files that match `ignore` still go to every member that has no copy of its own: {}; to \
+             leave them out, use --exclude or {IGNORE_FILE}",
+            named(&ignored)
+        );
+    }
+    if !nested.is_empty() {
+        note!("warning: {set}: only the top {IGNORE_FILE} is read; move the patterns of {} there", named(&nested));
+    }
+}
+
+fn named(paths: &[&str]) -> String {
+    let (first, rest) = paths.split_at(paths.len().min(NAMED_MAX));
+    let first = one_line(&first.join(", "));
+    if rest.is_empty() { first } else { format!("{first} and {} more", rest.len()) }
+}
+
+/// Warns if `members` or `rollout.canary_labels` selects no machine. Says nothing if the machines cannot be listed.
+pub(super) async fn warn_about_selectors(session: &Session, set: &str, policy: &SetPolicy) {
+    let canaries = &policy.rollout.canary_labels;
+    if policy.members.is_empty() && canaries.is_empty() {
+        return;
+    }
+    let Ok(MachineList { mut items, .. }) = session.api.list("/v1/machines").await else { return };
+    for (key, selector, noun) in
+        [("members", &policy.members, "machine"), ("rollout.canary_labels", canaries, "member")]
+    {
+        items.retain(|machine| selector.iter().all(|(name, value)| machine.labels.get(name) == Some(value)));
+        if items.is_empty() && !selector.is_empty() {
+            let labels: Vec<_> = selector.iter().map(|(name, value)| format!("{name}={value}")).collect();
+            note!(
+                "warning: {set}: `{key}` ({}) matches no {noun}; `leaseward machine get NAME` shows a machine's labels",
+                labels.join(", ")
+            );
+            return;
+        }
+    }
+}
+
+/// Refuses invalid templates, and warns about files that become empty. With `key`, the changes are encrypted already.
+pub(super) async fn file_changes(
+    session: &Session,
+    set: &ConfigSet,
+    changes: &[FileChange],
+    key: Option<Key>,
+) -> Result<(), Diagnostic> {
+    let ConfigSet { name, version, policy, .. } = set;
+    warn_about_selectors(session, name, policy).await;
+    if policy.key.is_some() && key.is_none() {
+        // The node refuses plain content, and encrypted content cannot be examined.
+        return Ok(());
+    }
+    let empty = if key.is_some() { MORE_BYTES } else { 0 };
+    // The last change of a path counts.
+    let mut contents: BTreeMap<_, _> =
+        changes.iter().filter_map(|change| Some((&change.path, (content(change)?, &change.mode)))).collect();
+    contents.retain(|path, (bytes, _)| bytes.len() as u64 == empty || policy.templates && is_template(path));
+    if contents.is_empty() {
+        return Ok(());
+    }
+    let current = if *version == 0 { None } else { absent(listing(session, name, *version).await)? };
+    let current: BTreeMap<_, _> = current.iter().flat_map(|it| &it.entries).map(|it| (&it.path, it)).collect();
+    let mut templates = Vec::new();
+    for (path, (bytes, mode)) in contents {
+        let before = current.get(path);
+        if bytes.len() as u64 != empty {
+            let is_private = mode.as_ref().or_else(|| before?.mode.as_ref()).is_some_and(|mode| mode.ends_with("00"));
+            templates.push(Source::new(path, bytes, is_private, key.as_ref()));
+        } else if before.is_some_and(|before| before.size > Some(empty)) {
+            note!(
+                "warning: {name}: empty input replaces the content of {}; to undo: leaseward config rollback {name} \
+                 --to {version}",
+                one_line(path)
+            );
+        }
+    }
+    blocking(move || check_syntax(templates, Some(&Filler::this_program()))).await
+}
+
+fn content(change: &FileChange) -> Option<Vec<u8>> {
+    change.content.clone().map(String::into_bytes).or_else(|| BASE64_STANDARD.decode(change.base64.as_ref()?).ok())
+}

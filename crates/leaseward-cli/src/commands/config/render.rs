@@ -1,0 +1,115 @@
+//! `leaseward config render`: prints files as one machine would get them.
+//!
+//! Invariant: the content of an encrypted or owner-only file is printed only if the user names that file.
+
+use std::path::PathBuf;
+
+use leaseward_http::model::{Machine, SetPolicy};
+use leaseward_state::Code;
+use leaseward_state::config::spec::SetSpec;
+use leaseward_sync::format::manifest;
+use leaseward_sync::format::secret::Keys;
+use leaseward_sync::member::template::{Filler, Preview, PreviewFile};
+use leaseward_sync::patterns::Excludes;
+use leaseward_sync::{DigestMap, Facts, digest_of};
+use serde_json::json;
+
+use super::contents::key_of;
+use super::local_files::refused;
+use super::query::{listing, newest};
+use crate::api::route::Route;
+use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{self, Output, line, note, one_line};
+use crate::publish::{Tree, blocking};
+use crate::session::Session;
+
+/// What to render.
+pub(super) enum Input {
+    /// A published version, by default the newest.
+    Version(Option<u64>),
+    /// A local directory, as `publish` would read it.
+    Directory { from: PathBuf, exclude: Vec<String> },
+}
+
+pub(super) async fn run(
+    session: &Session,
+    set: &str,
+    machine: &str,
+    input: Input,
+    path: Option<String>,
+    key: Option<PathBuf>,
+) -> Result<(), Diagnostic> {
+    let key = key_of(key)?;
+    let mut spec = SetSpec::from(&session.api.get::<SetPolicy>(Route::set(set)?.then("policy")).await?);
+    let Machine { name, labels, .. } = session.api.get(Route::machine(machine)?).await?;
+    if !spec.is_for(&labels) {
+        note!("warning: {machine} is not a member of {set}: its labels do not match `members`");
+    }
+    match (&mut spec.key, &key, &input) {
+        // An older version may have an earlier key than the policy names.
+        (Some(fingerprint), Some(key), _) => *fingerprint = key.fingerprint(),
+        (Some(_), None, Input::Version(_)) => {
+            return Err(Diagnostic::new(Code::Invalid, format!("config/{set} is encrypted"))
+                .hint("--key FILE      decrypt with the set's key"));
+        }
+        _ => {}
+    }
+    let (tree, scanned) = match input {
+        Input::Version(version) => {
+            let version = listing(session, set, newest(session, set, version).await?).await?.version;
+            (manifest::decode(&blob(session, &version.manifest).await?).map_err(refused)?, None)
+        }
+        Input::Directory { from, exclude } => {
+            let excludes = Excludes::of_directory(&from, &exclude).map_err(refused)?;
+            let scanned = Tree::of(&from, false, excludes).await?.scanned;
+            (scanned.manifest().clone(), Some(scanned))
+        }
+    };
+    let preview = Preview::new(&tree, spec, Facts { machine: name, labels }, path.as_deref());
+    let mut blobs = DigestMap::default();
+    for digest in preview.chunks() {
+        let bytes = match &scanned {
+            Some(scanned) => scanned.read(digest).map_err(refused)?,
+            None => blob(session, &digest.to_string()).await?,
+        };
+        blobs.insert(digest, bytes);
+    }
+    let files = blocking(move || preview.render(&blobs, &Keys::new(key), &Filler::this_program())).await?;
+    let Some(path) = path else { return show_all(session, &files) };
+    let file = files.first().ok_or_else(|| {
+        Diagnostic::new(Code::NotFound, format!("{set} has no regular file {path} on {machine}"))
+            .hint(format!("leaseward config get {set}      list the set's files"))
+    })?;
+    printer::content(&file.bytes);
+    Ok(())
+}
+
+async fn blob(session: &Session, digest: &str) -> Result<Vec<u8>, Diagnostic> {
+    let bytes = session.api.get_bytes(Route::from("/v1/blobs").then(digest)).await?;
+    if digest_of(&bytes).to_string() != digest {
+        return Err(Diagnostic::new(Code::DigestMismatch, format!("downloaded blob {digest} is damaged"))
+            .hint("--addr host:port      try another node"));
+    }
+    Ok(bytes)
+}
+
+fn visible_text(file: &PreviewFile) -> Option<&str> {
+    std::str::from_utf8(&file.bytes).ok().filter(|_| !file.is_private)
+}
+
+fn show_all(session: &Session, files: &[PreviewFile]) -> Result<(), Diagnostic> {
+    if !matches!(session.output, Output::Table | Output::Wide) {
+        let item =
+            |file: &PreviewFile| json!({ "name": file.path, "source": file.source, "content": visible_text(file) });
+        return printer::list(&session.output, &json!({ "items": files.iter().map(item).collect::<Vec<_>>() }), &[]);
+    }
+    if files.is_empty() {
+        note!("no file comes from a template or an overlay; the policy enables them with `templates` and `overlays`");
+    }
+    for file in files {
+        line(&format!("==> {} (from {}) <==", one_line(&file.path), one_line(&file.source)));
+        let text = visible_text(file).unwrap_or("(private or binary; name the file to print it)");
+        printer::content(format!("{}\n", text.strip_suffix('\n').unwrap_or(text)).as_bytes());
+    }
+    Ok(())
+}

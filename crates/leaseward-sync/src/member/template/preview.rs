@@ -1,0 +1,92 @@
+//! Shows the files that a member would derive from a version, by running the member's own rendering in memory.
+
+use std::collections::BTreeMap;
+
+use leaseward_state::config::spec::SetSpec;
+use leaseward_state::config::{Digest, Manifest, ManifestNode};
+
+use super::{Facts, Filler, Filling};
+use crate::error::{Error, Result};
+use crate::format::secret::Keys;
+use crate::member::render::{OverlaidManifest, TEMPLATE, lay, render, sources};
+use crate::{DigestMap, DigestSet};
+
+/// A version with one machine's overlays applied, ready to render.
+#[derive(Debug)]
+pub struct Preview {
+    tree: OverlaidManifest,
+    spec: SetSpec,
+    facts: Facts,
+    /// The published path of each file to show, by its path on the member.
+    shown: BTreeMap<String, String>,
+    chunks: DigestSet,
+}
+
+/// A file as a member would have it.
+#[non_exhaustive]
+pub struct PreviewFile {
+    /// The path on the member.
+    pub path: String,
+    /// The path in the version.
+    pub source: String,
+    /// The plain content.
+    pub bytes: Vec<u8>,
+    /// Whether the set has a key, or only the file's owner can read it.
+    pub is_private: bool,
+}
+
+impl Preview {
+    /// Selects the file that the member has at `only`, or else every file that comes from a template or an overlay.
+    #[must_use]
+    pub fn new(version: &Manifest, spec: SetSpec, facts: Facts, only: Option<&str>) -> Self {
+        let tree = if spec.overlays { lay(version, &facts, spec.templates) } else { version.clone().into() };
+        let mut needed: Vec<_> = sources(&tree.manifest, &spec).collect();
+        let mut shown = BTreeMap::new();
+        for entry in &tree.manifest.entries {
+            let path = entry.path.strip_suffix(TEMPLATE).filter(|_| spec.templates).unwrap_or(&entry.path);
+            let source = tree.from.get(&entry.path).unwrap_or(&entry.path);
+            if only.map_or(path != source, |only| only == path || only == entry.path) {
+                shown.insert(path.to_owned(), source.clone());
+                needed.push(entry);
+            }
+        }
+        let mut all = DigestSet::default();
+        for entry in needed {
+            if let ManifestNode::File { chunks, .. } = &entry.node {
+                all.extend(chunks.iter().map(|chunk| chunk.digest));
+            }
+        }
+        Self { tree, spec, facts, shown, chunks: all }
+    }
+
+    /// Returns the chunks that [`Preview::render`] needs.
+    pub fn chunks(&self) -> impl Iterator<Item = Digest> {
+        self.chunks.iter().copied()
+    }
+
+    /// Renders the whole version, and returns the selected files. Blocks.
+    ///
+    /// # Errors
+    /// The error with which the member's rendering would fail, or [`Error::BlobMissing`].
+    pub fn render(self, blobs: &DigestMap<Vec<u8>>, keys: &Keys, filler: &Filler) -> Result<Vec<PreviewFile>> {
+        let (filler, _lifeline) = filler.tie()?;
+        let mut read = |digest: Digest| blobs.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
+        let done = render(self.tree, &self.spec, Filling::new(&self.facts, Some(&filler)), keys, &mut read)?;
+        let node = |path: &str| done.manifest.entry(path).map(|entry| &entry.node);
+        let mut files = Vec::new();
+        for (path, source) in self.shown {
+            let Some(ManifestNode::File { mode, chunks, .. }) = node(&path) else { continue };
+            let mut bytes = Vec::new();
+            for chunk in chunks {
+                bytes
+                    .extend(done.made.get(&chunk.digest).map_or_else(|| read(chunk.digest), |made| Ok(made.to_vec()))?);
+            }
+            let mut parents = path.match_indices('/').filter_map(|(end, _)| node(&path[..end]));
+            let is_private = self.spec.key.is_some()
+                || mode & 0o077 == 0
+                || parents.any(|parent| matches!(parent, ManifestNode::Directory { mode } if mode & 0o077 == 0));
+            files.push(PreviewFile { path, source, bytes, is_private });
+        }
+        Ok(files)
+    }
+}

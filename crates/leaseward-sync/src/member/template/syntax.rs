@@ -1,0 +1,74 @@
+//! Checks template syntax on the publisher, which has the plaintext even of an encrypted set.
+
+use leaseward_state::config::{ManifestEntry, ManifestNode};
+
+use super::{Facts, Filler, Filling, environment};
+use crate::Scanned;
+use crate::error::{Error, Result};
+use crate::format::secret::{Key, is_sealed};
+use crate::member::render::TEMPLATE;
+
+/// Returns whether a set with `templates` renders the file at this path.
+#[must_use]
+pub fn is_template(path: &str) -> bool {
+    path.ends_with(TEMPLATE)
+}
+
+/// A template that is about to be published.
+pub struct Source {
+    path: String,
+    bytes: Vec<u8>,
+    is_secret: bool,
+}
+
+impl Source {
+    /// Takes plain or encrypted content. Errors quote nothing of a template that `is_private` or has a key.
+    ///
+    /// # Errors
+    /// As [`Key::open`].
+    pub fn new(path: &str, bytes: Vec<u8>, is_private: bool, key: Option<&Key>) -> Result<Self> {
+        let bytes = match key {
+            Some(key) if is_sealed(&bytes) => key.open(path, bytes)?,
+            _ => bytes,
+        };
+        Ok(Self { path: path.to_owned(), bytes, is_secret: is_private || key.is_some() })
+    }
+
+    /// Reads the templates of a scanned directory, one at a time. Blocks.
+    pub fn all(scanned: &Scanned, key: Option<&Key>) -> impl Iterator<Item = Result<Self>> {
+        scanned.manifest().entries.iter().filter_map(move |ManifestEntry { path, node }| match node {
+            ManifestNode::File { mode, chunks, .. } if is_template(path) => {
+                let chunks: Result<Vec<_>> = chunks.iter().map(|chunk| scanned.read(chunk.digest)).collect();
+                Some(chunks.and_then(|chunks| Self::new(path, chunks.concat(), mode & 0o077 == 0, key)))
+            }
+            _ => None,
+        })
+    }
+}
+
+/// Compiles templates without rendering them: in `filler`, or else in this process without resource limits. Blocks.
+///
+/// # Errors
+/// [`Error::Unusable`], which names every invalid template; the errors of `sources`; [`Error::Io`].
+pub fn check_syntax(sources: impl IntoIterator<Item = Result<Source>>, filler: Option<&Filler>) -> Result<()> {
+    let (facts, tied) = (Facts::default(), filler.map(Filler::tie).transpose()?);
+    let mut filling = Filling::new(&facts, tied.as_ref().map(|(filler, _lifeline)| filler));
+    let mut invalid = Vec::new();
+    for source in sources {
+        let Source { path, bytes, is_secret } = source?;
+        let why = filling.check(&bytes, is_secret).map_err(|error| Error::io("check template", &path, error))?;
+        invalid.extend(why.map(|why| format!("{path}: {why}")));
+    }
+    if invalid.is_empty() {
+        return Ok(());
+    }
+    Err(Error::unusable("nothing was published; correct these templates", invalid.join("; ")))
+}
+
+pub(super) fn parse(bytes: &[u8], is_secret: bool) -> Result<(), String> {
+    let text = std::str::from_utf8(bytes).map_err(|_| "the file is not UTF-8".to_owned())?;
+    environment().template_from_str(text).map(drop).map_err(|error| {
+        let detail = error.detail().filter(|_| !is_secret).map(|detail| format!(": {detail}"));
+        format!("line {}: {}{}", error.line().unwrap_or(1), error.kind(), detail.unwrap_or_default())
+    })
+}

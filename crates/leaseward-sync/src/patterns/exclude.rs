@@ -1,0 +1,80 @@
+//! The paths that a publish leaves out: those in `.leasewardignore`, and the caller's own patterns.
+//!
+//! Invariant: an ignore file that cannot be used is an error, because skipping it could publish secrets.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use ignore::gitignore::Gitignore;
+use leaseward_state::config::{Manifest, ManifestNode};
+
+use super::{add_rule, rule_builder};
+use crate::error::{Error, Result};
+
+/// The file at the top of a source that lists the patterns to exclude.
+pub const IGNORE_FILE: &str = ".leasewardignore";
+
+/// Gitignore rules for the source of a version. The last match wins. The default excludes nothing.
+#[derive(Debug, Clone, Default)]
+pub struct Excludes(Option<Gitignore>);
+
+impl Excludes {
+    /// Reads the content of an [`IGNORE_FILE`], and then `patterns`.
+    ///
+    /// # Errors
+    /// [`Error::Unusable`] for an invalid pattern, or a file that is not UTF-8.
+    pub fn new(file: &[u8], patterns: &[String]) -> Result<Self> {
+        let text = std::str::from_utf8(file).map_err(|_| Error::unusable(IGNORE_FILE, "the file is not UTF-8"))?;
+        let mut rules = rule_builder();
+        for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+            if !line.starts_with('#') && !line.trim().is_empty() {
+                add_rule(&mut rules, line)
+                    .map_err(|error| Error::unusable(format!("{IGNORE_FILE}:{number}"), error.to_string()))?;
+            }
+        }
+        patterns.iter().try_for_each(|pattern| add_rule(&mut rules, pattern))?;
+        let rules = rules.build().map_err(|error| Error::unusable("exclude patterns", error.to_string()))?;
+        Ok(Self((!rules.is_empty()).then_some(rules)))
+    }
+
+    /// Reads the [`IGNORE_FILE`] of a directory, if it has one, and then `patterns`.
+    ///
+    /// # Errors
+    /// As [`Excludes::new`], and if the file is unreadable or not a regular file.
+    pub fn of_directory(directory: &Path, patterns: &[String]) -> Result<Self> {
+        let path = directory.join(IGNORE_FILE);
+        let file = match path.symlink_metadata() {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Vec::new(),
+            Ok(found) if !found.is_file() => return Err(Error::unusable(IGNORE_FILE, "it must be a regular file")),
+            _ => std::fs::read(&path).map_err(|error| Error::io("read", &path, error))?,
+        };
+        Self::new(&file, patterns)
+    }
+
+    /// Returns whether a path, or a directory above it, is excluded.
+    #[must_use]
+    pub fn matches(&self, path: &str, is_directory: bool) -> bool {
+        let Some(rules) = &self.0 else { return false };
+        rules.matched(path, is_directory).is_ignore()
+            || path.match_indices('/').any(|(end, _)| rules.matched(&path[..end], true).is_ignore())
+    }
+
+    /// Returns whether a path below `directory` is published. Looks at the disk only if the path's type decides.
+    #[must_use]
+    pub fn keeps(&self, directory: &Path, path: &str) -> bool {
+        let (as_file, as_directory) = (self.matches(path, false), self.matches(path, true));
+        let is_directory = || directory.join(path).symlink_metadata().is_ok_and(|found| found.is_dir());
+        if as_file != as_directory && is_directory() { !as_directory } else { !as_file }
+    }
+
+    /// Returns a tree without its excluded paths.
+    #[must_use]
+    pub fn filter(&self, tree: &Manifest) -> Manifest {
+        let mut tree = tree.clone();
+        tree.entries.retain(|entry| !self.matches(&entry.path, matches!(entry.node, ManifestNode::Directory { .. })));
+        if let Some(xattrs) = &mut tree.xattrs {
+            xattrs.retain(|path, _| !self.matches(path, false));
+        }
+        tree
+    }
+}
