@@ -99,11 +99,24 @@ pub fn scan(directory: &Path) -> Result<Scanned> {
 /// # Errors
 /// As [`scan`].
 pub fn scan_again(directory: &Path, xattrs: bool, seen: &Path) -> Result<Scanned> {
+    scan_some_again(directory, xattrs, seen, &|_| true)
+}
+
+/// As [`scan_again`], without the paths that `is_part` refuses.
+///
+/// # Errors
+/// As [`scan`].
+pub fn scan_some_again(
+    directory: &Path,
+    xattrs: bool,
+    seen: &Path,
+    is_part: &(dyn Fn(&str) -> bool + Sync),
+) -> Result<Scanned> {
     std::thread::scope(|scope| {
         // While the directory is listed: both take as long.
         let known = scope.spawn(|| StatCache::load(seen));
         let known = || known.join().unwrap_or_else(|panic| resume_unwind(panic));
-        scan_all(directory, xattrs, known, SCAN_KEPT_BYTES, &|_| true)
+        scan_all(directory, xattrs, known, SCAN_KEPT_BYTES, is_part)
     })
 }
 

@@ -35,7 +35,7 @@ pub struct SetPolicy {
     /// Interval between drift scans.
     #[schema(value_type = String, example = "1m")]
     pub scan_each: Duration,
-    /// Patterns (`*`, `?`, `**`) for paths that applications write. These paths are not drift and are not removed.
+    /// Gitignore patterns for paths that applications write. These paths are not drift and are not removed.
     pub ignore: Vec<String>,
     /// Whether paths below `@label=value/` and `@machine=name/` override the others on matching members.
     pub overlays: bool,
@@ -47,7 +47,7 @@ pub struct SetPolicy {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// The owner of the files, as `user` or `user:group`, resolved on each member. `root, keys=root:ssl-cert` sets a
-    /// different owner for `keys` and everything below it. Patterns are as in `ignore`, and the last match wins.
+    /// different owner for `keys` and everything below it. Patterns match from the top, and the last match wins.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// When a member drains from its load balancer before applying a version.

@@ -88,7 +88,7 @@ fn parse(text: &str) -> Result<Vec<(Option<Patterns>, &str)>> {
                 if pattern.is_empty() || pattern.starts_with('/') {
                     return refuse(format!("the path of `{part}` must be relative to the set and not empty"));
                 }
-                (Some(Patterns::new(&[pattern.to_owned()])?), owner.trim())
+                (Some(Patterns::anchored(&[pattern.to_owned()])?), owner.trim())
             }
         };
         if owner.is_empty() {

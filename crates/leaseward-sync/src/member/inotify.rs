@@ -146,7 +146,7 @@ mod tests {
             let watched = WatchScope { target: target.clone(), directories: directories.clone(), heeded };
             Watch::new(watched, Arc::default()).expect("it is watched")
         };
-        let ignored = Patterns::new(&["*.pid".to_owned(), "d/*.log".to_owned()]).expect("patterns");
+        let ignored = Patterns::new(&["./*.pid".to_owned(), "d/*.log".to_owned()]).expect("patterns");
         let all = watch(WatchFilter::AllBut(ignored));
         let only = watch(WatchFilter::Only(["d/b", "d"].map(str::to_owned).into()));
         let heard = || (all.hear().expect("read"), only.hear().expect("read"));

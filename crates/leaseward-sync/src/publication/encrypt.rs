@@ -15,6 +15,7 @@ use leaseward_state::config::{Manifest, ManifestNode};
 use super::Rejection;
 use crate::format::secret::{Key, MORE_BYTES, is_sealed};
 use crate::limits::RENDERED_BYTES_MAX;
+use crate::patterns::Excludes;
 
 const PULL_PLAIN: &str = "leaseward config pull SET --key FILE      download the files decrypted";
 
@@ -64,13 +65,20 @@ pub struct TreeEncryptor<'a> {
     overlays: bool,
     /// Bytes so far.
     total: u64,
+    excludes: Excludes,
 }
 
 impl<'a> TreeEncryptor<'a> {
     /// Returns an encryptor for a set whose policy has these values of `xattrs` and `overlays`.
     #[must_use]
     pub fn new(key: &'a Key, xattrs: bool, overlays: bool) -> Self {
-        Self { key, xattrs, overlays, total: 0 }
+        Self { key, xattrs, overlays, total: 0, excludes: Excludes::default() }
+    }
+
+    /// Leaves out these paths without reading them.
+    #[must_use]
+    pub fn excluding(self, excludes: Excludes) -> Self {
+        Self { excludes, ..self }
     }
 
     /// Writes a directory with every file encrypted. `above` is its path in the set.
@@ -84,6 +92,9 @@ impl<'a> TreeEncryptor<'a> {
             let path = if above.is_empty() { name.clone() } else { format!("{above}/{name}") };
             let (here, there) = (entry.path(), to.join(&name));
             let kind = entry.file_type().map_err(failed(&here))?;
+            if self.excludes.matches(&path, kind.is_dir()) {
+                continue;
+            }
             if kind.is_dir() {
                 self.directory(&here, &there, &path)?;
             } else if kind.is_symlink() {

@@ -14,7 +14,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_http::model::{FileEntry, FileKind, ManifestListing};
 use leaseward_state::Code;
 use leaseward_state::config::{BadPath, Manifest, ManifestEntry, ManifestNode, Xattrs};
-use leaseward_sync::patterns::Patterns;
+use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::{digest_of, scan_some, write_xattrs};
 use serde_json::json;
 
@@ -207,6 +207,7 @@ pub(super) async fn verify(
     session: &Session,
     set: &str,
     dir: &Path,
+    exclude: &[String],
     version: Option<u64>,
     key: Option<PathBuf>,
 ) -> Result<u8, Diagnostic> {
@@ -220,7 +221,11 @@ pub(super) async fn verify(
     let (place, ignored) = (dir.to_owned(), Patterns::new(&policy.ignore).map_err(refused)?);
     let xattrs = listing.entries.iter().any(|entry| entry.xattrs.is_some());
     listing.entries.retain(|entry| !ignored.ignores(&entry.path));
-    let scanned = tokio::task::spawn_blocking(move || scan_some(&place, xattrs, &|path| !ignored.ignores(path)))
+    let excludes = Excludes::of_directory(dir, exclude).map_err(refused)?;
+    listing.entries.retain(|entry| !excludes.matches(&entry.path, entry.kind == FileKind::Directory));
+    let root = place.clone();
+    let is_part = move |path: &str| !ignored.ignores(path) && excludes.keeps(&root, path);
+    let scanned = tokio::task::spawn_blocking(move || scan_some(&place, xattrs, &is_part))
         .await
         .map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?
         .map_err(refused)?;

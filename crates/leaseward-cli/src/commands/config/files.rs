@@ -10,6 +10,7 @@ use leaseward_http::model::{
 };
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, is_sealed};
+use leaseward_sync::patterns::Excludes;
 use reqwest::Method;
 use serde_json::json;
 use similar::TextDiff;
@@ -110,7 +111,8 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
         }
         (None, None) => return Err(Diagnostic::new(Code::BadValue, "specify a file path or --batch")),
     };
-    if let Some(key) = key_of(key)? {
+    let key = key_of(key)?;
+    if let Some(key) = key.clone() {
         fits(&set, &policy(session, &set).await?, Some(&key))?;
         let is_replaced = |change: &&FileChange| {
             change.remove
@@ -125,6 +127,7 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
     }
     if let Some(found) = absent(session.api.get::<ConfigSet>(Route::set(&set)?).await)? {
         say_if_halted(&found);
+        super::checks::file_changes(session, &found, &changes, key).await?;
     }
     let ask = ChangeFiles { parent: if_version, changes, author: person(), message };
     small_enough(&ask)?;
@@ -182,9 +185,18 @@ fn read_batch(path: &Path) -> Result<Vec<FileChange>, Diagnostic> {
         .collect()
 }
 
-pub(super) async fn diff(session: &Session, set: &str, from: u64, to: Option<u64>) -> Result<u8, Diagnostic> {
+pub(super) async fn diff(
+    session: &Session,
+    set: &str,
+    from: u64,
+    to: Option<u64>,
+    exclude: &[String],
+) -> Result<u8, Diagnostic> {
+    let excludes = Excludes::new(&[], exclude).map_err(super::local_files::refused)?;
     let to = newest(session, set, to).await?;
-    let diff: ConfigDiff = session.api.get(Route::set(set)?.then("diff").with("from", from).with("to", to)).await?;
+    let mut diff: ConfigDiff = session.api.get(Route::set(set)?.then("diff").with("from", from).with("to", to)).await?;
+    let is_kept = |entry: &FileEntry| !excludes.matches(&entry.path, entry.kind == FileKind::Directory);
+    diff.files.retain(|changed| changed.old.iter().chain(&changed.new).any(is_kept));
     match session.output {
         Output::Table | Output::Wide => {
             for changed in &diff.files {
