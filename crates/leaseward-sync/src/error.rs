@@ -76,8 +76,8 @@ pub enum Error {
     },
     /// The target directory holds files that Leaseward did not put there.
     #[error(
-        "{} was not created by Leaseward, or the agent's data was lost: move it away, empty it, or publish its \
-         content first",
+        "{} was not created by Leaseward, or the agent's data was lost: run `leaseward config takeover` on that \
+         machine, or move it away",
         path.display()
     )]
     TargetNotOurs {
@@ -129,8 +129,8 @@ pub enum Error {
     },
     /// Something is mounted inside the set's directory. Nothing was moved, replaced or removed there.
     #[error(
-        "{} is on another file system than the set's directory and cannot be switched or removed with it: unmount \
-         it, or choose another target",
+        "{} is a mount point or below one, and cannot be switched or removed: set layout=files if it is the set's \
+         directory or holds none of its files; otherwise unmount it, or choose another target",
         path.display()
     )]
     OtherFileSystem {
@@ -162,7 +162,7 @@ pub enum Error {
     ReloadFailed {
         /// The failure, with the end of the hook's output.
         why: String,
-        /// Whether the version stays live because the reload followed a repair of that same version.
+        /// Whether the version stays live because the reload followed its repair, or no earlier one exists.
         stays: bool,
     },
     /// The version has extended attributes, but the file system does not support them.
@@ -217,11 +217,19 @@ pub enum Error {
     Killed,
 }
 
+/// The source of an [`Error::Io`] that refuses to replace a bind-mounted tree.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct BindConflict(pub(crate) String);
+
 impl Error {
     /// Returns the stable error code.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
+            Self::Io { source, .. } if source.get_ref().is_some_and(|inner| inner.is::<BindConflict>()) => {
+                Code::ForeignTarget.as_str()
+            }
             Self::Io { .. } => Code::Io.as_str(),
             Self::DiskFull { .. } => Code::DiskFull.as_str(),
             Self::BlobMissing { .. } => Code::ContentMissing.as_str(),

@@ -1,5 +1,6 @@
 //! File system access: directory handles, ownership, extended attributes, mounts and free space.
 
+pub(crate) mod binds;
 pub(crate) mod dir;
 pub(crate) mod kernel;
 pub(crate) mod listing;

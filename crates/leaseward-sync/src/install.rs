@@ -1,4 +1,5 @@
 //! Installs a version of a config set on this machine. Each value of the `layout` policy has one module.
 
 pub(crate) mod files;
+pub(crate) mod takeover;
 pub(crate) mod tree;

@@ -41,6 +41,7 @@ pub use format::tables::{DigestMap, DigestSet};
 pub use fs::owner::{Owner, Owners};
 pub use fs::xattr::{copy_xattrs, write_xattrs};
 pub use install::files::InPlace;
+pub use install::takeover::{Takeover, TakeoverPlan};
 #[cfg(feature = "simulation")]
 pub use install::tree::decision;
 pub use install::tree::{Applied, Applier, Drift, DriftKind, Live, Needs, SetDirs};

@@ -5,7 +5,7 @@
 //!   is later deleted.
 //! - Detection does not access the mounted file system.
 //!
-//! Other mount namespaces are not examined; there the kernel detaches mounts from renamed or removed paths. A mount
+//! `binds` covers other mount namespaces; there the kernel detaches mounts from renamed or removed paths. A mount
 //! created between the check and the move is found by the next check.
 
 use std::ffi::OsString;
@@ -37,7 +37,7 @@ fn points(table: &str) -> impl Iterator<Item = PathBuf> + '_ {
 }
 
 /// The kernel writes a space, a tab, a newline and a backslash as three octal digits.
-fn unescape(field: &str) -> PathBuf {
+pub(super) fn unescape(field: &str) -> PathBuf {
     let (mut bytes, mut plain) = (field.as_bytes(), Vec::new());
     while let Some((first, rest)) = bytes.split_first() {
         let code = rest.get(..3).and_then(|code| std::str::from_utf8(code).ok()).filter(|_| *first == b'\\');

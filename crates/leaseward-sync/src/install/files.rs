@@ -36,6 +36,7 @@ use crate::error::{Error, Result, at};
 use crate::format::frame;
 use crate::format::manifest::{check, encode};
 use crate::format::tables::DigestMap;
+use crate::fs::binds::{self, Bind};
 use crate::fs::dir::{Dir, Parents, is_shut};
 use crate::fs::owner::{Owner, Owners};
 use crate::fs::place::{TargetLocation, identity};
@@ -107,6 +108,21 @@ struct RollbackChunks {
 }
 
 impl InPlace {
+    /// Returns the `ignore` patterns and the owners.
+    pub(crate) fn rules(&self) -> super::takeover::Rules<'_> {
+        (&self.ignore, &self.owners)
+    }
+
+    /// Returns a bind mount of a file that has been replaced.
+    pub(crate) fn stale_bind(&self) -> Result<Option<Bind>> {
+        let is_managed = |path: &str| {
+            !self.ignore.ignores(path) && self.live.as_ref().is_some_and(|(_, live)| live.entry(path).is_some())
+        };
+        Ok(binds::below(&self.target)?.into_iter().find(|bind| {
+            bind.source.starts_with(STAGE) || bind.is_deleted && is_managed(&bind.source.to_string_lossy())
+        }))
+    }
+
     /// Opens a set and completes an interrupted switch.
     ///
     /// # Errors

@@ -13,6 +13,7 @@
 //! The rest is deferred: writing `Idle`, removing the older tree, recording stamps and prelinking the next tree. The
 //! caller chooses the version and runs hooks. [`crate::InPlace`] implements the files layout.
 
+mod bound;
 mod build;
 mod checked;
 #[cfg(feature = "simulation")]
@@ -107,6 +108,8 @@ pub struct Applier {
     pub(crate) written: Arc<Progress>,
     /// The live version failed its reload: the one before comes back, whatever programs wrote meanwhile.
     is_going_back: bool,
+    /// A reload hook follows each switch, and may renew bind mounts.
+    pub(crate) has_reload: bool,
     /// The next tree, begun before anybody wants one.
     ahead: Option<PrelinkedTree>,
     /// From so many files on it pays to begin one.
@@ -144,6 +147,8 @@ struct Names {
     next: String,
     previous: String,
     gone: String,
+    /// An old tree that a rollback found bind-mounted.
+    held: String,
 }
 
 impl Names {
@@ -154,7 +159,13 @@ impl Names {
             return Err(Error::illegal(target, "the name is reserved for Leaseward's working directories"));
         }
         let ours = |suffix| format!(".{live}.leaseward-{suffix}");
-        Ok(Self { live: live.to_owned(), next: ours("next"), previous: ours("prev"), gone: ours("gone") })
+        Ok(Self {
+            live: live.to_owned(),
+            next: ours("next"),
+            previous: ours("prev"),
+            gone: ours("gone"),
+            held: ours("held"),
+        })
     }
 }
 
@@ -197,6 +208,7 @@ impl Applier {
             ready: None,
             written: Arc::default(),
             is_going_back: false,
+            has_reload: false,
             ahead: None,
             ahead_from: AHEAD_FILES_MIN,
             known: Mutex::default(),
@@ -257,6 +269,11 @@ impl Applier {
     pub fn live_tree(&self) -> Result<Option<Scanned>> {
         let lender = self.lender(&self.slots.state().live, &self.names.live)?;
         Ok(lender.map(|lender| Scanned::of(Arc::clone(&lender.record.manifest), lender.root)))
+    }
+
+    /// Returns the `ignore` patterns and the owners.
+    pub(crate) fn rules(&self) -> super::takeover::Rules<'_> {
+        (&self.ignore, &self.owners)
     }
 
     /// Returns what programs write themselves.

@@ -9,9 +9,11 @@ use leaseward_state::config::{Digest, Manifest};
 use super::cache::Cache;
 use super::inotify::{WatchFilter, WatchScope};
 use crate::error::{Error, Result};
+use crate::fs::binds::Bind;
 use crate::fs::owner::Owners;
 use crate::fs::place::TargetLocation;
 use crate::install::files::whole;
+use crate::install::takeover;
 use crate::install::tree::{Applied, Applier, Drift, Live, Needs, SetDirs, Source};
 use crate::patterns::Patterns;
 use crate::progress::Progress;
@@ -136,9 +138,37 @@ impl Disk {
         is_held: &dyn Fn(Digest) -> bool,
         cache: &Cache,
     ) -> Result<Needs> {
+        let (target, layout) = (self.target(), self.layout());
+        let (needs, rules) = match self {
+            Self::Tree(disk) => (disk.plan_for(name, manifest, is_held), disk.rules()),
+            Self::Files(disk) => (disk.needs_beside(manifest, cache.files()), disk.rules()),
+        };
+        if let Err(Error::TargetNotOurs { .. }) = needs {
+            takeover::answer(&target, manifest, rules, layout)?;
+        }
+        needs
+    }
+
+    /// Records whether a reload hook follows each switch.
+    pub(crate) fn set_has_reload(&mut self, has_reload: bool) {
+        if let Self::Tree(disk) = self {
+            disk.has_reload = has_reload;
+        }
+    }
+
+    /// Returns whether even a switch to identical files would leave a bind mount behind.
+    pub(crate) fn is_bound(&self) -> Result<bool> {
         match self {
-            Self::Tree(disk) => disk.plan_for(name, manifest, is_held),
-            Self::Files(disk) => disk.needs_beside(manifest, cache.files()),
+            Self::Tree(disk) => disk.is_bound(),
+            Self::Files(_) => Ok(false),
+        }
+    }
+
+    /// Returns a bind mount that still shows an earlier version.
+    pub(crate) fn stale_bind(&self) -> Result<Option<Bind>> {
+        match self {
+            Self::Tree(disk) => disk.stale_bind(),
+            Self::Files(disk) => disk.stale_bind(),
         }
     }
 

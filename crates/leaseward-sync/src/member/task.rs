@@ -3,8 +3,8 @@
 //! Invariants:
 //! - A switch that has started always runs to its end. A fetch or check is cancelled when the wanted state changes.
 //! - Failures are retried with capped exponential backoff.
-//! - A version that can never be applied, or whose reload failed, is retried only on an operator's request or when the
-//!   wanted state changes.
+//! - A version that can never be applied, or that was rolled back, is retried only on an operator's request or when
+//!   the wanted state changes.
 //! - A failed reload causes an immediate rollback.
 
 mod due;
@@ -553,7 +553,7 @@ impl SetTask {
         if !is_same || self.now.astray || ReloadMarker::of(&self.dirs).is_noted() {
             return true;
         }
-        !opened.with(|disk| disk.drifts(false)).await.is_ok_and(|drifts| drifts.is_empty())
+        !opened.with(|disk| Ok(disk.drifts(false)?.is_empty() && !disk.is_bound()?)).await.unwrap_or(false)
     }
 
     fn drains(&self, want: &WantedSet) -> bool {

@@ -53,7 +53,7 @@ impl InPlace {
                 return Ok(true);
             }
         }
-        Ok(false)
+        Ok(crate::install::takeover::allows_file(root, path))
     }
 
     /// Returns the entries that are not on the disk as they should be. A file in the way that is not ours is refused, and so is

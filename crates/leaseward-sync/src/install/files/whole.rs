@@ -117,7 +117,7 @@ impl InPlace {
 /// As [`InPlace::open`].
 pub(crate) fn open_files(dirs: &SetDirs, ignore: &Patterns) -> Result<InPlace> {
     if Applier::was_here(dirs) {
-        match Applier::open(dirs) {
+        match Applier::open_beside(dirs, ignore) {
             Ok(applier) => from_tree(applier, dirs)?,
             Err(error @ Error::Busy { .. }) => return Err(error),
             // Somebody else's directory, or none, stands there now.

@@ -41,8 +41,9 @@ impl Applier {
 
     /// Forgets what is known of trees, and removes those beside the live one: from now on somebody else keeps the set.
     pub(crate) fn hand_over(mut self) -> Result<()> {
-        let Names { next, previous, gone, .. } = self.names.clone();
-        let beside = [next.as_str(), &previous, &gone];
+        let Names { next, previous, gone, held, .. } = self.names.clone();
+        let beside = [next.as_str(), &previous, &gone, &held];
+        self.refuse_binds(false)?;
         mounts::refuse_below(&self.parent, &beside)?;
         self.write_state(State::EMPTY)?;
         for name in beside {

@@ -20,6 +20,7 @@ use crate::fs::dir::{Dir, Kind, Parents, is_shut, kind};
 use crate::fs::mounts;
 use crate::fs::owner::Owners;
 use crate::fs::space;
+use crate::install::takeover;
 use crate::patterns::Patterns;
 
 /// A plan that is cached until its manifest is staged.
@@ -76,6 +77,7 @@ impl Applier {
         is_held: &dyn Fn(Digest) -> bool,
     ) -> Result<(Plan, Vec<SourceTree>, bool)> {
         self.refuse_mounts()?;
+        self.refuse_binds(true)?;
         let exists = self.refuse_target_of_others(manifest)?;
         let mut lenders = Vec::new();
         if self.target_is_ours()? {
@@ -115,7 +117,7 @@ impl Applier {
 
     /// Refuses to move trees in which something is mounted: all of them change places at a switch, or are removed after it.
     pub(super) fn refuse_mounts(&self) -> Result<()> {
-        let Names { live, next, previous, gone } = &self.names;
+        let Names { live, next, previous, gone, .. } = &self.names;
         mounts::refuse_below(&self.parent, &[live, next, previous, gone])
     }
 
@@ -143,7 +145,10 @@ impl Applier {
     /// Refuses a version that has a file or a link where programs have files in a directory, or a directory where they have a file: those could not be taken along. The way back
     /// after a failed reload waits for nobody.
     fn refuse_to_bury(&self, manifest: &Manifest) -> Result<()> {
-        let Some(live) = self.live_manifest().filter(|_| !self.ignore.is_empty()) else { return Ok(()) };
+        if self.ignore.is_empty() {
+            return Ok(());
+        }
+        let live = self.live_manifest().unwrap_or_default();
         let root = self.parent.child(&self.names.live)?;
         for entry in &manifest.entries {
             let Some(path) = buried(&root, &live, entry, &self.ignore)? else { continue };
@@ -160,8 +165,9 @@ impl Applier {
     /// Returns whether a target that is not ours holds nothing that could be lost.
     fn may_replace(&self, manifest: &Manifest) -> Result<bool> {
         let root = self.parent.child(&self.names.live)?;
-        // What else is in it would go with the tree that is exchanged: nobody knows that one as ours.
-        Ok(root.names()?.is_empty() || equal(&root, manifest, &Patterns::default())?)
+        Ok(root.names()?.is_empty()
+            || equal(&root, manifest, &self.ignore)?
+            || takeover::allows_tree(&root, manifest, self.rules())?)
     }
 
     /// Returns the plan that was made for this manifest, if things still are so, or a new one. A file that was changed

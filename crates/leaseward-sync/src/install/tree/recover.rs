@@ -61,6 +61,10 @@ impl Applier {
             previous: root_id(&self.parent, &self.names.previous)?,
         };
         let mut verdict = decide(&state, found);
+        // As in a switch, a replaced unmanaged tree is retained for its ignored files.
+        let was_switched = state.phase == Phase::Staged && verdict.live.is_some() && verdict.live == state.next;
+        verdict.keep_next |=
+            was_switched && verdict.previous.is_none() && found.next.is_some() && !self.ignore.is_empty();
         if verdict.live.is_none() && found.live.is_some() {
             // What is mounted over a tree that was not switched hides it, and may go again.
             let was_not_switched = state.next.is_none_or(|next| Some(next.root) == found.next);

@@ -34,6 +34,11 @@ impl Applier {
         self.refuse_mounts()?;
         // Somebody may have put his own there since it was planned: a check or a load balancer may have taken long.
         self.refuse_target_of_others(&manifest)?;
+        if exists && !self.target_is_ours()? {
+            // An unmanaged tree may not be retained, so a mount made since the plan would be emptied.
+            self.refuse_binds(true)?;
+        }
+        self.hold_mounted_previous()?;
         let before = *self.slots.state();
         let root = self.parent.child(&self.names.next)?;
         let mut carried = None;
@@ -78,13 +83,15 @@ impl Applier {
         self.put_aside_previous()?;
         let displaced = root_id(&self.parent, &self.names.next)?;
         let previous = before.live.filter(|live| Some(live.root) == displaced);
-        if previous.is_some() {
+        // An unmanaged tree may have ignored files that could not be preserved.
+        let is_retained = previous.is_some() || exists && !self.ignore.is_empty();
+        if is_retained {
             self.steps.before(Step::KeepPrevious)?;
             self.parent.rename(&self.names.next, &self.names.previous)?;
         }
         self.steps.before(Step::SyncParent)?;
         if let Err(error) = self.parent.sync() {
-            let old = if previous.is_some() { &self.names.previous } else { &self.names.next };
+            let old = if is_retained { &self.names.previous } else { &self.names.next };
             self.switch_back(&old.clone(), exists)?;
             return Err(error);
         }

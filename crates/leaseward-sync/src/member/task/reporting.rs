@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - Only changes are reported.
+//! - A version is not reported as applied while a bind mount shows an earlier one.
 //! - Hooks that finish quickly are not reported.
 //! - A member that cannot reach the voters does not reject the version.
 
@@ -10,6 +11,7 @@ use leaseward_state::config::SyncState;
 use tokio::time::{Instant, interval_at, sleep};
 
 use super::SetTask;
+use super::upkeep::remark;
 use crate::limits::{GIVEN_WITHIN, PROGRESS_EACH, STEP_SHOWN_AFTER, SYNC_SHOWN_BYTES_MIN};
 use crate::member::fetch::Failure;
 use crate::member::running::{Running, Step};
@@ -100,7 +102,13 @@ impl SetTask {
         }
     }
 
-    pub(super) async fn report(&mut self, state: SyncState) {
+    pub(super) async fn report(&mut self, mut state: SyncState) {
+        if state == SyncState::Applied
+            && let Some(opened) = &self.now.opened
+            && let Ok(Some(bind)) = opened.with(|disk| disk.stale_bind()).await
+        {
+            state = SyncState::Drifted { paths: vec![remark(&bind.stale())], all: 1 };
+        }
         let applied = self.now.live.map_or(0, |live| live.version);
         // Where it is disabled, an operator answers for what stands there.
         let has = state == SyncState::Disabled && !self.has_nothing().await || self.is_of_use();

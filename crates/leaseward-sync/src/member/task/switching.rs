@@ -1,7 +1,8 @@
 //! Makes the staged version live, runs the reload hook and rolls back if it fails.
 //!
 //! Invariants:
-//! - A version whose reload fails is rolled back, unless it is the previously loaded version.
+//! - A version whose reload fails is rolled back, unless it is the first or the previously loaded version. Then
+//!   the reload is retried.
 //! - A reload interrupted by a crash runs again.
 //! - A rollback goes to the previously live version, never to an older one.
 
@@ -100,7 +101,7 @@ impl SetTask {
             let Err(why) = load(&member, &disk, goal.number, before) else {
                 return if reloads { due.forget().map(|()| Ok(())) } else { Ok(Ok(())) };
             };
-            let stays = was.as_ref().is_some_and(|(live, _)| disk.live() == Some(*live));
+            let stays = was.as_ref().is_none_or(|(live, _)| disk.live() == Some(*live));
             let back = was.filter(|_| !stays);
             if back.is_some_and(|back| go_back(&member, &mut disk, (&working.cache, &elsewhere), goal.number, back)) {
                 due.forget()?;

@@ -299,6 +299,6 @@ pub(super) async fn is_directory(path: &Path) -> bool {
 }
 
 /// Returns what is to be said of the set's directory as a whole.
-fn remark(what: &str) -> DriftedPath {
+pub(super) fn remark(what: &str) -> DriftedPath {
     DriftedPath { path: String::new(), what: what.to_owned(), owner: None, at: None }
 }

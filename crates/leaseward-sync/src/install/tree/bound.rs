@@ -1,0 +1,58 @@
+//! Protects trees that are the source of a bind mount.
+//!
+//! Invariants:
+//! - A mounted live tree is replaced only if a reload hook follows, because that may restart the container.
+//! - While a replaced tree is mounted, no further version is staged, so that tree is not deleted.
+
+use super::Applier;
+use crate::error::Result;
+use crate::fs::binds::{self, Bind};
+
+impl Applier {
+    /// Returns the first bind mount of one of these trees, or of a part of it.
+    fn bind_of(&self, names: &[&str], counts_deleted: bool) -> Result<Option<Bind>> {
+        // An ignored file keeps its inode in every version.
+        let is_preserved =
+            |path: &std::path::Path| self.ignore.ignores(&path.to_string_lossy()) && !self.target().join(path).is_dir();
+        Ok(binds::below(self.parent.path())?.into_iter().find(|bind| {
+            let inside = names.iter().find_map(|name| bind.source.strip_prefix(name).ok());
+            inside.is_some_and(|path| !is_preserved(path)) && (counts_deleted || !bind.is_deleted)
+        }))
+    }
+
+    /// Refuses to delete a mounted old tree and, if `replaces_live`, to leave a mount of the live tree behind.
+    pub(super) fn refuse_binds(&self, replaces_live: bool) -> Result<()> {
+        if self.is_going_back {
+            return Ok(());
+        }
+        let mut names = vec![self.names.previous.as_str(), &self.names.held];
+        if replaces_live && !(self.has_reload && self.target_is_ours()?) {
+            names.push(&self.names.live);
+        }
+        match self.bind_of(&names, false)? {
+            Some(bind) => Err(bind.refusal(self.target(), !bind.source.starts_with(&self.names.live))),
+            None => Ok(()),
+        }
+    }
+
+    /// Sets a mounted previous tree aside before a rollback, which cannot be refused. The next version removes it.
+    pub(super) fn hold_mounted_previous(&mut self) -> Result<()> {
+        if !self.is_going_back {
+            return self.parent.remove_tree(&self.names.held);
+        }
+        if self.bind_of(&[&self.names.previous], false)?.is_some() {
+            self.parent.rename(&self.names.previous, &self.names.held)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the live tree is mounted.
+    pub(crate) fn is_bound(&self) -> Result<bool> {
+        Ok(self.bind_of(&[&self.names.live], false)?.is_some())
+    }
+
+    /// Returns a bind mount of a tree that is no longer live.
+    pub(crate) fn stale_bind(&self) -> Result<Option<Bind>> {
+        self.bind_of(&[&self.names.previous, &self.names.held, &self.names.gone], true)
+    }
+}
