@@ -23,6 +23,7 @@ const BEFORE: &[(&str, &str)] = &[
         "mkdir -p new; (cat pay-1.toml; echo 'reload = [\"true\"]') >new/pay-1.toml; leaseward server apply -f new/pay-1.toml",
     ),
     ("leaseward server rm", "leaseward server stop pay-1"),
+    ("leaseward config takeover", "leaseward wait config/app=synced"),
     ("leaseward timer", "leaseward timer apply -f report.toml"),
     ("leaseward service", "leaseward service apply -f queue.toml"),
     ("leaseward machine resume", "leaseward machine cordon m2 -m x"),
