@@ -258,10 +258,14 @@ fn a_restored_tree_with_what_programs_wrote_in_it_is_the_sets_if_that_is_known()
     assert_eq!((read(machine.path("a")), read(machine.path("kept.db"))), ("2".into(), "old".into()));
     drop(applier);
 
-    // Where nothing is known it may be anybody's, and what is in it somebody's only copy.
+    // Without state, the tree is replaced only if nothing but ignored files differs.
     fs::remove_dir_all(&machine.dirs.state_dir).unwrap();
     let mut applier = Applier::open_beside(&machine.dirs, &patterns).unwrap().with_reserve(0);
+    fs::write(machine.path("unmanaged"), "").unwrap();
     assert_eq!(put(&mut applier, 3, &two).unwrap_err().code(), "LW0805");
+    fs::remove_file(machine.path("unmanaged")).unwrap();
+    put(&mut applier, 3, &two).unwrap();
+    assert_eq!(read(machine.path("kept.db")), "old");
 }
 
 #[test]
