@@ -68,6 +68,7 @@ fn acts(command: &Command) -> Option<&'static str> {
             | ConfigCommand::Pin { .. }
             | ConfigCommand::Unpin { .. }
             | ConfigCommand::Sync { .. }
+            | ConfigCommand::Takeover { .. }
             | ConfigCommand::Key { .. }
             | ConfigCommand::Rm { .. },
         )

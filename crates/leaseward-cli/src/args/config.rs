@@ -230,6 +230,18 @@ pub(crate) enum ConfigCommand {
         #[arg(long)]
         machine: Vec<String>,
     },
+    /// Replace an existing directory on this machine with a set: show the differences, ask, and keep a copy.
+    #[command(after_help = "Examples:\n  leaseward config takeover app /etc/app --machine m1\n  \
+                            leaseward config takeover app /etc/app --machine m1 --dry-run")]
+    Takeover {
+        /// Name of the config set.
+        set: String,
+        /// The set's directory on this machine.
+        dir: PathBuf,
+        /// Name of this machine.
+        #[arg(long)]
+        machine: String,
+    },
     /// Create a key for encrypted sets, or print a key's fingerprint.
     #[command(after_help = "Examples:\n  leaseward config key new.key --create\n  leaseward config key app.key")]
     Key {

@@ -16,6 +16,7 @@ mod publish;
 mod query;
 mod render;
 mod secrets;
+mod takeover;
 mod wait;
 
 use leaseward_http::model::{ConfigSetList, ConfigVersion, ConfigVersionList, Rollback};
@@ -106,6 +107,7 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
         }
         ConfigCommand::Unpin { set, machine } => policy::unpin(session, &set, machine).await?,
         ConfigCommand::Sync { set, machine } => policy::sync(session, &set, machine).await?,
+        ConfigCommand::Takeover { set, dir, machine } => takeover::run(session, &set, &dir, &machine).await?,
         ConfigCommand::Key { file, create } => policy::key(&file, create)?,
         ConfigCommand::Rm { set } => {
             let route = Route::set(&set)?;
