@@ -55,6 +55,7 @@ async fn takeover_shows_differences_asks_and_keeps_a_copy() {
         takeover --dry-run >plan
         test "$(xargs <plan)" = 'DIFFERENCE PATH content a extra local missing new'
         (unset LEASEWARD_YES; fails --yes takeover)
+        chmod o+w etc; fails 'another user' takeover; chmod o-w etc
         has etc/app/a old; test "$(ls -A etc)" = app
         takeover
         has etc/app/a 1; test ! -e etc/app/local; test "$(stat -c %i etc/app/key)" = "$inode"
@@ -103,12 +104,13 @@ async fn mount_point_is_taken_over_with_the_files_layout() {
 }
 
 #[tokio::test]
-async fn bind_mounted_tree_is_not_replaced() {
+async fn bind_mounted_tree_goes_stale_once_and_is_not_deleted() {
     run(r"
         mkdir src/sub; publish 1
-        mount --bind etc/app/sub ct; fails 'LW0805.*bind mount' publish 2
-        container etc/app ct; umount ct; fails 'in process.*layout=files' publish 3
-        has $inside/ct/a 1
+        mount --bind etc/app/sub ct; publish 2 --no-wait; soon shows 'drifted.*bind mount'
+        umount ct; container etc/app ct; publish 3 --no-wait; soon has etc/app/a 3
+        fails 'in process.*layout=files' publish 30; has $inside/ct/a 2
+        stop $container; publish 31; container etc/app ct
         policy layout=files; publish 4; has $inside/ct/a 4; soon shows ' applied'
         stop $container; touch file; container etc/app/a file
         publish 5 --no-wait; soon shows 'drifted.*bind mount'; has $inside/file 4

@@ -8,6 +8,7 @@
 
 use std::collections::HashSet;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
@@ -21,6 +22,8 @@ pub(crate) struct Bind {
     /// Relative to the examined directory.
     pub(crate) source: PathBuf,
     pub(crate) is_deleted: bool,
+    /// Whether it is in another user's user namespace, where that user can mount anything readable.
+    pub(crate) is_foreign: bool,
     point: PathBuf,
     /// A process that has the mount, if it is in another namespace.
     process: Option<u32>,
@@ -101,9 +104,15 @@ pub(crate) fn below(directory: &Path) -> Result<Vec<Bind>> {
         }
         let Ok(table) = std::fs::read(entry.path().join("mountinfo")) else { continue };
         seen.extend(namespace.filter(|_| !table.is_empty()));
-        found.extend(in_table(&String::from_utf8_lossy(&table), device, &base, Some(pid)));
+        let binds = in_table(&String::from_utf8_lossy(&table), device, &base, Some(pid));
+        found.extend(binds.into_iter().map(|bind| Bind { is_foreign: is_foreign(&entry.path()), ..bind }));
     }
     Ok(found)
+}
+
+fn is_foreign(process: &Path) -> bool {
+    let is_ours = process.metadata().is_ok_and(|found| found.uid() == rustix::process::geteuid().as_raw());
+    !is_ours && std::fs::read(process.join("uid_map")).ok() != std::fs::read("/proc/self/uid_map").ok()
 }
 
 fn in_table(table: &str, device: &str, base: &Path, process: Option<u32>) -> Vec<Bind> {
@@ -113,7 +122,13 @@ fn in_table(table: &str, device: &str, base: &Path, process: Option<u32>) -> Vec
         let (root, point) = (unescape(deleted.unwrap_or(mount.root)), unescape(mount.point));
         let source = root.strip_prefix(base).ok()?.to_owned();
         let covered = on_device.iter().find(|other| other.id == mount.parent).and_then(|other| other.locate(&point));
-        (covered != Some(root)).then_some(Bind { source, is_deleted: deleted.is_some(), point, process })
+        (covered != Some(root)).then_some(Bind {
+            source,
+            is_deleted: deleted.is_some(),
+            is_foreign: false,
+            point,
+            process,
+        })
     };
     on_device.iter().filter_map(bind).collect()
 }

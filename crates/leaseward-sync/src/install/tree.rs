@@ -108,8 +108,6 @@ pub struct Applier {
     pub(crate) written: Arc<Progress>,
     /// The live version failed its reload: the one before comes back, whatever programs wrote meanwhile.
     is_going_back: bool,
-    /// A reload hook follows each switch, and may renew bind mounts.
-    pub(crate) has_reload: bool,
     /// The next tree, begun before anybody wants one.
     ahead: Option<PrelinkedTree>,
     /// From so many files on it pays to begin one.
@@ -208,7 +206,6 @@ impl Applier {
             ready: None,
             written: Arc::default(),
             is_going_back: false,
-            has_reload: false,
             ahead: None,
             ahead_from: AHEAD_FILES_MIN,
             known: Mutex::default(),

@@ -149,13 +149,6 @@ impl Disk {
         needs
     }
 
-    /// Records whether a reload hook follows each switch.
-    pub(crate) fn set_has_reload(&mut self, has_reload: bool) {
-        if let Self::Tree(disk) = self {
-            disk.has_reload = has_reload;
-        }
-    }
-
     /// Returns whether even a switch to identical files would leave a bind mount behind.
     pub(crate) fn is_bound(&self) -> Result<bool> {
         match self {

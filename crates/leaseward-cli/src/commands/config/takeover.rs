@@ -162,13 +162,35 @@ fn unused_name(dir: &Path) -> PathBuf {
     }
 }
 
+/// Refuses a place where another user could forge the plan, or swap the copy for a link.
+fn check_parents(dir: &Path) -> Result<(), Diagnostic> {
+    use std::os::unix::fs::MetadataExt as _;
+    let (dir, top) = (dir.canonicalize().map_err(failed(dir))?, Path::new("/"));
+    let trusted = [top.metadata().map_err(failed(top))?.uid(), rustix::process::geteuid().as_raw()];
+    for (level, above) in dir.ancestors().skip(1).enumerate() {
+        let found = above.metadata().map_err(failed(above))?;
+        let is_own_group = found.gid() == rustix::process::getegid().as_raw();
+        let is_shared = found.mode() & if is_own_group { 0o002 } else { 0o022 } != 0;
+        let is_sticky_ancestor = level > 0 && found.mode() & 0o1000 != 0;
+        if !trusted.contains(&found.uid()) || is_shared && !is_sticky_ancestor {
+            let what = format!("another user can write to {}, so a copy there is not safe", above.display());
+            return Err(Diagnostic::new(Code::PermissionDenied, what)
+                .hint("run the command as its owner, restrict it during the takeover, or move the files away"));
+        }
+    }
+    Ok(())
+}
+
 /// Copies `paths` of `dir` durably. `cp` keeps what a version cannot hold, such as ACLs and special files.
 fn keep_copy(dir: &Path, paths: &[&str], copy: &Path) -> Result<(), Diagnostic> {
     use std::os::unix::fs::DirBuilderExt as _;
+    check_parents(dir)?;
     let partial = copy.with_added_extension("partial");
     std::fs::DirBuilder::new().mode(0o700).create(&partial).map_err(failed(&partial))?;
     let handle = File::open(&partial).map_err(failed(&partial))?;
-    let copied = paths.iter().try_for_each(|path| {
+    // A path below another one is copied with it. A second copy could follow a link that the first one made.
+    let is_topmost = |path: &&&str| !paths.iter().any(|other| other != *path && Path::new(path).starts_with(other));
+    let copied = paths.iter().filter(is_topmost).try_for_each(|path| {
         let output =
             Command::new("cp").current_dir(dir).args(["-a", "--parents", "--", path]).arg(&partial).output()?;
         match output.status.success() {

@@ -1,7 +1,8 @@
 //! Protects trees that are the source of a bind mount.
 //!
 //! Invariants:
-//! - A mounted live tree is replaced only if a reload hook follows, because that may restart the container.
+//! - A mounted live tree is replaced only if it is retained, so a container can restart to get the new one.
+//! - A mount that any local user could make is reported, but blocks nothing.
 //! - While a replaced tree is mounted, no further version is staged, so that tree is not deleted.
 
 use super::Applier;
@@ -10,23 +11,23 @@ use crate::fs::binds::{self, Bind};
 
 impl Applier {
     /// Returns the first bind mount of one of these trees, or of a part of it.
-    fn bind_of(&self, names: &[&str], counts_deleted: bool) -> Result<Option<Bind>> {
+    fn bind_of(&self, names: &[&str], is_report: bool) -> Result<Option<Bind>> {
         // An ignored file keeps its inode in every version.
         let is_preserved =
             |path: &std::path::Path| self.ignore.ignores(&path.to_string_lossy()) && !self.target().join(path).is_dir();
         Ok(binds::below(self.parent.path())?.into_iter().find(|bind| {
             let inside = names.iter().find_map(|name| bind.source.strip_prefix(name).ok());
-            inside.is_some_and(|path| !is_preserved(path)) && (counts_deleted || !bind.is_deleted)
+            inside.is_some_and(|path| !is_preserved(path)) && (is_report || !bind.is_deleted && !bind.is_foreign)
         }))
     }
 
-    /// Refuses to delete a mounted old tree and, if `replaces_live`, to leave a mount of the live tree behind.
+    /// Refuses to delete a mounted old tree and, if `replaces_live`, to replace a mounted unmanaged one.
     pub(super) fn refuse_binds(&self, replaces_live: bool) -> Result<()> {
         if self.is_going_back {
             return Ok(());
         }
         let mut names = vec![self.names.previous.as_str(), &self.names.held];
-        if replaces_live && !(self.has_reload && self.target_is_ours()?) {
+        if replaces_live && !self.target_is_ours()? {
             names.push(&self.names.live);
         }
         match self.bind_of(&names, false)? {

@@ -107,9 +107,7 @@ impl SetTask {
         self.note_ignored(want).await?;
         let known = self.now.found.clone();
         let of_secrets = want.spec.key.is_some().then(|| self.dirs.clone());
-        let has_reload = want.spec.reload.is_some();
         let found = opened.with(move |disk| {
-            disk.set_has_reload(has_reload);
             of_secrets.as_ref().map_or(Ok(()), secrets::note)?;
             let found = match named {
                 None => None,
