@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - Nothing outside the directory is read, whatever links it contains.
-//! - Entries that members cannot reproduce (devices, sockets, setuid bits, links out of the tree) are rejected with
-//!   their path.
+//! - Entries that members cannot reproduce (devices, sockets, setuid files, links out of the tree) are rejected with
+//!   their paths. A directory keeps only its permission bits.
 //! - If a file changes between [`scan`] and [`Scanned::read`], the result is the original chunk or an error, never a
 //!   wrong chunk.
 //!
@@ -29,7 +29,7 @@ use crate::format::manifest;
 use crate::format::tables::DigestMap;
 use crate::fs::dir::{Dir, Kind, Parents, kind, link_target, read_piece};
 use crate::fs::listing;
-use crate::fs::xattr;
+use crate::fs::{owner, xattr};
 use crate::install::tree::Stamp;
 use crate::limits::{
     CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, PIECES_CUT_AHEAD, SCAN_FILES_AT_ONCE, SCAN_KEPT_BYTES,
@@ -50,8 +50,8 @@ pub struct Scanned {
     read: HashSet<usize>,
     /// What was read, as far as it is little: whoever publishes an edit sends it next.
     kept: ChunkCache,
-    /// How many users its files and directories belong to.
-    owners: usize,
+    /// The user and group IDs of its entries.
+    owners: BTreeSet<(u32, u32)>,
 }
 
 /// Chunks cached during a scan, with the remaining capacity in bytes.
@@ -130,16 +130,23 @@ fn scan_all(
     manifest.entries.reserve_exact(found.len());
     let seen = seen();
     let (mut parents, mut seen) = (Parents::new(&root), seen.walk(root.device_with_lasting_inodes()?));
+    let mut refused = Vec::new();
     for (path, stat) in found {
         let is_file = kind(&stat) == Kind::File;
-        owners.insert(stat.st_uid);
+        owners.insert((stat.st_uid, stat.st_gid));
         let node = match seen.of(&path, &stat) {
             Some(known) => known,
             None => {
                 if is_file {
                     unread.push(manifest.entries.len());
                 }
-                scan_entry(&path, &root, &mut parents, &stat)?
+                match scan_entry(&path, &root, &mut parents, &stat) {
+                    Err(Error::IllegalTree { path, why }) => {
+                        refused.push((path, why));
+                        continue;
+                    }
+                    node => node?,
+                }
             }
         };
         let stamp = Stamp::of(&stat);
@@ -155,11 +162,16 @@ fn scan_all(
         }
         manifest.entries.push(ManifestEntry { path, node });
     }
+    if let Some(((path, why), others)) = refused.split_first() {
+        let mut lines = vec![why.to_owned()];
+        lines.extend(others.iter().map(|(path, why)| format!("{}: {why}", path.display())));
+        return Err(Error::illegal(path.clone(), lines.join("; ")));
+    }
     let kept = ChunkCache::with_room(keeps);
     cut_files(&root, &mut manifest.entries, &unread, &kept)?;
     manifest::check(&manifest)?;
     let places = places(&manifest);
-    let (read, owners) = (unread.into_iter().collect(), owners.len());
+    let read = unread.into_iter().collect();
     Ok(Scanned { manifest: Arc::new(EncodedManifest::new(manifest)), root, places, looked, read, kept, owners })
 }
 
@@ -185,7 +197,7 @@ fn ascending(digests: impl Iterator<Item = Digest>) -> std::vec::IntoIter<Digest
 fn scan_entry(path: &str, root: &Dir, parents: &mut Parents<'_>, stat: &Stat) -> Result<ManifestNode> {
     let here = || root.path().join(path);
     match kind(stat) {
-        Kind::Directory => Ok(ManifestNode::Directory { mode: permissions(stat, here)? }),
+        Kind::Directory => Ok(ManifestNode::Directory { mode: stat.st_mode & 0o777 }),
         Kind::File => {
             // Its content is read afterwards, by several threads.
             let mode = permissions(stat, here)?;
@@ -309,14 +321,20 @@ impl Scanned {
             looked: Vec::new(),
             read: HashSet::new(),
             kept: ChunkCache::default(),
-            owners: 0,
+            owners: BTreeSet::new(),
         }
     }
 
     /// Returns how many users its files and directories belong to. A version does not say whose they are.
     #[must_use]
     pub fn owners(&self) -> usize {
-        self.owners
+        self.owners.iter().map(|(user, _)| user).collect::<BTreeSet<_>>().len()
+    }
+
+    /// Returns each owner other than `root:root` as `USER:GROUP`. Blocks on the directory service.
+    #[must_use]
+    pub fn owner_names(&self) -> Vec<String> {
+        self.owners.iter().filter(|ids| **ids != (0, 0)).map(|&(user, group)| owner::name(user, group)).collect()
     }
 
     /// Notes what was read, for the next [`scan_again`], if that is enough to be worth it.

@@ -57,7 +57,7 @@ fn what_cannot_be_rebuilt_elsewhere_is_refused_with_its_path() {
             fs::set_permissions(path, fs::Permissions::from_mode(0o4755)).unwrap();
         }),
         ("sticky", |path| {
-            fs::create_dir(path).unwrap();
+            fs::write(path, "").unwrap();
             fs::set_permissions(path, fs::Permissions::from_mode(0o1777)).unwrap();
         }),
         ("absolute", |path| symlink("/etc/passwd", path).unwrap()),

@@ -99,6 +99,13 @@ fn parse(text: &str) -> Result<Vec<(Option<Patterns>, &str)>> {
     Ok(parts)
 }
 
+/// Formats IDs as `USER:GROUP`, by name where this machine has one.
+pub(crate) fn name(user: u32, group: u32) -> String {
+    let user = User::from_uid(user.into()).ok().flatten().map_or_else(|| user.to_string(), |found| found.name);
+    let group = Group::from_gid(group.into()).ok().flatten().map_or_else(|| group.to_string(), |found| found.name);
+    format!("{user}:{group}")
+}
+
 fn find(text: &str) -> Result<Owner> {
     let refuse = |why: &str| Error::NoOwner { owner: text.to_owned(), why: why.to_owned() };
     let (user, group) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
