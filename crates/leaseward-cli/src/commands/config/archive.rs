@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
@@ -20,6 +20,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_enco
 
 use super::local_files::{failed, refused, set_mode};
 use crate::output::diagnostic::Diagnostic;
+use crate::output::printer::{note, one_line};
 
 /// What stands before the names of extended attributes in a tar file.
 const XATTR: &str = "SCHILY.xattr.";
@@ -28,8 +29,7 @@ const XATTR: &str = "SCHILY.xattr.";
 const BSDTAR: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'=');
 
 /// What compressed files begin with, and the program that made them.
-const PACKED: [(&[u8], &str); 4] =
-    [(b"\x1f\x8b", "gzip"), (b"\xfd7zXZ", "xz"), (b"BZh", "bzip2"), (b"\x28\xb5\x2f\xfd", "zstd")];
+const PACKED: [(&[u8], &str); 3] = [(b"\xfd7zXZ", "xz"), (b"BZh", "bzip2"), (b"\x28\xb5\x2f\xfd", "zstd")];
 
 /// A tar file is made of blocks of so many bytes; whoever writes one, by any tool, ends it with two of zeros.
 const BLOCK_BYTES: usize = 512;
@@ -98,9 +98,18 @@ pub(super) fn spooled(tar: PathBuf, dir: &Path) -> Result<PathBuf, Diagnostic> {
     Ok(place)
 }
 
+/// Opens a tar file, through gzip if its content starts with that format's magic number.
+fn decompressed(tar: &Path) -> io::Result<Box<dyn Read>> {
+    let mut file = io::BufReader::new(std::fs::File::open(tar)?);
+    if file.fill_buf()?.starts_with(b"\x1f\x8b") {
+        return Ok(Box::new(flate2::bufread::MultiGzDecoder::new(file)));
+    }
+    Ok(Box::new(file))
+}
+
 /// Unpacks a tar file into a new directory, with the extended attributes of its files if they are wanted.
 pub(super) fn unpack(tar: &Path, to: &Path, xattrs: bool) -> Result<(), Diagnostic> {
-    let open = || std::fs::File::open(tar).map(std::io::BufReader::new).map_err(failed(tar));
+    let open = || decompressed(tar).map_err(failed(tar));
     let mut seen = Vec::new();
     look(open()?, &mut seen).map_err(|error| damaged(tar, error))??;
     misread(open()?, seen).map_err(|error| damaged(tar, error))?.map_or(Ok(()), Err)?;
@@ -130,7 +139,7 @@ fn damaged(tar: &Path, error: io::Error) -> Diagnostic {
         return failed(tar)(error);
     }
     let mut first = Vec::new();
-    std::fs::File::open(tar).and_then(|file| file.take(BLOCK_BYTES as u64).read_to_end(&mut first)).ok();
+    decompressed(tar).and_then(|file| file.take(BLOCK_BYTES as u64).read_to_end(&mut first)).ok();
     let packed = PACKED.iter().find(|(begin, _)| first.starts_with(begin));
     if packed.is_none() && first.len() == BLOCK_BYTES && is_label(tar::Header::from_byte_slice(&first)) {
         let why = format!("{} begins with a volume label, which is not supported", tar.display());
@@ -159,7 +168,11 @@ fn with_cause(error: io::Error) -> io::Error {
 }
 
 fn cannot_be(path: &[u8], why: &str) -> Diagnostic {
-    Diagnostic::new(Code::UnusableEntry, format!("{} cannot be in a config set: {why}", String::from_utf8_lossy(path)))
+    Diagnostic::new(Code::UnusableEntry, refusal(path, why))
+}
+
+fn refusal(path: &[u8], why: &str) -> String {
+    format!("{} cannot be in a config set: {why}", String::from_utf8_lossy(path))
 }
 
 /// Returns the refusal of a file of whose extended header the crate would make something else than was meant: it takes that for lines of text,
@@ -201,16 +214,28 @@ fn is_directory(entry: &tar::Entry<'_, impl Read>) -> bool {
         || header.entry_type().is_file() && header.as_ustar().is_none() && entry.path_bytes().ends_with(b"/")
 }
 
+/// Returns an entry's owner as `USER:GROUP`, unless that is root or is not recorded.
+fn owner(header: &tar::Header) -> Option<String> {
+    let (user, group) = (header.uid().ok()?, header.gid().ok()?);
+    let name = |name: Option<&[u8]>, id: u64| match name {
+        None | Some([]) => id.to_string(),
+        Some(name) => String::from_utf8_lossy(name).into_owned(),
+    };
+    ((user, group) != (0, 0))
+        .then(|| format!("{}:{}", name(header.username_bytes(), user), name(header.groupname_bytes(), group)))
+}
+
 /// Unpacks what [`look`] has passed. Nothing is written outside: the crate refuses paths that lead out.
 fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
     let mut archive = tar::Archive::new(tar);
-    let mut directories = BTreeMap::new();
+    let (mut directories, mut owners) = (BTreeMap::new(), BTreeSet::new());
     for entry in archive.entries()? {
         let mut entry = entry?;
         let (kind, path) = (entry.header().entry_type(), unpacked(&entry.path_bytes()).unwrap_or_default());
         if kind.is_pax_global_extensions() || path.is_empty() {
             continue;
         }
+        owners.extend(owner(entry.header()));
         for (end, _) in path.match_indices('/') {
             // Not by the umask of whoever publishes.
             directories.entry(path[..end].to_owned()).or_insert(0o755);
@@ -237,6 +262,10 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
         }
         entry.unpack_in(to)?;
     }
+    if !owners.is_empty() {
+        let owners = one_line(&Vec::from_iter(owners).join(", "));
+        note!("members keep the archive's owners ({owners}) only if the policy's `owner` names them");
+    }
     // The deepest first: a mode may forbid to go on below.
     let set = |(path, mode)| std::fs::set_permissions(to.join(path), std::fs::Permissions::from_mode(mode));
     directories.into_iter().rev().try_for_each(set)
@@ -247,10 +276,11 @@ fn look(tar: impl Read, seen: &mut Vec<EntryMetadata>) -> io::Result<Result<(), 
     let mut archive = tar::Archive::new(tar);
     // Whatever came so far and is no directory.
     let mut files = BTreeSet::new();
+    let mut refused = Vec::new();
     for entry in archive.entries()? {
         let entry = entry?;
         let path = entry.path_bytes().into_owned();
-        let refuse = |why: &str| Ok(Err(cannot_be(&path, why)));
+        let mut refuse = |why: &str| refused.push(refusal(&path, why));
         let kind = entry.header().entry_type();
         let is_known = is_regular(kind)
             || kind.is_dir()
@@ -258,22 +288,30 @@ fn look(tar: impl Read, seen: &mut Vec<EntryMetadata>) -> io::Result<Result<(), 
             || kind.is_hard_link()
             || kind.is_pax_global_extensions();
         if !is_known {
-            return refuse("it is not a regular file, directory or link");
+            refuse("it is not a regular file, directory or link");
+            continue;
         }
         let is_special = entry.header().mode().is_ok_and(|mode| mode & 0o7000 != 0);
-        if (is_regular(kind) || kind.is_dir()) && is_special {
-            return refuse("it has a setuid, setgid or sticky bit");
+        if is_regular(kind) && !is_directory(&entry) && is_special {
+            refuse("it has a setuid, setgid or sticky bit");
+            continue;
         }
-        let Some(place) = unpacked(&path) else { return refuse("its path escapes the archive or is not UTF-8") };
+        let Some(place) = unpacked(&path) else {
+            refuse("its path escapes the archive or is not UTF-8");
+            continue;
+        };
         if place.matches('/').count() > DEPTH_MAX {
-            return refuse("it is nested too deeply");
+            refuse("it is nested too deeply");
+            continue;
         }
         if place.match_indices('/').any(|(end, _)| files.contains(&place[..end])) {
-            return refuse("one of its parents is a link or a file");
+            refuse("one of its parents is a link or a file");
+            continue;
         }
         let is_inside = |to: &[u8]| !to.starts_with(b"/") && unpacked(to).is_some_and(|to| files.contains(&to));
         if kind.is_hard_link() && !entry.link_name_bytes().is_some_and(|to| is_inside(&to)) {
-            return refuse("it is a hard link to a file that is not in the archive");
+            refuse("it is a hard link to a file that is not in the archive");
+            continue;
         }
         if kind.is_pax_global_extensions() {
             continue;
@@ -281,10 +319,14 @@ fn look(tar: impl Read, seen: &mut Vec<EntryMetadata>) -> io::Result<Result<(), 
         if !is_directory(&entry) {
             files.insert(place);
         } else if files.contains(&place) {
-            return refuse("it is a directory, but an earlier entry with this path is a link or a file");
+            refuse("it is a directory, but an earlier entry with this path is a link or a file");
+            continue;
         }
         let (link, size) = (entry.link_name_bytes().map(Vec::from), (!kind.is_gnu_sparse()).then(|| entry.size()));
         seen.push(EntryMetadata { path, link, size });
+    }
+    if !refused.is_empty() {
+        return Ok(Err(Diagnostic::new(Code::UnusableEntry, refused.join("; "))));
     }
     ends(archive.into_inner())
 }

@@ -150,18 +150,33 @@ async fn into_tar(listing: &ManifestListing, to: &Path, contents: Contents<'_>) 
     // Where a name leads elsewhere, the file there is meant; a pipe or a device takes it as it comes.
     let place = std::fs::canonicalize(to).unwrap_or_else(|_| to.to_owned());
     if std::fs::metadata(&place).is_ok_and(|there| !there.is_file()) {
-        return pack(listing, std::fs::File::create(&place).map_err(failed(&place))?, &place, contents).await;
+        return pack(listing, std::fs::File::create(&place).map_err(failed(&place))?, to, contents).await;
     }
     let unfinished = TempPath::beside(&place)?;
     // It may hold secrets, and files for their owners alone.
-    pack(listing, create_new(unfinished.path(), 0o600)?, unfinished.path(), contents).await?;
+    pack(listing, create_new(unfinished.path(), 0o600)?, to, contents).await?;
     std::fs::rename(unfinished.path(), &place).map_err(failed(to))
 }
 
-/// Writes a version as a tar file into `out`, which `to` is the name of.
+/// Writes a version into `out`, compressed if its name `to` ends in `.gz` or `.tgz`.
 async fn pack(
     listing: &ManifestListing,
     out: std::fs::File,
+    to: &Path,
+    contents: Contents<'_>,
+) -> Result<(), Diagnostic> {
+    if !to.extension().is_some_and(|extension| extension == "gz" || extension == "tgz") {
+        return write_tar(listing, out, to, contents).await;
+    }
+    let mut gzip = flate2::write::GzEncoder::new(out, flate2::Compression::default());
+    write_tar(listing, &mut gzip, to, contents).await?;
+    gzip.try_finish().map_err(failed(to))
+}
+
+/// Writes a version as a tar file into `out`, which `to` is the name of.
+async fn write_tar(
+    listing: &ManifestListing,
+    out: impl Write + Send,
     to: &Path,
     mut contents: Contents<'_>,
 ) -> Result<(), Diagnostic> {

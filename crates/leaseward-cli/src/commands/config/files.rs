@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::io::{Read, stdin};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use leaseward_http::limits::BLOB_BYTES_MAX;
@@ -93,6 +94,10 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
     let mut changes = match (batch, path) {
         (Some(batch), _) => read_batch(&batch)?,
         (None, Some(path)) => {
+            let mode = match (mode, &from) {
+                (None, Some(from)) => new_file_mode(session, &set, &path, from).await?,
+                (mode, _) => mode,
+            };
             let bytes = match (from, text) {
                 (Some(from), _) if from == Path::new("-") => {
                     let mut bytes = Vec::new();
@@ -137,6 +142,25 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
         }
     };
     published(session, &set, &version).await
+}
+
+/// Returns the mode of `from`, if that is a regular file and the set has no file at `path` yet.
+async fn new_file_mode(session: &Session, set: &str, path: &str, from: &Path) -> Result<Option<String>, Diagnostic> {
+    if from == Path::new("-") {
+        return Ok(None);
+    }
+    let source = from.metadata().map_err(failed(from))?;
+    if !source.is_file() {
+        return Ok(None);
+    }
+    let found = absent(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
+    if let Some(newest) = found.and_then(|found| found.newest) {
+        let entries = listing(session, set, newest.version).await?.entries;
+        if entries.iter().any(|entry| entry.path == path && entry.kind == FileKind::File) {
+            return Ok(None);
+        }
+    }
+    Ok(Some(format!("{:03o}", source.mode() & 0o777)))
 }
 
 /// Says that a change of single files takes along what somebody, or a refusal, has stopped.
