@@ -156,7 +156,9 @@ impl PreparedPublish {
     /// Says what there is to send.
     pub(crate) fn summary(&self) -> String {
         let (files, bytes) = self.scanned.manifest().totals();
+        let names = self.scanned.owner_names().join(", ");
         let whose = match self.scanned.owners() {
+            1 if !names.is_empty() => format!("; members keep the owner {names} only if the policy's `owner` names it"),
             0 | 1 => String::new(),
             users => {
                 format!("; the files have {users} different owners here, but on members the policy's `owner` applies")
