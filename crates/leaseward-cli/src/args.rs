@@ -77,10 +77,12 @@ pub(crate) struct Global {
     pub(crate) context: Option<String>,
     /// File that contains the access token. Default: the context's token file.
     #[arg(long, global = true, value_name = "FILE", env = "LEASEWARD_TOKEN_FILE")]
+    #[arg(value_parser = crate::value::path_flag())]
     pub(crate) token_file: Option<PathBuf>,
     /// File with the cluster's CA certificate, which turns on TLS. Default: the context's, unless --addr starts with
     /// http://
     #[arg(long, global = true, value_name = "FILE", env = "LEASEWARD_CA_FILE")]
+    #[arg(value_parser = crate::value::path_flag())]
     pub(crate) ca_file: Option<PathBuf>,
     /// Output format: table, wide, json, jsonl, yaml, name, or field=.path.to.field
     #[arg(short = 'o', long, global = true, env = "LEASEWARD_OUTPUT", default_value = "table")]
@@ -90,7 +92,7 @@ pub(crate) struct Global {
     pub(crate) watch: bool,
     /// Time limit for a request, and for waiting on its result. If it is not set, waits are extended by the timeouts
     /// of the servers and hooks involved.
-    #[arg(long, global = true, env = "LEASEWARD_TIMEOUT", default_value = "10s", value_parser = crate::duration::parse)]
+    #[arg(long, global = true, env = "LEASEWARD_TIMEOUT", default_value = "10s", value_parser = crate::value::duration)]
     pub(crate) timeout: Duration,
     /// Whether `timeout` comes from the command line or the environment.
     #[arg(skip)]
@@ -282,7 +284,7 @@ pub(crate) enum Command {
         /// Command whose page to print, such as `server move`. Default: the top-level page.
         command: Vec<String>,
         /// Write one man page per command to this directory.
-        #[arg(long, value_name = "DIR", conflicts_with = "command")]
+        #[arg(long, value_name = "DIR", conflicts_with = "command", value_parser = crate::value::path_flag())]
         dir: Option<PathBuf>,
     },
     /// Print the version of this program.
@@ -453,14 +455,14 @@ pub(crate) enum NodeCommand {
             leaseward node recover survivor --to recovered-too --wait 6s")]
     Recover {
         /// Data directory (`node.data`) of the stopped surviving node. Its data is kept.
-        #[arg(value_name = "DIR")]
+        #[arg(value_name = "DIR", value_parser = crate::value::path_flag())]
         from: PathBuf,
         /// Data directory (`node.data`) for the new generation's first voter. Must be empty.
-        #[arg(long, value_name = "DIR")]
+        #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
         to: PathBuf,
         /// Minimum time to wait for the old cluster's servers to stop. Set it if the survivor may have missed a change
         /// to a longer TTL or grace period.
-        #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::duration::parse)]
+        #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::value::duration)]
         wait: std::time::Duration,
         /// Number of the new generation. Required if the cluster was previously restored or recovered from another
         /// directory.

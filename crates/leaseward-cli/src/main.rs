@@ -11,7 +11,6 @@ mod args;
 mod commands;
 mod demo_server;
 mod dry_run;
-mod duration;
 mod output;
 mod publish;
 mod session;
@@ -19,6 +18,9 @@ mod settings;
 mod telemetry;
 mod timestamp;
 mod unfinished;
+mod value;
+#[cfg(test)]
+mod value_tests;
 
 use std::ffi::OsString;
 use std::pin::Pin;

@@ -5,6 +5,7 @@
 //! - `Settings::default()` is a working configuration.
 //! - All validation goes through [`Settings::parse`], whose errors name the key and the fix.
 
+pub(crate) mod file;
 pub(crate) mod leasing;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,14 +13,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use leaseward_http::model::number;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::TlsFiles;
 use leaseward_raft::{Backend, Start, Timing, VotingEligibility};
-use leaseward_state::Code;
+pub(crate) use leaseward_state::value::with_port;
+use leaseward_state::{Code, value};
 use serde::Deserialize;
 
 use crate::output::diagnostic::Diagnostic;
-use crate::output::password;
 
 /// The settings of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -57,15 +59,19 @@ pub(crate) struct Node {
     /// Whether the node is a `voter`, a `witness` or a `member`.
     pub(crate) role: Role,
     /// Listen address of the HTTP API.
+    #[serde(deserialize_with = "crate::value::api_listen")]
     pub(crate) listen: SocketAddr,
     /// Listen address for peers and clients of the framed protocol. Default: the API's port plus one.
+    #[serde(deserialize_with = "crate::value::peer_listen")]
     pub(crate) peer_listen: Option<SocketAddr>,
     /// Host at which other nodes reach this one. Default: the listen address.
     pub(crate) advertise: Option<String>,
     /// Unix socket that serves the API to root and the agent's user; empty disables it. Default:
     /// `/run/leaseward/agent.sock` when running as root with the default `data`.
+    #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) socket: Option<PathBuf>,
     /// Data directory.
+    #[serde(deserialize_with = "crate::value::path")]
     pub(crate) data: PathBuf,
 }
 
@@ -100,6 +106,7 @@ pub(crate) enum Role {
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Cluster {
     /// Peer addresses of nodes to join. If empty, a voter bootstraps a new cluster.
+    #[serde(deserialize_with = "crate::value::peers")]
     pub(crate) join: Vec<String>,
     /// Whether this voter replaces a node of the same name that lost its disk.
     pub(crate) replace: bool,
@@ -150,6 +157,7 @@ pub(crate) struct Machine {
     /// Whether the kernel also drops packets of addresses whose lease has expired (fence level F3).
     pub(crate) network_fence: bool,
     /// A device that resets the machine when it is not petted (fence level F4).
+    #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) watchdog: Option<PathBuf>,
     /// Timeout of the watchdog.
     pub(crate) watchdog_timeout: DurationSetting,
@@ -158,16 +166,21 @@ pub(crate) struct Machine {
     /// The gateway to probe, by interface.
     pub(crate) gateways: BTreeMap<String, std::net::IpAddr>,
     /// Sockets and proofs of running servers; best on a tmpfs.
+    #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) run_dir: Option<PathBuf>,
     /// Parent directory of config sets.
+    #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) config_dir: Option<PathBuf>,
     /// Directories for individual config sets, by set name.
+    #[serde(deserialize_with = "crate::value::named_paths")]
     pub(crate) targets: BTreeMap<String, PathBuf>,
     /// Whether shims may use real-time priority.
     pub(crate) real_time: bool,
     /// Files with the keys of encrypted config sets that this machine may read.
+    #[serde(deserialize_with = "crate::value::paths")]
     pub(crate) keys: Vec<PathBuf>,
     /// Listen address for load balancer health checks: HAProxy's agent check and `GET /readyz`.
+    #[serde(deserialize_with = "crate::value::listen_with_port")]
     pub(crate) readiness: Option<SocketAddr>,
     /// Local ports whose connections must drain when the machine leaves its load balancer.
     pub(crate) session_ports: Vec<u16>,
@@ -203,12 +216,16 @@ pub(crate) struct Tls {
     /// Whether unencrypted connections may leave this machine. Only on a network that you trust.
     pub(crate) plain: bool,
     /// Directory of this machine's credentials. If set, they must exist. Default: `tls` in the data directory.
+    #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) dir: Option<PathBuf>,
     /// Trusted CA certificates, if the operator issues certificates.
+    #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) ca: Option<PathBuf>,
     /// This machine's certificate and its chain, if the operator issues certificates.
+    #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) cert: Option<PathBuf>,
     /// The private key of `cert`.
+    #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) key: Option<PathBuf>,
 }
 
@@ -227,6 +244,7 @@ pub(crate) struct Log {
     /// `auto`, `text` or `json`.
     pub(crate) format: Format,
     /// `error`, `warn`, `info`, `debug`, or a filter such as `info,leaseward_raft=debug`.
+    #[serde(deserialize_with = "crate::value::log_level")]
     pub(crate) level: String,
 }
 
@@ -241,8 +259,10 @@ impl Default for Log {
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Storage {
     /// Log bytes that trigger a snapshot. Half the size of the last snapshot applies instead if that is larger.
+    #[serde(deserialize_with = "number::size")]
     pub(crate) snapshot_after_bytes: u64,
     /// Log bytes retained before a snapshot, so that a briefly disconnected voter does not need the full snapshot.
+    #[serde(deserialize_with = "number::size")]
     pub(crate) log_bytes_kept: u64,
     /// How long unreferenced content is retained, because a publish in progress may need it.
     pub(crate) content_kept: DurationSetting,
@@ -271,15 +291,12 @@ pub(crate) enum Format {
 }
 
 /// A duration that deserializes from a string such as `3s`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DurationSetting(pub(crate) Duration);
 
-impl TryFrom<String> for DurationSetting {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        crate::duration::parse(&text).map(Self)
+impl<'de> Deserialize<'de> for DurationSetting {
+    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        value::duration(&number::text(from)?).map(Self).map_err(serde::de::Error::custom)
     }
 }
 
@@ -312,27 +329,12 @@ impl Settings {
     /// Returns the settings that `text` says; everything else at its default.
     pub(crate) fn parse(text: &str, origin: &str) -> Result<Self, Diagnostic> {
         let settings = Self::decode(text, origin)?;
-        settings.validate().map(|()| settings)
+        settings.validate().map(|()| settings).map_err(|error| file::locate(text, origin, error))
     }
 
     /// As [`Settings::parse`], without checking that the values fit together.
     pub(crate) fn decode(text: &str, origin: &str) -> Result<Self, Diagnostic> {
-        let mut settings: Self = toml::from_str(text).map_err(|error| {
-            let code = if error.message().starts_with("unknown field") { Code::UnknownKey } else { Code::BadValue };
-            let place = error.span().map_or_else(String::new, |span| {
-                let line = text[..span.start.min(text.len())].matches('\n').count() + 1;
-                format!(" line {line}")
-            });
-            if password::may_be_in(error.message()) {
-                return Diagnostic::new(code, format!("{origin}{place}: invalid value, which may hold a password"))
-                    .hint("a database URL goes in leasing.url");
-            }
-            let diagnostic = Diagnostic::new(code, format!("{origin}{place}: {}", error.message()));
-            match suggestion(error.message()) {
-                Some(known) => diagnostic.hint(format!("did you mean `{known}`?")),
-                None => diagnostic.hint("docs/reference/settings.md lists every key"),
-            }
-        })?;
+        let mut settings: Self = file::parse(text, origin, "docs/reference/settings.md lists every key")?;
         let has_ttl = |all: toml::Table| all.get("timing").is_some_and(|timing| timing.get("lease_ttl").is_some());
         if settings.leasing.backend == Backend::Postgres && !toml::from_str(text).is_ok_and(has_ttl) {
             settings.timing.lease_ttl.0 = leasing::LEASE_TTL;
@@ -355,6 +357,11 @@ impl Settings {
             )
             .hint("raise it: on a busy machine such a short TTL lets healthy leases expire"));
         }
+        let longest = Duration::from_millis(leaseward_state::limits::TTL_MS_MAX);
+        if ttl > longest && self.is_machine() {
+            let why = format!("timing.lease_ttl: {ttl:?} is above the maximum of {longest:?}");
+            return Err(Diagnostic::new(Code::TtlOutOfRange, why).hint("lower it"));
+        }
         if self.node.role == Role::Witness && self.cluster.join.is_empty() {
             return bad(
                 "cluster.join",
@@ -364,6 +371,22 @@ impl Settings {
         }
         if self.node.role == Role::Member && self.cluster.join.is_empty() {
             return bad("cluster.join", "a member needs nodes to join".into(), "list at least one voter, as host:port");
+        }
+        if self.node.role != Role::Member {
+            if let Some(Err(error)) = self.node.advertise.as_deref().map(value::host) {
+                return bad(
+                    "node.advertise",
+                    error.to_string(),
+                    "the ports come from node.listen and node.peer_listen",
+                );
+            }
+            if self.peer_listen() == self.node.listen && self.node.listen.port() != 0 {
+                return bad(
+                    "node.listen",
+                    "peers would use the same port".into(),
+                    "set node.peer_listen to another port",
+                );
+            }
         }
         let anywhere = [self.node.listen.ip(), self.peer_listen().ip()].into_iter().find(IpAddr::is_unspecified);
         if let Some(ip) = anywhere.filter(|_| self.node.role != Role::Member && self.node.advertise.is_none()) {
@@ -454,10 +477,10 @@ impl Settings {
         let listen = self.peer_listen();
         let mut settings = leaseward_raft::Settings::new(self.node.name.clone(), &self.node.data, listen);
         if let Some(advertise) = &self.node.advertise {
-            settings.advertise = with_port(advertise, listen.port());
+            settings.advertise = with_port(advertise.trim(), listen.port());
         }
         settings.api_address = match &self.node.advertise {
-            Some(advertise) => with_port(advertise, self.node.listen.port()),
+            Some(advertise) => with_port(advertise.trim(), self.node.listen.port()),
             None => self.node.listen.to_string(),
         };
         if self.node.role == Role::Witness {
@@ -513,19 +536,6 @@ impl Profile {
     }
 }
 
-/// Returns `host:port`, with an IPv6 address in brackets.
-pub(crate) fn with_port(host: &str, port: u16) -> String {
-    host.parse().map_or_else(|_| format!("{host}:{port}"), |ip| SocketAddr::new(ip, port).to_string())
-}
-
-/// Returns the expected key that is nearest to the unknown one in a message of the TOML reader.
-fn suggestion(message: &str) -> Option<String> {
-    let mut quoted = message.split('`').skip(1).step_by(2);
-    let unknown = quoted.next()?;
-    let nearest = quoted.min_by_key(|known| strsim::levenshtein(unknown, known))?;
-    (strsim::levenshtein(unknown, nearest) <= 3).then(|| nearest.to_owned())
-}
-
 fn host_name() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     if leaseward::MachineName::new(name.clone()).is_ok() { name } else { "node".into() }
@@ -548,7 +558,7 @@ mod tests {
         let refused = Settings::parse("[node]\nlsten = \"127.0.0.1:1\"\n", "x.toml").expect_err("refused");
         assert_eq!(refused.code, "LW0103");
         assert!(refused.to_string().contains("did you mean `listen`"), "{refused}");
-        assert!(refused.to_string().contains("x.toml line 2"), "{refused}");
+        assert!(refused.to_string().contains("x.toml: line 2"), "{refused}");
     }
 
     #[test]

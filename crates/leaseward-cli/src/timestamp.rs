@@ -2,7 +2,7 @@
 
 use leaseward_http::model::Time;
 
-use crate::duration;
+use crate::value;
 
 /// Returns the moment that `text` says, by this machine's clock.
 ///
@@ -13,7 +13,7 @@ pub(crate) fn parse(text: &str) -> Result<Time, String> {
 }
 
 fn before(now_ms: u64, text: &str) -> Result<Time, String> {
-    if let Ok(ago) = duration::parse(text) {
+    if let Ok(ago) = value::duration(text) {
         let ago = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
         return Ok(Time::from_unix_millis(now_ms.saturating_sub(ago)));
     }

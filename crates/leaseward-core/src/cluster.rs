@@ -81,11 +81,7 @@ impl Cluster {
     }
 
     async fn connect_by(addresses: &str, connector: Connector) -> Result<Self> {
-        let addresses: Vec<_> = addresses.split(',').map(|address| address.trim().to_owned()).collect();
-        if addresses.iter().all(|address| !address.contains(':') || address.contains("://")) {
-            let why = format!("{addresses:?} names no peer port: use `host:port`, by default port 7421, and no URL");
-            return Err(Error::Failed { code: leaseward_state::Code::BadValue.into(), why });
-        }
+        let addresses = leaseward_state::value::peers(addresses)?;
         let client = Client::with_connector(addresses, connector);
         client.learn().await?;
         Ok(Self::with_client(client))

@@ -93,6 +93,12 @@ impl Error {
     }
 }
 
+impl From<leaseward_state::value::BadValue> for Error {
+    fn from(error: leaseward_state::value::BadValue) -> Self {
+        Self::Failed { code: Code::BadValue.into(), why: error.to_string() }
+    }
+}
+
 impl From<CallError> for Error {
     fn from(error: CallError) -> Self {
         match error {

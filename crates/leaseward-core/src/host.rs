@@ -91,7 +91,7 @@ impl Cluster {
     pub async fn connect_member(addresses: &str, tls_dir: impl Into<PathBuf>) -> Result<Self> {
         let tls = Tls::open(TlsFiles::in_dir(tls_dir.into()), false)?;
         tls.enrolled()?;
-        let addresses = addresses.split(',').map(|address| address.trim().to_owned()).collect();
+        let addresses = leaseward_state::value::peers(addresses)?;
         let client = Client::with_connector(addresses, Connector::Machine(tls));
         client.learn().await?;
         Ok(Self::with_client(client))

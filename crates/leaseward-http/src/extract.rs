@@ -425,7 +425,7 @@ fn if_version(headers: &HeaderMap) -> Result<Option<u64>, Fault> {
 
 fn version(tag: &str) -> Option<u64> {
     let tag = tag.strip_prefix("W/").unwrap_or(tag).trim_matches('"');
-    tag.strip_prefix('v').unwrap_or(tag).parse().ok().filter(|version| *version > 0)
+    leaseward_state::value::version(tag).ok().filter(|version| *version > 0)
 }
 
 /// Returns how long a request may wait for something to happen.

@@ -18,6 +18,8 @@ mod history;
 mod lease;
 mod leasing;
 mod machine;
+#[doc(hidden)]
+pub mod number;
 mod operation;
 mod policy;
 mod problem;
@@ -32,6 +34,8 @@ mod set_policy;
 mod text;
 mod timer;
 mod tls;
+#[doc(hidden)]
+pub mod toml_file;
 mod transaction;
 
 pub use access::{CreateToken, RevokeToken, Token, TokenList};

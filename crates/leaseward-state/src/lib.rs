@@ -44,6 +44,7 @@ pub mod state;
 pub mod timer;
 pub mod tls;
 pub mod token;
+pub mod value;
 
 pub use code::Code;
 pub use command::{Command, Entry, Reply, Request};

@@ -114,7 +114,7 @@ async fn tls_cluster_is_created_joined_and_repaired() {
 
 #[tokio::test]
 async fn settings_that_cannot_work_are_refused() {
-    for address in ["", "localhost", "http://127.0.0.1:1"] {
+    for address in ["", "localhost:port", "ftp://127.0.0.1:1"] {
         assert_eq!(code(Cluster::connect(address).await), "LW0104");
     }
     let dir = tempfile::tempdir().unwrap();

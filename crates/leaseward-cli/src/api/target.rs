@@ -12,8 +12,8 @@ use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::tokens::Secret;
 use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
-use leaseward_state::Code;
 use leaseward_state::tls::TlsMode;
+use leaseward_state::{Code, value};
 use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
@@ -59,9 +59,11 @@ pub(crate) struct Context {
     pub(crate) api: Vec<String>,
     /// The file with the access token.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) token_file: Option<PathBuf>,
     /// The file with the cluster's CA certificate. It turns on TLS.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) ca_file: Option<PathBuf>,
 }
 
@@ -79,10 +81,7 @@ impl Contexts {
     pub(crate) fn load() -> Result<Self, Diagnostic> {
         let path = Self::path();
         match std::fs::read_to_string(&path) {
-            Ok(text) => toml::from_str(&text).map_err(|error| {
-                Diagnostic::new(Code::BadValue, format!("{}: {}", path.display(), error.message()))
-                    .hint("fix or delete the file")
-            }),
+            Ok(text) => crate::settings::file::parse(&text, path.display(), "fix or delete the file"),
             // Falling back to the local agent would send the command to another cluster than the selected one.
             Err(error) if path.is_file() => {
                 Err(Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display()))
@@ -136,8 +135,8 @@ impl Target {
                 .hint("--ca-file FILE      a copy of /var/lib/leaseward/tls/ca.pem from any machine of the cluster"));
         }
         let token = global.token_file.clone().or(context.token_file).map(|file| token(&file)).transpose()?;
-        let api = context.api.iter().map(|address| strip(address).to_owned()).collect();
-        Ok(Self { api, token, timeout: global.timeout, ca, is_listed })
+        let api = endpoints(&context.api)?;
+        Ok(Self { api, token, timeout: global.timeout, ca, is_listed: is_listed && context.api.len() > 1 })
     }
 
     /// Returns how to connect to the peer port. Without a token, a user who can read this node's key acts as the node.
@@ -197,6 +196,26 @@ fn token(file: &Path) -> Result<String, Diagnostic> {
     }
 }
 
-fn strip(address: &str) -> &str {
-    address.trim_start_matches("http://").trim_start_matches("https://").trim_end_matches('/')
+/// Returns where to connect for some API addresses. An invalid address is an error only if no other remains.
+pub(crate) fn endpoints(addresses: &[String]) -> Result<Vec<String>, Diagnostic> {
+    let (mut all, mut invalid) = (Vec::new(), None);
+    for text in addresses {
+        let bare = value::without_scheme(text);
+        // A reverse proxy may serve the API below a path, or on the port of HTTP or HTTPS.
+        let authority = bare.split('/').next().and_then(|part| part.rsplit('@').next()).unwrap_or(bare);
+        match value::address(authority, value::API_PORT) {
+            _ if bare.starts_with("unix:") => all.push(bare.to_owned()),
+            Ok(full) if full != authority && authority == bare && !text.contains("://") => {
+                all.extend([full, bare.to_owned()])
+            }
+            Ok(_) => all.push(bare.to_owned()),
+            Err(_) => invalid = value::address(text, value::API_PORT).err(),
+        }
+    }
+    match invalid {
+        Some(error) if all.is_empty() => {
+            Err(Diagnostic::new(Code::BadValue, error.to_string()).hint("correct --addr or the context"))
+        }
+        _ => Ok(all),
+    }
 }

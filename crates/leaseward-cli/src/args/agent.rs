@@ -8,6 +8,7 @@ use clap::Args;
 pub(crate) struct AgentArguments {
     /// Path to the agent's settings file.
     #[arg(long, env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
+    #[arg(value_parser = crate::value::path_flag())]
     pub(crate) config: PathBuf,
     /// Validate the settings and exit.
     #[arg(long)]
@@ -16,7 +17,7 @@ pub(crate) struct AgentArguments {
     #[arg(long, conflicts_with = "check")]
     pub(crate) hand_over: bool,
     /// Socket for hand-over requests. The daemon has none by default; --hand-over uses /run/leaseward/control.
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", value_parser = crate::value::path_flag())]
     pub(crate) control_socket: Option<PathBuf>,
     /// Exit when the parent process exits.
     #[arg(long, hide = true)]

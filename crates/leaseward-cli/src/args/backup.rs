@@ -17,6 +17,7 @@ pub(crate) enum BackupCommand {
     )]
     Create {
         /// Backup file to write. Must not exist, unless --force is given.
+        #[arg(value_parser = crate::value::path_flag())]
         file: PathBuf,
         /// Replace an existing file once the new backup is complete.
         #[arg(long)]
@@ -30,6 +31,7 @@ pub(crate) enum BackupCommand {
             leaseward backup verify app.lwb -o field=.versions")]
     Verify {
         /// Backup file to verify.
+        #[arg(value_parser = crate::value::path_flag())]
         file: PathBuf,
     },
     /// Restore a backup into an empty data directory, as the first voter of a new cluster generation.
@@ -40,13 +42,14 @@ pub(crate) enum BackupCommand {
             leaseward backup restore app.lwb --to restored-too --wait 6s")]
     Restore {
         /// Backup file to restore.
+        #[arg(value_parser = crate::value::path_flag())]
         file: PathBuf,
         /// Data directory (`node.data`) for the new generation's first voter. Must be empty.
-        #[arg(long, value_name = "DIR")]
+        #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
         to: PathBuf,
         /// Minimum time to wait for the old cluster's servers to stop. The restore always waits for the time computed
         /// from the backup; set this if a longer `timing.lease_ttl` or server `grace` was configured after the backup.
-        #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::duration::parse)]
+        #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::value::duration)]
         wait: Duration,
         /// Number of the new generation: one more than the last restore printed, so that fencing tokens and versions
         /// keep increasing. Default: one more than the highest generation in the backup and in the marker files next to

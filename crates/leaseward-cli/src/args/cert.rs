@@ -46,9 +46,11 @@ pub(crate) enum CertCommand {
             leaseward cert export-ca ca-copy.pem --config /etc/leaseward/leaseward.toml")]
     ExportCa {
         /// New file, readable only by its owner.
+        #[arg(value_parser = crate::value::path_flag())]
         file: PathBuf,
         /// The node's settings file.
         #[arg(long, value_name = "FILE", env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
+        #[arg(value_parser = crate::value::path_flag())]
         config: PathBuf,
     },
     /// Start moving a running plaintext cluster to TLS: create the CA and enrol one node.
@@ -59,7 +61,7 @@ pub(crate) enum CertCommand {
         #[command(flatten)]
         ca: OwnCaArguments,
         /// Lifetime of machine certificates, from 10s to 365d.
-        #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = crate::duration::parse)]
+        #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = crate::value::duration)]
         cert_ttl: Duration,
     },
     /// Finish the move to TLS: switch the machines over, wait until no caller uses plaintext, and then refuse it.
@@ -77,9 +79,9 @@ pub(crate) enum CertCommand {
 #[derive(Debug, Args)]
 pub(crate) struct OwnCaArguments {
     /// Certificate of your own root or intermediate CA, in PEM format. Default: a new CA.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
     pub(crate) ca_cert: Option<PathBuf>,
     /// Private key of that CA, as PKCS #8 in PEM format. Default: the key in the --ca-cert file.
-    #[arg(long, value_name = "FILE", requires = "ca_cert")]
+    #[arg(long, value_name = "FILE", requires = "ca_cert", value_parser = crate::value::path_flag())]
     pub(crate) ca_key: Option<PathBuf>,
 }

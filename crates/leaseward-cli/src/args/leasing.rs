@@ -23,6 +23,7 @@ pub(crate) enum LeasingCommand {
     Recover {
         /// Path to the agent's settings file.
         #[arg(long, env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
+        #[arg(value_parser = crate::value::path_flag())]
         config: PathBuf,
         /// Number of the new generation, above every one that a recovery, conversion or restore has printed. Required
         /// if a node does not respond, and declares that it is down. Also recovers tables that look intact.
@@ -43,6 +44,7 @@ pub(crate) enum LeasingCommand {
         to: LeasingBackend,
         /// Path to the agent's settings file.
         #[arg(long, env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
+        #[arg(value_parser = crate::value::path_flag())]
         config: PathBuf,
     },
 }

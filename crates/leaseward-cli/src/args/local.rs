@@ -15,7 +15,7 @@ pub(crate) struct DevArguments {
     #[arg(long)]
     pub(crate) no_demo: bool,
     /// Store the cluster's state in this directory and keep it on exit. Default: a temporary directory.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
     pub(crate) keep: Option<PathBuf>,
     /// Number of voters, and also of machines, to start (1 to 9).
     #[arg(long, default_value_t = 3)]
@@ -28,13 +28,13 @@ pub(crate) struct DevArguments {
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArguments {
     /// Directory whose disk to check. Default: `node.data` from --config, or else the temporary directory.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
     pub(crate) data: Option<PathBuf>,
     /// Agent settings file whose directories, interfaces and watchdog device to check.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
     pub(crate) config: Option<PathBuf>,
     /// Watchdog device to inspect. The device is never opened, because that could reset the machine.
-    #[arg(long, value_name = "DEVICE")]
+    #[arg(long, value_name = "DEVICE", value_parser = crate::value::path_flag())]
     pub(crate) watchdog: Option<PathBuf>,
     /// Also check this machine against the cluster's servers and config sets.
     #[arg(long)]
@@ -54,7 +54,7 @@ pub(crate) struct DoctorArguments {
     )]
     pub(crate) trials: u32,
     /// Time limit for --fence. Exits with 1 if the trials have not finished by then.
-    #[arg(long, value_name = "DURATION", requires = "fence", value_parser = crate::duration::parse)]
+    #[arg(long, value_name = "DURATION", requires = "fence", value_parser = crate::value::duration)]
     pub(crate) budget: Option<Duration>,
     /// With --fence, also suspend this machine for a few seconds, if supported, while lease deadlines pass.
     #[arg(long, requires = "fence")]
@@ -65,10 +65,10 @@ pub(crate) struct DoctorArguments {
 #[derive(Debug, Args)]
 pub(crate) struct CheckInputs {
     /// Server spec to check against this machine; repeat for several.
-    #[arg(short, long, value_name = "FILE")]
+    #[arg(short, long, value_name = "FILE", value_parser = crate::value::path_flag())]
     pub(crate) file: Vec<PathBuf>,
     /// Config policy to check, in a file named after its set, such as app.toml; repeat for several.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
     pub(crate) policy: Vec<PathBuf>,
     /// SSH destination that must accept a login without a prompt; repeat for several.
     #[arg(long, value_name = "DESTINATION")]
@@ -84,10 +84,10 @@ pub(crate) struct RunArguments {
     #[arg(long)]
     pub(crate) lease: String,
     /// Time to live of the lease: how long other clients wait for it if this machine crashes.
-    #[arg(long, default_value = "3s", value_parser = crate::duration::parse)]
+    #[arg(long, default_value = "3s", value_parser = crate::value::duration)]
     pub(crate) ttl: Duration,
     /// How long to wait if another client holds the lease.
-    #[arg(long, default_value = "0s", value_parser = crate::duration::parse)]
+    #[arg(long, default_value = "0s", value_parser = crate::value::duration)]
     pub(crate) wait: Duration,
     /// Wait for the lease without a limit. When the command exits or the lease is lost, hand over and queue again,
     /// until a signal arrives.
@@ -95,7 +95,7 @@ pub(crate) struct RunArguments {
     pub(crate) restart: bool,
     /// Time between SIGTERM and SIGKILL when the lease is being lost; at most half of --ttl. Default: a quarter of
     /// --ttl.
-    #[arg(long, value_parser = crate::duration::parse)]
+    #[arg(long, value_parser = crate::value::duration)]
     pub(crate) grace: Option<Duration>,
     /// Where namespaces are forbidden, run at fence level F0 instead of failing. The command can then outlive its
     /// lease.

@@ -25,7 +25,7 @@ pub(crate) enum MachineCommand {
     #[command(after_help = "Examples:\n  leaseward machine check\n  leaseward machine check --offline -f pay-1.toml")]
     Check {
         /// This machine's settings file. Default: /etc/leaseward/leaseward.toml, if it exists.
-        #[arg(long, value_name = "FILE", env = "LEASEWARD_CONFIG")]
+        #[arg(long, value_name = "FILE", env = "LEASEWARD_CONFIG", value_parser = crate::value::path_flag())]
         config: Option<PathBuf>,
         /// Do not contact the cluster.
         #[arg(long)]
@@ -87,7 +87,7 @@ pub(crate) struct CordonArguments {
     #[arg(short, long)]
     pub(crate) message: String,
     /// Lift the restriction automatically after this duration, such as 2h.
-    #[arg(long = "for", value_name = "DURATION", value_parser = crate::duration::parse)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = crate::value::duration)]
     pub(crate) lasting: Option<Duration>,
 }
 
@@ -105,7 +105,7 @@ pub(crate) enum MaintenanceCommand {
         #[arg(short, long)]
         message: String,
         /// Leave maintenance mode automatically after this duration, such as 2h.
-        #[arg(long = "for", value_name = "DURATION", value_parser = crate::duration::parse)]
+        #[arg(long = "for", value_name = "DURATION", value_parser = crate::value::duration)]
         lasting: Option<Duration>,
     },
     /// Leave maintenance mode.

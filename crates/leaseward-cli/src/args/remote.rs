@@ -30,6 +30,7 @@ pub(crate) enum RemoteCommand {
 pub(crate) struct RemoteRun {
     /// Settings file that describes one or more machines, in place of the flags. See docs/how-to/ssh.md.
     #[arg(long, env = "LEASEWARD_REMOTE_CONFIG", conflicts_with_all = ["join", "machine", "to", "control"])]
+    #[arg(value_parser = crate::value::path_flag())]
     pub(crate) config: Option<PathBuf>,
     /// Validate the settings and exit.
     #[arg(long)]
@@ -42,7 +43,7 @@ pub(crate) struct RemoteRun {
     pub(crate) plain: bool,
     /// File with a join token for the remote machine, in a cluster with TLS. It is used while the machine has no valid
     /// certificate.
-    #[arg(long, value_name = "FILE", conflicts_with = "config")]
+    #[arg(long, value_name = "FILE", conflicts_with = "config", value_parser = crate::value::path_flag())]
     pub(crate) join_token_file: Option<PathBuf>,
     /// Name of the remote machine in the cluster.
     #[arg(long, env = "LEASEWARD_MACHINE")]
@@ -58,13 +59,14 @@ pub(crate) struct RemoteRun {
     #[arg(long, env = "LEASEWARD_CONTROL", value_name = "PATH")]
     pub(crate) control: Option<String>,
     /// With --control: time to live of the machine's session.
-    #[arg(long, env = "LEASEWARD_TTL", default_value = "3s", value_parser = crate::duration::parse)]
+    #[arg(long, env = "LEASEWARD_TTL", default_value = "3s", value_parser = crate::value::duration)]
     pub(crate) ttl: Duration,
     /// With --control: interval between server status checks.
-    #[arg(long, env = "LEASEWARD_POLL", default_value = "1s", value_parser = crate::duration::parse)]
+    #[arg(long, env = "LEASEWARD_POLL", default_value = "1s", value_parser = crate::value::duration)]
     pub(crate) poll: Duration,
     /// Local directory that stores the machine's certificate and, with --control, its state.
     #[arg(long, env = "LEASEWARD_REMOTE_DATA", default_value = "/var/lib/leaseward/remote")]
+    #[arg(value_parser = crate::value::path_flag())]
     pub(crate) data: PathBuf,
 }
 
@@ -73,6 +75,7 @@ pub(crate) struct RemoteAgent {
     /// Settings file, read if it exists. The node, timing, machine and log sections apply; `remote run` supplies the
     /// machine name and the voters.
     #[arg(long, env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
+    #[arg(value_parser = crate::value::path_flag())]
     pub(crate) config: PathBuf,
     /// Validate the settings and exit.
     #[arg(long)]

@@ -23,7 +23,7 @@ pub(crate) enum ServerCommand {
             leaseward server apply -f pay-1.toml --dry-run")]
     Apply {
         /// Server spec file; repeat for several.
-        #[arg(short, long = "file", required = true)]
+        #[arg(short, long = "file", required = true, value_parser = crate::value::path_flag())]
         files: Vec<PathBuf>,
         /// Apply even if no machine can run the server, or if it leaves too little capacity to survive a machine
         /// failure.
@@ -116,7 +116,7 @@ pub(crate) enum ServerCommand {
         #[arg(short, long)]
         message: String,
         /// End the pause automatically after this duration, such as 2h.
-        #[arg(long = "for", value_name = "DURATION", value_parser = crate::duration::parse)]
+        #[arg(long = "for", value_name = "DURATION", value_parser = crate::value::duration)]
         lasting: Option<Duration>,
     },
     /// Pause a server and freeze its processes.
@@ -132,7 +132,7 @@ pub(crate) enum ServerCommand {
         #[arg(short, long, default_value = "suspended")]
         message: String,
         /// Resume automatically after this duration, such as 5m. Maintenance mode postpones that.
-        #[arg(long = "for", value_name = "DURATION", value_parser = crate::duration::parse)]
+        #[arg(long = "for", value_name = "DURATION", value_parser = crate::value::duration)]
         lasting: Option<Duration>,
     },
     /// Resume a paused or suspended server.
@@ -165,6 +165,7 @@ pub(crate) enum ServerCommand {
         here: bool,
         /// With --here: settings file of the local agent.
         #[arg(long, env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
+        #[arg(value_parser = crate::value::path_flag())]
         config: PathBuf,
     },
     /// Show what applying a spec file would change.
@@ -175,7 +176,7 @@ pub(crate) enum ServerCommand {
     )]
     Diff {
         /// Server spec file to compare.
-        #[arg(short, long)]
+        #[arg(short, long, value_parser = crate::value::path_flag())]
         file: PathBuf,
     },
     /// Delete a stopped server.

@@ -24,7 +24,7 @@ pub(crate) enum ServiceCommand {
             leaseward service apply -f queue.toml --dry-run")]
     Apply {
         /// Service spec file; repeat for several.
-        #[arg(short, long = "file", required = true)]
+        #[arg(short, long = "file", required = true, value_parser = crate::value::path_flag())]
         files: Vec<PathBuf>,
     },
     /// Move a service to another running server.

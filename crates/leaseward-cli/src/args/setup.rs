@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::tls::MachineRole;
+use leaseward_state::value;
 
 use super::OwnCaArguments;
 
@@ -22,19 +23,20 @@ pub(crate) struct SetupArguments {
     #[arg(long, value_name = "HOST", value_parser = host)]
     pub(crate) advertise: Option<String>,
     /// Data directory. Default: /var/lib/leaseward
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
     pub(crate) data: Option<PathBuf>,
     /// Settings file to write. The contents of an existing file are kept.
     #[arg(long, value_name = "FILE", env = "LEASEWARD_CONFIG", default_value = "/etc/leaseward/leaseward.toml")]
+    #[arg(value_parser = crate::value::path_flag())]
     pub(crate) config: PathBuf,
     /// Time to live of this machine's session, after which its servers fail over. Default: 3s, or 30s with PostgreSQL
-    #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::value::duration)]
     pub(crate) lease_ttl: Option<Duration>,
     /// Keep the log in this PostgreSQL database instead of Raft, so two machines are enough. Members ignore it.
     #[arg(long, value_name = "URL", env = "LEASEWARD_PG", hide_env_values = true, value_parser = secret)]
     pub(crate) pg: Option<Secret>,
     /// File with the database password, which keeps it out of the process list. The agent reads it for each connection.
-    #[arg(long, value_name = "FILE", requires = "pg")]
+    #[arg(long, value_name = "FILE", requires = "pg", value_parser = crate::value::path_flag())]
     pub(crate) pg_password_file: Option<PathBuf>,
     /// Schema of the cluster's tables. Default: leaseward
     #[arg(long, value_name = "NAME", requires = "pg")]
@@ -51,7 +53,7 @@ pub(crate) struct InitArguments {
     #[command(flatten)]
     pub(crate) ca: OwnCaArguments,
     /// Lifetime of machine certificates, from 10s to 365d. Machines renew them when a third is left.
-    #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = crate::duration::parse)]
+    #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = crate::value::duration)]
     pub(crate) cert_ttl: Duration,
 }
 
@@ -75,13 +77,13 @@ fn secret(text: &str) -> Result<Secret, std::convert::Infallible> {
 }
 
 fn listen(text: &str) -> Result<SocketAddr, &'static str> {
-    let address = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 7420)));
+    let address = value::listen(text, value::API_PORT);
     let usable = address.ok().filter(|address| (1..u16::MAX).contains(&address.port()));
     usable.ok_or("expected an IP address, with an optional port from 1 to 65534; a host name goes in --advertise")
 }
 
 fn host(text: &str) -> Result<String, &'static str> {
-    let is_name = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
-    let is_host = text.parse::<std::net::IpAddr>().map_or(is_name, |ip| !ip.is_unspecified());
-    is_host.then(|| text.to_owned()).ok_or("expected this machine's host name or IP address, without a port")
+    let host =
+        value::host(text).ok().filter(|host| !host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_unspecified()));
+    host.map(str::to_owned).ok_or("expected this machine's host name or IP address, without a port")
 }

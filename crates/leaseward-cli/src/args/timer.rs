@@ -22,7 +22,7 @@ pub(crate) enum TimerCommand {
     )]
     Apply {
         /// Timer spec file; repeat for several. The name defaults to the file name without its extension.
-        #[arg(short, long = "file", required = true)]
+        #[arg(short, long = "file", required = true, value_parser = crate::value::path_flag())]
         files: Vec<PathBuf>,
     },
     /// Start a run now, wait for it and print its output.

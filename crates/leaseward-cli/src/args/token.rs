@@ -50,10 +50,10 @@ pub(crate) struct TokenArguments {
     #[arg(long, required_unless_present = "join")]
     pub(crate) role: Vec<String>,
     /// Expire the token after this duration, such as 30d. Default: never, or 1h with --join.
-    #[arg(long, value_parser = crate::duration::parse)]
+    #[arg(long, value_parser = crate::value::duration)]
     pub(crate) ttl: Option<Duration>,
     /// Write the token to this new file, readable only by its owner, instead of printing it.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
     pub(crate) to: Option<PathBuf>,
     /// Create a one-time token for `leaseward join`.
     #[arg(long)]

@@ -59,6 +59,9 @@ pub(crate) async fn main(arguments: AgentArguments) -> Result<(), Diagnostic> {
         {
             printer::note!("warning: every user can read the database password in {}; set mode 600", path.display());
         }
+        for path in settings.machine.keys.iter().filter(|_| settings.is_machine()) {
+            Key::read(path).map_err(|error| Diagnostic::new(error.code(), format!("machine.keys: {error}")))?;
+        }
         printer::line(&format!("{} is valid", arguments.config.display()));
         return Ok(());
     }

@@ -56,6 +56,9 @@ fn set(policy: &mut Value, pair: &str) -> Result<(), Diagnostic> {
     let known = policy.get_mut(key).filter(|_| !matches!(key, "version" | "maintenance"));
     let known = known.ok_or_else(|| bad(format!("unknown or read-only policy key `{key}`")))?;
     *known = match known {
+        _ if key == "config_bytes_max" => {
+            leaseward_state::value::size(text).map_err(|error| bad(format!("`{key}`: {error}")))?.into()
+        }
         Value::Number(_) => text.parse::<u64>().map_err(|_| bad(format!("`{key}` must be a whole number")))?.into(),
         Value::Array(_) => text.split(',').filter(|name| !name.is_empty()).collect::<Vec<_>>().into(),
         _ => text.into(),

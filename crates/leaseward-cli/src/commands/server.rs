@@ -7,6 +7,7 @@ use std::io::{IsTerminal, stdin};
 use std::path::Path;
 
 use leaseward::ServerName;
+use leaseward_http::model::toml_file;
 use leaseward_http::model::{
     BeginPause, History, Server, ServerFile, ServerList, ServerOutput, ServerPhase, SetPolicy,
 };
@@ -329,18 +330,14 @@ pub(super) fn open(file: &Path) -> Result<(String, ServerFile), Diagnostic> {
 
 /// A file may name its server; else its own name does.
 fn read(text: &str, stem: &str, origin: &str) -> Result<(String, ServerFile), Diagnostic> {
-    let mut table: toml::Table = toml::from_str(&text.replace("\r\n", "\n"))
-        .map_err(|error| Diagnostic::new(Code::BadValue, format!("{origin}: {}", error.message())))?;
-    let name = match table.remove("name") {
-        Some(toml::Value::String(name)) => name,
-        Some(_) => return Err(Diagnostic::new(Code::BadValue, format!("{origin}: `name` must be a string"))),
-        None => stem.to_owned(),
-    };
-    let rest =
-        toml::to_string(&table).map_err(|error| Diagnostic::new(Code::BadValue, format!("{origin}: {error}")))?;
-    let spec = ServerFile::from_toml(&rest).map_err(|problem| {
-        let diagnostic = Diagnostic::new(&problem.code, format!("{origin}: {}", problem.detail));
-        if problem.hint.is_empty() { diagnostic } else { diagnostic.hint(problem.hint) }
-    })?;
-    Ok((name, spec))
+    #[derive(serde::Deserialize)]
+    struct Named {
+        name: Option<String>,
+    }
+
+    let in_file = |problem: Box<_>| crate::settings::file::error(origin, *problem);
+    let Named { name } = toml_file::read(text, Code::BadValue).map_err(in_file)?;
+    let spec: ServerFile = toml_file::read_except(text, Code::Invalid, &["name"]).map_err(in_file)?;
+    spec.to_spec().map_err(|problem| in_file(toml_file::locate(text, problem)))?;
+    Ok((name.unwrap_or_else(|| stem.to_owned()), spec))
 }

@@ -11,9 +11,6 @@ use crate::output::diagnostic::Diagnostic;
 pub(super) fn read<T>(path: &Path, parse: fn(&str) -> Result<T, Box<Problem>>) -> Result<(String, T), Diagnostic> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display())))?;
-    let spec = parse(&text).map_err(|problem| {
-        let diagnostic = Diagnostic::new(&problem.code, format!("{}: {}", path.display(), problem.detail));
-        if problem.hint.is_empty() { diagnostic } else { diagnostic.hint(problem.hint) }
-    })?;
+    let spec = parse(&text).map_err(|problem| crate::settings::file::error(path.display(), *problem))?;
     Ok((path.file_stem().unwrap_or_default().to_string_lossy().into_owned(), spec))
 }

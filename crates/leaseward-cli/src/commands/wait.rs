@@ -89,7 +89,7 @@ fn asked_version(state: &str) -> Option<Option<u64>> {
         "" => Some(None),
         version => {
             let version = version.strip_prefix('@')?;
-            version.strip_prefix('v').unwrap_or(version).parse().ok().map(Some)
+            crate::value::version(version).ok().map(Some)
         }
     }
 }

@@ -9,7 +9,7 @@ use leaseward_state::Code;
 pub(crate) struct Diagnostic {
     /// The stable code of its page.
     pub(crate) code: String,
-    what: String,
+    pub(crate) what: String,
     why: Option<String>,
     hints: Vec<String>,
     exit: u8,

@@ -1,10 +1,6 @@
 //! Keeps a database URL that was typed in the wrong place out of the error message.
 
-/// Returns whether the text could contain a connection string with a password.
-pub(crate) fn may_be_in(text: &str) -> bool {
-    let is_assigned = text.split("password").skip(1).any(|rest| rest.trim_start().starts_with('='));
-    is_assigned || text.split_once("://").is_some_and(|(_, rest)| rest.contains('@'))
-}
+pub(crate) use leaseward_state::value::may_hold_password as may_be_in;
 
 /// Replaces a usage error that may quote a password with one that only names its kind.
 pub(crate) fn hide(error: clap::Error) -> clap::Error {

@@ -26,8 +26,10 @@ pub(crate) struct Leasing {
     pub(crate) backend: Backend,
     url: Option<Secret>,
     /// A file that holds only the URL. It is read when the agent starts.
+    #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) url_file: Option<PathBuf>,
     /// A file that holds only the password. It is read for each connection.
+    #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) password_file: Option<PathBuf>,
     schema: Option<String>,
     lossless_failover: bool,

@@ -3,14 +3,14 @@
 #[path = "../../src/args.rs"]
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is looked at")]
 mod args;
-#[path = "../../src/duration.rs"]
-#[allow(dead_code, reason = "as above")]
-mod duration;
 mod fake;
 mod redact;
 mod stage;
 #[path = "../../src/timestamp.rs"]
 mod timestamp;
+#[path = "../../src/value.rs"]
+#[allow(dead_code, reason = "as above")]
+mod value;
 
 mod dry_run;
 mod examples;

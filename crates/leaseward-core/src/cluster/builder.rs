@@ -13,6 +13,7 @@ use leaseward_raft::tls::tokens::Secret;
 use leaseward_raft::tls::{Tls, TlsFiles};
 use leaseward_raft::{BoxedFuture, Database, Settings, Start, StartOptions, Timing};
 use leaseward_state::tls::MachineRole;
+use leaseward_state::value;
 use leaseward_state::{Code, MachineName};
 
 use super::{Cluster, program, program_name};
@@ -203,7 +204,14 @@ impl Builder {
     ///
     /// # Cancel safety
     /// Dropping the future stops the node.
-    pub async fn start(self) -> Result<Cluster> {
+    pub async fn start(mut self) -> Result<Cluster> {
+        for peer in &mut self.peers {
+            *peer = value::address(peer, value::PEER_PORT)?;
+        }
+        // Port 0 stands for the listener's port.
+        if let Some(address) = self.advertise.as_mut().filter(|address| !address.ends_with(":0")) {
+            *address = value::address(address, 0)?;
+        }
         let enough = if self.database.is_some() { 2 } else { 3 };
         let can_tolerate_a_loss = self.forms_cluster && self.peers.len() >= enough;
         let (cluster, node) = self.launch(StartOptions::default()).await?;

@@ -184,6 +184,7 @@ pub struct PublishSize {
 #[serde(deny_unknown_fields)]
 pub struct Rollback {
     /// The version to roll back to.
+    #[serde(deserialize_with = "super::number::version")]
     pub to: u64,
     /// The author of the change.
     #[serde(default)]

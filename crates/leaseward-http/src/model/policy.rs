@@ -63,6 +63,7 @@ pub struct Policy {
     pub voter_silence: Duration,
     /// Maximum total size of all retained versions of all config sets, in bytes, before deduplication. 0: limited only
     /// by disk space.
+    #[serde(deserialize_with = "super::number::size")]
     pub config_bytes_max: u64,
     /// Set during maintenance, when no server is moved or restarted.
     pub maintenance: Option<Pause>,

@@ -135,6 +135,7 @@ impl ToSchema for HookFile {}
 pub struct LimitsFile {
     /// Memory, in MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "super::number::mebibytes")]
     pub memory_mib: Option<u64>,
     /// CPU time, as a percentage of one CPU: 150 is one and a half CPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]

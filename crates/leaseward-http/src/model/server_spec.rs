@@ -12,7 +12,7 @@ use super::{
     CheckFile, CheckKind, Duration, Fence, LimitsFile, ManagerFile, MountFile, Problem, RestartFile, ServerFile,
     VipFile, resources,
 };
-use crate::{problem, suggest};
+use crate::problem;
 
 pub(super) const START_TIMEOUT: Duration = Duration::from_millis(START_TIMEOUT_MS);
 pub(super) const STOP_GRACE: Duration = Duration::from_millis(STOP_GRACE_MS);
@@ -26,15 +26,7 @@ pub(super) fn invalid(detail: impl Into<String>) -> Box<Problem> {
 
 /// Parses a spec file. An error names the line, and suggests a key for an unknown one.
 pub(super) fn read_toml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, Box<Problem>> {
-    // A multi-line string would keep its carriage returns, which break a shell script.
-    let text = &text.replace("\r\n", "\n");
-    toml::from_str(text).map_err(|error| {
-        let line = error.span().map(|span| text[..span.start.min(text.len())].matches('\n').count() + 1);
-        let place = line.map_or_else(String::new, |line| format!("line {line}: "));
-        let mut problem = suggest::problem(error.message(), Code::Invalid);
-        problem.detail = format!("{place}{}", problem.detail);
-        Box::new(problem)
-    })
+    super::toml_file::read(text, Code::Invalid)
 }
 
 impl ServerFile {
@@ -45,7 +37,7 @@ impl ServerFile {
     /// this version does not support yet. The detail names the line.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
         let file: Self = read_toml(text)?;
-        file.to_spec()?;
+        file.to_spec().map_err(|problem| super::toml_file::locate(text, problem))?;
         Ok(file)
     }
 

@@ -57,9 +57,12 @@ fn mistakes_are_named_with_their_line_and_a_suggestion() {
     );
     refused(
         "command = [\"a\"]\n[check]\ntype = \"tpc\"\n",
-        expect!["LW0101 line 3: `tpc` is not one of `process`, `tcp`, `http`, `command`: did you mean `tcp`?"],
+        expect![
+            "LW0101 line 3: `check.type`: `tpc` is not one of `process`, `tcp`, `http`, `command`: did you mean `tcp`?"
+        ],
     );
-    for text in ["command = []", "name = \"x\""] {
+    assert!(ServerFile::from_toml("\ncommand = []").unwrap_err().detail.starts_with("line 2: `command` needs"));
+    for text in ["", "name = \"x\""] {
         refused(
             text,
             expect![[
@@ -70,18 +73,19 @@ fn mistakes_are_named_with_their_line_and_a_suggestion() {
     refused(
         "command = [\"a\"]\nstop_grace = \"soon\"",
         expect![
-            "LW0101 line 2: `soon` is not a duration: write a whole number and ms, s, m, h or d, such as 250ms or 3s"
+            "LW0101 line 2: `stop_grace`: `soon` is not a duration: write numbers with ms, s, m, h, d or w, \
+             such as 250ms, 1.5s or 1m30s"
         ],
     );
     refused(
         "command = [\"a\"]\nrequires_fence = \"F0\"",
         expect![[
-            r#"LW0101 `requires_fence = "F0"` requires `grace`: set it to the longest time that an instance may outlive its lease"#
+            r#"LW0101 line 2: `requires_fence = "F0"` requires `grace`: set it to the longest time that an instance may outlive its lease"#
         ]],
     );
     refused(
         "command = [\"a\"]\n[check]\ntype = \"tcp\"\nurl = \"http://x\"",
-        expect!["LW0101 `check.address` is missing for this type of check"],
+        expect!["LW0101 line 2: `check.address` is missing for this type of check"],
     );
 }
 

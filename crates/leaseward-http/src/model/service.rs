@@ -141,7 +141,7 @@ impl ServiceFile {
     /// LW0103 for an unknown key, or LW0101 for a wrong value.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
         let file: Self = read_toml(text)?;
-        file.to_spec()?;
+        file.to_spec().map_err(|problem| super::toml_file::locate(text, problem))?;
         Ok(file)
     }
 

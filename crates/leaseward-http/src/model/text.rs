@@ -6,18 +6,19 @@ use std::fmt;
 use std::str::FromStr;
 
 use jiff::Timestamp;
+use leaseward_state::value;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::ToSchema;
 
 /// A duration, such as `250ms`, `3s`, `10m`, `1h30m` or `2d`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, ToSchema)]
-#[schema(value_type = String, example = "3s", pattern = "^([0-9]+(ms|s|m|h|d))+$")]
+#[schema(value_type = String, example = "3s")]
 pub struct Duration(u64);
 
 /// The error for text that is not a valid duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a duration: write a whole number and ms, s, m, h or d, such as 250ms or 3s")]
+#[error("`{0}` is not a duration: {forms}", forms = value::DURATION_FORMS)]
 pub struct BadDuration(pub String);
 
 /// Units by falling length, with their milliseconds.
@@ -65,22 +66,10 @@ impl FromStr for Duration {
     type Err = BadDuration;
 
     fn from_str(text: &str) -> Result<Self, BadDuration> {
-        let bad = || BadDuration(text.chars().take(64).collect());
-        let mut rest = text.trim();
-        let mut total = 0_u64;
-        if rest.is_empty() {
-            return Err(bad());
-        }
-        while !rest.is_empty() {
-            let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(bad)?;
-            let number: u64 = rest[..digits].parse().map_err(|_| bad())?;
-            rest = &rest[digits..];
-            let letters = rest.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(rest.len());
-            let (_, millis) = UNITS.iter().find(|(unit, _)| *unit == &rest[..letters]).ok_or_else(bad)?;
-            total = number.checked_mul(*millis).and_then(|part| total.checked_add(part)).ok_or_else(bad)?;
-            rest = &rest[letters..];
-        }
-        Ok(Self(total))
+        // Rounds up, because zero often turns a feature off.
+        let millis = value::duration(text).ok().and_then(|span| span.as_nanos().div_ceil(1_000_000).try_into().ok());
+        let shown = if value::may_hold_password(text) { "..." } else { text };
+        millis.map(Self).ok_or_else(|| BadDuration(shown.chars().take(64).collect()))
     }
 }
 
@@ -92,7 +81,7 @@ impl Serialize for Duration {
 
 impl<'de> Deserialize<'de> for Duration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(Error::custom)
+        super::number::text(deserializer)?.parse().map_err(Error::custom)
     }
 }
 
@@ -236,7 +225,7 @@ mod tests {
             let read: Duration = text.parse().unwrap();
             assert_eq!((read.millis(), read.to_string().as_str()), (millis, written));
         }
-        for bad in ["", "3", "s", "-3s", "1.5s", "3 s", "3x", "99999999999999999999s", "300000000000d"] {
+        for bad in ["", "3", "s", "-3s", "3x", "99999999999999999999s", "300000000000d"] {
             assert!(bad.parse::<Duration>().is_err(), "{bad:?} was accepted");
         }
     }

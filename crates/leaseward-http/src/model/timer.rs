@@ -176,7 +176,11 @@ impl TimerFile {
     /// # Errors
     /// A [`Problem`] that names the line.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
-        super::server_spec::read_toml(text)
+        let file: Self = super::server_spec::read_toml(text)?;
+        if let Err(Refusal::Invalid(why)) = file.clone().into_spec() {
+            return Err(super::toml_file::locate(text, super::server_spec::invalid(why)));
+        }
+        Ok(file)
     }
 
     /// Returns the spec, with every default filled in.

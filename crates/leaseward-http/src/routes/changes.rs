@@ -136,9 +136,10 @@ fn rejected(rejection: Rejection) -> Fault {
 #[into_params(parameter_in = Query)]
 struct DiffParams {
     /// The older version, or 0 for an empty tree.
+    #[serde(deserialize_with = "crate::model::number::version")]
     from: u64,
     /// The newer version. Default: the newest.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "crate::model::number::optional_version")]
     to: Option<u64>,
 }
 

@@ -133,10 +133,7 @@ pub(crate) fn find<'a>(state: &'a ClusterState, set: &SetName, number: u64) -> R
 }
 
 fn number(text: &str) -> Result<u64, Fault> {
-    text.strip_prefix('v')
-        .unwrap_or(text)
-        .parse()
-        .map_err(|_| problem::of(Code::Invalid, "the version must be a number, such as 42").into())
+    leaseward_state::value::version(text).map_err(|error| problem::of(Code::Invalid, error.to_string()).into())
 }
 
 /// Returns a version and its file listing.

@@ -117,7 +117,7 @@ fn says(member: &Value) -> String {
     }
     match (member["done"].as_u64(), member["total"].as_u64()) {
         (Some(done), Some(total)) if total > 0 => {
-            let eta = crate::duration::parse(&field(member, "eta"));
+            let eta = crate::value::duration(&field(member, "eta"));
             let eta = eta.map_or_else(|_| String::new(), |eta| format!(", {:.0} s left", eta.as_secs_f64().ceil()));
             let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
             format!("{:.1} of {:.1} MiB ({} %){eta}", mib(done), mib(total), done * 100 / total)

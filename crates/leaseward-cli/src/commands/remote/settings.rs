@@ -11,12 +11,12 @@ use leaseward::remote::control::ControlConfig;
 use leaseward::remote::near::SshTunnel;
 use leaseward::remote::ssh::Ssh;
 use leaseward_raft::tls::TlsFiles;
-use leaseward_state::Code;
+use leaseward_state::{Code, value};
 use serde::Deserialize;
 
 use crate::args::RemoteRun;
 use crate::output::diagnostic::Diagnostic;
-use crate::settings::{DurationSetting, Log};
+use crate::settings::{DurationSetting, Log, file};
 
 /// What is run on a far machine that has our program.
 const COMMAND: &str = "leaseward remote agent";
@@ -26,9 +26,11 @@ const COMMAND: &str = "leaseward remote agent";
 #[serde(deny_unknown_fields)]
 pub(super) struct RemoteSettings {
     /// Peer addresses of voters.
+    #[serde(deserialize_with = "crate::value::peers")]
     pub(super) join: Vec<String>,
     /// What is remembered of machines with a control script.
     #[serde(default = "data")]
+    #[serde(deserialize_with = "crate::value::path")]
     pub(super) data: PathBuf,
     #[serde(default)]
     pub(super) tls: Tls,
@@ -55,6 +57,7 @@ pub(super) struct Remote {
     /// As ssh takes it. Always the same machine.
     destination: String,
     /// The file with its join token.
+    #[serde(default, deserialize_with = "crate::value::optional_path")]
     join_token_file: Option<PathBuf>,
     /// More options for ssh.
     #[serde(default)]
@@ -112,7 +115,9 @@ impl RemoteSettings {
             let text = std::fs::read_to_string(path).map_err(|error| {
                 Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display()))
             })?;
-            return Self::parse(&text, path);
+            let settings = Self::parse(&text, path)?;
+            settings.machines().map_err(|error| file::locate(&text, path.display(), error))?;
+            return Ok(settings);
         }
         let (Some(machine), Some(destination)) = (&arguments.machine, &arguments.to) else {
             return Err(Diagnostic::new(Code::BadValue, "no machine specified")
@@ -131,8 +136,11 @@ impl RemoteSettings {
             capacity: None,
             start_slots: 0,
         };
+        let join = arguments.join.iter().filter(|one| !one.is_empty()).map(|one| value::address(one, value::PEER_PORT));
         Ok(Self {
-            join: arguments.join.clone(),
+            join: join
+                .collect::<Result<_, _>>()
+                .map_err(|error| Diagnostic::new(Code::BadValue, format!("--join: {error}")))?,
             data: arguments.data.clone(),
             tls: Tls { plain: arguments.plain },
             log: Log::default(),
@@ -141,11 +149,7 @@ impl RemoteSettings {
     }
 
     fn parse(text: &str, path: &Path) -> Result<Self, Diagnostic> {
-        toml::from_str(text).map_err(|error: toml::de::Error| {
-            let code = if error.message().starts_with("unknown field") { Code::UnknownKey } else { Code::BadValue };
-            Diagnostic::new(code, format!("{}: {}", path.display(), error.message()))
-                .hint("see docs/how-to/ssh.md for the file format")
-        })
+        file::parse(text, path.display(), "see docs/how-to/ssh.md for the file format")
     }
 
     /// Returns where a machine's credentials and its join token are.

@@ -13,8 +13,8 @@ use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::tokens::Invitation;
 use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
 use leaseward_raft::{Backend, Database};
-use leaseward_state::Code;
 use leaseward_state::tls::{MachineRole, TlsMode};
+use leaseward_state::{Code, value};
 
 use super::settings_file::{SettingsFile, cluster_of};
 use super::{confirm, database, preflight, save_context, start};
@@ -92,16 +92,12 @@ fn peer_address(text: &str) -> Result<String, Diagnostic> {
         return Err(Diagnostic::new(Code::BadValue, "the address is not HOST or HOST:PORT")
             .hint("give the address of a node; a database URL goes after --pg"));
     }
-    let text = text.trim_start_matches("https://").trim_end_matches('/');
-    let host = text.trim_matches(['[', ']']);
-    match text.rsplit_once(':') {
-        _ if host.parse::<IpAddr>().is_ok() => Ok(with_port(host, 7421)),
-        None if !text.is_empty() => Ok(with_port(text, 7421)),
-        Some((host, port)) if !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok() => {
-            Ok(text.to_owned())
-        }
-        _ => Err(Diagnostic::new(Code::BadValue, format!("{text:?} is not HOST or HOST:PORT"))),
+    // Here an IPv6 address without brackets never ends in a port.
+    let bare = value::without_scheme(text);
+    if bare.parse::<IpAddr>().is_ok() {
+        return Ok(with_port(bare, value::PEER_PORT));
     }
+    value::address(text, value::PEER_PORT).map_err(|error| Diagnostic::new(Code::BadValue, error.to_string()))
 }
 
 /// Checks the request with the cluster. If the address is a node's API, tries its usual peer port instead.

@@ -1,0 +1,110 @@
+//! Reads TOML files, and finds the line and the key of an error.
+//!
+//! Invariant: [`read`] never quotes a database password.
+
+use std::ops::Range;
+
+use leaseward_state::{Code, value};
+use serde::de::DeserializeOwned;
+use toml::de::{DeTable, DeValue};
+
+use super::Problem;
+use crate::{problem, suggest};
+
+/// A key with its dotted path, and the byte ranges of its name and its value.
+struct Key {
+    path: String,
+    name: Range<usize>,
+    value: Range<usize>,
+}
+
+fn keys(text: &str) -> Vec<Key> {
+    fn collect(parent: &str, value: &DeValue<'_>, all: &mut Vec<Key>) {
+        match value {
+            DeValue::Table(table) => {
+                for (key, value) in table {
+                    let path = format!("{parent}{}", key.get_ref());
+                    collect(&format!("{path}."), value.get_ref(), all);
+                    all.push(Key { path, name: key.span(), value: value.span() });
+                }
+            }
+            DeValue::Array(items) => items.iter().for_each(|item| collect(parent, item.get_ref(), all)),
+            _ => {}
+        }
+    }
+    let mut all = Vec::new();
+    collect("", &DeValue::Table(DeTable::parse_recoverable(text).0.into_inner()), &mut all);
+    all
+}
+
+fn line_at(text: &str, offset: usize) -> usize {
+    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
+}
+
+/// Returns the line of the key that a message starts with, or else of the first key that it quotes. If the file repeats
+/// that key in an array of tables, the message must also quote the value.
+#[must_use]
+pub fn line_of(text: &str, message: &str) -> Option<usize> {
+    let all = keys(text);
+    let mut names = message.split(':').take(1).chain(message.split('`').skip(1).step_by(2));
+    let mut found = names.find_map(|name| {
+        // A missing key is reported at its table.
+        let name = name.split(' ').next()?;
+        std::iter::successors(Some(name), |name| Some(name.rsplit_once('.')?.0))
+            .map(|name| all.iter().filter(|key| key.path == name).collect::<Vec<_>>())
+            .find(|found| !found.is_empty())
+    })?;
+    if found.len() > 1 {
+        found
+            .retain(|key| text.get(key.value.clone()).is_some_and(|it| message.contains(it.trim_matches(['"', '\'']))));
+    }
+    found.last().map(|key| line_at(text, key.name.start))
+}
+
+/// Adds the line to a problem that validation found after the file was read.
+#[must_use]
+pub fn locate(text: &str, mut problem: Box<Problem>) -> Box<Problem> {
+    if let Some(line) = line_of(text, &problem.detail) {
+        problem.detail = format!("line {line}: {}", problem.detail);
+    }
+    problem
+}
+
+/// Parses a file.
+///
+/// # Errors
+/// LW0103 for an unknown key, or else `code`. The detail names the line and the key.
+pub fn read<T: DeserializeOwned>(text: &str, code: Code) -> Result<T, Box<Problem>> {
+    read_except(text, code, &[])
+}
+
+/// Like [`read`], but skips some top-level keys.
+pub fn read_except<T: DeserializeOwned>(text: &str, code: Code, skipped: &[&str]) -> Result<T, Box<Problem>> {
+    // A multi-line string would keep its carriage returns, which break a shell script.
+    let text = &text.replace("\r\n", "\n");
+    let parsed = DeTable::parse(text).and_then(|mut table| {
+        for key in skipped {
+            table.get_mut().remove(*key);
+        }
+        T::deserialize(toml::de::Deserializer::from(table))
+    });
+    parsed.map_err(|error| {
+        let mut problem = Box::new(match value::may_hold_password(error.message()) {
+            true => problem::of(code, "invalid value, which may hold a password; a database URL goes in leasing.url"),
+            false => suggest::problem(error.message(), code),
+        });
+        // An error about the whole file has an empty span at its start.
+        let Some(span) = error.span().filter(|span| span.end > 0) else { return locate(text, problem) };
+        let (all, line) = (keys(text), line_at(text, span.start));
+        // Inner keys come first.
+        let key = all.iter().find(|key| key.name.contains(&span.start) || key.value.contains(&span.start));
+        let start = text.split_inclusive('\n').take(line - 1).map(str::len).sum();
+        let key = key.or_else(|| all.iter().find(|key| (start..=span.start).contains(&key.name.start)));
+        let duplicate = text.get(span).filter(|_| error.message().starts_with("duplicate key"));
+        let key = duplicate.or(key.map(|key| key.path.as_str()));
+        let key = key.filter(|key| !key.contains([':', '@', '=']) && !problem.detail.contains(&format!("`{key}`")));
+        let key = key.map_or_else(String::new, |key| format!("`{key}`: "));
+        problem.detail = format!("line {line}: {key}{}", problem.detail);
+        problem
+    })
+}
