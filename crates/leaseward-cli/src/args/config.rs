@@ -18,10 +18,10 @@ pub(crate) enum ConfigCommand {
         /// Path of the file to print, within the set. Default: list all files.
         path: Option<String>,
         /// Version to read. Default: the latest.
-        #[arg(long)]
+        #[arg(long, value_parser = crate::value::version)]
         version: Option<u64>,
         /// Key file of an encrypted set, to print the file decrypted.
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
         key: Option<PathBuf>,
     },
     /// Publish a directory, a tar file or a member's current files as a new version of a set.
@@ -47,7 +47,7 @@ pub(crate) enum ConfigCommand {
         path: String,
         /// Key file of an encrypted set. The editor gets a decrypted copy that only its owner can read and that is
         /// deleted after publishing.
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
         key: Option<PathBuf>,
         /// Message to record with the new version.
         #[arg(short, long, default_value = "")]
@@ -61,8 +61,10 @@ pub(crate) enum ConfigCommand {
         /// Name of the config set.
         set: String,
         /// Older version; 0 compares against an empty set.
+        #[arg(value_parser = crate::value::version)]
         from: u64,
         /// Newer version. Default: the latest.
+        #[arg(value_parser = crate::value::version)]
         to: Option<u64>,
         /// Skip paths that match this gitignore pattern; repeat for several.
         #[arg(long, value_name = "PATTERN")]
@@ -83,16 +85,16 @@ pub(crate) enum ConfigCommand {
         #[arg(long)]
         machine: String,
         /// Version to render. Default: the latest.
-        #[arg(long)]
+        #[arg(long, value_parser = crate::value::version)]
         version: Option<u64>,
         /// Render this directory instead of a published version.
-        #[arg(long, value_name = "DIR", conflicts_with = "version")]
+        #[arg(long, value_name = "DIR", conflicts_with = "version", value_parser = crate::value::path_flag())]
         from: Option<PathBuf>,
         /// Skip paths that match this gitignore pattern; repeat for several.
         #[arg(long, value_name = "PATTERN", requires = "from", conflicts_with = "version")]
         exclude: Vec<String>,
         /// Key file of an encrypted set.
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
         key: Option<PathBuf>,
     },
     /// Download a version of a set to a directory or a tar file.
@@ -103,16 +105,16 @@ pub(crate) enum ConfigCommand {
         /// Name of the config set.
         set: String,
         /// Directory to write to. Must be empty or not exist.
-        #[arg(long, value_name = "DIR")]
+        #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
         to: Option<PathBuf>,
         /// Tar file to write, or - for standard output.
-        #[arg(long, value_name = "FILE", conflicts_with = "to")]
+        #[arg(long, value_name = "FILE", conflicts_with = "to", value_parser = crate::value::path_flag())]
         tar: Option<PathBuf>,
         /// Version to download. Default: the latest.
-        #[arg(long)]
+        #[arg(long, value_parser = crate::value::version)]
         version: Option<u64>,
         /// Key file of an encrypted set, to write the files decrypted.
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
         key: Option<PathBuf>,
     },
     /// Check that a directory matches a version of a set.
@@ -126,16 +128,16 @@ pub(crate) enum ConfigCommand {
         /// Name of the config set.
         set: String,
         /// Directory to check.
-        #[arg(long)]
+        #[arg(long, value_parser = crate::value::path_flag())]
         dir: PathBuf,
         /// Skip paths that match this gitignore pattern; repeat for several.
         #[arg(long, value_name = "PATTERN")]
         exclude: Vec<String>,
         /// Version to compare against. Default: the latest.
-        #[arg(long)]
+        #[arg(long, value_parser = crate::value::version)]
         version: Option<u64>,
         /// Key file of an encrypted set, if the directory holds the decrypted files.
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
         key: Option<PathBuf>,
     },
     /// List the versions of a set.
@@ -152,7 +154,7 @@ pub(crate) enum ConfigCommand {
         /// Name of the config set.
         set: String,
         /// Version whose content to restore.
-        #[arg(long)]
+        #[arg(long, value_parser = crate::value::version)]
         to: u64,
         /// Message to record with the new version.
         #[arg(short, long, default_value = "")]
@@ -178,7 +180,7 @@ pub(crate) enum ConfigCommand {
         #[arg(value_name = "KEY=VALUE")]
         values: Vec<String>,
         /// Replace the entire policy with this TOML file. A file without keys needs confirmation.
-        #[arg(short, long, conflicts_with = "values")]
+        #[arg(short, long, conflicts_with = "values", value_parser = crate::value::path_flag())]
         file: Option<PathBuf>,
     },
     /// Show or control the rollout of a set's latest version.
@@ -201,7 +203,7 @@ pub(crate) enum ConfigCommand {
         #[arg(long)]
         machine: Option<String>,
         /// Version to pin to.
-        #[arg(long, required_unless_present = "as_is")]
+        #[arg(long, required_unless_present = "as_is", value_parser = crate::value::version)]
         version: Option<u64>,
         /// Keep the files that are on disk, with no updates and no drift repair.
         #[arg(long, conflicts_with = "version")]
@@ -246,6 +248,7 @@ pub(crate) enum ConfigCommand {
     #[command(after_help = "Examples:\n  leaseward config key new.key --create\n  leaseward config key app.key")]
     Key {
         /// Path to the key file.
+        #[arg(value_parser = crate::value::path_flag())]
         file: PathBuf,
         /// Generate a new key and write it to the file.
         #[arg(long)]
@@ -267,9 +270,10 @@ pub(crate) struct PublishArguments {
     pub(crate) set: String,
     /// Directory to publish.
     #[arg(long, value_name = "DIR", required_unless_present_any = ["tar", "from_member"])]
+    #[arg(value_parser = crate::value::path_flag())]
     pub(crate) from: Option<PathBuf>,
     /// Tar file to publish, or - for standard input.
-    #[arg(long, value_name = "FILE", conflicts_with = "from")]
+    #[arg(long, value_name = "FILE", conflicts_with = "from", value_parser = crate::value::path_flag())]
     pub(crate) tar: Option<PathBuf>,
     /// Publish the files currently on this member's disk, including local changes.
     #[arg(long, value_name = "MACHINE", conflicts_with_all = ["from", "tar", "key"])]
@@ -286,13 +290,13 @@ pub(crate) struct PublishArguments {
     #[arg(long)]
     pub(crate) if_changed: bool,
     /// Key file with which to encrypt every file.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
     pub(crate) key: Option<PathBuf>,
     /// Message to record with the new version.
     #[arg(short, long, default_value = "")]
     pub(crate) message: String,
     /// Publish only if this is the set's latest version; 0 means only if the set is new.
-    #[arg(long)]
+    #[arg(long, value_parser = crate::value::version)]
     pub(crate) if_version: Option<u64>,
 }
 
@@ -304,7 +308,7 @@ pub(crate) struct PutArguments {
     #[arg(required_unless_present = "batch")]
     pub(crate) path: Option<String>,
     /// Read the new content from this local file, or - for standard input.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
     pub(crate) from: Option<PathBuf>,
     /// Use this text as the new content.
     #[arg(long, conflicts_with = "from")]
@@ -318,15 +322,16 @@ pub(crate) struct PutArguments {
     /// Read changes from a file with one JSON object per line: {"path": …, "content": …} or {"path": …, "remove":
     /// true}.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["path", "from", "text", "remove", "mode"])]
+    #[arg(value_parser = crate::value::path_flag())]
     pub(crate) batch: Option<PathBuf>,
     /// Key file of an encrypted set, to encrypt the new content.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
     pub(crate) key: Option<PathBuf>,
     /// Message to record with the new version.
     #[arg(short, long, default_value = "")]
     pub(crate) message: String,
     /// Publish only if this is the set's latest version; 0 means only if the set is new.
-    #[arg(long)]
+    #[arg(long, value_parser = crate::value::version)]
     pub(crate) if_version: Option<u64>,
 }
 

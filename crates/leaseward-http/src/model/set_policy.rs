@@ -59,6 +59,7 @@ pub struct SetPolicy {
     pub rollout: RolloutFile,
     /// Maximum size of one version, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "super::number::optional_size")]
     pub quota: Option<u64>,
     /// Number of versions to retain.
     pub keep_versions: u32,
@@ -300,7 +301,9 @@ impl SetPolicy {
         let policy: Self = super::server_spec::read_toml(text)?;
         for (name, hook) in [("check", &policy.check), ("reload", &policy.reload)] {
             if let Some(hook) = hook {
-                HookAction::read(&hook.command).validate(name).map_err(super::server_spec::invalid)?;
+                HookAction::read(&hook.command)
+                    .validate(name)
+                    .map_err(|why| super::toml_file::locate(text, super::server_spec::invalid(why)))?;
             }
         }
         Ok(policy)
@@ -382,6 +385,7 @@ pub struct PinView {
     pub machine: Option<String>,
     /// The version. Default: keep the current files untouched.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "super::number::optional_version")]
     pub version: Option<u64>,
     /// The operator who set the pin.
     #[serde(default)]
