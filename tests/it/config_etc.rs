@@ -70,3 +70,64 @@ async fn programs_accept_their_debian_trees_on_a_second_machine() {
         assert!(checked.status.success(), "{set}: {checked:?}");
     }
 }
+
+/// Runs a script with two members. `$m2` is the second one's copy of the set `app`.
+async fn script(text: &str) {
+    let lab = lab(&[String::new(), String::new()]).await;
+    let lw = "lw() { $LW --yes --timeout 60s config \"$@\"; }; fails() { if lw \"$@\" 2>why; then exit 1; fi; }";
+    let mut shell = Command::new("bash");
+    shell.args(["-euxc", &format!("{lw}\n{text}")]).current_dir(lab.dir()).env("HOME", lab.dir());
+    shell.env("LW", leaseward_tests::binary()).env("LEASEWARD_ADDR", lab.api(0).to_string());
+    let output = shell.env("m2", lab.set_dir(1, "app")).output().expect("it starts");
+    print!("{}", String::from_utf8_lossy(&output.stdout));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[tokio::test]
+async fn links_leave_a_set_only_by_its_policy_and_are_never_written_through() {
+    script(
+        r#"
+        mkdir out links files files/d; echo kept >out/f; chmod 700 out; chmod 600 out/f
+        ln -s $PWD/out links/d; ln -s $PWD/out/f links/f; ln -s ../.. links/up; echo new | tee files/f >files/d/f
+        fails publish app --from links; grep 'links=any.*links/f.*links/up' why
+        for layout in tree files; do
+            lw policy app links=any layout=$layout; lw policy app >policy; grep 'links = "any"' policy
+            grep -Fx 'ignore = []' policy
+            lw publish app --from links; test $(readlink $m2/d) = $PWD/out
+            lw pull app --to $layout.copy; lw verify app --dir $layout.copy; lw pull app --tar $layout.tgz
+            lw put app f --text new; test ! -L $m2/f
+            lw publish app --from files; test ! -L $m2/d; grep new $m2/d/f
+            lw publish app --tar $layout.tgz; lw publish app --from-member m2; grep kept $m2/d/f
+        done
+        test "$(cat out/*) $(stat -c %a out out/f | xargs)" = 'kept 700 600'
+        # The cluster enforces it too, while another set allows such links.
+        lw publish app --from files; lw policy other links=any; lw policy app links=inside
+        fails rollback app --to 1; grep 'links=any' why
+        test $(lw history app | grep -ci 'roll') = 0
+    "#,
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn nginx_and_ssl_trees_keep_their_links_and_owners() {
+    script(r#"
+        if ! { [ $(id -u) = 0 ] && unshare -mn ls /etc/nginx /usr/sbin/nginx /usr/bin/openssl /etc/ssl/certs/*.0; } >&2; then
+            echo 'left out: needs root, nginx, openssl and ca-certificates'; exit
+        fi
+        lw policy app links=any; lw publish app --from /etc/nginx
+        unshare -mn sh -ec 'mount --bind $m2 /etc/nginx; for d in /run /var/log/nginx /var/lib/nginx; do
+            mount -t tmpfs none $d; done; /usr/sbin/nginx -T' >dump
+        grep sites-enabled/default dump
+        mkdir ssl; cp -a /etc/ssl/{certs,openssl.cnf} ssl; install -d -m 710 -g daemon ssl/private
+        openssl genpkey -algorithm ed25519 -out 'ssl/private/a,b'; chown bin:bin ssl/private/*
+        lw publish app --from ssl --dry-run >/dev/null 2>said
+        eval "lw $(sed -n 's/.*to keep them: leaseward config//p' said)"
+        lw publish app --from ssl 2>said; test $(grep -c 'not kept' said) = 0
+        test "$(stat -c %U:%G $m2/{certs,private,private/*} | xargs)" = 'root:root root:daemon bin:bin'
+        certs=($m2/certs/*.0); openssl verify -no-CAfile -no-CAstore -no_check_time -CApath $m2/certs $certs
+        lw policy secret key="'$(lw key k --create)'"
+        lw publish secret --from ssl/private --key k --no-wait 2>said; grep 'a?b=bin:bin' said
+    "#)
+    .await;
+}

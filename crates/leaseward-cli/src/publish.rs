@@ -17,7 +17,7 @@ use leaseward_sync::format::secret;
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use leaseward_sync::member::template::{Filler, Source, check_syntax};
 use leaseward_sync::patterns::Excludes;
-use leaseward_sync::{DigestSet, Scanned, digest_of, scan_some, scan_some_again};
+use leaseward_sync::{DigestSet, ScanRules, Scanned, digest_of};
 use reqwest::Method;
 use tokio::task::JoinSet;
 
@@ -50,13 +50,10 @@ pub(crate) struct Tree {
 
 impl Tree {
     /// Reads a directory, with the extended attributes of its files if the set keeps them.
-    pub(crate) async fn of(from: &Path, xattrs: bool, excludes: Excludes) -> Result<Self, Diagnostic> {
+    pub(crate) async fn of(from: &Path, rules: ScanRules, excludes: Excludes) -> Result<Self, Diagnostic> {
         let (dir, seen) = (from.to_owned(), seen_file(from));
         let known = seen.clone();
-        let scanned = blocking(move || match known {
-            Some(known) => scan_some_again(&dir, xattrs, &known, &|path| excludes.keeps(&dir, path)),
-            None => scan_some(&dir, xattrs, &|path| excludes.keeps(&dir, path)),
-        });
+        let scanned = blocking(move || rules.scan(&dir, known.as_deref(), &|path| excludes.keeps(&dir, path)));
         Ok(Self { scanned: scanned.await?, seen })
     }
 }
@@ -153,12 +150,20 @@ impl PreparedPublish {
         blocking(move || check_syntax(Source::all(&scanned, key.as_ref()), Some(&Filler::this_program()))).await
     }
 
+    /// Warns if members will give the files other owners than they have here.
+    pub(crate) fn warn_about_owners(&self, original: Option<&Path>, policy: Option<&str>) {
+        if let Some(keeping) = self.scanned.lost_owners(original, policy) {
+            let set = &self.set;
+            crate::output::printer::note!(
+                "{set}: the files' owners are not kept; to keep them: leaseward config policy {set} 'owner={keeping}'"
+            );
+        }
+    }
+
     /// Says what there is to send.
     pub(crate) fn summary(&self) -> String {
         let (files, bytes) = self.scanned.manifest().totals();
-        let names = self.scanned.owner_names().join(", ");
         let whose = match self.scanned.owners() {
-            1 if !names.is_empty() => format!("; members keep the owner {names} only if the policy's `owner` names it"),
             0 | 1 => String::new(),
             users => {
                 format!("; the files have {users} different owners here, but on members the policy's `owner` applies")
@@ -372,7 +377,7 @@ mod tests {
         std::fs::write(dir.path().join("a"), "a").expect("written");
 
         let api = Api::new(&Target { api: vec![address], timeout: Duration::from_secs(10), ..Target::default() });
-        let tree = Tree::of(dir.path(), false, Excludes::default()).await.expect("it is read");
+        let tree = Tree::of(dir.path(), ScanRules::default(), Excludes::default()).await.expect("it is read");
         let mut prepared = PreparedPublish::of(&api, "web", tree).await.expect("it is asked about");
         let version = prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
         server.abort();
@@ -446,7 +451,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("a"), "a").expect("written");
         let api = Api::new(&Target { api: nodes, timeout: Duration::from_secs(10), ..Target::default() });
-        let tree = Tree::of(dir.path(), false, Excludes::default()).await.expect("it is read");
+        let tree = Tree::of(dir.path(), ScanRules::default(), Excludes::default()).await.expect("it is read");
         let mut prepared = PreparedPublish::of(&api, "web", tree).await.expect("it is asked about");
         prepared.send(&api).await.expect("it is sent to the first one");
         let version = prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
@@ -466,7 +471,7 @@ mod tests {
         std::fs::write(dir.path().join("a"), "edited").expect("written");
         let mut prepared = PreparedPublish::unasked(
             "web",
-            Tree::of(dir.path(), false, Excludes::default()).await.expect("it is read"),
+            Tree::of(dir.path(), ScanRules::default(), Excludes::default()).await.expect("it is read"),
         );
         assert!(!prepared.offer(&api).await);
         // As if another node had asked for them, and was gone.

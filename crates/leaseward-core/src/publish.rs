@@ -23,7 +23,7 @@ use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::Rejection;
 use leaseward_sync::publication::edit::{NewContent, TreeEdit};
 use leaseward_sync::publication::encrypt::{TreeEncryptor, check_key, has_other_key, refuse_sealed, sealed_once};
-use leaseward_sync::{Scanned, digest_of, scan_some};
+use leaseward_sync::{ScanRules, Scanned, digest_of};
 
 use self::transfer::{Upload, blocking, download};
 use crate::client::Client;
@@ -178,14 +178,15 @@ impl PublishRequest {
     fn scan(&self, from: &Path, spec: &SetSpec) -> Result<(Scanned, Option<TempDir>)> {
         let excludes = Excludes::of_directory(from, &self.exclude)?;
         let Some(key) = &self.key else {
-            let scanned = scan_some(from, spec.xattrs, &|path| excludes.keeps(from, path))?;
+            let scanned =
+                ScanRules::new(spec.xattrs, &spec.ignore).scan(from, None, &|path| excludes.keeps(from, path))?;
             refuse_sealed(self.set.as_str(), from, scanned.manifest())?;
             return Ok((scanned, None));
         };
         let temp = TempDir::create()?;
         let tree = temp.0.join("tree");
         TreeEncryptor::new(key, spec.xattrs, spec.overlays).excluding(excludes).directory(from, &tree, "")?;
-        Ok((scan_some(&tree, spec.xattrs, &|_| true)?, Some(temp)))
+        Ok((ScanRules::new(spec.xattrs, &spec.ignore).scan(&tree, None, &|_| true)?, Some(temp)))
     }
 
     async fn edit(&self, path: &str, content: Option<Vec<u8>>) -> Result<u64> {

@@ -9,6 +9,7 @@
 
 pub mod delta;
 pub mod hook;
+pub mod links;
 pub mod program;
 pub mod render_inputs;
 pub mod rollout;
@@ -238,13 +239,15 @@ fn check_part(part: &str) -> Result<(), &'static str> {
 pub fn check_link(path: &str, target: &str) -> Result<(), BadPath> {
     let refuse = |why| Err(BadPath { path: path.to_owned(), why });
     if target.is_empty() || target.starts_with('/') || target.contains('\0') || target.len() > PATH_BYTES_MAX {
-        return refuse("its link target must be relative and not empty");
+        return refuse("its link target must be relative and not empty (the policy links=any allows absolute links)");
     }
     let mut depth = path.split('/').count() - 1;
     for part in target.split('/') {
         match part {
             "" | "." => {}
-            ".." if depth == 0 => return refuse("its link target leads out of the tree"),
+            ".." if depth == 0 => {
+                return refuse("its link target leads out of the tree (the policy links=any allows that)");
+            }
             ".." => depth -= 1,
             _ => depth += 1,
         }
@@ -273,6 +276,14 @@ impl Manifest {
     /// # Errors
     /// [`BadPath`] with the first path that is not.
     pub fn check(&self) -> Result<(), BadPath> {
+        self.check_with(links::Links::Inside)
+    }
+
+    /// As [`Manifest::check`], with this rule for links.
+    ///
+    /// # Errors
+    /// As [`Manifest::check`].
+    pub fn check_with(&self, links: links::Links) -> Result<(), BadPath> {
         let mut directories = std::collections::BTreeSet::new();
         let mut last: Option<&str> = None;
         // Neighbours lie in the same directory.
@@ -316,7 +327,7 @@ impl Manifest {
                         return refuse("its chunks do not add up to its size");
                     }
                 }
-                ManifestNode::Symlink { target } => check_link(path, target)?,
+                ManifestNode::Symlink { target } => links.check(path, target)?,
             }
         }
         Ok(())

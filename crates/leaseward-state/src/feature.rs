@@ -6,7 +6,7 @@
 //! - The level only rises, through an entry that the leader proposes after checking every node.
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 19;
+pub const FEATURE_LEVEL: u32 = 20;
 
 /// From this level on an agent's session is superseded, and its sweep believed, by those that come after the last one only
 /// ([`crate::session::Incarnation::follows`]). Earlier releases drew their instances by lot.
@@ -119,3 +119,6 @@ pub const SERVER_OPTIONS: u32 = 18;
 
 /// From this level on, the state has timers and services, and every node answers requests to watch a lease.
 pub const TIMERS_AND_SERVICES: u32 = 19;
+
+/// From this level on, a config set may have links that lead out of it.
+pub const ANY_LINKS: u32 = 20;

@@ -306,6 +306,16 @@ impl Error {
     }
 }
 
+impl Error {
+    /// Refuses a tree with all of these paths and reasons, if there are any.
+    pub(crate) fn unless_empty(refused: Vec<(PathBuf, String)>) -> Result<()> {
+        let mut refused = refused.into_iter();
+        let Some((first, why)) = refused.next() else { return Ok(()) };
+        let others: Vec<_> = refused.map(|(path, why)| format!("; {}: {why}", path.display())).collect();
+        Err(Self::illegal(first, why + &others.concat()))
+    }
+}
+
 impl From<BadPath> for Error {
     fn from(bad: BadPath) -> Self {
         Self::illegal(bad.path, bad.why)

@@ -47,7 +47,7 @@ pub use install::tree::decision;
 pub use install::tree::{Applied, Applier, Drift, DriftKind, Live, Needs, SetDirs};
 pub use member::render::secrets_fit;
 pub use member::template::Facts;
-pub use scan::{Scanned, pieces, scan, scan_again, scan_some, scan_some_again};
+pub use scan::{ScanRules, Scanned, pieces, scan, scan_again, scan_some};
 pub use store::{BlobStore, stored};
 
 use leaseward_state::config::Digest;

@@ -9,6 +9,7 @@ mod exclude;
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use leaseward_state::config::links::Links;
 use leaseward_state::config::{Manifest, ManifestNode};
 
 pub use self::exclude::{Excludes, IGNORE_FILE};
@@ -38,6 +39,7 @@ impl Patterns {
     /// # Errors
     /// [`Error::Unusable`] for what is no pattern.
     pub fn new(patterns: &[String]) -> Result<Self> {
+        let patterns = &Links::patterns_in(patterns);
         let globs = Self::anchored(patterns)?;
         let mut rules = rule_builder();
         for pattern in patterns {
@@ -70,7 +72,7 @@ impl Patterns {
     /// # Errors
     /// [`Error::Unusable`] for an invalid pattern, or a new one that is negated or can match nothing.
     pub fn for_policy(patterns: &[String], current: &[String]) -> Result<Vec<String>> {
-        for pattern in patterns.iter().filter(|pattern| !current.contains(pattern)) {
+        for pattern in Links::patterns_in(patterns).iter().filter(|pattern| !current.contains(pattern)) {
             if pattern.starts_with('!') {
                 let why = "a policy cannot negate a pattern: use narrower patterns, or `\\!` for a literal `!`";
                 return Err(invalid(pattern, why));
@@ -78,7 +80,8 @@ impl Patterns {
             add_rule(&mut rule_builder(), pattern)?;
         }
         let store = |pattern: &String| if pattern.starts_with('/') { format!(".{pattern}") } else { pattern.clone() };
-        Ok(Self::new(&patterns.iter().map(store).collect::<Vec<_>>())?.texts)
+        let stored: Vec<_> = patterns.iter().map(store).collect();
+        Self::new(&stored).map(|_| stored)
     }
 
     /// Returns whether nothing is ignored.

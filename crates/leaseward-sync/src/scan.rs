@@ -21,7 +21,8 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use fastcdc::v2020::{FastCDC, StreamCDC};
-use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode, check_link};
+use leaseward_state::config::links::Links;
+use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
 use rustix::fs::Stat;
 
 use crate::error::{Error, Result, at};
@@ -90,7 +91,7 @@ struct Place {
 /// [`Error::IllegalTree`] for anything that may not be in a set, [`Error::Changed`] for a file that is being written,
 /// [`Error::TooLarge`] above the limits of a set, [`Error::Io`].
 pub fn scan(directory: &Path) -> Result<Scanned> {
-    scan_all(directory, false, StatCache::default, 0, &|_| true)
+    scan_all(directory, ScanRules::default(), StatCache::default, 0, &|_| true)
 }
 
 /// As [`scan_some`] of everything, and reads only files that are not as they were when [`Scanned::remember`] noted them in `seen`. That file
@@ -99,25 +100,41 @@ pub fn scan(directory: &Path) -> Result<Scanned> {
 /// # Errors
 /// As [`scan`].
 pub fn scan_again(directory: &Path, xattrs: bool, seen: &Path) -> Result<Scanned> {
-    scan_some_again(directory, xattrs, seen, &|_| true)
+    ScanRules::new(xattrs, &[]).scan(directory, Some(seen), &|_| true)
 }
 
-/// As [`scan_again`], without the paths that `is_part` refuses.
-///
-/// # Errors
-/// As [`scan`].
-pub fn scan_some_again(
-    directory: &Path,
+/// What a set's policy says about scanning.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ScanRules {
     xattrs: bool,
-    seen: &Path,
-    is_part: &(dyn Fn(&str) -> bool + Sync),
-) -> Result<Scanned> {
-    std::thread::scope(|scope| {
-        // While the directory is listed: both take as long.
-        let known = scope.spawn(|| StatCache::load(seen));
-        let known = || known.join().unwrap_or_else(|panic| resume_unwind(panic));
-        scan_all(directory, xattrs, known, SCAN_KEPT_BYTES, is_part)
-    })
+    links: Links,
+}
+
+impl ScanRules {
+    /// Returns the rules of a policy with these values of `xattrs` and `ignore`, as stored.
+    #[must_use]
+    pub fn new(xattrs: bool, ignore: &[String]) -> Self {
+        Self { xattrs, links: Links::of(ignore) }
+    }
+
+    /// As [`scan_some`], and with `seen` as [`scan_again`].
+    ///
+    /// # Errors
+    /// As [`scan`].
+    pub fn scan(
+        self,
+        directory: &Path,
+        seen: Option<&Path>,
+        is_part: &(dyn Fn(&str) -> bool + Sync),
+    ) -> Result<Scanned> {
+        let Some(seen) = seen else { return scan_all(directory, self, StatCache::default, 0, is_part) };
+        std::thread::scope(|scope| {
+            // While the directory is listed: both take as long.
+            let known = scope.spawn(|| StatCache::load(seen));
+            let known = || known.join().unwrap_or_else(|panic| resume_unwind(panic));
+            scan_all(directory, self, known, SCAN_KEPT_BYTES, is_part)
+        })
+    }
 }
 
 /// As [`scan`], without the paths that `is_part` refuses; it must take the directories above a path that it takes. With
@@ -126,12 +143,12 @@ pub fn scan_some_again(
 /// # Errors
 /// As [`scan`].
 pub fn scan_some(directory: &Path, xattrs: bool, is_part: &(dyn Fn(&str) -> bool + Sync)) -> Result<Scanned> {
-    scan_all(directory, xattrs, StatCache::default, 0, is_part)
+    ScanRules::new(xattrs, &[]).scan(directory, None, is_part)
 }
 
 fn scan_all(
     directory: &Path,
-    xattrs: bool,
+    ScanRules { xattrs, links }: ScanRules,
     seen: impl FnOnce() -> StatCache,
     keeps: usize,
     is_part: &(dyn Fn(&str) -> bool + Sync),
@@ -153,7 +170,7 @@ fn scan_all(
                 if is_file {
                     unread.push(manifest.entries.len());
                 }
-                match scan_entry(&path, &root, &mut parents, &stat) {
+                match scan_entry(&path, &root, &mut parents, &stat, links) {
                     Err(Error::IllegalTree { path, why }) => {
                         refused.push((path, why));
                         continue;
@@ -175,14 +192,10 @@ fn scan_all(
         }
         manifest.entries.push(ManifestEntry { path, node });
     }
-    if let Some(((path, why), others)) = refused.split_first() {
-        let mut lines = vec![why.to_owned()];
-        lines.extend(others.iter().map(|(path, why)| format!("{}: {why}", path.display())));
-        return Err(Error::illegal(path.clone(), lines.join("; ")));
-    }
+    Error::unless_empty(refused)?;
     let kept = ChunkCache::with_room(keeps);
     cut_files(&root, &mut manifest.entries, &unread, &kept)?;
-    manifest::check(&manifest)?;
+    manifest::check_with(&manifest, links)?;
     let places = places(&manifest);
     let read = unread.into_iter().collect();
     Ok(Scanned { manifest: Arc::new(EncodedManifest::new(manifest)), root, places, looked, read, kept, owners })
@@ -207,7 +220,7 @@ fn ascending(digests: impl Iterator<Item = Digest>) -> std::vec::IntoIter<Digest
     digests.into_iter()
 }
 
-fn scan_entry(path: &str, root: &Dir, parents: &mut Parents<'_>, stat: &Stat) -> Result<ManifestNode> {
+fn scan_entry(path: &str, root: &Dir, parents: &mut Parents<'_>, stat: &Stat, links: Links) -> Result<ManifestNode> {
     let here = || root.path().join(path);
     match kind(stat) {
         Kind::Directory => Ok(ManifestNode::Directory { mode: stat.st_mode & 0o777 }),
@@ -219,16 +232,18 @@ fn scan_entry(path: &str, root: &Dir, parents: &mut Parents<'_>, stat: &Stat) ->
         Kind::Symlink => {
             let (dir, name) = parents.of(path)?;
             let target = link_target(dir, OsStr::new(name))?;
-            check_link(path, &target).map_err(|bad| Error::illegal(here(), bad.why))?;
+            links.check(path, &target).map_err(|bad| Error::illegal(here(), bad.why))?;
             Ok(ManifestNode::Symlink { target })
         }
-        Kind::Special => Err(Error::illegal(here(), "devices, pipes and sockets are not supported")),
+        Kind::Special => {
+            Err(Error::illegal(here(), "devices, pipes and sockets are not supported (skip it with --exclude)"))
+        }
     }
 }
 
 fn permissions(stat: &Stat, here: impl Fn() -> std::path::PathBuf) -> Result<u32> {
     if stat.st_mode & 0o7000 != 0 {
-        return Err(Error::illegal(here(), "setuid, setgid and sticky bits are not allowed"));
+        return Err(Error::illegal(here(), "setuid, setgid and sticky bits are not allowed (skip it with --exclude)"));
     }
     Ok(stat.st_mode & 0o777)
 }
@@ -344,10 +359,20 @@ impl Scanned {
         self.owners.iter().map(|(user, _)| user).collect::<BTreeSet<_>>().len()
     }
 
-    /// Returns each owner other than `root:root` as `USER:GROUP`. Blocks on the directory service.
+    /// Returns the `owner` policy that keeps the owners of the files, unless `policy` does so. `original` is the directory
+    /// whose encrypted copy was scanned, if it was one. Blocks on the directory service.
     #[must_use]
-    pub fn owner_names(&self) -> Vec<String> {
-        self.owners.iter().filter(|ids| **ids != (0, 0)).map(|&(user, group)| owner::name(user, group)).collect()
+    pub fn lost_owners(&self, original: Option<&Path>, policy: Option<&str>) -> Option<String> {
+        let only = self.owners.first().filter(|_| self.owners.len() == 1 && original.is_none()).copied();
+        let ids = |path: &str| {
+            only.or_else(|| {
+                let found = rustix::fs::lstat(original.unwrap_or(self.root.path()).join(path)).ok()?;
+                Some((found.st_uid, found.st_gid))
+            })
+        };
+        let owned = self.manifest.entries.iter().filter(|entry| !matches!(entry.node, ManifestNode::Symlink { .. }));
+        let paths = [""].into_iter().chain(owned.map(|entry| entry.path.as_str()));
+        owner::policy_to_keep(&paths.filter_map(|path| Some((path, ids(path)?))).collect::<Vec<_>>(), policy)
     }
 
     /// Notes what was read, for the next [`scan_again`], if that is enough to be worth it.

@@ -49,7 +49,8 @@ pub(crate) async fn main(arguments: AgentArguments) -> Result<(), Diagnostic> {
     if arguments.hand_over {
         return control::request_hand_over(arguments.control_socket.as_deref()).await;
     }
-    let settings = Settings::read(&arguments.config)?;
+    let read = if arguments.check { Settings::read_strictly } else { Settings::read };
+    let settings = read(&arguments.config)?;
     if arguments.check {
         if settings.expects_certificate() {
             credentials::load(&settings)?;
@@ -270,7 +271,7 @@ async fn reload(mut known: Settings, file: PathBuf) {
     let mut hangups = signal(SignalKind::hangup()).expect("signal handlers can be installed");
     let url = known.leasing.url().ok();
     while hangups.recv().await.is_some() {
-        let new = match Settings::read(&file) {
+        let new = match Settings::read_strictly(&file) {
             Ok(new) => new,
             Err(why) => {
                 error!(file = %file.display(), %why, "cannot reload settings; keeping the current ones");

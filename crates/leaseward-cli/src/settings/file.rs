@@ -3,9 +3,10 @@
 use std::fmt::Display;
 
 use leaseward_http::model::{Problem, toml_file};
-use leaseward_state::Code;
+use leaseward_state::{Code, value};
 use serde::de::DeserializeOwned;
 
+use super::Settings;
 use crate::output::diagnostic::Diagnostic;
 
 /// Adds the file's name to a problem.
@@ -26,4 +27,37 @@ pub(crate) fn locate(text: &str, origin: impl Display, mut error: Diagnostic) ->
         error.what = format!("{origin}: line {line}: {}", error.what);
     }
     error
+}
+
+/// Returns the settings if only `log.level` or entries of `cluster.join` are malformed. An upgrade must not stop an agent
+/// that ran with them.
+pub(super) fn tolerate(text: &str) -> Option<Settings> {
+    let mut all: toml::Table = text.parse().ok()?;
+    let mut take = |section: &str, key: &str| all.get_mut(section)?.as_table_mut()?.remove(key);
+    let (level, join) = (take("log", "level"), take("cluster", "join"));
+    level.as_ref().or(join.as_ref())?;
+    let mut settings = Settings::decode(&toml::to_string(&all).ok()?, "").ok()?;
+    if let Some(level) = level.and_then(|level| crate::value::log_level(level).ok()) {
+        settings.log.level = level;
+    }
+    // A malformed entry stays: with an empty list, a new voter would create a cluster.
+    for entry in join.map_or(Ok(Vec::<String>::new()), toml::Value::try_into).ok()? {
+        if crate::output::password::may_be_in(&entry) {
+            return None;
+        }
+        settings.cluster.join.extend(value::peers(&entry).unwrap_or(vec![entry]));
+    }
+    settings.validate().ok().map(|()| settings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_mistakes_that_the_baseline_accepted_are_tolerated() {
+        let settings = tolerate("log.level = 'verbose'\ncluster.join = ['a', 'b:x']").unwrap();
+        assert_eq!((&*settings.log.level, &*settings.cluster.join.join(" ")), ("info", "a:7421 b:x"));
+        assert_eq!((tolerate(""), tolerate("log.level = 'verbose'\nnode.lsten = 1")), (None, None));
+    }
 }

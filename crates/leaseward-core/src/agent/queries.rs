@@ -18,7 +18,7 @@ use leaseward_sync::format::frame;
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use leaseward_sync::member::MemberConfig;
 use leaseward_sync::patterns::Patterns;
-use leaseward_sync::{Scanned, scan_some};
+use leaseward_sync::{ScanRules, Scanned};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::debug;
@@ -104,8 +104,9 @@ impl QueryHandler {
             );
         }
         let target = self.sets.dirs(&set).target;
+        let rules = ScanRules::new(xattrs, ignore);
         let scanned = Patterns::new(ignore).and_then(|ignore| {
-            scan_some(&target, xattrs, &|path| {
+            rules.scan(&target, None, &|path| {
                 !ignore.ignores(path) && only.is_none_or(|only| only.iter().any(|known| known == path))
             })
         });

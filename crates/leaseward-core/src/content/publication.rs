@@ -8,9 +8,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use leaseward_raft::{BoxedFuture, PublishCheck};
 use leaseward_state::command::PublishSet;
-use leaseward_state::config::Digest;
 use leaseward_state::config::delta::InlineDelta;
+use leaseward_state::config::links::Links;
+use leaseward_state::config::{Digest, Manifest};
 use leaseward_state::state::ConfigSet;
+use leaseward_state::{SetName, State};
 use leaseward_sync::format::delta::Delta;
 use leaseward_sync::publication::check_encrypted;
 use tokio::time::Instant;
@@ -72,6 +74,10 @@ impl QuorumContent {
             None => self.prepare_whole(publish).await?,
         };
         (publish.files, publish.bytes, publish.delta) = (ready.files, ready.bytes, ready.delta);
+        // Otherwise the preparation has checked the links.
+        if allows_any_links(&self.replica.published().borrow().state, None) {
+            self.check_links(&*self.manifest(publish.manifest).await?, Some(&publish.set)).await?;
+        }
         self.check_encryption(publish).await
     }
 
@@ -91,6 +97,12 @@ impl QuorumContent {
         self.prepare(None, publish.manifest).await
     }
 
+    /// Refuses links that leave the tree, unless the set allows them. While the set is unknown, any set counts.
+    pub(super) async fn check_links(&self, tree: &Manifest, set: Option<&SetName>) -> Result<()> {
+        let Err(refusal) = leaseward_sync::format::manifest::check_links(tree) else { return Ok(()) };
+        if allows_any_links(&self.replica.read().await?.state, set) { Ok(()) } else { Err(super::failed(refusal)) }
+    }
+
     async fn check_encryption(&self, publish: &PublishSet) -> Result<()> {
         let Some(set) = self.set_of(publish).filter(|set| set.spec.key.is_some()) else { return Ok(()) };
         let version = self.manifest(publish.manifest).await?;
@@ -101,6 +113,10 @@ impl QuorumContent {
     fn set_of(&self, publish: &PublishSet) -> Option<ConfigSet> {
         self.replica.published().borrow().state.set(&publish.set).cloned()
     }
+}
+
+fn allows_any_links(state: &State, only: Option<&SetName>) -> bool {
+    state.sets().any(|(name, set)| only.is_none_or(|only| only == name) && Links::of(&set.spec.ignore) == Links::Any)
 }
 
 /// Returns whether a delta was made for the version of this set that it names.

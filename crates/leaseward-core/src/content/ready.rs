@@ -62,7 +62,7 @@ impl QuorumContent {
             _ => None,
         };
         let next = self.manifest_beside(manifest, beside.as_ref()).await?;
-        leaseward_sync::format::manifest::check_links(&next).map_err(super::failed)?;
+        self.check_links(&next, None).await?;
         let (files, bytes) = next.totals();
         let change = match base {
             Some(base) if self.can_be_built_upon(base).await => self.change(base, &next).await?,

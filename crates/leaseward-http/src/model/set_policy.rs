@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use leaseward_state::ServerName;
 use leaseward_state::config::hook::HookAction;
+use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::{DrainRule, DriftRule, Layout, RolloutRule, SetHook, SetSpec};
 use leaseward_state::server::SignalName;
 use serde::{Deserialize, Serialize};
@@ -14,9 +15,10 @@ use utoipa::ToSchema;
 use super::added_keys::with_added_keys;
 use super::{Duration, Problem, Time};
 
+with_added_keys! {
 /// A config set's policy: how versions are distributed and applied.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "SetPolicyKeys", into = "SetPolicyKeys")]
 pub struct SetPolicy {
     /// The labels that a machine must all have to be a member. Empty: every machine.
     pub members: BTreeMap<String, String>,
@@ -58,11 +60,50 @@ pub struct SetPolicy {
     /// The rollout strategy for new versions.
     pub rollout: RolloutFile,
     /// Maximum size of one version, in bytes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(deserialize_with = "super::number::optional_size")]
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "super::number::optional_size")]
     pub quota: Option<u64>,
     /// Number of versions to retain.
     pub keep_versions: u32,
+}
+
+#[serde(deny_unknown_fields, default)]
+struct SetPolicyKeys adds LinkKeys {
+    /// Where symbolic links may lead. Default: `inside`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    links: Option<LinksWord>,
+}
+}
+
+/// Where a set's symbolic links may lead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum LinksWord {
+    /// Links are relative, and stay in the set.
+    Inside,
+    /// Links may be absolute, and may leave the set.
+    Any,
+}
+
+impl Default for SetPolicyKeys {
+    fn default() -> Self {
+        SetPolicy::default().into()
+    }
+}
+
+impl From<SetPolicyKeys> for SetPolicy {
+    fn from(keys: SetPolicyKeys) -> Self {
+        let (mut policy, LinkKeys { links }) = keys.split();
+        policy.ignore = Links::patterns_in(&policy.ignore);
+        policy.ignore.extend((links == Some(LinksWord::Any)).then(|| Links::STORED_ANY.to_owned()));
+        policy
+    }
+}
+
+impl From<SetPolicy> for SetPolicyKeys {
+    fn from(policy: SetPolicy) -> Self {
+        let links = (Links::of(&policy.ignore) == Links::Any).then_some(LinksWord::Any);
+        Self::join(SetPolicy { ignore: Links::patterns_in(&policy.ignore), ..policy }, LinkKeys { links })
+    }
 }
 
 with_added_keys! {

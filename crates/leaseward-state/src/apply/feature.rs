@@ -5,9 +5,10 @@ use std::sync::Arc;
 use super::Outcome;
 use crate::access::Role;
 use crate::command::{Command, Reply};
+use crate::config::links::Links;
 use crate::config::spec::SetHook;
 use crate::event::Event;
-use crate::feature::{HOOK_SUCCESS_CODES, PRINCIPALS, SERVER_OPTIONS, TIMERS_AND_SERVICES};
+use crate::feature::{ANY_LINKS, HOOK_SUCCESS_CODES, PRINCIPALS, SERVER_OPTIONS, TIMERS_AND_SERVICES};
 use crate::policy::VOTERS_MIN_DEFAULT;
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
@@ -36,6 +37,7 @@ impl Command {
             Self::PutServer { spec, .. } if spec.hooks.values().any(|hook| hook.success_codes().is_some()) => {
                 HOOK_SUCCESS_CODES
             }
+            Self::PutSet { spec, .. } if Links::of(&spec.ignore) == Links::Any => ANY_LINKS,
             Self::PutSet { spec, .. } if spec.check.iter().chain(&spec.reload).any(SetHook::has_options) => {
                 SERVER_OPTIONS
             }

@@ -24,6 +24,7 @@
 use std::collections::BTreeMap;
 use std::io::Write as _;
 
+use leaseward_state::config::links::Links;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
 use leaseward_state::limits::{FILES_MAX, SET_BYTES_MAX};
 
@@ -235,7 +236,8 @@ pub(crate) fn decode_beside(bytes: &[u8], mut known: BaseCursor<'_>) -> Result<(
     if end != format!("end {} {crc:08x}", manifest.entries.len()).as_bytes() {
         return Err(whole("entry count or checksum mismatch in the last line"));
     }
-    check(&manifest)?;
+    // Voters and members apply the set's rule for links.
+    check_with(&manifest, Links::Any)?;
     // One tree, one spelling. Of attributes neither the order nor a double is seen where they are read.
     if manifest.xattrs.is_some() && encode(&manifest) != bytes {
         return Err(whole("the encoding is not canonical"));
@@ -335,16 +337,24 @@ const LINKS_FOLLOWED_MAX: usize = 40;
 /// together not. Asked of what is published; members take what was published before this was asked.
 ///
 /// # Errors
-/// [`Error::IllegalTree`] with the first one that does.
+/// [`Error::IllegalTree`] with every one that does.
 pub fn check_links(manifest: &Manifest) -> Result<()> {
     let links = manifest.entries.iter().filter_map(|entry| match &entry.node {
         ManifestNode::Symlink { target } => Some((entry.path.as_str(), target.as_str())),
         _ => None,
     });
     let links: BTreeMap<&str, &str> = links.collect();
-    links.iter().try_for_each(|(path, target)| {
-        follow(&links, path, target).map_err(|why| Error::illegal(path, format!("the link to `{target}` {why}")))
-    })
+    let refused = links.iter().filter_map(|(path, target)| {
+        let why = match Links::Inside.check(path, target) {
+            Err(bad) => bad.why.to_owned(),
+            Ok(()) => format!(
+                "the link to `{target}` {} (the policy links=any allows that)",
+                follow(&links, path, target).err()?
+            ),
+        };
+        Some((path.into(), why))
+    });
+    Error::unless_empty(refused.collect())
 }
 
 /// Goes where a link leads, as far as that is in the tree.
@@ -378,9 +388,13 @@ fn follow(links: &BTreeMap<&str, &str>, path: &str, target: &str) -> Result<(), 
 /// # Errors
 /// [`Error::IllegalTree`] for an illegal path, mode, depth or chunk list; [`Error::TooLarge`] above the limits.
 pub fn check(manifest: &Manifest) -> Result<()> {
+    check_with(manifest, Links::Inside)
+}
+
+pub(crate) fn check_with(manifest: &Manifest, links: Links) -> Result<()> {
     let bounded = |what, size, limit| if size > limit { Err(Error::TooLarge { what, size, limit }) } else { Ok(()) };
     bounded("paths in a set", manifest.entries.len() as u64, ENTRIES_MAX as u64)?;
-    manifest.check()?;
+    manifest.check_with(links)?;
     let (files, bytes) = manifest.totals();
     bounded("files in a set", files, FILES_MAX)?;
     bounded("bytes in a set", bytes, SET_BYTES_MAX)?;

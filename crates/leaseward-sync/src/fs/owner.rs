@@ -99,8 +99,30 @@ fn parse(text: &str) -> Result<Vec<(Option<Patterns>, &str)>> {
     Ok(parts)
 }
 
+/// Returns a policy that gives these ascending paths their user and group IDs, unless `policy` does so.
+pub(crate) fn policy_to_keep(paths: &[(&str, (u32, u32))], policy: Option<&str>) -> Option<String> {
+    // Names that only the members know are the operator's choice.
+    let owners = policy.map_or(Ok(Owners::default()), Owners::find).ok()?;
+    if paths.iter().all(|(path, ids)| owners.of(path).map_or((0, 0), |owner| (owner.user, owner.group)) == *ids) {
+        return None;
+    }
+    let rule = |&(path, (user, group)): &(&str, (u32, u32))| {
+        if path.is_empty() {
+            return Some(name(user, group));
+        }
+        let above = path.rsplit_once('/').map_or("", |(above, _)| above);
+        let above = paths.binary_search_by_key(&above, |(path, _)| *path).ok()?;
+        // The result is pasted into a shell, and has no way to quote a comma.
+        let plain =
+            |byte: u8| if byte.is_ascii_alphanumeric() || b"/._-+".contains(&byte) { byte as char } else { '?' };
+        (paths[above].1 != (user, group))
+            .then(|| format!("{}={}", path.bytes().map(plain).collect::<String>(), name(user, group)))
+    };
+    Some(paths.iter().filter_map(rule).collect::<Vec<_>>().join(", "))
+}
+
 /// Formats IDs as `USER:GROUP`, by name where this machine has one.
-pub(crate) fn name(user: u32, group: u32) -> String {
+fn name(user: u32, group: u32) -> String {
     let user = User::from_uid(user.into()).ok().flatten().map_or_else(|| user.to_string(), |found| found.name);
     let group = Group::from_gid(group.into()).ok().flatten().map_or_else(|| group.to_string(), |found| found.name);
     format!("{user}:{group}")

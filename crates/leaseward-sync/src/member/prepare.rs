@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 
+use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, ManifestNode, SetStep};
 use leaseward_state::name::SetName;
@@ -87,6 +88,12 @@ impl Member {
         let here = LocalBlobs(Arc::clone(&fetch.source));
         if !render::is_needed(&self.spec) {
             let (manifest, is_all_here) = fetch.version(want).await?;
+            let links = Links::of(&self.spec.ignore);
+            for entry in &manifest.entries {
+                if let ManifestNode::Symlink { target } = &entry.node {
+                    links.check(&entry.path, target).map_err(Error::from)?;
+                }
+            }
             let wanted = Live { version: want.number, manifest: want.manifest };
             let (made, relies_on_here) = (Arc::default(), fetch.relies_on_here);
             return Ok(PreparedVersion { wanted, manifest, made, here, is_all_here, relies_on_here });
@@ -116,7 +123,6 @@ impl Member {
         let (disk, tree, held) = (Arc::clone(&fetch.disk), rendered.manifest, Arc::clone(&made));
         let cache = Arc::clone(&fetch.cache);
         let (manifest, needs) = blocking(move || {
-            crate::format::manifest::check(&tree)?;
             let tree = Arc::new(EncodedManifest::new(tree));
             let is_held = |digest: Digest| held.contains_key(&digest);
             let mut disk = disk.lock().unwrap_or_else(PoisonError::into_inner);

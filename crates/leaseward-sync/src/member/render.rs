@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
 
@@ -195,7 +196,7 @@ pub(crate) fn render(
     }
     done.manifest.xattrs = xattrs;
     done.manifest.entries = tree.into_iter().map(|(path, node)| ManifestEntry { path, node }).collect();
-    crate::format::manifest::check(&done.manifest)?;
+    crate::format::manifest::check_with(&done.manifest, Links::of(&spec.ignore))?;
     Ok(done)
 }
 

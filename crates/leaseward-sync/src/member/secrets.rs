@@ -9,6 +9,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
+use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::{Layout, SetSpec};
 
 use super::inside;
@@ -45,7 +46,7 @@ pub(super) fn note(dirs: &SetDirs) -> Result<()> {
 /// Forgets it, if a directory that is as a live version of this set should be has nothing else: single files stand among others, and what
 /// is ignored stays. A note that stays only keeps files from being adopted.
 pub(super) fn forget_if_plain(state_dir: &Path, spec: &SetSpec) {
-    if spec.key.is_none() && spec.layout == Layout::Tree && spec.ignore.is_empty() {
+    if spec.key.is_none() && spec.layout == Layout::Tree && Links::patterns_in(&spec.ignore).is_empty() {
         std::fs::remove_file(state_dir.join(NAME)).ok();
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_state::config::links::Links;
 use leaseward_state::config::{Chunk, Manifest, ManifestEntry, ManifestNode, check_path};
 use leaseward_state::{Code, SetName};
 
@@ -128,7 +129,8 @@ impl<'a> TreeEdit<'a> {
         }
         let entries = self.files.into_iter().map(|(path, node)| ManifestEntry { path, node }).collect();
         let tree = Manifest { entries, xattrs };
-        manifest::check(&tree)?;
+        // The voter that commits it applies the set's rule for links.
+        manifest::check_with(&tree, Links::Any)?;
         Ok((manifest::encode(&tree), self.blobs))
     }
 }

@@ -13,9 +13,10 @@ use std::path::{Path, PathBuf};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_http::model::{FileEntry, FileKind, ManifestListing};
 use leaseward_state::Code;
+use leaseward_state::config::links::Links;
 use leaseward_state::config::{BadPath, Manifest, ManifestEntry, ManifestNode, Xattrs};
 use leaseward_sync::patterns::{Excludes, Patterns};
-use leaseward_sync::{digest_of, scan_some, write_xattrs};
+use leaseward_sync::{ScanRules, digest_of, write_xattrs};
 use serde_json::json;
 
 use super::archive;
@@ -81,7 +82,7 @@ fn is_legal(listing: &ManifestListing) -> Result<(), Diagnostic> {
     let bad = |bad: BadPath| {
         Diagnostic::new(Code::UnusableEntry, bad.to_string()).hint("--addr host:port      try another node")
     };
-    tree.check().map_err(bad)
+    tree.check_with(Links::Any).map_err(bad)
 }
 
 /// Writes a version into a directory that is empty or not there.
@@ -238,9 +239,10 @@ pub(super) async fn verify(
     listing.entries.retain(|entry| !ignored.ignores(&entry.path));
     let excludes = Excludes::of_directory(dir, exclude).map_err(refused)?;
     listing.entries.retain(|entry| !excludes.matches(&entry.path, entry.kind == FileKind::Directory));
-    let root = place.clone();
+    let (root, rules, ignore) =
+        (place.clone(), ScanRules::new(xattrs, &policy.ignore), Links::patterns_in(&policy.ignore));
     let is_part = move |path: &str| !ignored.ignores(path) && excludes.keeps(&root, path);
-    let scanned = tokio::task::spawn_blocking(move || scan_some(&place, xattrs, &is_part))
+    let scanned = tokio::task::spawn_blocking(move || rules.scan(&place, None, &is_part))
         .await
         .map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?
         .map_err(refused)?;
@@ -278,8 +280,8 @@ pub(super) async fn verify(
         }
     }
     match differences.len() {
-        0 if !policy.ignore.is_empty() => {
-            note!("✓ {} matches {set} v{version}; not compared: {}", dir.display(), policy.ignore.join(", "));
+        0 if !ignore.is_empty() => {
+            note!("✓ {} matches {set} v{version}; not compared: {}", dir.display(), ignore.join(", "));
         }
         0 => note!("✓ {} matches {set} v{version}", dir.display()),
         count => note!("✖ {} differs from {set} v{version} in {count} paths", dir.display()),

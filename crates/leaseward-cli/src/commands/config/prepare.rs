@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use leaseward_http::model::{ConfigSet, ConfigVersion, FileKind};
 use leaseward_state::Code;
 use leaseward_state::config::{Manifest, ManifestNode};
+use leaseward_sync::ScanRules;
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::encrypt::{TreeEncryptor, refuse_sealed};
 
@@ -26,6 +27,8 @@ pub(super) struct Options {
     pub(super) key: Option<PathBuf>,
     pub(super) exclude: Vec<String>,
     pub(super) if_changed: bool,
+    /// The directory is an unpacked archive, whose owners were reported when it was read.
+    pub(super) is_unpacked: bool,
 }
 
 /// What is left to do for a directory.
@@ -49,11 +52,12 @@ pub(super) async fn prepared(
     let key = key_of(options.key.clone())?;
     let (tree, sealed, policy) = match &key {
         None => {
-            // Few sets keep attributes, so reading need not wait for the answer.
-            let (policy, tree) = tokio::join!(asked, Tree::of(from, false, excludes.clone()));
+            // Few sets have other rules, so reading need not wait for the answer.
+            let (policy, tree) = tokio::join!(asked, Tree::of(from, ScanRules::default(), excludes.clone()));
             let policy = policy?;
             fits(set, &policy, None)?;
-            let tree = if policy.xattrs { Tree::of(from, true, excludes).await? } else { tree? };
+            let rules = ScanRules::new(policy.xattrs, &policy.ignore);
+            let tree = if rules != ScanRules::default() { Tree::of(from, rules, excludes).await? } else { tree? };
             (tree, None, policy)
         }
         Some(key) => {
@@ -62,7 +66,11 @@ pub(super) async fn prepared(
             fits(set, &policy, Some(key))?;
             let to = temp.path().join("tree");
             TreeEncryptor::new(key, policy.xattrs, policy.overlays).excluding(excludes).directory(from, &to, "")?;
-            (Tree::of(&to, policy.xattrs, Excludes::default()).await?, Some(temp), policy)
+            (
+                Tree::of(&to, ScanRules::new(policy.xattrs, &policy.ignore), Excludes::default()).await?,
+                Some(temp),
+                policy,
+            )
         }
     };
     let prepared = PreparedPublish::of(&session.api, set, tree).await?;
@@ -86,6 +94,9 @@ pub(super) async fn prepared(
         say_if_laid_open(session, set, from, prepared.tree()).await?;
     }
     note!("{set}: {}", prepared.summary());
+    if !options.is_unpacked {
+        prepared.warn_about_owners(sealed.as_ref().map(|_| from), policy.owner.as_deref());
+    }
     let ignore = Patterns::new(&policy.ignore).unwrap_or_default();
     checks::warn_about_paths(set, files(prepared.tree()), &ignore);
     if files(prepared.tree()).next().is_none() {

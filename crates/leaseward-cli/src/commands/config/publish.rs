@@ -22,7 +22,7 @@ use crate::unfinished::TempPath;
 pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> Result<(), Diagnostic> {
     let PublishArguments { set, from, tar, from_member, also, exclude, if_changed, key, message, if_version } =
         arguments;
-    let options = Options { key, exclude, if_changed };
+    let options = Options { key, exclude, if_changed, is_unpacked: tar.is_some() };
     match (from, tar, from_member) {
         (Some(from), _, _) if !also.is_empty() => {
             multi_publish::publish(session, Part { set, from, if_version }, &also, &options, message).await

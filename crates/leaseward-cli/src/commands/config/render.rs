@@ -61,7 +61,7 @@ pub(super) async fn run(
         }
         Input::Directory { from, exclude } => {
             let excludes = Excludes::of_directory(&from, &exclude).map_err(refused)?;
-            let scanned = Tree::of(&from, false, excludes).await?.scanned;
+            let scanned = Tree::of(&from, leaseward_sync::ScanRules::new(false, &spec.ignore), excludes).await?.scanned;
             (scanned.manifest().clone(), Some(scanned))
         }
     };

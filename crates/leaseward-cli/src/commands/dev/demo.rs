@@ -115,7 +115,8 @@ async fn publish(api: &Api, source: &Path, greeting: &str) -> Result<u64, Diagno
     let failed = |error: std::io::Error| Diagnostic::new(Code::Io, error.to_string());
     fs::create_dir_all(source).map_err(failed)?;
     fs::write(source.join("greeting.txt"), format!("{greeting}\n")).map_err(failed)?;
-    let mut prepared = PreparedPublish::of(api, "demo", Tree::of(source, false, Default::default()).await?).await?;
+    let mut prepared =
+        PreparedPublish::of(api, "demo", Tree::of(source, Default::default(), Default::default()).await?).await?;
     prepared.send(api).await?;
     Ok(prepared.commit(api, None, "dev".into(), greeting.to_owned()).await?.version)
 }

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use leaseward_state::config::Manifest;
+use leaseward_state::config::links::Links;
 use leaseward_state::config::spec::Layout;
 use rustix::fs::Stat;
 
@@ -60,7 +61,7 @@ impl IgnoreRecord {
 
     /// Returns what is to be remembered once this is wanted. Of a set that ignores nothing, nothing.
     fn after(&self, want: &WantedSet) -> Self {
-        let (life, patterns) = (format!("{} {}", want.restores, want.attempt), want.spec.ignore.clone());
+        let (life, patterns) = (format!("{} {}", want.restores, want.attempt), Links::patterns_in(&want.spec.ignore));
         let lost = self.patterns.iter().filter(|_| life != self.life);
         let forgotten = self.forgotten.iter().chain(lost).filter(|it| !patterns.contains(it)).cloned().collect();
         Self { life: if patterns.is_empty() { String::new() } else { life }, patterns, forgotten }

@@ -25,7 +25,7 @@ use crate::member::inotify::Watch;
 use crate::member::render;
 use crate::member::{WantedSet, WantedVersion};
 use crate::patterns::Patterns;
-use crate::scan::scan_some;
+use crate::scan::ScanRules;
 
 impl SetTask {
     /// Lets others go first, unless something else is wanted meanwhile.
@@ -162,7 +162,8 @@ impl SetTask {
         let (target, spec) = (self.dirs.target.clone(), Arc::clone(&want.spec));
         let why = blocking(move || {
             let ignore = Patterns::new(&spec.ignore)?;
-            let found = scan_some(&target, spec.xattrs, &|path| changed.contains(path))?;
+            let found =
+                ScanRules::new(spec.xattrs, &spec.ignore).scan(&target, None, &|path| changed.contains(path))?;
             let stay = ignore.other_files(&tree).filter(|(path, _)| !changed.contains(*path));
             let sizes = stay.chain(ignore.other_files(found.spelled())).map(|(_, size)| size);
             // What stands in for programs' files stays in the version.
