@@ -227,7 +227,9 @@ impl Error {
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
-            Self::Io { source, .. } if source.get_ref().is_some_and(|inner| inner.is::<BindConflict>()) => {
+            Self::Io { source, .. }
+                if source.get_ref().is_some_and(<dyn std::error::Error + Send + Sync>::is::<BindConflict>) =>
+            {
                 Code::ForeignTarget.as_str()
             }
             Self::Io { .. } => Code::Io.as_str(),

@@ -23,11 +23,13 @@ pub struct Patterns {
     /// The patterns as gitignore rules.
     rules: Option<Gitignore>,
     texts: Vec<String>,
+    /// The rule that is stored with the patterns.
+    pub(crate) links: Links,
 }
 
 impl PartialEq for Patterns {
     fn eq(&self, other: &Self) -> bool {
-        self.texts == other.texts && self.rules.is_some() == other.rules.is_some()
+        self.texts == other.texts && self.links == other.links && self.rules.is_some() == other.rules.is_some()
     }
 }
 
@@ -39,7 +41,7 @@ impl Patterns {
     /// # Errors
     /// [`Error::Unusable`] for what is no pattern.
     pub fn new(patterns: &[String]) -> Result<Self> {
-        let patterns = &Links::patterns_in(patterns);
+        let (links, patterns) = (Links::of(patterns), &Links::patterns_in(patterns));
         let globs = Self::anchored(patterns)?;
         let mut rules = rule_builder();
         for pattern in patterns {
@@ -49,6 +51,7 @@ impl Patterns {
         }
         Ok(Self {
             rules: Some(rules.build().map_err(|error| Error::unusable("`ignore`", error.to_string()))?),
+            links,
             ..globs
         })
     }
@@ -63,7 +66,7 @@ impl Patterns {
             );
         }
         let set = builder.build().map_err(|error| Error::unusable("`ignore`", error.to_string()))?;
-        Ok(Self { set, rules: None, texts: patterns.to_vec() })
+        Ok(Self { set, rules: None, texts: patterns.to_vec(), links: Links::Inside })
     }
 
     /// Checks the `ignore` list that replaces `current`, and returns the form to store. `/a` becomes `./a`, because the

@@ -15,6 +15,7 @@ use leaseward_raft::net::frame;
 use leaseward_raft::net::wire::{Hello, Purpose, RpcRequest, RpcResponse, Welcome};
 use leaseward_raft::storage::snapshot::Snapshots;
 use leaseward_raft::stored::Entry;
+use leaseward_state::config::links::Links;
 use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_sync::EncodedManifest;
@@ -119,7 +120,7 @@ fn in_a_file(bytes: &[u8], look: impl FnOnce(&Path, &Path) -> bool) -> bool {
 
 fn manifests(bytes: &[u8]) -> bool {
     let Ok(tree) = manifest::decode(bytes) else { return false };
-    assert!(manifest::check(&tree).is_ok(), "what is read may be in a set");
+    assert!(manifest::check_with(&tree, Links::Any).is_ok(), "what is read may be in a set");
     assert_eq!(manifest::encode(&tree), bytes, "two texts of one tree");
     true
 }

@@ -206,7 +206,7 @@ pub(crate) fn endpoints(addresses: &[String]) -> Result<Vec<String>, Diagnostic>
         match value::address(authority, value::API_PORT) {
             _ if bare.starts_with("unix:") => all.push(bare.to_owned()),
             Ok(full) if full != authority && authority == bare && !text.contains("://") => {
-                all.extend([full, bare.to_owned()])
+                all.extend([full, bare.to_owned()]);
             }
             Ok(_) => all.push(bare.to_owned()),
             Err(_) => invalid = value::address(text, value::API_PORT).err(),

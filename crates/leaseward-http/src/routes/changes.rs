@@ -9,6 +9,7 @@ use axum::Json;
 use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::response::Response;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use leaseward_state::config::links::Links;
 use leaseward_state::config::{Chunk, Manifest, ManifestEntry, ManifestNode};
 use leaseward_state::{Code, SetName};
 use leaseward_sync::digest_of;
@@ -85,6 +86,10 @@ async fn change(
         {
             let detail = format!("the `blob` of {path} has {} bytes, not {}", bytes.len(), blob.size);
             return Err(problem::of(Code::Invalid, detail).into());
+        }
+        if let Some(target) = &change.target {
+            let links = state.set(&set).map_or(Links::Inside, |set| Links::of(&set.spec.ignore));
+            links.check(path, target).map_err(|bad| problem::of(Code::UnusableEntry, bad.to_string()))?;
         }
         apply(&mut edit, change)?;
     }

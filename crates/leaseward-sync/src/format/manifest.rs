@@ -391,7 +391,11 @@ pub fn check(manifest: &Manifest) -> Result<()> {
     check_with(manifest, Links::Inside)
 }
 
-pub(crate) fn check_with(manifest: &Manifest, links: Links) -> Result<()> {
+/// As [`check`], with this rule for links. [`decode`] accepts [`Links::Any`].
+///
+/// # Errors
+/// As [`check`].
+pub fn check_with(manifest: &Manifest, links: Links) -> Result<()> {
     let bounded = |what, size, limit| if size > limit { Err(Error::TooLarge { what, size, limit }) } else { Ok(()) };
     bounded("paths in a set", manifest.entries.len() as u64, ENTRIES_MAX as u64)?;
     manifest.check_with(links)?;

@@ -107,8 +107,7 @@ fn hostile_lines_are_refused_although_the_checksum_is_right() {
         format!("f 644 5 {digest} = a\\0"),
         format!("f 644 5 {digest} = a\\00"),
         format!("f 644 5 {digest} = a\\é"),
-        "l a\t../out".to_owned(),
-        "l a\t/etc".to_owned(),
+        "l a\t".to_owned(),
         "l a".to_owned(),
         "d 755 ..".to_owned(),
         "d 999 a".to_owned(),
@@ -117,6 +116,12 @@ fn hostile_lines_are_refused_although_the_checksum_is_right() {
     ];
     for line in &bad {
         assert!(decode(&sealed(&[line])).is_err(), "{line} was accepted");
+    }
+    for line in ["l a\t../out", "l a\t/etc"] {
+        // Only a set's policy can allow these, and never a path below them.
+        let tree = decode(&sealed(&[line])).unwrap();
+        assert!(check(&tree).is_err() && check_links(&tree).is_err(), "{line}");
+        assert!(decode(&sealed(&[line, "d 755 a/b"])).is_err(), "{line}");
     }
     assert!(decode(&sealed(&[&good, &good])).is_err(), "a duplicate was accepted");
     assert!(decode(&sealed(&["d 755 b", "d 755 a"])).is_err(), "descending paths were accepted");

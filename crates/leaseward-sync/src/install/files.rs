@@ -34,7 +34,7 @@ use self::plan::{StoredBytes, as_it_was_put, refuse_mounts};
 use self::play::JournalRunner;
 use crate::error::{Error, Result, at};
 use crate::format::frame;
-use crate::format::manifest::{check, encode};
+use crate::format::manifest::{check_with, encode};
 use crate::format::tables::DigestMap;
 use crate::fs::binds::{self, Bind};
 use crate::fs::dir::{Dir, Parents, is_shut};
@@ -307,7 +307,7 @@ impl InPlace {
     /// # Errors
     /// [`Error::NotEnoughSpace`], [`Error::TargetNotOurs`], [`Error::OtherFileSystem`], [`Error::IllegalTree`], [`Error::Io`].
     pub fn needs(&self, manifest: &Manifest) -> Result<crate::Needs> {
-        check(manifest)?;
+        check_with(manifest, self.ignore.links)?;
         if manifest.entry(STAGE).is_some() {
             return Err(Error::illegal(self.target.join(STAGE), "the name is reserved for the staging directory"));
         }

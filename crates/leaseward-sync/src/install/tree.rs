@@ -46,7 +46,7 @@ use self::record::ExpectedTree;
 use self::slot::{Phase, Slots, State, TreeId, root_id};
 use self::step::{Step, Steps};
 use crate::error::{Error, Result, Space, at};
-use crate::format::manifest::{check, encode};
+use crate::format::manifest::{check_with, encode};
 use crate::fs::dir::{CHANGEABLE, Dir};
 use crate::fs::owner::Owners;
 use crate::fs::place::{TargetLocation, identity};
@@ -302,7 +302,7 @@ impl Applier {
         manifest: &Manifest,
         source: &mut dyn FnMut(Digest) -> Result<Vec<u8>>,
     ) -> Result<Applied> {
-        check(manifest)?;
+        check_with(manifest, self.ignore.links)?;
         let digest = digest_of(&encode(manifest));
         let wanted = Live { version, manifest: digest };
         if self.live() == Some(wanted) && self.target_is_ours()? {
@@ -346,7 +346,7 @@ impl Applier {
         manifest: &Manifest,
         source: &mut dyn FnMut(Digest) -> Result<Vec<u8>>,
     ) -> Result<()> {
-        check(manifest)?;
+        check_with(manifest, self.ignore.links)?;
         let manifest = Arc::new(EncodedManifest::new(manifest.clone()));
         let wanted = Live { version, manifest: manifest.name() };
         self.stage_known(wanted, &manifest, &mut |digest| source(digest).map(ChunkBytes::Claimed))

@@ -51,7 +51,10 @@ pub(super) async fn pull(
 ) -> Result<(), Diagnostic> {
     let (version, key) = (newest(session, set, version).await?, key_of(key)?);
     let listing = listing(session, set, version).await?;
-    is_legal(&listing)?;
+    if let Err(refusal) = is_legal(&listing, Links::Inside) {
+        let policy = policy(session, set).await.map_err(|_| refusal)?;
+        is_legal(&listing, Links::of(&policy.ignore))?;
+    }
     let contents = Contents::of(session, (set, version), &listing, key.as_ref());
     match (to, tar) {
         (Some(to), _) => {
@@ -70,7 +73,7 @@ pub(super) async fn pull(
 }
 
 /// Refuses what no member would write either: paths that lead elsewhere, also by way of a link, and modes that give away more.
-fn is_legal(listing: &ManifestListing) -> Result<(), Diagnostic> {
+fn is_legal(listing: &ManifestListing, links: Links) -> Result<(), Diagnostic> {
     let node = |entry: &FileEntry| match entry.kind {
         FileKind::Directory => ManifestNode::Directory { mode: mode(entry) },
         FileKind::Symlink => ManifestNode::Symlink { target: entry.target.clone().unwrap_or_default() },
@@ -82,7 +85,7 @@ fn is_legal(listing: &ManifestListing) -> Result<(), Diagnostic> {
     let bad = |bad: BadPath| {
         Diagnostic::new(Code::UnusableEntry, bad.to_string()).hint("--addr host:port      try another node")
     };
-    tree.check_with(Links::Any).map_err(bad)
+    tree.check_with(links).map_err(bad)
 }
 
 /// Writes a version into a directory that is empty or not there.

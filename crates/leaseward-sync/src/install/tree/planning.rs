@@ -14,7 +14,7 @@ use super::preserve::is_as_put;
 use super::slot::{TreeId, root_id};
 use super::{Applier, Names, Needs, drift};
 use crate::error::{Error, Result};
-use crate::format::manifest::check;
+use crate::format::manifest::check_with;
 use crate::format::tables::DigestSet;
 use crate::fs::dir::{Dir, Kind, Parents, is_shut, kind};
 use crate::fs::mounts;
@@ -39,7 +39,7 @@ impl Applier {
     /// [`Error::NotEnoughSpace`], [`Error::TargetNotOurs`], [`Error::IllegalTree`], [`Error::TooLarge`],
     /// [`Error::Io`].
     pub fn needs(&self, manifest: &Manifest) -> Result<Needs> {
-        check(manifest)?;
+        check_with(manifest, self.ignore.links)?;
         Ok(self.prepare(manifest, &|_| false)?.0.needs())
     }
 
