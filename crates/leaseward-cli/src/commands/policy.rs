@@ -81,7 +81,7 @@ pub(crate) async fn maintenance(session: &Session, command: MaintenanceCommand) 
                 .until
                 .map_or_else(|| "until `leaseward maintenance off`".to_owned(), |until| format!("until {until}"));
             note!("✓ maintenance mode is on: no automatic moves or restarts {end}");
-            note!("warning: servers still stop if their machine cannot renew its session with the cluster");
+            note!("warning: servers still stop if their machine loses the quorum or the leasing database");
         }
     }
     Ok(())
