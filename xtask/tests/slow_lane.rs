@@ -48,7 +48,10 @@ fn a_failure_does_not_end_the_slow_lane_and_what_was_left_out_is_said() {
     assert_eq!(output.status.code(), Some(1), "{said}");
     let (_, summary) = said.rsplit_once("== seed ").expect("a summary");
     let begins = |word: &str| summary.lines().filter(|line| line.starts_with(word)).collect::<Vec<_>>();
-    assert!(matches!(begins("FAILED")[..], [one] if one.contains("overlap")), "{summary}");
+    assert!(
+        matches!(begins("FAILED")[..], [raft, postgres] if raft.contains("overlap") && postgres.contains("postgres")),
+        "{summary}"
+    );
     let [peer, crash, cut, fuzz] = begins("LEFT OUT")[..] else { panic!("{summary}") };
     assert!(peer.ends_with("peer: etcd 3.5.16 never had two holders"), "{peer}");
     assert!(crash.ends_with("crash: needs root"), "{crash}");

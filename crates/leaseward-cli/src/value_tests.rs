@@ -82,6 +82,7 @@ fn addresses_agree() {
         assert_eq!(settings.map(|all| all.cluster.join.concat()), at("7421"), "{text}");
         assert_eq!(endpoints(&[text.into()]).ok().map(|all| all[0].clone()), at("7420"), "{text}");
     }
+    assert!(["https://a", " https://a", "HTTPS://a"].into_iter().all(crate::api::target::is_https));
     let proxies = ["a", "https://b", "http://c/api/", "unix:/d"].map(String::from);
     assert_eq!(endpoints(&proxies).unwrap(), ["a:7420", "a", "b", "c/api", "unix:/d"]);
     assert_eq!(setting("node.listen", "localhost").unwrap().node.listen.to_string(), "127.0.0.1:7420");

@@ -116,7 +116,7 @@ impl Target {
         };
         let is_listed = chosen.is_some();
         let mut context = chosen.unwrap_or_else(local);
-        let is_socket = |address: &String| address.starts_with("unix:");
+        let is_socket = |address: &String| address.trim().starts_with("unix:");
         if context.api.iter().all(is_socket) {
             // The socket is the way back in after a token is lost.
             context.token_file.take_if(|file| !file.exists());
@@ -130,7 +130,7 @@ impl Target {
         }
         let ca = global.ca_file.clone().or(context.ca_file);
         let ca = ca.map(|file| ClientTls::from_ca_file(&file).map(|trusted| (file, trusted))).transpose()?;
-        if ca.is_none() && context.api.iter().any(|address| address.starts_with("https://")) {
+        if ca.is_none() && context.api.iter().any(|address| is_https(address)) {
             return Err(Diagnostic::new(Code::BadValue, "an https address needs the cluster's CA certificate")
                 .hint("--ca-file FILE      a copy of /var/lib/leaseward/tls/ca.pem from any machine of the cluster"));
         }
@@ -218,4 +218,9 @@ pub(crate) fn endpoints(addresses: &[String]) -> Result<Vec<String>, Diagnostic>
         }
         _ => Ok(all),
     }
+}
+
+/// Returns whether an address asks for TLS, however it is spelled.
+pub(crate) fn is_https(address: &str) -> bool {
+    address.trim().to_ascii_lowercase().starts_with("https://")
 }

@@ -83,7 +83,8 @@ fn is_legal(listing: &ManifestListing, links: Links) -> Result<(), Diagnostic> {
     let listed = |entry: &FileEntry| ManifestEntry { path: entry.path.clone(), node: node(entry) };
     let tree = Manifest { entries: listing.entries.iter().map(listed).collect(), ..Manifest::default() };
     let bad = |bad: BadPath| {
-        Diagnostic::new(Code::UnusableEntry, bad.to_string()).hint("--addr host:port      try another node")
+        Diagnostic::new(Code::UnusableEntry, bad.to_string())
+            .hint("allow what the message names, or try another node with --addr")
     };
     tree.check_with(links).map_err(bad)
 }
