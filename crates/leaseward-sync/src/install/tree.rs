@@ -34,6 +34,7 @@ mod unlocked;
 mod verify;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
@@ -108,6 +109,8 @@ pub struct Applier {
     pub(crate) written: Arc<Progress>,
     /// The live version failed its reload: the one before comes back, whatever programs wrote meanwhile.
     is_going_back: bool,
+    /// No old tree was found bind-mounted since the last switch, so the next plan need not look again.
+    are_old_trees_free: AtomicBool,
     /// The next tree, begun before anybody wants one.
     ahead: Option<PrelinkedTree>,
     /// From so many files on it pays to begin one.
@@ -206,6 +209,7 @@ impl Applier {
             ready: None,
             written: Arc::default(),
             is_going_back: false,
+            are_old_trees_free: AtomicBool::new(false),
             ahead: None,
             ahead_from: AHEAD_FILES_MIN,
             known: Mutex::default(),

@@ -5,6 +5,8 @@
 //! - A mount that any local user could make is reported, but blocks nothing.
 //! - While a replaced tree is mounted, no further version is staged, so that tree is not deleted.
 
+use std::sync::atomic::Ordering;
+
 use super::Applier;
 use crate::error::Result;
 use crate::fs::binds::{self, Bind};
@@ -29,6 +31,8 @@ impl Applier {
         let mut names = vec![self.names.previous.as_str(), &self.names.held];
         if replaces_live && !self.target_is_ours()? {
             names.push(&self.names.live);
+        } else if self.are_old_trees_free.load(Ordering::Relaxed) {
+            return Ok(());
         }
         match self.bind_of(&names, false)? {
             Some(bind) => Err(bind.refusal(self.target(), !bind.source.starts_with(&self.names.live))),
@@ -38,6 +42,7 @@ impl Applier {
 
     /// Sets a mounted previous tree aside before a rollback, which cannot be refused. The next version removes it.
     pub(super) fn hold_mounted_previous(&mut self) -> Result<()> {
+        self.are_old_trees_free.store(false, Ordering::Relaxed);
         if !self.is_going_back {
             return self.parent.remove_tree(&self.names.held);
         }
@@ -54,6 +59,8 @@ impl Applier {
 
     /// Returns a bind mount of a tree that is no longer live.
     pub(crate) fn stale_bind(&self) -> Result<Option<Bind>> {
-        self.bind_of(&[&self.names.previous, &self.names.held, &self.names.gone], true)
+        let found = self.bind_of(&[&self.names.previous, &self.names.held, &self.names.gone], true)?;
+        self.are_old_trees_free.store(found.is_none(), Ordering::Relaxed);
+        Ok(found)
     }
 }
