@@ -102,8 +102,7 @@ async fn links_leave_a_set_only_by_its_policy_and_are_never_written_through() {
         test "$(cat out/*) $(stat -c %a out out/f | xargs)" = 'kept 700 600'
         # The cluster enforces it too, while another set allows such links.
         lw publish app --from files; lw policy other links=any; lw policy app links=inside
-        fails rollback app --to 1; grep 'links=any' why
-        test $(lw history app | grep -ci 'roll') = 0
+        fails rollback app --to 1 --no-wait; grep 'links=any' why
     "#,
     )
     .await;

@@ -123,7 +123,7 @@ impl Target {
         Ok((client, connection, tls))
     }
 
-    /// Reads the password and the certificates, anew for each connection.
+    /// Reads the password and the certificates for each connection.
     fn prepare(&self, host: &str, port: u16) -> Result<(Config, MakeRustlsConnect), DatabaseError> {
         let mut config = self.options.config()?;
         config.host(host).port(port).target_session_attrs(TargetSessionAttrs::ReadWrite);
