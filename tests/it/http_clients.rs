@@ -1,0 +1,1 @@
+//! Tests the HTTP API with outside clients.

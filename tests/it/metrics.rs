@@ -1,0 +1,1 @@
+//! Tests metrics, alert rules and the dashboard against a running cluster.

@@ -1,0 +1,1 @@
+//! Tests that text from users cannot forge or garble any output.
