@@ -22,6 +22,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
+use leaseward_raft::net::origin::Origin;
 use leaseward_raft::tls::tokens::{self, Bearer};
 use leaseward_state::access::{AccessToken, Permission, Role};
 use leaseward_state::config::Digest;
@@ -111,6 +112,11 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
     }
 }
 
+/// Returns whether a caller may do everything while the cluster has no tokens.
+pub(crate) fn is_trusted(api: &Api, origin: &Origin) -> bool {
+    api.replica.trusts_local_users() || origin.is_privileged()
+}
+
 /// Without tokens, a user other than root and the agent's own may only read and hold leases.
 fn check_tokenless(api: &Api, request: &mut Request, need: &Permission) -> Result<(), Fault> {
     let origin = Source::of(request.extensions()).origin().cloned();
@@ -122,7 +128,7 @@ fn check_tokenless(api: &Api, request: &mut Request, need: &Permission) -> Resul
     if origin.is_loopback() {
         host::check(api, request.headers())?;
     }
-    if *need == Permission::Look || api.replica.trusts_local_users() || origin.is_privileged() {
+    if *need == Permission::Look || is_trusted(api, &origin) {
         return Ok(());
     }
     let token = AccessToken {

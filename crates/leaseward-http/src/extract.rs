@@ -118,7 +118,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
     type Rejection = Fault;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Fault> {
-        let can_be_tried = !parts.method.is_safe() && can_be_tried(parts.uri.path());
+        let can_be_tried = !parts.method.is_safe() && accepts_dry_run(parts.uri.path());
         let is_common = |word: &str| COMMON.contains(&word) || (word == DRY_RUN && can_be_tried);
         let query = parts.uri.query().unwrap_or_default();
         for name in COMMON.into_iter().chain([DRY_RUN]) {
@@ -150,11 +150,17 @@ const DRY_RUN: &str = "dry_run";
 /// Elsewhere the word is not understood, and so refused.
 const CAN_BE_TRIED: [&str; 5] = ["/v1/servers/", "/v1/services/", "/v1/machines/", "/v1/policy", "/v1/maintenance"];
 
-/// Returns whether a write to this path supports `dry_run`.
+/// Returns whether a write to this path supports `dry_run` in every release that has the route.
 #[must_use]
 pub fn can_be_tried(path: &str) -> bool {
     let publishes = path.starts_with("/v1/configs/") && path.ends_with("/publish");
     publishes || CAN_BE_TRIED.iter().any(|prefix| path.starts_with(prefix))
+}
+
+/// Returns whether this node supports `dry_run` for a write to this path.
+pub(crate) fn accepts_dry_run(path: &str) -> bool {
+    let parts: Vec<_> = path.split('/').collect();
+    can_be_tried(path) || matches!(parts[..], ["", "v1", "configs", _, "rollback"] | ["", "v1", "timers", _, "run"])
 }
 
 /// The query of a route that accepts only the common parameters.

@@ -38,7 +38,7 @@ mod tls;
 pub mod toml_file;
 mod transaction;
 
-pub use access::{CreateToken, RevokeToken, Token, TokenList};
+pub use access::{CreateToken, Identity, RevokeToken, Token, TokenList};
 pub use cluster::{ClusterStatus, Count, Health, Node, NodeList, NodeRole, ReplaceNode, Transfer};
 pub(crate) use config::entry;
 pub use config::{
@@ -48,7 +48,7 @@ pub use config::{
 };
 pub use event::{Compacted, EventList, EventRecord, Snapshot};
 pub use explain::{Explanation, Fact, Hint};
-pub use history::{History, Incident, Phase, Predicted, Prediction};
+pub use history::{History, Incident, IncidentOutcome, Phase, Predicted, Prediction, Timeline, TimelineList};
 pub use lease::{
     AcquireLease, HeldLease, KeepAlive, Lease, LeaseList, LeaseState, OpenSession, Renew, RenewOne, Renewed,
     RenewedOne, Revoke, Session, SessionList, SessionOwner, Waiter,

@@ -37,6 +37,8 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .merge(routes::operations::routes())
         .merge(routes::policy::routes())
         .merge(routes::whatif::routes())
+        .merge(routes::incidents::routes())
+        .merge(routes::whoami::routes())
         .merge(routes::cluster::routes())
         .merge(routes::configs::routes())
         .merge(routes::publish::routes())

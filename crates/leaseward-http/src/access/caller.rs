@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use leaseward_raft::net::origin::Origin;
-use leaseward_state::access::{Access, AccessToken, Permission};
+use leaseward_state::access::{Access, AccessToken, Permission, Role};
 use leaseward_state::config::rollout::Pin;
 use leaseward_state::{Code, Command, SessionId, State as ClusterState};
 
@@ -22,6 +22,10 @@ pub(crate) struct Caller {
 impl Caller {
     pub(crate) fn name(&self) -> &str {
         &self.name
+    }
+
+    pub(crate) fn roles(&self) -> &[Role] {
+        &self.token.roles
     }
 
     /// Returns whether the token is as it was when its bearer asked.

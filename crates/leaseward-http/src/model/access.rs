@@ -59,3 +59,15 @@ pub struct RevokeToken {
     #[serde(default)]
     pub by: String,
 }
+
+/// Who made a request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Identity {
+    /// The name of the access token. Null on the local socket, and while the cluster has no tokens.
+    pub token: Option<String>,
+    /// The token's roles, or those that a caller without a token is given.
+    pub roles: Vec<String>,
+    /// Whether the caller may read server logs.
+    pub may_read_logs: bool,
+}

@@ -44,6 +44,48 @@ pub struct Incident {
     pub phases: Vec<Phase>,
 }
 
+/// An incident with its server, and where each phase happened.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Timeline {
+    /// The server.
+    pub server: String,
+    /// How the incident ended.
+    pub outcome: IncidentOutcome,
+    /// The incident.
+    pub incident: Incident,
+    /// For each of the incident's phases, the machine that it concerns.
+    pub machines: Vec<Option<String>>,
+}
+
+/// How an incident ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum IncidentOutcome {
+    /// A move was requested, and the server still runs.
+    Pending,
+    /// The server is out of service.
+    Ongoing,
+    /// The server passed its health check again.
+    Recovered,
+    /// The leader gave up.
+    Failed,
+    /// An operator stopped or removed the server before it recovered.
+    Abandoned,
+}
+
+/// A page of incidents, newest first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TimelineList {
+    /// The revision that the list reflects.
+    pub revision: Wide,
+    /// The incidents.
+    pub items: Vec<Timeline>,
+    /// The `page` value for the next page, if there is one.
+    pub next_page: Option<String>,
+}
+
 /// One phase of an incident.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Phase {

@@ -10,6 +10,7 @@ pub(crate) mod configs;
 pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod health;
+pub(crate) mod incidents;
 pub(crate) mod join_tokens;
 pub(crate) mod leases;
 mod logs;
@@ -28,6 +29,7 @@ pub(crate) mod tls;
 pub(crate) mod tokens;
 pub(crate) mod transaction;
 pub(crate) mod whatif;
+pub(crate) mod whoami;
 
 use serde::Deserialize;
 use utoipa::IntoParams;

@@ -97,11 +97,14 @@ async fn rollback(
 ) -> Result<At<Response>, Fault> {
     let set: SetName = name(&set)?;
     let state = api.read_now().await?;
-    if let Some(answer) = again(&api, &write, &state, &set) {
+    if let Some(answer) = again(&api, &write, &state, &set).filter(|_| !write.dry_run) {
         return answer;
     }
     let manifest = find(&state, &set, body.to)?.manifest;
     may_come_back(&api, &state, &set, body.to, manifest).await?;
+    if write.dry_run {
+        return Err(tried(&api, &write, set, write.version(), manifest, None).await);
+    }
     let message = if body.message.is_empty() { format!("back to v{}", body.to) } else { body.message };
     commit(&api, &write, &set, write.version(), manifest, body.author, message).await
 }

@@ -2,25 +2,73 @@
 //!
 //! Invariant: every timestamp comes from a log entry, or is derived from one by a rule that the phase's text states.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use leaseward_failover::plan::was_lost_with_most;
 use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{Cause, FenceProof, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, ServerName, State, UnixMillis};
 
-use crate::model::{Duration, History, Incident, Phase};
+use crate::model::{Duration, History, Incident, IncidentOutcome, Phase, Timeline};
 use crate::view;
 use crate::view::describe::{cause_word, describe, proof};
 use crate::view::position::Position;
 
 /// Returns the interruptions of a server that the ledger remembers, oldest first.
 pub(crate) fn of(state: &State, name: &ServerName) -> History {
-    let mut position = Position::initial(state, name);
-    let (mut items, mut open, mut at) = (Vec::new(), None::<OpenIncident>, position.machine.cloned());
+    let kept = timelines(state, name).into_iter().filter(|found| found.outcome != IncidentOutcome::Abandoned);
+    let items = kept.map(|found| found.incident).collect();
+    History { server: name.to_string(), revision: state.revision().into(), items }
+}
+
+/// Returns a server's incidents, oldest first.
+pub(crate) fn timelines(state: &State, name: &ServerName) -> Vec<Timeline> {
+    replay(state, name, &state.ledger().collect::<Vec<_>>())
+}
+
+/// Returns the incidents of all servers. Each server replays only its own events and those of its machines.
+pub(crate) fn all_timelines(state: &State) -> Vec<Timeline> {
+    let (mut of_servers, mut of_machines) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+    for recorded in state.ledger() {
+        if recorded.event.kind() == "server" {
+            of_servers.entry(recorded.event.subject()).or_default().push(recorded);
+        } else if let Some(machine) = machine_of(&recorded.event) {
+            of_machines.entry(machine).or_default().push(recorded);
+        }
+    }
+    let mut all = Vec::new();
+    for (name, mut events) in of_servers {
+        let Ok(name) = ServerName::new(name) else { continue };
+        let first = Position::before(state, &name, events.iter().copied()).machine;
+        let machines: BTreeSet<_> = events.iter().filter_map(|one| machine_of(&one.event)).chain(first).collect();
+        events.extend(machines.into_iter().filter_map(|machine| of_machines.get(machine)).flatten());
+        events.sort_by_key(|recorded| (recorded.revision, recorded.part));
+        all.extend(replay(state, &name, &events));
+    }
+    all
+}
+
+fn machine_of(event: &Event) -> Option<&MachineName> {
+    match event {
+        Event::NetworkChanged { machine, .. }
+        | Event::MachineSuspected { machine, .. }
+        | Event::ServerPrepared { machine, .. }
+        | Event::ServerAssigned { machine, .. }
+        | Event::ServerReported { machine, .. }
+        | Event::ServerExpired { machine, .. }
+        | Event::ServerStopped { machine, .. } => Some(machine),
+        _ => None,
+    }
+}
+
+fn replay(state: &State, name: &ServerName, events: &[&RecordedEvent]) -> Vec<Timeline> {
+    let mut position = Position::before(state, name, events.iter().copied());
+    let (mut items, mut open, mut at) = (Vec::new(), None::<OpenIncident<'_>>, position.machine.cloned());
     let mut is_wanted = true;
     let mut link_outage = None;
     // What others did while its machine was not heard, and nothing was lost yet.
     let mut early: Vec<&RecordedEvent> = Vec::new();
-    for recorded in state.ledger() {
+    for &recorded in events {
         position.advance(name, &recorded.event);
         match &recorded.event {
             Event::NetworkChanged { machine, outage: true, .. } if Some(machine) == at.as_ref() => {
@@ -43,9 +91,12 @@ pub(crate) fn of(state: &State, name: &ServerName) -> History {
         match &recorded.event {
             Event::ServerWanted { wanted, .. } => {
                 is_wanted = *wanted == Wanted::Running;
-                open = open.take().filter(|_| is_wanted);
+                items.extend(open.take_if(|_| !is_wanted).and_then(|open| open.abandon(name, recorded)));
             }
-            Event::ServerRemoved { .. } => (open, is_wanted) = (None, true),
+            Event::ServerRemoved { .. } => {
+                is_wanted = true;
+                items.extend(open.take().and_then(|open| open.abandon(name, recorded)));
+            }
             _ if !is_wanted => {}
             event if open.is_none() && position.is_idle_move(event) => {}
             event => {
@@ -77,11 +128,16 @@ pub(crate) fn of(state: &State, name: &ServerName) -> History {
         }
     }
     items.extend(open.map(|open| open.close(name)));
-    History { server: name.to_string(), revision: state.revision().into(), items }
+    items
 }
 
-struct OpenIncident {
+struct OpenIncident<'a> {
     incident: Incident,
+    phases: Vec<(Phase, Option<String>)>,
+    /// The machine of the event that is being added.
+    machine: Option<&'a MachineName>,
+    /// Set when the incident ends.
+    outcome: Option<IncidentOutcome>,
     began: UnixMillis,
     /// When it stopped working.
     broken: Option<UnixMillis>,
@@ -94,9 +150,9 @@ struct OpenIncident {
     grace_ms: u64,
 }
 
-impl OpenIncident {
+impl<'a> OpenIncident<'a> {
     /// Returns the interruption that this event begins, if it begins one.
-    fn begin(recorded: &RecordedEvent, from: Option<&MachineName>) -> Option<Self> {
+    fn begin(recorded: &'a RecordedEvent, from: Option<&MachineName>) -> Option<Self> {
         let mut began = recorded.at;
         let mut silent = None;
         let cause = match &recorded.event {
@@ -126,8 +182,19 @@ impl OpenIncident {
         };
         let broken = (!matches!(recorded.event, Event::ServerMoving { .. })).then_some(began);
         let is_told = matches!(recorded.event, Event::ServerReported { .. } | Event::ServerStopped { .. });
-        let mut open =
-            Self { incident, began, broken, silent_ms: silent, is_told, is_longer: false, decided: None, grace_ms: 0 };
+        let mut open = Self {
+            incident,
+            phases: Vec::new(),
+            machine: machine_of(&recorded.event),
+            outcome: None,
+            began,
+            broken,
+            silent_ms: silent,
+            is_told,
+            is_longer: false,
+            decided: None,
+            grace_ms: 0,
+        };
         if let Some(silent) = silent {
             open.phase("last_renewal", began, format!("latest possible renewal, given a time to live of {silent} ms"));
         }
@@ -135,7 +202,7 @@ impl OpenIncident {
     }
 
     /// Takes in what came before it was lost, and while it was feared to be.
-    fn take_early(&mut self, early: &[&RecordedEvent]) {
+    fn take_early(&mut self, early: &[&'a RecordedEvent]) {
         if self.silent_ms.is_none() {
             return;
         }
@@ -144,30 +211,34 @@ impl OpenIncident {
                 Event::ServerPrepared { .. } => "prepared",
                 _ => "suspect",
             };
+            self.machine = machine_of(&recorded.event);
             self.phase(name, recorded.at, describe(recorded).text);
         }
     }
 
     /// Attributes the incident to a link, even if a health check noticed the outage first.
-    fn blame_link(&mut self, report: Option<&RecordedEvent>) {
+    fn blame_link(&mut self, report: Option<&'a RecordedEvent>) {
         cause_word(Cause::NetworkLost).clone_into(&mut self.incident.cause);
         let Some(report) = report else { return };
         self.began = self.began.min(report.at);
         (self.incident.began, self.broken, self.is_told) = (self.began.into(), Some(self.began), true);
+        self.machine = machine_of(&report.event);
         self.phase("link", report.at, describe(report).text);
-        self.incident.phases.sort_by_key(|phase| phase.at.unix_millis());
-        for phase in &mut self.incident.phases {
+        self.phases.sort_by_key(|(phase, _)| phase.at.unix_millis());
+        for (phase, _) in &mut self.phases {
             phase.after = Duration::from_millis(phase.at.unix_millis().abs_diff(self.incident.began.unix_millis()));
         }
     }
 
     fn phase(&mut self, name: &str, at: UnixMillis, text: String) {
         let after = Duration::from_millis(at.0.saturating_sub(self.began.0));
-        self.incident.phases.push(Phase { name: name.to_owned(), at: at.into(), after, text });
+        let machine = self.machine.map(ToString::to_string);
+        self.phases.push((Phase { name: name.to_owned(), at: at.into(), after, text }, machine));
     }
 
     /// Takes in what happened next. Returns whether the interruption is over.
-    fn take(&mut self, recorded: &RecordedEvent) -> bool {
+    fn take(&mut self, recorded: &'a RecordedEvent) -> bool {
+        self.machine = machine_of(&recorded.event);
         let (at, text) = (recorded.at, describe(recorded).text);
         match &recorded.event {
             Event::ServerExpired { .. } => self.phase("expired", at, text),
@@ -181,8 +252,10 @@ impl OpenIncident {
             Event::ServerAssigned { machine, fence, .. } => {
                 if let Some(how @ FenceProof::Grace(ms)) = fence {
                     self.grace_ms = *ms;
-                    if self.incident.phases.last().is_none_or(|last| last.name != "fenced") {
+                    if self.phases.last().is_none_or(|(last, _)| last.name != "fenced") {
+                        let next = self.machine.take();
                         self.phase("fenced", at, format!("instance fenced: {}", proof(how)));
+                        self.machine = next;
                     }
                 }
                 self.decided.get_or_insert(at);
@@ -191,6 +264,7 @@ impl OpenIncident {
             }
             Event::ServerFailed { .. } => {
                 self.phase("failed", at, text);
+                self.outcome = Some(IncidentOutcome::Failed);
                 return true;
             }
             Event::ServerReported { status, .. } => return self.take_report(at, text, status),
@@ -224,6 +298,7 @@ impl OpenIncident {
                 // Before it stops, it still works.
                 let Some(broken) = self.broken else { return false };
                 self.phase("ready", at, text);
+                self.outcome = Some(IncidentOutcome::Recovered);
                 self.incident.ended = Some(at.into());
                 self.incident.out_of_service = Some(Duration::from_millis(at.0.saturating_sub(broken.0)));
                 return true;
@@ -233,7 +308,15 @@ impl OpenIncident {
         false
     }
 
-    fn close(mut self, name: &ServerName) -> Incident {
+    /// Ends the incident because an operator stopped or removed the server, unless nothing was interrupted yet.
+    fn abandon(mut self, name: &ServerName, recorded: &RecordedEvent) -> Option<Timeline> {
+        self.broken?;
+        (self.machine, self.outcome) = (None, Some(IncidentOutcome::Abandoned));
+        self.phase("abandoned", recorded.at, describe(recorded).text);
+        Some(self.close(name))
+    }
+
+    fn close(mut self, name: &ServerName) -> Timeline {
         if let Some(silent) = self.silent_ms.filter(|_| !self.is_longer) {
             self.incident.bound = Some(Duration::from_millis(silent + silent.div_ceil(500) + self.grace_ms));
             let took = self.decided.map(|decided| decided.0.saturating_sub(self.began.0));
@@ -261,9 +344,13 @@ impl OpenIncident {
                 )
             }
             Some(gap) => format!("{name}{way}: {cause}; out of service {gap} at most{bound}"),
+            None if self.outcome.is_some() => format!("{name}{way}: {cause}; did not recover{bound}"),
             None if self.broken.is_none() => format!("{name}{way}: {cause}; not interrupted yet"),
             None => format!("{name}{way}: {cause}; still out of service{bound}"),
         };
-        self.incident
+        let unfinished = if self.broken.is_some() { IncidentOutcome::Ongoing } else { IncidentOutcome::Pending };
+        let (phases, machines) = self.phases.into_iter().unzip();
+        let incident = Incident { phases, ..self.incident };
+        Timeline { server: name.to_string(), outcome: self.outcome.unwrap_or(unfinished), incident, machines }
     }
 }

@@ -1,5 +1,6 @@
 //! Follows a server through the event history, to recognise requests that asked for what was already the case.
 
+use leaseward_state::event::RecordedEvent;
 use leaseward_state::server::{Cause, Placement, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, Revision, ServerName, State};
 
@@ -15,8 +16,17 @@ pub(super) struct Position<'a> {
 impl<'a> Position<'a> {
     /// Returns the position before the oldest kept event, which may be later than the server's assignment.
     pub(super) fn initial(state: &'a State, name: &ServerName) -> Self {
+        Self::before(state, name, state.ledger())
+    }
+
+    /// Does the same with a part of the history that has all of the server's events.
+    pub(super) fn before(
+        state: &'a State,
+        name: &ServerName,
+        mut events: impl Iterator<Item = &'a RecordedEvent>,
+    ) -> Self {
         let is_running = |status: &_| matches!(status, ServerStatus::Running { .. });
-        let first = state.ledger().find_map(|recorded| match &recorded.event {
+        let first = events.find_map(|recorded| match &recorded.event {
             Event::ServerAssigned { server, .. } if server == name => Some((None, false)),
             Event::ServerReported { server, machine, status, .. } if server == name => {
                 let was_starting = matches!(status, ServerStatus::Preparing { .. } | ServerStatus::Starting { .. });

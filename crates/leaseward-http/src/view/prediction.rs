@@ -45,6 +45,9 @@ fn predicted(foreseen: &Foreseen) -> Predicted {
         _ if is_kept(foreseen) => String::new(),
         (None, ..) => String::new(),
         (Some(_), None, _) => ", once an operator confirms that its machine is dead".to_owned(),
+        (Some(_), Some(wait), start) if wait.millis() == 0 => {
+            start.map_or_else(String::new, |start| format!(", and needs about {start} to start"))
+        }
         (Some(_), Some(wait), Some(start)) => format!(", out of service for at most {wait}, plus {start} to start"),
         (Some(_), Some(wait), None) => format!(", out of service for at most {wait}, plus an unknown start time"),
     };

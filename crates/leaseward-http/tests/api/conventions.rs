@@ -142,6 +142,8 @@ async fn every_write_can_be_tried_without_effect_or_does_not_know_the_word() {
         "/v1/policy",
         "/v1/maintenance",
         "/v1/configs/app/publish",
+        "/v1/configs/app/rollback",
+        "/v1/timers/job/run",
     ] {
         assert!(tried.contains(path), "{path} can be tried: {tried:?}");
     }
