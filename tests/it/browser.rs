@@ -98,7 +98,9 @@ impl Browser {
 
     /// Opens another page of the console, as a link does.
     pub(crate) fn open(&mut self, hash: &str) {
-        self.evaluate(&format!("location.hash = {}", json!(hash)));
+        let hash = json!(hash);
+        let script = format!("new Promise((done) => {{ onhashchange = () => done(); location.hash = {hash}; }})");
+        self.evaluate(&format!("location.hash === {hash} || {script}"));
     }
 
     pub(crate) fn text(&mut self) -> String {
@@ -120,7 +122,8 @@ impl Browser {
     pub(crate) async fn until_true(&mut self, lab: &Lab, expression: &str) {
         let browser = std::sync::Mutex::new(self);
         let look = async |_: &Lab| (browser.lock().expect("nobody panics").evaluate(expression) == true).then_some(());
-        lab.until_some(expression, look).await;
+        let seen = tokio::time::timeout(leaseward_tests::PATIENCE / 2, lab.until_some(expression, look)).await;
+        assert!(seen.is_ok(), "never {expression} in:\n{}", browser.into_inner().expect("no look panicked").text());
     }
 
     /// Types where the cursor is.
@@ -144,19 +147,50 @@ impl Browser {
         self.ask("Emulation.setDeviceMetricsOverride", &size);
     }
 
-    /// Waits until times on the page went on and it asked nobody for that.
-    pub(crate) async fn until_it_writes_the_time_and_asks_nothing(&mut self, lab: &Lab) {
-        let browser = std::sync::Mutex::new((String::new(), 0, self));
+    /// Waits until the page sends no request for longer than it takes to be drawn again.
+    pub(crate) async fn until_idle(&mut self, lab: &Lab) {
+        let browser = std::sync::Mutex::new(self);
         let look = async |_: &Lab| {
-            let mut found = browser.lock().expect("nobody panics");
-            let now = (found.2.text(), found.2.requests.len());
-            let (wrote, asked) = (found.0 != now.0, found.0.is_empty() || found.1 != now.1);
-            if wrote {
-                (found.0, found.1) = now;
-            }
-            (wrote && !asked).then_some(())
+            let mut browser = browser.lock().expect("the lock is not poisoned");
+            let before = browser.requests.len();
+            browser.evaluate("new Promise((done) => setTimeout(done, 1500))");
+            (browser.requests.len() == before).then_some(())
         };
-        lab.until_some("a page that writes the time and asks nothing", look).await;
+        lab.until_some("a page that sends no request", look).await;
+    }
+
+    /// Clicks the element with this `data-key`, once it is enabled and nothing covers it.
+    pub(crate) async fn click(&mut self, lab: &Lab, key: &str) {
+        let script = format!(
+            "(() => {{
+                const target = document.querySelector('[data-key=\"{key}\"]:not(:disabled)');
+                if (!target) return false;
+                target.scrollIntoView({{ block: 'center' }});
+                const {{ x, y, width, height }} = target.getBoundingClientRect();
+                if (!target.contains(document.elementFromPoint(x + width / 2, y + height / 2))) return false;
+                target.focus();
+                target.click();
+                return true;
+            }})()"
+        );
+        self.until_true(lab, &script).await;
+    }
+
+    /// Fails if a page reported an error that contains none of `expected`.
+    pub(crate) fn assert_no_errors(&mut self, expected: &[&str]) {
+        self.complaints.retain(|complaint| !expected.iter().any(|known| complaint.contains(known)));
+        assert_eq!(self.complaints, Vec::<String>::new());
+    }
+
+    /// Checks that the page fits a phone and a laptop, and saves screenshots of it in both colour schemes.
+    pub(crate) fn pictures(&mut self, name: &str) {
+        for (look, width, scheme) in [("phone", 390, "light"), ("dark", 1280, "dark"), ("light", 1280, "light")] {
+            self.resize(width, 720);
+            let media = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
+            self.ask("Emulation.setEmulatedMedia", &media);
+            self.picture(&format!("{name}-{look}"));
+            assert_eq!(self.evaluate("document.documentElement.scrollWidth <= innerWidth"), true, "{name}: {look}");
+        }
     }
 
     /// Keeps a picture of the page where `LEASEWARD_SCREENSHOTS` says.

@@ -1,17 +1,22 @@
 //! The console in a real browser: it updates live and shows no secrets.
 
+mod actions;
+mod failover;
+mod pages;
+
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use leaseward_tests::{Lab, Plan};
+use leaseward_tests::{Lab, Plan, eventually};
 use reqwest::Method;
 use rustix::process::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::backends::on_both_backends;
 use crate::browser::Browser;
+use crate::story::Story;
 
 /// What the file of each secret says.
 const SECRET: &str = "hunter2-and-more";
@@ -60,6 +65,26 @@ const WORDS: &str = r#"Promise.all([import("/console/words.js"), import("/consol
   ].flat();
   return wrong.length === 0 || JSON.stringify(wrong);
 }).catch((error) => String(error))"#;
+
+/// Starts one voter and three machines, and opens the console.
+async fn start() -> Option<(Story, Browser)> {
+    let story = Story::unhurried(Plan { voters: 1, ..Plan::default() }).await?;
+    let mut browser = Browser::start(&format!("http://{}/", story.lab.api(0)))?;
+    browser.until(&story.lab, &["Recent events"]).await;
+    Some((story, browser))
+}
+
+async fn define(lab: &Lab, path: &str, body: Value) {
+    let response = lab.call(Method::PUT, &format!("/v1/{path}"), Some(&body)).await;
+    assert!(matches!(response, Some((200..=202, _))), "{path}: {response:?}");
+}
+
+async fn sign_in(browser: &mut Browser, token: &str) {
+    eventually("the sign-in form", async || browser.text().contains("Sign in")).await;
+    browser.evaluate("document.getElementById('token').focus()");
+    browser.types(token.trim());
+    browser.key("Enter");
+}
 
 fn publish(lab: &Lab, set: &str, files: &[(&str, u32, &str)], more: &[&str]) {
     let from = lab.dir().join(format!("from-{set}"));
@@ -141,7 +166,7 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     // Somebody follows a link by keyboard.
     browser.evaluate("document.querySelector('[data-key=\"parent-2\"]').click()");
 
-    let seen = browser.until(&lab, &["v1 → v2", "2 paths differ", "leaseward config rollback app --to 1"]).await;
+    let seen = browser.until(&lab, &["v1 → v2", "2 paths differ", "Roll back… to v1"]).await;
     for shown in ["- max_sessions = 500", "+ max_sessions = 800", "not shown: readable only by its owner"] {
         assert!(seen.contains(shown), "{shown} in:\n{seen}");
     }
@@ -178,7 +203,7 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     assert!(browser.requests[began..].iter().any(|url| url.contains("revisions=")), "{:?}", browser.requests);
     let before = &browser.requests[..began];
     assert_eq!(before.iter().filter(|url| url.contains("revisions=")).count(), 1, "one connection: {before:?}");
-    browser.until_it_writes_the_time_and_asks_nothing(&lab).await;
+    browser.until_idle(&lab).await;
 
     // What happened stands with the set; who has no token is asked for one, and the page goes on with it.
     browser.open("#/config/app");
@@ -208,13 +233,12 @@ const PHONE: u32 = 390;
 async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() {
     let mut lab = Lab::start(Plan { machines: 2, ttl: "5s", ..Plan::default() }).await;
     let Some(mut browser) = Browser::start(&format!("http://{}/", lab.api(0))) else { return };
-    let well =
-        ["Overview", "● ok", "all 3 voters up", "● safe 2 of 3 would be up, quorum needs 2", "machines: 2 connected"];
+    let well = ["Overview", "● ok", "all 3 voters up", "● safe 2 of 3 would be up, quorum needs 2", "● 2 connected"];
     browser.until(&lab, &well).await;
     let said = lab.status().await.expect("it answers");
     browser.until(&lab, &[said["sentence"].as_str().expect("text"), said["leader"].as_str().expect("text")]).await;
     publish(&lab, "app", &[("a", 0o644, "1")], &["-m", "first"]);
-    browser.until(&lab, &["Sync", "2/2", "1 config set", "app v1 published"]).await;
+    browser.until(&lab, &["Config members", "● 2 in sync", "app v1 published"]).await;
 
     // A phone shows all of it, one below the other.
     browser.resize(PHONE, 844);

@@ -1,16 +1,18 @@
 // @ts-check
 // Config sets: all of them, and one with its members as they are now.
 
+import { rollBack } from "./actions/sets.js";
 import { choose } from "./address.js";
-import { field, h, pressed, same, table } from "./dom.js";
+import { h, pressed, same } from "./dom.js";
+import { story } from "./events.js";
 import { share, state } from "./state.js";
+import { link, links } from "./ui/links.js";
+import { filter, list } from "./ui/list.js";
+import { time } from "./ui/time.js";
 import { all, ask } from "./voter.js";
-import { ago, counts, howFar, phaseOf, quoted, size } from "./words.js";
+import { counts, howFar, phaseOf, quoted, size } from "./words.js";
 
 const STALE = "consistency=stale";
-
-/** Rows of members below the cells, those that need somebody first. */
-const MEMBERS_LISTED = 200;
 
 /** Events of a set below its members. */
 const EVENTS_LISTED = 12;
@@ -28,8 +30,8 @@ function meant(chosen, ...words) {
   return words.some((word) => word?.toLowerCase().includes(typed));
 }
 
-/** @param {URLSearchParams} chosen */
-const filter = (chosen) => h("div", { class: "fields" }, field("filter", "filter", chosen.get("q"), (q) => choose({ q }), { "data-filter": true }));
+/** @param {number} bytes @returns {HTMLElement} */
+const sized = (bytes) => h("span", { "data-sort": bytes }, size(bytes));
 
 /** @param {string[]} _ @param {URLSearchParams} chosen */
 export async function configs(_, chosen) {
@@ -39,18 +41,18 @@ export async function configs(_, chosen) {
     h("a", { href: at(set.name), "data-key": `set-${set.name}` }, set.name),
     set.version ? `v${set.version}` : "–",
     set.newest ? String(set.newest.files) : "–",
-    set.newest ? size(set.newest.bytes) : "–",
+    set.newest ? sized(set.newest.bytes) : "–",
     [share(set.in_sync, set.members), set.rollout && [" ", rolloutState(set.rollout)]],
     set.newest?.author ?? "",
-    set.newest ? ago(set.newest.at, Date.now()) : "",
+    set.newest ? time(set.newest.at) : "",
     set.newest?.message ?? "",
   ]);
   return [
     h("h1", {}, "Config sets"),
-    items.length > 0 && filter(chosen),
+    items.length > 0 && filter(),
     items.length === 0
       ? [h("p", {}, "No config sets yet."), same("leaseward config publish app --from ./etc/app -m 'first'", "create one")]
-      : table([["set"], ["version", "number"], ["files", "number"], ["size", "number"], ["members in sync"], ["author"], ["published"], ["message", "text"]], rows, "Config sets"),
+      : list([["set"], ["version", "number"], ["files", "number"], ["size", "number"], ["members in sync"], ["author"], ["published"], ["message", "text"]], rows, "Config sets"),
     same("leaseward config ls"),
   ];
 }
@@ -71,7 +73,7 @@ export async function one(name, chosen) {
   return [
     h("h1", {}, `config/${name} `, h("span", { class: "dim" }, set.version ? `v${set.version}` : "no version yet")),
     set.rollout && rolling(name, set.rollout),
-    set.pins?.length > 0 && h("p", { class: "notice" }, "Pinned: ", set.pins.map((/** @type {any} */ pin) => `${pin.machine ?? "all members"} ${pin.version ? `at v${pin.version}` : "as is"}`).join(", ")),
+    set.pins?.length > 0 && h("p", { class: "notice" }, "Pinned: ", set.pins.map((/** @type {any} */ pin, /** @type {number} */ index) => [index > 0 && ", ", link("machine", pin.machine) ?? "all members", pin.version ? ` at v${pin.version}` : " as is"])),
     monitor(name, members, chosen),
     programs(members.programs ?? []),
     happened(name, events.items),
@@ -83,9 +85,9 @@ export async function one(name, chosen) {
 function rolling(name, rollout) {
   return h("div", { class: `notice ${rollout.halted ? "bad" : ""}` },
     rolloutState(rollout), ` v${rollout.version}, from ${rollout.base > 0 ? `v${rollout.base}` : "nothing"}: `, share(rollout.released.length, rollout.members),
-    rollout.failed.length > 0 && ` · rejected by ${rollout.failed.join(", ")}`,
-    rollout.lost?.length > 0 && ` · blocked by ${rollout.lost.join(", ")}, lost during the rollout`,
-    rollout.halted && [h("div", {}, rollout.halted), same(`leaseward config rollout ${quoted(name)} resume`, "resume"), rollout.base > 0 && same(`leaseward config rollout ${quoted(name)} abort`, "roll back")]);
+    rollout.failed.length > 0 && [" · rejected by ", links("machine", rollout.failed)],
+    rollout.lost?.length > 0 && [" · blocked by ", links("machine", rollout.lost), ", lost during the rollout"],
+    rollout.halted && [h("div", {}, rollout.halted), same(`leaseward config rollout ${quoted(name)} resume`, "resume"), rollout.base > 0 && same(`leaseward config rollout ${quoted(name)} abort`, "⚠ destructive: roll back")]);
 }
 
 /** @param {string} name @param {any} members @param {URLSearchParams} chosen */
@@ -95,27 +97,26 @@ function monitor(name, members, chosen) {
   const some = members.items.filter((/** @type {any} */ member) => (!asked || member.phase === asked) && meant(chosen, member.machine, howFar(member)));
   const first = ["bad", "moving", "idle", "good"];
   const order = (/** @type {any} */ member) => first.indexOf(phaseOf(member.phase).mood);
-  const listed = [...some].sort((one, other) => order(one) - order(other)).slice(0, MEMBERS_LISTED);
+  const listed = [...some].sort((one, other) => order(one) - order(other));
   return [
     h("h2", {}, "Members ", h("span", { class: "dim" }, String(members.items.length))),
     h("div", { class: "counts", role: "group", "aria-label": "States" },
       pressed("state-all", !asked, () => choose({ state: null }), "all"),
       found.map(([phase, count]) => pressed(`state-${phase}`, asked === phase, () => choose({ state: phase }), state(phaseOf(phase)), ` ${count}`))),
-    filter(chosen),
+    filter(),
     members.items.length > 12 && h("div", { class: "grid", "aria-hidden": "true" }, some.map((/** @type {any} */ member) => {
       const phase = phaseOf(member.phase);
       return h("a", { href: memberAt(name, member.machine), tabindex: "-1", class: `cell ${phase.mood}`, title: `${member.machine}: ${phase.word}. ${howFar(member)}` }, phase.sign);
     })),
-    table([["member"], ["state"], ["live", "number"], ["progress", "text"], ["reported"]], listed.map((member) => [
+    list([["member"], ["state"], ["live", "number"], ["progress", "text"], ["reported"]], listed.map((member) => [
       h("a", { href: memberAt(name, member.machine), "data-key": `member-${member.machine}` }, member.machine),
       state(phaseOf(member.phase)),
       member.applied ? `v${member.applied}` : "–",
       [member.phase === "fetching" && member.total > 0 && [h("progress", { max: member.total, value: member.done ?? 0, "aria-label": "fetched" }), " "], howFar(member)],
-      member.at ? ago(member.at, Date.now()) : "never",
-    ]), "Members"),
-    some.length > listed.length && h("p", { class: "dim" }, `and ${some.length - listed.length} more: select a cell above, or filter by state`),
+      member.at ? time(member.at) : "never",
+    ]), "Members", { isFiltered: true }),
     same(`leaseward config monitor ${quoted(name)}`),
-    found.some(([phase]) => phase === "drifted") && same(`leaseward config sync ${quoted(name)}`, "repair drift"),
+    found.some(([phase]) => phase === "drifted") && same(`leaseward config sync ${quoted(name)}`, "⚠ destructive: overwrite edits made by hand"),
   ];
 }
 
@@ -124,10 +125,10 @@ function programs(programs) {
   if (programs.length === 0) return null;
   return [
     h("h2", {}, "Programs that watch files"),
-    table([["program"], ["file"], ["state"], ["version", "number"], ["reason", "text"], ["reported"]], programs.map((program) => [
+    list([["program"], ["file"], ["state"], ["version", "number"], ["reason", "text"], ["reported"]], programs.map((program) => [
       program.name, h("span", { class: "mono" }, program.file), state(phaseOf(program.phase)), program.applied ? `v${program.applied}` : "–",
-      program.why ? `v${program.version}: ${program.why}` : "", ago(program.at, Date.now()),
-    ]), "Programs"),
+      program.why ? `v${program.version}: ${program.why}` : "", time(program.at),
+    ]), "Programs", { isFiltered: true }),
   ];
 }
 
@@ -137,7 +138,7 @@ function happened(name, items) {
   if (own.length === 0) return null;
   return [
     h("h2", {}, "Recent events"),
-    table([["time"], ["event", "text"]], own.map((event) => [h("time", { datetime: event.at, title: event.at }, ago(event.at, Date.now())), event.text]), "Recent events"),
+    story(own, "Recent events"),
     same(`leaseward events --for config/${quoted(name)}`),
   ];
 }
@@ -147,13 +148,14 @@ function versions(name, set, items) {
   const kept = new Set(items.map((version) => version.version));
   return [
     h("h2", {}, "History ", h("span", { class: "dim" }, `${set.versions_kept} kept`)),
-    table([["version", "number"], ["published"], ["author"], ["message", "text"], ["files", "number"], ["size", "number"], ["diff"]], items.map((version) => [
-      `v${version.version}`, h("time", { datetime: version.at, title: version.at }, ago(version.at, Date.now())), version.author, version.message, String(version.files), size(version.bytes),
+    list([["version", "number"], ["published"], ["author"], ["message", "text"], ["files", "number"], ["size", "number"], ["diff"], ["action"]], items.map((version) => [
+      `v${version.version}`, time(version.at), version.author, version.message, String(version.files), sized(version.bytes),
       [
         (version.parent === 0 || kept.has(version.parent)) && h("a", { href: `${at(name)}/diff/${version.parent}/${version.version}`, "data-key": `parent-${version.version}` }, version.parent ? `from v${version.parent}` : "all files"),
         version.version !== set.version && [" · ", h("a", { href: `${at(name)}/diff/${version.version}/${set.version}`, "data-key": `now-${version.version}` }, "to the newest")],
       ],
-    ]), "History"),
+      version.version !== set.version && rollBack(name, version.version),
+    ]), "History", { isFiltered: true }),
     same(`leaseward config history ${quoted(name)}`),
   ];
 }

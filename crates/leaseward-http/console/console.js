@@ -1,9 +1,10 @@
 // @ts-check
-// The console: which page, when it is made again, and what is said when nobody answers. It only reads.
+// The console: which page, when it is made again, and what is said when nobody answers.
 //
 // Must stay true: every page has an address of its own; a page that is not looked at asks nothing; what is shown is what a
 // voter said, with its revision, and it is said when none is heard.
 
+import { loadIdentity } from "./actions/identity.js";
 import { configs, one } from "./config.js";
 import { difference } from "./difference.js";
 import { h, same, show } from "./dom.js";
@@ -11,10 +12,17 @@ import { events } from "./events.js";
 import { listenToKeys } from "./keys.js";
 import { member } from "./member.js";
 import { overview } from "./overview.js";
+import { adminPage, nodePage } from "./pages/admin.js";
+import { failoverPage, incidentPage } from "./pages/failover.js";
+import { leasePage, leasesPage } from "./pages/leases.js";
+import { machinePage, machinesPage } from "./pages/machines.js";
+import { serverPage, serversPage, servicePage } from "./pages/servers.js";
+import { timerPage, timersPage } from "./pages/timers.js";
+import { whatIfPage } from "./pages/whatif.js";
 import { operation, strip } from "./running.js";
 import { Unknown, listen, moved, note, useToken } from "./voter.js";
 
-/** Times are written anew so often, in milliseconds. Nobody is asked for that. */
+/** How often a page is drawn again, in milliseconds. Only expired responses are reloaded. */
 const EACH = 1000;
 const AGAIN_AFTER_FAULT = 2000;
 
@@ -29,9 +37,24 @@ const PAGES = [
   [/^#\/events$/, events],
   [/^#\/operation\/(\d+)$/, ([id]) => operation(id)],
   [/^#\/overview$/, overview],
+  [/^#\/servers$/, serversPage],
+  [/^#\/machines$/, machinesPage],
+  [/^#\/leases$/, leasesPage],
+  [/^#\/timers$/, timersPage],
+  [/^#\/failover$/, failoverPage],
+  [/^#\/admin$/, adminPage],
+  [/^#\/whatif$/, whatIfPage],
+  [/^#\/server\/(.+)$/, serverPage],
+  [/^#\/service\/(.+)$/, servicePage],
+  [/^#\/machine\/(.+)$/, machinePage],
+  [/^#\/lease\/(.+)$/, leasePage],
+  [/^#\/timer\/(.+)$/, timerPage],
+  [/^#\/node\/(.+)$/, nodePage],
+  [/^#\/failover\/([^/]+)\/(\d+)$/, incidentPage],
 ];
 
 let turn = 0;
+let shownPath = "";
 
 /** Asks for a token: nobody is answered without one. */
 function whoAsks() {
@@ -58,10 +81,19 @@ async function go() {
     location.replace("#/overview");
     return;
   }
-  const parts = found.parts.slice(1).map(decodeURIComponent);
+  for (const entry of document.querySelectorAll("nav a")) {
+    entry.ariaCurrent = entry.getAttribute("data-pages")?.split(" ").includes(path.split("/")[1]) ? "page" : null;
+  }
+  if (path !== shownPath) {
+    // The buttons of the previous object must not stay under the new address.
+    page.replaceChildren(h("p", { class: "dim" }, "Loading…"));
+    shownPath = path;
+  }
   for (let first = true; mine === turn; first = false) {
     let pause = EACH;
     try {
+      const parts = found.parts.slice(1).map(decodeURIComponent);
+      await loadIdentity();
       const [made] = await Promise.all([found.render(parts, new URLSearchParams(query)), strip()]);
       if (mine !== turn) return;
       show(page, made);
@@ -72,7 +104,7 @@ async function go() {
       pause = AGAIN_AFTER_FAULT;
       note(`✖ ${why}`, true);
       if (error instanceof Unknown) {
-        show(page, whoAsks());
+        page.replaceChildren(...whoAsks());
         return;
       }
       // What a page shows stays while its voter does not answer.

@@ -3,6 +3,7 @@
 //
 // Must stay true: what is encrypted, or for its owner alone, is not shown.
 
+import { rollBack } from "./actions/sets.js";
 import { choose } from "./address.js";
 import { h, pressed, same } from "./dom.js";
 import { lines, pairs } from "./lines.js";
@@ -39,7 +40,7 @@ export async function difference(name, from, to, chosen) {
       pressed("view-split", split, () => choose({ view: "split" }), "side by side")),
     found.map((/** @type {any} */ shown) => file(shown, split)),
     from !== "0" && same(`leaseward config diff ${quoted(name)} ${from} ${to}`),
-    from !== "0" && Number(from) < Number(to) && same(`leaseward config rollback ${quoted(name)} --to ${from} -m 'why'`, "roll back"),
+    from !== "0" && Number(from) < Number(to) && h("p", {}, rollBack(name, Number(from)), ` to v${from}`),
   ];
 }
 

@@ -1,39 +1,35 @@
 // @ts-check
 // Elements from words. Text is always text here: nothing of a cluster's names or files becomes markup.
 
+import { patch } from "./ui/patch.js";
+import { visible } from "./ui/text.js";
+
 /** @param {string} tag @param {Record<string, any>} [attributes] @param {...any} children */
 export function h(tag, attributes = {}, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
     if (value === null || value === undefined || value === false) continue;
-    if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
-    else element.setAttribute(name, value === true ? "" : String(value));
+    if (name === "onclick") element.onclick = value;
+    else element.setAttribute(name, value === true ? "" : visible(String(value)));
   }
   // One by one: a call takes only so many arguments.
   for (const child of children.flat(Infinity)) {
-    if (child !== null && child !== undefined && child !== false) element.append(child);
+    if (child === null || child === undefined || child === false || child === "") continue;
+    element.append(child instanceof Node ? child : visible(String(child), tag === "pre"));
   }
   return element;
 }
 
-/** Puts new children in place of the old ones, unless they look the same: what is selected, focused or typed stays. @param {Element} parent @param {...any} children */
+/** Replaces the children, keeping what is selected, focused or typed. @param {Element} parent @param {...any} children */
 export function show(parent, ...children) {
-  const next = h("div", {}, ...children);
-  if (next.innerHTML === parent.innerHTML) return;
   const active = parent.contains(document.activeElement) ? document.activeElement : null;
+  patch(parent, h("div", {}, ...children));
   const key = active?.getAttribute("data-key");
-  const again = key ? next.querySelector(`[data-key="${CSS.escape(key)}"]`) : null;
-  if (active instanceof HTMLInputElement && again instanceof HTMLInputElement) {
-    const [start, end] = [active.selectionStart, active.selectionEnd];
-    active.setAttribute("value", again.getAttribute("value") ?? "");
+  const again = key && !active?.isConnected ? parent.querySelector(`[data-key="${CSS.escape(key)}"]`) : null;
+  if (active instanceof HTMLInputElement && again) {
     again.replaceWith(active);
-    parent.replaceChildren(...next.childNodes);
-    active.focus();
-    active.setSelectionRange(start, end);
-    return;
-  }
-  parent.replaceChildren(...next.childNodes);
-  if (again instanceof HTMLElement) again.focus();
+    active.focus({ preventScroll: true });
+  } else if (again instanceof HTMLElement) again.focus({ preventScroll: true });
 }
 
 /** A line to type in. What is typed is used at once, or `late`: when it is whole. @param {string} key @param {string} label @param {string | null} value @param {(value: string) => void} use @param {Record<string, any>} [more] */
@@ -61,7 +57,7 @@ export function same(command, what = "CLI equivalent") {
   const copy = async (/** @type {Event} */ event) => {
     const button = /** @type {HTMLElement} */ (event.currentTarget);
     try {
-      await navigator.clipboard.writeText(command);
+      await navigator.clipboard.writeText(visible(command));
       button.textContent = "copied";
     } catch {
       // No clipboard without TLS: the text is selected, so that the keyboard copies it.

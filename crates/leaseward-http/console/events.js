@@ -3,6 +3,8 @@
 
 import { address, choose, now } from "./address.js";
 import { field, h, pressed, same, table } from "./dom.js";
+import { link, prose } from "./ui/links.js";
+import { time } from "./ui/time.js";
 import { ask } from "./voter.js";
 import { quoted } from "./words.js";
 
@@ -11,12 +13,12 @@ const SHOWN = 100;
 
 const KINDS = ["config", "server", "service", "timer", "machine", "lease", "session", "token", "cluster"];
 
-/** An object's own page, where it has one. @param {any} event */
-const subject = (event) => (event.kind === "config" ? h("a", { href: `#/config/${encodeURIComponent(event.subject)}` }, event.subject) : event.subject);
+/** @param {Api.Event} event @returns {Content} */
+const sentence = ({ kind, text, data }) => prose(text, { machine: [data.machine, kind === "server" && data.to], server: [data.server, kind === "service" && data.to] });
 
 /** @param {any[]} items newest first @param {string} label */
 export function story(items, label) {
-  const row = (/** @type {any} */ event) => [h("time", { datetime: event.at, title: `revision ${event.revision}` }, event.at.replace("T", " ")), event.kind, subject(event), event.data?.principal ? `${event.text} [${event.data.principal}]` : event.text];
+  const row = (/** @type {any} */ event) => [time(event.at), event.kind, link(event.kind, event.subject), [sentence(event), event.data.principal && ` [${event.data.principal}]`]];
   return table([["time", "when"], ["kind"], ["object", "text"], ["event", "text"]], items.map(row), label);
 }
 

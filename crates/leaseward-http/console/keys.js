@@ -8,8 +8,15 @@ import { h } from "./dom.js";
 /** @type {[string, string, string][]} letter, page, what it is */
 const PAGES = [
   ["o", "#/overview", "overview"],
+  ["v", "#/servers", "servers and services"],
+  ["f", "#/failover", "failover"],
+  ["m", "#/machines", "machines"],
+  ["l", "#/leases", "leases"],
+  ["t", "#/timers", "timers"],
   ["s", "#/config", "config sets"],
   ["e", "#/events", "events"],
+  ["w", "#/whatif", "what if"],
+  ["a", "#/admin", "admin"],
 ];
 
 /** A letter belongs to the `g` before it for so long, in milliseconds. */
@@ -20,7 +27,7 @@ let went = -Infinity;
 /** @param {KeyboardEvent} event */
 function pressed(event) {
   const at = event.target;
-  if (event.ctrlKey || event.metaKey || event.altKey || event.isComposing) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || event.isComposing || document.querySelector("dialog.flow")) return;
   if (at instanceof HTMLInputElement || at instanceof HTMLTextAreaElement) {
     if (event.key === "Escape") at.blur();
     return;

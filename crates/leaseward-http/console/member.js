@@ -4,8 +4,10 @@
 import { h, same, table } from "./dom.js";
 import { story } from "./events.js";
 import { state } from "./state.js";
+import { link } from "./ui/links.js";
+import { time } from "./ui/time.js";
 import { all, ask } from "./voter.js";
-import { ago, balancer, howFar, phaseOf, quoted, since } from "./words.js";
+import { balancer, howFar, phaseOf, quoted, since } from "./words.js";
 
 const STALE = "consistency=stale";
 
@@ -21,7 +23,7 @@ export async function member(set, machine) {
     ask(`/v1/events?${STALE}&kinds=config&prefix=${encodeURIComponent(set)}&limit=1000`),
   ]);
   const found = members.items.find((/** @type {any} */ one) => one.machine === machine);
-  const head = h("h1", {}, h("a", { href: `#/config/${encodeURIComponent(set)}`, "data-key": "set" }, `config/${set}`), ` on ${machine}`);
+  const head = h("h1", {}, h("a", { href: `#/config/${encodeURIComponent(set)}`, "data-key": "set" }, `config/${set}`), " on ", link("machine", machine));
   if (!found) return [head, h("p", { class: "notice bad" }, `${machine} is not a member of this set: the machine lacks the required labels or does not exist.`), same("leaseward machine ls")];
   const own = events.items.filter((/** @type {any} */ event) => event.subject === set && event.data.machine === machine);
   return [head, facts(set, found, own, policy), pane(found, policy), commands(set, found), happened(set, own)];
@@ -29,17 +31,16 @@ export async function member(set, machine) {
 
 /** @param {string} set @param {any} found @param {any[]} own @param {any} policy */
 function facts(set, found, own, policy) {
-  const now = Date.now();
   const begun = since(own, found.phase);
   const told = balancer(found, policy);
   const rows = [
     ["state", [state(phaseOf(found.phase)), ` ${phaseOf(found.phase).means}`]],
-    ["since", begun ? `${begun} (${ago(begun, now)})` : "unknown: the events were compacted, or the member never reported"],
+    ["since", begun ? time(begun) : "unknown: the events were compacted, or the member never reported"],
     ["live version", found.applied ? `v${found.applied}` : "none"],
     ["desired version", found.wanted ? `v${found.wanted}` : "no change"],
     ["progress", howFar({ phase: found.phase, version: found.version, applied: found.applied, done: found.done, total: found.total, eta: found.eta, connected: true }) || "–"],
     ["agent", found.connected ? "connected" : "not connected: showing its last report"],
-    ["reported", found.at ? `${found.at} (${ago(found.at, now)})` : "never"],
+    ["reported", found.at ? time(found.at) : "never"],
     ["pinned", found.pin ? `${found.pin.version ? `v${found.pin.version}` : "current files"}, ${found.pin.machine ? "this member" : "all members"}${found.pin.by ? `, by ${found.pin.by}` : ""}${found.pin.why ? `: ${found.pin.why}` : ""}` : "no"],
     ["load balancer status", [h("code", {}, told.word), ` ${told.why}`]],
   ];
@@ -53,7 +54,7 @@ function facts(set, found, own, policy) {
 function pane(found, policy) {
   const programs = ["check", "reload"].filter((what) => policy[what]).map((what) => `${what}: ${hookText(policy[what])}`);
   return [
-    found.running && [h("h2", {}, "Running hook"), h("p", {}, `${found.running.what} since ${found.running.since} (${ago(found.running.since, Date.now())}), timeout ${found.running.timeout}`), h("pre", {}, found.running.command)],
+    found.running && [h("h2", {}, "Running hook"), h("p", {}, `${found.running.what} since `, time(found.running.since), `, timeout ${found.running.timeout}`), h("pre", {}, found.running.command)],
     found.why && [h("h2", {}, found.version ? `Details for v${found.version}` : "Details"), h("pre", { "data-why": true }, found.why)],
     found.paths?.length > 0 && [h("h2", {}, "Drifted files"), h("ul", { class: "mono" }, found.paths.map((/** @type {string} */ path) => h("li", {}, path)))],
     programs.length > 0 && h("p", { class: "dim" }, `Hooks: ${programs.join(" · ")}. Output is reported when a hook fails${policy.key ? ", but never for an encrypted set" : ""}.`),
@@ -65,8 +66,8 @@ function commands(set, found) {
   const [name, machine] = [quoted(set), quoted(found.machine)];
   return [
     h("h2", {}, "Actions"),
-    same(`leaseward config sync ${name} --machine ${machine}`, "resync"),
-    found.pin?.machine ? same(`leaseward config unpin ${name} --machine ${machine}`, "unpin") : same(`leaseward config pin ${name} --machine ${machine} --as-is -m 'why'`, "pin the current files"),
+    same(`leaseward config sync ${name} --machine ${machine}`, "⚠ destructive: overwrite edits made by hand"),
+    found.pin?.machine ? same(`leaseward config unpin ${name} --machine ${machine}`, "⚠ destructive: unpin, which replaces the pinned files") : same(`leaseward config pin ${name} --machine ${machine} --as-is -m 'why'`, "pin the current files"),
   ];
 }
 

@@ -1,10 +1,13 @@
 // @ts-check
 // The cluster at a glance: the words of `leaseward status`, who votes, and what the loss of one would do.
 
-import { share, state } from "./state.js";
+import { state } from "./state.js";
 import { h, same, table } from "./dom.js";
 import { story } from "./events.js";
 import { loss } from "./quorum.js";
+import { link, prose, warning } from "./ui/links.js";
+import { summary } from "./ui/status.js";
+import { duration } from "./ui/time.js";
 import { ask } from "./voter.js";
 
 /** Whether voters answer is in no revision: they are asked so often, in milliseconds. */
@@ -19,46 +22,44 @@ const HEALTH = {
   down: { sign: "✖", word: "down", mood: "bad", means: "nothing can be committed" },
 };
 
-/** @param {Record<string, number>} counts */
-const sum = (counts) => Object.values(counts).reduce((all, count) => all + count, 0);
-/** @param {Record<string, number>} counts */
-const words = (counts) => Object.entries(counts).map(([word, count]) => `${count} ${word.replaceAll("_", " ")}`).join(", ");
-
-/** @param {string} name @param {number} good @param {number} all @param {string} said */
-const bar = (name, good, all, said) => h("div", { class: "bar" }, h("strong", {}, name), all > 0 ? share(good, all) : h("span", { class: "dim" }, "none"), h("span", {}, said));
+/** @type {[string, string?][]} */
+const NODE_COLUMNS = [["role"], ["status"], ["lag", "number"], ["clock offset", "number"], ["fsync p99", "number"], ["impact of failure", "text"]];
 
 export async function overview() {
   const [cluster, events] = await Promise.all([ask("/v1/cluster?consistency=stale", VOTERS_EACH), ask(`/v1/events?consistency=stale&limit=${EVENTS_LISTED}`)]);
   return [
     h("h1", {}, "Overview"),
-    h("p", { class: `notice ${HEALTH[cluster.health].mood}` }, state(HEALTH[cluster.health]), " ", cluster.sentence),
-    h("p", { class: "dim" }, `leader ${cluster.leader ?? "none"} · term ${cluster.term} · machines: ${words(cluster.machines) || "none"} · cluster ${cluster.cluster}`),
-    h("p", { class: "dim" }, backend(cluster.leasing)),
-    bar("Leases", cluster.leases.held ?? 0, sum(cluster.leases), words(cluster.leases)),
-    bar("Servers", cluster.servers.running ?? 0, sum(cluster.servers), words(cluster.servers)),
-    bar("Sync", cluster.in_sync.of, cluster.in_sync.all, `${cluster.sets} config ${cluster.sets === 1 ? "set" : "sets"}: members with the newest version, of all that ever reported`),
-    cluster.warnings.length > 0 && [h("h2", {}, "Warnings"), h("ul", { "data-warnings": true }, cluster.warnings.map((/** @type {string} */ warning) => h("li", {}, warning)))],
+    h("p", { class: `notice ${HEALTH[cluster.health].mood}` }, state(HEALTH[cluster.health]), " ", prose(cluster.sentence, { node: [cluster.leader] })),
+    h("div", { class: "cards" },
+      summary("Servers", "#/servers", cluster.servers),
+      summary("Machines", "#/machines", cluster.machines),
+      summary("Leases", "#/leases", cluster.leases),
+      summary("Config members", "#/config", { "in sync": cluster.in_sync.of, "out of sync": cluster.in_sync.all - cluster.in_sync.of }, false)),
+    h("p", { class: "dim" }, "leader ", link("node", cluster.leader) ?? "none", ` · term ${cluster.term} · cluster ${cluster.cluster} · ${backend(cluster.leasing)}`),
+    cluster.warnings.length > 0 && [h("h2", {}, "Warnings"), h("ul", { "data-warnings": true }, cluster.warnings.map((/** @type {string} */ text) => h("li", {}, warning(text))))],
     h("h2", {}, "Voters"),
-    table([["voter"], ["role"], ["status"], ["lag", "number"], ["impact of failure", "text"]], cluster.voters.map((/** @type {any} */ voter) => row(voter, loss(cluster.voters, voter, cluster.leasing))), "Voters"),
+    table([["voter"], ...NODE_COLUMNS], cluster.voters.map((/** @type {any} */ voter) => row(cluster, voter, loss(cluster.voters, voter, cluster.leasing))), "Voters"),
     cluster.learners.length > 0 && [
       h("h2", {}, "Non-voting nodes"),
-      table([["node"], ["role"], ["status"], ["lag", "number"], ["impact of failure", "text"]], cluster.learners.map((/** @type {any} */ node) => row(node, null)), "Non-voting nodes"),
+      table([["node"], ...NODE_COLUMNS], cluster.learners.map((/** @type {any} */ node) => row(cluster, node, null)), "Non-voting nodes"),
     ],
-    h("p", { class: "dim" }, "Lag is the number of log entries behind the leader. For clock skew and disk sync time, see the wall clock and log sync metrics at each voter's /metrics."),
+    h("p", { class: "dim" }, "Lag is the number of log entries behind the leader."),
     same("leaseward status"),
     h("h2", {}, "Recent events ", h("a", { href: "#/events", "data-key": "all-events" }, "all")),
     story(events.items.slice(-EVENTS_LISTED).reverse(), "Recent events"),
   ];
 }
 
-/** @param {any} node @param {import("./words.js").Phase | null} lost */
-function row(node, lost) {
+/** @param {Api.Cluster} cluster @param {any} node @param {import("./words.js").Phase | null} lost */
+function row(cluster, node, lost) {
   const up = node.up ? { sign: "●", word: "up", mood: /** @type {const} */ ("good"), means: "the node responded to the last probe" } : { sign: "✖", word: node.quarantined ? "out of service" : "unreachable", mood: /** @type {const} */ ("bad"), means: node.quarantined ?? "the node did not respond" };
   return [
-    node.name,
+    link("node", node.name),
     node.witness ? `${node.role}, witness` : node.role,
-    [state(up), node.answered_in && ` in ${node.answered_in}`],
+    state(up),
     node.lag === null || node.lag === undefined ? "unknown" : String(node.lag),
+    duration(cluster.node_stats?.[node.name]?.clock_offset_ms),
+    duration(cluster.node_stats?.[node.name]?.fsync_p99_ms),
     lost ? [state(lost), ` ${lost.means}`] : "no effect on quorum",
   ];
 }

@@ -3,6 +3,8 @@
 
 import { h, same, show, table } from "./dom.js";
 import { state } from "./state.js";
+import { link, prose } from "./ui/links.js";
+import { duration, time } from "./ui/time.js";
 import { ask } from "./voter.js";
 import { quoted } from "./words.js";
 
@@ -43,12 +45,12 @@ const asked = (one) => h("a", { href: `#/operation/${one.id}`, "data-key": `oper
 /** @param {string} id */
 export async function operation(id) {
   const found = await ask(`/v1/operations/${encodeURIComponent(id)}?consistency=stale`);
-  const steps = found.steps.map((/** @type {any} */ step) => [h("time", { datetime: step.at, title: `revision ${step.revision}` }, step.at.replace("T", " ")), step.text]);
+  const steps = found.steps.map((/** @type {any} */ step) => [time(step.at), prose(step.text, { machine: [found.to] })]);
   return [
-    h("h1", {}, `${found.verb} ${found.subject}${found.to ? ` to ${found.to}` : ""}`),
-    h("p", {}, state(PHASES[found.phase]), ` ${found.sentence}`),
-    ...found.waits.map((/** @type {any} */ wait) => h("p", {}, `${wait.server} is waiting: ${wait.why}`)),
-    h("p", { class: "dim" }, `requested ${found.asked}${found.ended ? ` · ended ${found.ended}` : ""}${found.out_of_service ? ` · out of service for ${found.out_of_service}` : ""}`),
+    h("h1", {}, `${found.verb} `, prose(found.subject), found.to && [" to ", link("machine", found.to)]),
+    h("p", {}, state(PHASES[found.phase]), " ", prose(found.sentence)),
+    ...found.waits.map((/** @type {any} */ wait) => h("p", {}, link("server", wait.server), " is waiting: ", prose(wait.why))),
+    h("p", { class: "dim" }, "requested ", time(found.asked), found.ended && [" · ended ", time(found.ended)], found.out_of_service && [" · out of service for ", duration(found.out_of_service)]),
     table([["time", "when"], ["event", "text"]], steps, "Steps"),
     same(`leaseward events --for ${quoted(found.subject)}`),
   ];

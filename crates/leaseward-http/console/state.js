@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 
 /** @param {import("./words.js").Phase} phase */
 export function state(phase) {
-  return h("span", { class: `state ${phase.mood}`, title: phase.means }, `${phase.sign} ${phase.word}`);
+  return h("span", { class: `state ${phase.mood}`, title: phase.means || null, "data-sort": ["bad", "moving", "idle", "good"].indexOf(phase.mood) }, `${phase.sign} ${phase.word}`);
 }
 
 /** @param {number} done @param {number} total */

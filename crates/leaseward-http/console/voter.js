@@ -4,6 +4,8 @@
 // Must stay true: an answer is kept for the revision at which it was asked, or for less; a page that is not looked at asks
 // and hears nothing; the token stays in this tab and goes out in a header only.
 
+import { visible } from "./ui/text.js";
+
 /** Where the access token is while this tab lives, on clusters that ask for one. */
 const TOKEN = "leaseward-token";
 
@@ -37,10 +39,15 @@ export function useToken(token) {
   void listen();
 }
 
+/** @returns {boolean} */
+export const hasToken = () => Boolean(sessionStorage.getItem(TOKEN));
+
+/** @returns {Record<string, string>} */
+export const authorization = () => (hasToken() ? { authorization: `Bearer ${sessionStorage.getItem(TOKEN)}` } : {});
+
 /** Asks the voter, with the token if there is one. @param {string} path @param {string} [accept] @param {AbortSignal} [signal] */
 export function fetched(path, accept = "*/*", signal) {
-  const token = sessionStorage.getItem(TOKEN);
-  return fetch(path, { signal, headers: token ? { accept, authorization: `Bearer ${token}` } : { accept } });
+  return fetch(path, { signal, headers: { accept, ...authorization() } });
 }
 
 /** Returns an object of the API as it is now; what no revision tells of lasts so long, in milliseconds. @param {string} path @param {number} [lasts] */
@@ -93,7 +100,7 @@ function wake() {
 /** Says what stands at the top of every page. @param {string} words @param {boolean} [lost] */
 export function note(words, lost = false) {
   const line = /** @type {HTMLElement} */ (document.getElementById("heard"));
-  if (line.textContent !== words) line.textContent = words;
+  if (line.textContent !== visible(words)) line.textContent = visible(words);
   line.className = lost ? "lost" : "";
 }
 

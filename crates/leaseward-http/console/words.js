@@ -31,16 +31,6 @@ export function size(bytes) {
   return `${unit === 0 || bytes >= 100 ? Math.round(bytes) : bytes.toFixed(1)} ${units[unit]}`;
 }
 
-/** How long ago, in one unit. @param {string} at @param {number} now */
-export function ago(at, now) {
-  const seconds = Math.max(0, Math.round((now - Date.parse(at)) / 1000));
-  if (Number.isNaN(seconds)) return at;
-  if (seconds < 60) return `${seconds} s ago`;
-  if (seconds < 3600) return `${Math.floor(seconds / 60)} min ago`;
-  if (seconds < 48 * 3600) return `${Math.floor(seconds / 3600)} h ago`;
-  return `${Math.floor(seconds / 86400)} d ago`;
-}
-
 /** How far a member is, in words: version, bytes, time left, reason, files. @param {any} member */
 export function howFar(member) {
   const said = [];

@@ -1,4 +1,4 @@
-//! Serves the read-only web console, which uses the same API as any other client.
+//! Serves the web console, which uses the same API as any other client.
 //!
 //! Invariants:
 //! - Pages need nothing from other origins, and may not load or run anything from them.
@@ -29,29 +29,27 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 /// A file of it: name, kind, content.
 type File = (&'static str, &'static str, &'static str);
 
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+macro_rules! files {
+    ($($kind:literal: $($name:literal)*,)*) => {
+        &[
+            ("", "text/html; charset=utf-8", include_str!("../console/index.html")),
+            $($(($name, $kind, include_str!(concat!("../console/", $name))),)*)*
+        ]
+    };
+}
 
-/// All of it. The first one is the page.
-const FILES: [File; 18] = [
-    ("", "text/html; charset=utf-8", include_str!("../console/index.html")),
-    ("console.css", "text/css; charset=utf-8", include_str!("../console/console.css")),
-    ("icon.svg", "image/svg+xml", include_str!("../console/icon.svg")),
-    ("console.js", SCRIPT, include_str!("../console/console.js")),
-    ("address.js", SCRIPT, include_str!("../console/address.js")),
-    ("config.js", SCRIPT, include_str!("../console/config.js")),
-    ("difference.js", SCRIPT, include_str!("../console/difference.js")),
-    ("dom.js", SCRIPT, include_str!("../console/dom.js")),
-    ("events.js", SCRIPT, include_str!("../console/events.js")),
-    ("keys.js", SCRIPT, include_str!("../console/keys.js")),
-    ("lines.js", SCRIPT, include_str!("../console/lines.js")),
-    ("member.js", SCRIPT, include_str!("../console/member.js")),
-    ("overview.js", SCRIPT, include_str!("../console/overview.js")),
-    ("quorum.js", SCRIPT, include_str!("../console/quorum.js")),
-    ("running.js", SCRIPT, include_str!("../console/running.js")),
-    ("state.js", SCRIPT, include_str!("../console/state.js")),
-    ("voter.js", SCRIPT, include_str!("../console/voter.js")),
-    ("words.js", SCRIPT, include_str!("../console/words.js")),
-];
+/// Every file. The first one is the page.
+const FILES: &[File] = files! {
+    "text/css; charset=utf-8": "console.css" "timeline.css",
+    "image/svg+xml": "icon.svg",
+    "text/javascript; charset=utf-8":
+        "address.js" "config.js" "console.js" "difference.js" "dom.js" "events.js" "keys.js" "lines.js" "member.js"
+        "overview.js" "quorum.js" "read.js" "running.js" "state.js" "voter.js" "words.js" "actions/dialog.js"
+        "actions/identity.js" "actions/placement.js" "actions/request.js" "actions/run-timer.js" "actions/sets.js"
+        "pages/admin.js" "pages/failover.js" "pages/leases.js" "pages/machines.js" "pages/servers.js"
+        "pages/timers.js" "pages/whatif.js" "ui/detail.js" "ui/links.js" "ui/list.js" "ui/logs.js" "ui/patch.js"
+        "ui/status.js" "ui/text.js" "ui/time.js" "ui/timeline.js",
+};
 
 /// Returns the console, with the way to it from the top.
 pub(crate) fn routes() -> Router<Api> {
@@ -61,7 +59,7 @@ pub(crate) fn routes() -> Router<Api> {
         .route("/console", get(top))
         .route(AT, get(|headers: HeaderMap| async move { file(&headers, "") }))
         .route(
-            "/console/{name}",
+            "/console/{*name}",
             get(|Path(name): Path<String>, headers: HeaderMap| async move { file(&headers, &name) }),
         )
 }
@@ -104,7 +102,11 @@ mod tests {
         let mut used: BTreeSet<&str> = named(FILES[0].2, "src=\"");
         used.extend(named(FILES[0].2, "href=\"").into_iter().filter(|target| !target.starts_with("#/")));
         for (name, _, text) in FILES {
-            used.extend(named(text, "from \"./"));
+            let folder = &name[..name.find('/').map_or(0, |slash| slash + 1)];
+            for sibling in named(text, "from \"./") {
+                used.insert(all.get(format!("{folder}{sibling}").as_str()).expect(sibling));
+            }
+            used.extend(named(text, "from \"../"));
             let elsewhere = text.replace("http://www.w3.org/2000/svg", "");
             for foreign in ["http://", "https://", "\"//", "@import", "url(", "innerHTML = ", "eval(", "style="] {
                 assert!(!elsewhere.contains(foreign), "{name} has {foreign}");

@@ -1,0 +1,78 @@
+// Links to the pages of objects, also from inside the API's sentences.
+
+import { h } from "../dom.js";
+import { duration, time } from "./time.js";
+
+/** The names that a sentence may contain, by kind. @typedef {Record<string, unknown[]>} Names */
+
+const KINDS = ["server", "service", "machine", "lease", "timer", "config", "node"];
+
+/** A time in RFC 3339, or a word that can be a name. */
+const TOKEN = /(\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d)|[\w./-]*\w)/;
+
+/**
+ * @param {string} kind
+ * @param {string} name
+ * @returns {string}
+ */
+export const pageOf = (kind, name) => `#/${kind}/${encodeURIComponent(name)}`;
+
+/**
+ * Links a name to its page, or to its events if its kind has no page.
+ * @param {string} kind
+ * @param {string | null | undefined} name
+ * @param {string} [text]
+ * @returns {Content}
+ */
+export function link(kind, name, text) {
+  if (!name) return null;
+  const href = KINDS.includes(kind) ? pageOf(kind, name) : `#/events?${new URLSearchParams({ kinds: kind, prefix: name })}`;
+  return h("a", { href }, text ?? name);
+}
+
+/**
+ * @param {string} kind
+ * @param {string[]} [names]
+ * @returns {Content[]}
+ */
+export const links = (kind, names = []) => names.map((name, index) => [index > 0 && ", ", link(kind, name)]);
+
+/**
+ * Shows a sentence, with links for `names` and for each `kind/name`, and with times in the console's format.
+ * @param {string} text
+ * @param {Names} [names]
+ * @returns {Content[]}
+ */
+export function prose(text, names = {}) {
+  return formatted(text, (word) => {
+    const known = Object.keys(names).find((kind) => names[kind].includes(word));
+    if (known) return link(known, word);
+    const [kind, ...rest] = word.split("/");
+    return KINDS.includes(kind) && rest.length > 0 ? link(kind, rest.join("/"), word) : word;
+  });
+}
+
+/**
+ * @param {string} text
+ * @param {(word: string) => Content} other
+ * @returns {Content[]}
+ */
+function formatted(text, other) {
+  return text.split(TOKEN).map((part, index) => {
+    if (index % 2 === 0) return part;
+    if (part.includes(":")) return time(part);
+    return /^\d+ms$/.test(part) ? duration(part) : other(part);
+  });
+}
+
+/**
+ * Links a warning of the cluster status to the page that explains it.
+ * @param {string} text
+ * @returns {HTMLElement}
+ */
+export function warning(text) {
+  const about = /^(?:the [a-z ]+? of |non-voting )?(server|service|machine|timer|config|node|voter)[ /]([\w.-]*\w)/.exec(text);
+  const general = /^(maintenance|leases, servers)/.test(text) ? "#/servers" : "#/admin";
+  const href = about ? pageOf(about[1] === "voter" ? "node" : about[1], about[2]) : general;
+  return h("a", { href }, formatted(text, (word) => word));
+}

@@ -1,0 +1,157 @@
+//! Actions in the console: plan, confirmation, progress and role check.
+
+use std::fs;
+
+use leaseward_tests::{Lab, Plan};
+use serde_json::{Value, json};
+
+use super::{define, publish, sign_in, start};
+use crate::browser::Browser;
+use crate::story::Story;
+
+/// Opens an action's dialog, checks its plan and confirms it. Returns the text of the result.
+async fn act(lab: &Lab, browser: &mut Browser, button: &str, plan: &[&str], outcome: &str) -> String {
+    browser.click(lab, button).await;
+    browser.until(lab, plan).await;
+    confirm(lab, browser, outcome).await
+}
+
+async fn confirm(lab: &Lab, browser: &mut Browser, outcome: &str) -> String {
+    let command = browser.evaluate("document.querySelector('.flow .same code').textContent");
+    let script = format!("leaseward() {{ \"$0\" \"$@\" --help; }}; {}", command.as_str().expect("a command"));
+    let parsed = std::process::Command::new("sh").args(["-c", &script]).arg(leaseward_tests::binary()).output();
+    assert!(parsed.expect("a shell").status.success(), "the CLI does not accept {command}");
+    browser.click(lab, "confirm").await;
+    browser.until_true(lab, &format!("document.querySelector('.flow h3')?.innerText === '{outcome}'")).await;
+    let text = browser.evaluate("document.querySelector('.flow').innerText").to_string();
+    browser.click(lab, "close").await;
+    text
+}
+
+async fn field(lab: &Lab, path: &str, key: &str) -> Value {
+    lab.until_some(path, async |lab| lab.get::<Value>(path).await).await[key].clone()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_are_moved_stopped_started_and_drained_only_as_confirmed() {
+    let Some((story, mut browser)) = start().await else { return };
+    let (lab, browser) = (&story.lab, &mut browser);
+    story.apply(&[], "candidates = ['m1', 'm2', 'm3']");
+    browser.open("#/server/pay");
+
+    let token = story.server().await["token"].clone();
+    browser.click(lab, "Move server/pay").await;
+    browser.until(lab, &["⚠ Destructive", "pay moves from m1 to m2", "leaseward server move pay --to m2"]).await;
+    browser.pictures("dialog");
+    browser.click(lab, "close").await;
+    assert_eq!(story.phase("running").await["token"], token, "a plan changes nothing");
+
+    // Another operator acts between the plan and its confirmation.
+    browser.click(lab, "Move server/pay").await;
+    browser.until(lab, &["pay moves from m1 to m2"]).await;
+    lab.works(&["server", "move", "pay", "--to", "m3"]);
+    browser.click(lab, "confirm").await;
+    browser.until(lab, &["The plan has changed", "pay moves from m3 to m2"]).await;
+    assert_eq!(story.machine().await, 2);
+    assert!(confirm(lab, browser, "● done").await.contains("pay on m2: running"));
+
+    act(lab, browser, "Fail back server/pay", &["pay moves from m2 to m1"], "● done").await;
+    assert_eq!(story.machine().await, 0);
+    act(lab, browser, "Stop server/pay", &["⚠ Destructive", "pay stops on m1"], "● done").await;
+    assert_eq!(story.server().await["phase"], "stopped");
+    let started = act(lab, browser, "Start server/pay", &["pay starts on m1"], "● done").await;
+    assert!(!started.contains("Destructive"), "{started}");
+
+    browser.open("#/machine/m1");
+    act(lab, browser, "Drain machine/m1", &["pay moves from m1 to m2"], "● done").await;
+    assert_eq!(story.machine().await, 1);
+    browser.open("#/server/pay");
+    browser.click(lab, "Move server/pay").await;
+    browser.until(lab, &["Nothing was done. LW0413", "m1 is not eligible"]).await;
+    assert_eq!(browser.evaluate("document.querySelector('[data-key=confirm]').disabled"), true);
+    browser.open("#/machine/m1");
+    act(lab, browser, "Resume machine/m1", &["leaseward machine resume m1"], "● done").await;
+    assert_eq!(field(lab, "/v1/machines/m1", "cordon").await, Value::Null);
+
+    define(lab, "servers/spare", json!({ "command": ["sleep", "1000"] })).await;
+    lab.works(&["wait", "server/spare=running"]);
+    let queue = json!({ "candidates": ["pay", "spare"], "activate": ["true"], "deactivate": ["true"] });
+    define(lab, "services/queue", queue).await;
+    browser.open("#/service/queue");
+    browser.until(lab, &["● active"]).await;
+    act(lab, browser, "Move service/queue", &["would move from pay to spare"], "● done").await;
+    assert_eq!(field(lab, "/v1/services/queue", "server").await, "spare");
+    browser.assert_no_errors(&["status of 409"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_timer_runs_once_even_if_the_response_is_lost() {
+    let Some((Story { lab, .. }, mut browser)) = start().await else { return };
+    define(
+        &lab,
+        "timers/job",
+        json!({ "cron": "0 0 29 2 *", "command": ["sh", "-c", "echo $((6 * 7)) rows; exit 3"] }),
+    )
+    .await;
+    browser.open("#/timer/job");
+    browser.click(&lab, "Run now timer/job").await;
+    browser.until(&lab, &["Runs the timer once", "Eligible workers: 3"]).await;
+    browser.evaluate(
+        "{ const real = fetch; window.fetch = async (path, options) => {
+            const response = await real(path, options);
+            if (!path.endsWith('/run')) return response;
+            window.fetch = real;
+            throw new TypeError('connection reset');
+        } }",
+    );
+    browser.click(&lab, "confirm").await;
+    browser.until(&lab, &["The request may have taken effect", "42 rows"]).await;
+    browser.click(&lab, "confirm").await;
+    browser.until_true(&lab, "/✖ failed.*42 rows/s.test(document.querySelector('.flow').innerText)").await;
+    assert_eq!(field(&lab, "/v1/timers/job/history", "items").await.as_array().unwrap().len(), 1);
+    browser.assert_no_errors(&[]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_publisher_of_the_set_can_roll_it_back() {
+    let lab = Lab::start(Plan { voters: 1, machines: 2, ttl: "5s", ..Plan::default() }).await;
+    let Some(mut browser) = Browser::start(&format!("http://{}/console/#/config/app", lab.api(0))) else { return };
+    for (set, text) in [("app", "one"), ("app", "two"), ("other", "one"), ("other", "two")] {
+        publish(&lab, set, &[("app.conf", 0o644, text)], &[]);
+    }
+    let file = |name: &str| lab.dir().join(name).to_str().unwrap().to_owned();
+    lab.works(&["token", "create", "root", "--role", "admin", "--to", &file("root")]);
+    lab.works(&[
+        "--token-file",
+        &file("root"),
+        "token",
+        "create",
+        "ci",
+        "--role",
+        "publisher:ap*",
+        "--to",
+        &file("ci"),
+    ]);
+    sign_in(&mut browser, &fs::read_to_string(file("ci")).unwrap()).await;
+
+    let plan = ["ci (publisher:ap*)", "⚠ Destructive", "the content of v1 as v3", "app.conf"];
+    assert!(act(&lab, &mut browser, "Roll back config/app to v1", &plan, "● done").await.contains("2/2"));
+    assert_eq!(fs::read_to_string(lab.set_dir(1, "app").join("app.conf")).unwrap(), "one");
+    browser.until(&lab, &["console (ci)"]).await;
+
+    browser.open("#/config/other");
+    browser.until(&lab, &["config/other v2"]).await;
+    let button = "document.querySelector('main .action')";
+    assert_eq!(
+        browser.evaluate(&format!("{button}.disabled && {button}.title")),
+        "Needs the role publisher:other, operator or admin"
+    );
+    // The API refuses, too.
+    browser.evaluate(&format!("{button}.onclick()"));
+    browser.until(&lab, &["Nothing was done. LW0403"]).await;
+    browser.open("#/admin");
+    browser.until(&lab, &["Listing tokens needs the admin role"]).await;
+    browser.click(&lab, "sign-out").await;
+    browser.until(&lab, &["Sign in"]).await;
+    browser.assert_no_errors(&["status of 40", "net::ERR_"]);
+}

@@ -1,0 +1,127 @@
+//! The pages of servers, machines, leases, timers, what-if and admin.
+
+use std::fs;
+
+use leaseward_tests::eventually;
+use leaseward_tests::site::Site;
+use serde_json::json;
+
+use super::{define, publish, sign_in, start};
+use crate::browser::Browser;
+use crate::story::Story;
+
+const HOSTILE: &str = "<img src=x>\nforged\u{202e}\u{1b}[2J";
+const ESCAPED: &str = r"<img src=x>\nforged\u{202e}\u{1b}[2J";
+
+/// Finds a time in another format, a missing value or an unescaped character.
+const FLAW: &str = r"document.body.innerText.match(/.*(\d-\d\dT\d|undefined|NaN|\bnull\b|\[object|[\u202e\x1b]|^forged).*/m)?.[0] ?? null";
+
+fn servers_are(names: &str) -> String {
+    format!(
+        "[...document.querySelectorAll('[aria-label=Servers] td:first-child')].map((cell) => cell.innerText).join() === '{names}'"
+    )
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_page_shows_its_objects_with_failures_first() {
+    let Some((Story { lab, .. }, mut browser)) = start().await else { return };
+    let web = json!({ "command": ["sh", "-c", "echo \"port $((40 * 2)) $0\" | tr '\\n' ' '; echo; exec sleep 1000", HOSTILE], "candidates": ["m1", "m2"] });
+    define(&lab, "servers/web-2", web).await;
+    let broken =
+        json!({ "command": ["sh", "-c", "echo no licence; exit 1"], "restart": { "in_place": 0, "cluster": 1 } });
+    define(&lab, "servers/web-10", broken).await;
+    define(&lab, "services/queue", json!({ "candidates": ["web-2"], "activate": ["true"], "deactivate": ["true"] }))
+        .await;
+    define(
+        &lab,
+        "timers/report",
+        json!({ "cron": "0 3 29 2 *", "time_zone": "Asia/Tokyo", "command": ["echo", "sent"] }),
+    )
+    .await;
+    define(&lab, "leases/batch/nightly", json!({ "holder": HOSTILE, "ttl": "10m", "meta": { "note": HOSTILE } })).await;
+    lab.works(&["timer", "run", "report"]);
+    lab.works(&["machine", "cordon", "m3", "-m", HOSTILE]);
+    publish(&lab, "app", &[("a", 0o644, "1\n")], &["-m", HOSTILE]);
+    publish(&lab, "app", &[("a", 0o644, "2\u{202e}\n")], &[]);
+
+    let pages: [(&str, &[&str]); 19] = [
+        ("overview", &["✖ 1 failed", "● 1 running", "server web-10 failed"]),
+        ("servers", &["✖ failed", "● running", "queue", "● active"]),
+        ("server/web-2", &["runs on m1", "eligible", "port 80 <img"]),
+        ("server/web-10", &["✖ failed", "no licence", "Start…"]),
+        ("service/queue", &["● active", "Logs of web-2", "port 80"]),
+        ("machines", &["● connected", "◐ cordoned", ESCAPED]),
+        ("machine/m1", &["Drain…", "web-2"]),
+        ("leases", &["batch/nightly", "server/web-2", ESCAPED]),
+        ("lease/batch%2Fnightly", &["● held", &format!("note={ESCAPED}"), "granted"]),
+        ("lease/batch", &["○ free"]),
+        ("timers", &["Asia/Tokyo", "-02-28 18:00:00 UTC", "● succeeded"]),
+        ("timer/report", &["Run now…", "sent"]),
+        ("whatif?down=m1,m2", &["keeps a leader", "✖ unplaced", "leaseward whatif machine 'm1,m2' down"]),
+        ("node/n1", &["node/n1", "● up"]),
+        ("config", &["Config sets", "3/3"]),
+        ("config/app", &["Roll back…", ESCAPED]),
+        ("config/app/m1", &["destructive: overwrite edits made by hand"]),
+        ("config/app/diff/1/2", &[r"+ 2\u{202e}"]),
+        ("events", &["Events (live)", "forged"]),
+    ];
+    for (page, words) in pages {
+        browser.open(&format!("#/{page}"));
+        browser.until(&lab, words).await;
+        assert_eq!(browser.evaluate(FLAW), json!(null), "{page}");
+        assert_eq!(browser.evaluate("document.images.length"), 0, "{page}");
+        browser.pictures(&page.replace(|letter: char| !letter.is_alphanumeric(), "-"));
+    }
+
+    browser.open("#/overview");
+    browser.until(&lab, &["Warnings"]).await;
+    let background =
+        |card| format!("getComputedStyle(document.querySelector('.card[aria-label={card}]')).backgroundColor");
+    assert_ne!(browser.evaluate(&background("Servers")), browser.evaluate(&background("Leases")));
+    assert_eq!(browser.evaluate("document.querySelector('[data-warnings] a').hash"), "#/server/web-10");
+    browser.evaluate("document.querySelector('.legend a').click()");
+    browser.until_true(&lab, &servers_are("web-10")).await;
+
+    define(&lab, "servers/api", json!({ "command": ["sleep", "1000"] })).await;
+    browser.open("#/servers");
+    browser.until_true(&lab, &servers_are("web-10,api,web-2")).await;
+    for order in ["api,web-2,web-10", "web-10,web-2,api"] {
+        browser.click(&lab, "sort-servers-server").await;
+        browser.until_true(&lab, &servers_are(order)).await;
+    }
+    browser.click(&lab, "filter").await;
+    browser.types("WEB");
+    browser.until_true(&lab, &servers_are("web-10,web-2")).await;
+
+    // The bar shrinks in place, without a new revision.
+    browser.open("#/leases?prefix=batch/");
+    browser.until_true(&lab, "(window.bar = document.querySelector('progress'), window.first = bar?.value) > 0").await;
+    browser.until_true(&lab, "bar.value < first").await;
+
+    browser.open("#/whatif");
+    browser.click(&lab, "down-m1").await;
+    browser.until(&lab, &["web-2\t◐ moves\tm1\tm2"]).await;
+    browser.click(&lab, "down-n1").await;
+    browser.until(&lab, &["✖ the cluster stops"]).await;
+    browser.assert_no_errors(&[]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_admin_page_of_a_tls_cluster_lists_certificates_and_tokens() {
+    let Some(mut browser) = Browser::start("about:blank") else { return };
+    let mut site = Site::new().await;
+    site.init("").await;
+    site.join("m1", "member").await;
+    let file = site.path("ops.token");
+    site.works(&format!("leaseward token create ops --role admin --to {}", file.display()));
+    browser.ask("Security.setIgnoreCertificateErrors", &json!({ "ignore": true }));
+    browser.ask("Page.navigate", &json!({ "url": format!("https://{}/console/#/admin", site.api("n1")) }));
+    sign_in(&mut browser, &fs::read_to_string(file).unwrap()).await;
+    for row in ["n1\t● up\tleader", "TLS mode: require", "m1\t● valid\tmember", "29 d", "ops\t● valid\tadmin\tnever"]
+    {
+        eventually(row, async || browser.text().contains(row)).await;
+    }
+    assert_eq!(browser.evaluate(FLAW), json!(null));
+    browser.pictures("admin");
+    browser.assert_no_errors(&["status of 401"]);
+}
