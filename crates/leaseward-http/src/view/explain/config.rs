@@ -1,0 +1,123 @@
+//! Explains a config set's rollout and the status of its members.
+
+use leaseward_state::state::ConfigSet;
+use leaseward_state::{MachineName, SetName, State};
+use leaseward_sync::rollout::waits_for;
+
+use super::begin;
+use crate::model::{Explanation, MemberSync, SyncPhase, Time};
+use crate::view;
+
+/// Explains a config set: who has its newest version, and why others do not.
+pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
+    let set = state.set(name)?;
+    let members: Vec<MemberSync> =
+        state.members_of(name, set).map(|(at, machine)| view::member(state, name, set, at, machine)).collect();
+    let is_live = |member: &&MemberSync| matches!(member.phase, SyncPhase::Applied | SyncPhase::Disabled);
+    let applied = members.iter().filter(is_live).filter(|member| member.applied == set.head).count();
+    let sentence = match (applied, members.len()) {
+        _ if set.head == 0 => format!("{name} has no version yet."),
+        (_, 0) => format!("{name} v{} has no members: no machine has the required labels.", set.head),
+        (applied, all) if applied == all => format!("{name} v{} is live on all {all} members.", set.head),
+        (applied, all) => format!("{name} v{} is live on {applied} of {all} members.", set.head),
+    };
+    let mut says = begin(state, "config", name.as_str(), sentence);
+    if let Some(newest) = set.newest() {
+        let message = if newest.message.is_empty() { String::new() } else { format!(" (\"{}\")", newest.message) };
+        says.because(format!("{} published v{} at {}{message}", newest.author, newest.number, Time::from(newest.at)));
+    }
+    if let Some(rollout) = &set.rollout {
+        let is_member = |machine: &&MachineName| members.iter().any(|member| member.machine == machine.as_str());
+        let (turn, all) = (rollout.released.iter().filter(is_member).count(), members.len());
+        says.because(format!("v{} is rolling out: released to {turn} of {all} members so far", rollout.version));
+        let abort = |says: &mut Explanation| {
+            if rollout.base != 0 {
+                says.hint(format!("leaseward config rollout {name} abort"), "roll back all members");
+            }
+        };
+        if members.is_empty() {
+            says.hint(
+                format!("leaseward config rollout {name} finish"),
+                "release the version to programs, if the set needs no members",
+            );
+        }
+        if let Some(why) = &rollout.halted {
+            says.because(format!("the rollout is halted: {why}"));
+            says.hint(format!("leaseward config rollout {name} resume"), "continue, skipping the members that failed");
+            abort(&mut says);
+        } else {
+            for machine in waits_for(state, name, set, rollout) {
+                if state.machine(&machine).is_some_and(|machine| machine.session.is_some()) {
+                    says.because(format!("the rollout is waiting for {machine}"));
+                } else {
+                    says.because(format!(
+                        "the rollout is blocked: {machine} was among the first to get the version and was then lost"
+                    ));
+                    let aside = format!("leaseward config pin {name} --machine {machine} --as-is -m \"lost\"");
+                    says.hint(aside, "continue the stepwise rollout without that member");
+                    abort(&mut says);
+                }
+            }
+        }
+    }
+    for (machine, pin) in &set.pins {
+        let who = machine.as_ref().map_or("every member".to_owned(), ToString::to_string);
+        let place = pin.version.map_or("its current files".to_owned(), |version| format!("v{version}"));
+        let why = if pin.why.is_empty() { String::new() } else { format!(": {}", pin.why) };
+        says.because(format!("{} pinned {who} to {place}{why}", pin.by));
+    }
+    for member in members.iter().filter(|member| member.phase != SyncPhase::Applied) {
+        says.fact(&member.machine, member_text(member));
+    }
+    for (session, sync) in state.programs_of(name) {
+        let program = view::program(state, set, session, sync);
+        if let (Some(version), Some(why)) = (program.version, &program.why) {
+            says.fact(&program.name, format!("program using v{}; rejected v{version}: {why}", program.applied));
+        }
+    }
+    if members.iter().any(|member| member.phase == SyncPhase::Rejected && member.connected) {
+        says.hint(format!("leaseward config sync {name}"), "retry after fixing the cause");
+    }
+    if let Some(good) = accepted_before(set, &members) {
+        says.hint(format!("leaseward config rollback {name} --to {good}"), "roll back to the last accepted version");
+    }
+    says.hint(format!("leaseward config monitor {name}"), "show every member");
+    Some(says)
+}
+
+/// Returns the newest version that members who refuse one have live instead, if it can be brought back: none in between was
+/// accepted by them.
+fn accepted_before(set: &ConfigSet, members: &[MemberSync]) -> Option<u64> {
+    let refusing = members.iter().filter(|member| member.phase == SyncPhase::Rejected);
+    let is_good =
+        |version: &u64| *version < set.head && set.versions.contains_key(version) && !set.bad.contains_key(version);
+    refusing.map(|member| member.applied).filter(is_good).max()
+}
+
+fn member_text(member: &MemberSync) -> String {
+    let version = member.version.map_or_else(String::new, |version| format!(" v{version}"));
+    let gone = if member.connected { "" } else { "; its agent is not connected" };
+    let applied = match member.applied {
+        0 => "no version is live".to_owned(),
+        applied => format!("v{applied} is live"),
+    };
+    if let Some(running) = &member.running {
+        let (what, command, timeout) = (&running.what, &running.command, running.timeout);
+        return format!(
+            "running the {what} of{version} for {} (timeout {timeout}): {command}; {applied}{gone}",
+            running.lasting
+        );
+    }
+    let text = match member.phase {
+        SyncPhase::Behind if member.at.is_none() => "never reported".to_owned(),
+        SyncPhase::Behind => member.why.as_ref().map_or_else(|| "is behind".into(), |why| format!("is behind: {why}")),
+        SyncPhase::Fetching => format!("fetching{version}"),
+        SyncPhase::OnDisk => format!("has{version} on disk, not yet live"),
+        SyncPhase::Applied => "applied".into(),
+        SyncPhase::Rejected => format!("rejected{version}: {}", member.why.as_deref().unwrap_or("no reason given")),
+        SyncPhase::Drifted => format!("drifted: {}", member.why.as_deref().unwrap_or_default()),
+        SyncPhase::Draining => "draining from the load balancer".into(),
+        SyncPhase::Disabled => "disabled by an operator".into(),
+    };
+    format!("{text}; {applied}{gone}")
+}

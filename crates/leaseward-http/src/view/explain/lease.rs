@@ -1,0 +1,72 @@
+//! Explains a lease's holder, waiters and delay.
+
+use leaseward_state::lease::LeaseState;
+use leaseward_state::session::Owner;
+use leaseward_state::{LeaseName, State};
+
+use super::begin;
+use crate::model::{Duration, Explanation, Time};
+use crate::view::{self, Remaining};
+
+/// Explains a lease: who has it, who waits, and why nobody may have it.
+pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> Explanation {
+    let Some(found) = state.lease(name) else {
+        let mut says = begin(state, "lease", name.as_str(), format!("{name} is free."));
+        says.because("the lease has no holder, no waiters and no lock delay");
+        return says;
+    };
+    let shown = view::lease(state, remaining, name, found);
+    let holder = shown.holder.clone().unwrap_or_default();
+    let mut says = match &found.state {
+        LeaseState::Held(grant) => {
+            let since = Time::from(grant.at);
+            let sentence = format!("{name} is held by {holder} since {since}, token {}.", grant.token);
+            let mut says = begin(state, "lease", name.as_str(), sentence);
+            if let Some(session) = state.session(grant.session) {
+                let whose = match &session.owner {
+                    Owner::Machine(machine) => format!("machine {machine}"),
+                    Owner::Client(client) => format!("client {client}"),
+                };
+                let ttl = Duration::from_millis(session.ttl_ms);
+                says.because(format!("session {} of {whose} is open; its time to live is {ttl}", session.id));
+            }
+            if let Some(left) = shown.remaining {
+                says.because(format!("unless renewed, the session expires in {left}"));
+            }
+            says
+        }
+        LeaseState::Delayed { token, delay_ms } => {
+            let sentence = format!("{name} has no holder, but cannot be acquired yet.");
+            let mut says = begin(state, "lease", name.as_str(), sentence);
+            says.because(format!("the grant with token {token} ended without a release"));
+            match delay_ms {
+                0 if state.service_of(name).is_some() => says.because("the service's host must first be proven dead"),
+                0 => says.because("the lease belongs to a server whose last instance must first be proven dead"),
+                delay => says.because(format!(
+                    "the leader waits {} before granting the lease again",
+                    Duration::from_millis(*delay)
+                )),
+            }
+            says
+        }
+    };
+    for (i, waiter) in found.waiters.iter().enumerate() {
+        let text = format!("waiting since revision {}, position {} in the queue", waiter.queued, i + 1);
+        says.fact(&waiter.holder, text);
+    }
+    if let Some(service) = state.service_of(name) {
+        says.hint(format!("leaseward service get {service}"), "show the lease's service");
+        return says;
+    }
+    match name.as_str().strip_prefix("server/") {
+        Some(server) => says.hint(format!("leaseward explain server/{server}"), "explain the lease's server"),
+        None if found.grant().is_some() => {
+            says.hint(
+                format!("leaseward lease revoke {name}"),
+                "revoke the lease; the next holder must wait out the current holder's time to live",
+            );
+        }
+        None => {}
+    }
+    says
+}
