@@ -6,7 +6,7 @@
 //! - The level only rises, through an entry that the leader proposes after checking every node.
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 20;
+pub const FEATURE_LEVEL: u32 = 21;
 
 /// From this level on an agent's session is superseded, and its sweep believed, by those that come after the last one only
 /// ([`crate::session::Incarnation::follows`]). Earlier releases drew their instances by lot.
@@ -122,3 +122,6 @@ pub const TIMERS_AND_SERVICES: u32 = 19;
 
 /// From this level on, a config set may have links that lead out of it.
 pub const ANY_LINKS: u32 = 20;
+
+/// From this level on, operators may override the labels of a machine.
+pub const LABEL_OVERRIDES: u32 = 21;
