@@ -44,6 +44,8 @@ fn dev_tells_its_story_and_leaves_nothing_behind() {
         "The demo now kills m",
         "not renewed in time",
         "out of service for",
+        "/console/\n",
+        "/console/#/failover",
         "`demo` v2 published",
         "the page shows: \"config set demo: version two\"",
         "is back and has `demo` v2 (version two)",
@@ -52,6 +54,20 @@ fn dev_tells_its_story_and_leaves_nothing_behind() {
     }
     assert!(!std::path::Path::new(&dir).exists(), "{dir} is still there");
     assert_eq!(processes_of(&dir), 0, "processes of the demo live on");
+}
+
+#[tokio::test]
+async fn dev_starts_with_any_accepted_number_of_nodes() {
+    let site = leaseward_tests::site::Site::new().await;
+    for (flags, expected) in [
+        ("1", "skips the failover"),
+        ("2 --no-demo", "✓ 1 voter, 1 standby,"),
+        ("7 --no-demo", "✓ 5 voters, 2 standbys,"),
+    ] {
+        let output = site.works(&format!("leaseward dev --exit-after-demo --nodes {flags}"));
+        assert!(output.contains(expected) && output.contains("API http"), "{output}");
+    }
+    site.fails("leaseward dev --nodes 0", "LW0104");
 }
 
 #[test]

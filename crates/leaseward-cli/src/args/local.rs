@@ -17,7 +17,8 @@ pub(crate) struct DevArguments {
     /// Store the cluster's state in this directory and keep it on exit. Default: a temporary directory.
     #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
     pub(crate) keep: Option<PathBuf>,
-    /// Number of voters, and also of machines, to start (1 to 9).
+    /// Number of nodes, and also of machines, to start (1 to 9). One, three or five nodes vote, and the rest are
+    /// standbys. The demo needs two machines to show a failover.
     #[arg(long, default_value_t = 3)]
     pub(crate) nodes: usize,
     /// First of the consecutive ports to listen on; 0 picks free ports.

@@ -17,6 +17,7 @@ mod demo;
 
 use std::path::PathBuf;
 
+use leaseward_state::Code;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
@@ -35,7 +36,11 @@ pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
         None => (std::env::temp_dir().join(format!("leaseward-dev-{}", std::process::id())), false),
     };
     let nodes = arguments.nodes;
-    show!("leaseward dev: {nodes} voters and {nodes} machines, one process each; state in {}", dir.display());
+    if !(1..=9).contains(&nodes) {
+        return Err(Diagnostic::new(Code::BadValue, "--nodes must be between 1 and 9"));
+    }
+    let (roles, machines) = (roles(cluster::voters_among(nodes), nodes), counted(nodes, "machine"));
+    show!("leaseward dev: {roles} and {machines}, one process each; state in {}", dir.display());
     let mut cluster = DevCluster::new(dir, nodes, arguments.port)?;
     let told = tokio::select! {
         told = tell(&mut cluster, &arguments, began) => told,
@@ -62,6 +67,7 @@ async fn tell(cluster: &mut DevCluster, arguments: &DevArguments, began: Instant
     cluster.start(began).await?;
     write_context(cluster.apis())?;
     show!("  API http://{}       CLI   export LEASEWARD_CONTEXT=dev", cluster.apis()[0]);
+    show!("  Console {}", cluster.console());
     if !arguments.no_demo {
         demo::tell(cluster, began).await?;
     }
@@ -69,9 +75,21 @@ async fn tell(cluster: &mut DevCluster, arguments: &DevArguments, began: Instant
         return Ok(());
     }
     let what = if arguments.keep.is_some() { "keeps" } else { "deletes" };
-    show!("\nCtrl-C stops everything and {what} {}.", cluster.dir().display());
+    show!("");
+    show!("Ctrl-C stops everything and {what} {}.", cluster.dir().display());
     std::future::pending::<()>().await;
     Ok(())
+}
+
+fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+fn roles(voters: usize, nodes: usize) -> String {
+    match nodes.saturating_sub(voters) {
+        0 => counted(voters, "voter"),
+        standbys => format!("{}, {}", counted(voters, "voter"), counted(standbys, "standby")),
+    }
 }
 
 /// Listens from now on, and returns what waits for an interrupt.

@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use leaseward_http::model::{ClusterStatus, MachineList, ServerList};
+use leaseward_http::model::{ClusterStatus, MachineList, NodeList, ServerList};
 use leaseward_state::Code;
+use leaseward_state::policy::Policy;
 use reqwest::Method;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::program;
+use super::{counted, program, roles};
 use crate::api::Api;
 use crate::api::route::Route;
 use crate::api::target::Target;
@@ -68,12 +69,14 @@ fn ports(first: u16, count: u16) -> Result<Vec<u16>, Diagnostic> {
         .collect()
 }
 
+/// Returns how many of these nodes vote: the leader keeps that number odd, and within the policy's maximum.
+pub(super) fn voters_among(nodes: usize) -> usize {
+    (nodes.min(Policy::default().voters_max as usize) - 1) | 1
+}
+
 impl DevCluster {
     /// Writes the settings of every process.
     pub(super) fn new(dir: PathBuf, count: usize, first_port: u16) -> Result<Self, Diagnostic> {
-        if count == 0 || count > 9 {
-            return Err(Diagnostic::new(Code::BadValue, "--nodes must be between 1 and 9"));
-        }
         let ports = ports(first_port, count as u16 * 2 + 1)?;
         fs::create_dir_all(dir.join("log")).map_err(|error| failed(dir.display(), error))?;
         let dir = dir.canonicalize().map_err(|error| failed(dir.display(), error))?;
@@ -131,15 +134,19 @@ impl DevCluster {
         let deadline = Instant::now() + UP_WITHIN;
         let status = loop {
             self.all_live()?;
+            let joined = api.get::<NodeList>("/v1/nodes").await.is_ok_and(|nodes| nodes.items.len() >= count);
             match api.get::<ClusterStatus>("/v1/cluster").await {
-                Ok(status) if status.voters.len() == count && status.leader.is_some() => break status,
+                Ok(status) if joined && status.voters.len() >= voters_among(count) && status.leader.is_some() => {
+                    break status;
+                }
                 _ if Instant::now() > deadline => return Err(self.not_up()),
                 _ => sleep(Duration::from_millis(20)).await,
             }
         };
         let leader = status.leader.unwrap_or_default();
         show!(
-            "✓ {count} voters, leader {leader}, term {}                                    {:.1} s",
+            "✓ {}, leader {leader}, term {}                                    {:.1} s",
+            roles(status.voters.len(), count),
             status.term,
             began.elapsed().as_secs_f64()
         );
@@ -151,7 +158,8 @@ impl DevCluster {
                     let fence =
                         machines.items.first().map(|machine| format!("{:?}", machine.fence)).unwrap_or_default();
                     show!(
-                        "✓ {count} machines ({}), fence level {fence}                       {:.1} s",
+                        "✓ {} ({}), fence level {fence}                       {:.1} s",
+                        counted(count, "machine"),
                         machines.items.iter().map(|machine| machine.name.as_str()).collect::<Vec<_>>().join(" "),
                         began.elapsed().as_secs_f64()
                     );
@@ -189,6 +197,16 @@ impl DevCluster {
     /// Returns the addresses of the APIs.
     pub(super) fn apis(&self) -> Vec<String> {
         self.apis.clone()
+    }
+
+    /// Returns the URL of the web console.
+    pub(super) fn console(&self) -> String {
+        format!("http://{}/console/", self.apis[0])
+    }
+
+    /// Returns whether a server has a second machine to move to.
+    pub(super) fn can_fail_over(&self) -> bool {
+        self.machines.len() > 1
     }
 
     /// Returns where the demo's server answers, wherever it runs.

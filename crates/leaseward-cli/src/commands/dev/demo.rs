@@ -35,7 +35,12 @@ pub(super) async fn tell(cluster: &mut DevCluster, began: Instant) -> Result<(),
     );
     show!("  GET http://{address} returns: {}", first_line(&get(address).await?));
 
-    show!("\nThe demo now kills {home}. Watch the server come back:");
+    show!("");
+    if !cluster.can_fail_over() {
+        show!("The demo skips the failover, which needs a second machine: use --nodes 2 or more.");
+        return Ok(());
+    }
+    show!("The demo now kills {home}. Watch the server come back:");
     let before = revision(&api).await?;
     let killed_at = leaseward_raft::runtime::clock::wall_millis();
     let killed = Instant::now();
@@ -55,6 +60,7 @@ pub(super) async fn tell(cluster: &mut DevCluster, began: Instant) -> Result<(),
         out_of_service.as_secs_f64(),
         first_line(&page)
     );
+    show!("  Timeline {}#/failover", cluster.console());
     catch_up(cluster, &api, &source, &home).await
 }
 
