@@ -129,7 +129,7 @@ fn commands() {
         PutPolicy { .. }, Relocate { .. }, Quarantine { .. }, ProveDead { .. }, EndPauses { .. },
         NoteVoters { .. }, Suspect { .. }, Prepare { .. }, ReportPrepared { .. }, PutSet { .. }, PinSet { .. }, Resync { .. },
         SteerRollout { .. }, StepRollout { .. }, ReportProgram { .. }, ChangeToken { .. }, ReportSyncUnder { .. },
-        As { .. }, Tls(_), Note(_), ReportNetwork { .. }, Service(_), Timer(_));
+        As { .. }, Tls(_), Note(_), ReportNetwork { .. }, Service(_), Timer(_), LabelMachine { .. });
     check("request", &samples::requests());
 }
 
@@ -228,14 +228,14 @@ fn records_and_their_names() {
         RecordKey::Set(_), RecordKey::Version(..), RecordKey::Sync(..), RecordKey::Answer(_), RecordKey::Ledger(..),
         RecordKey::Policy, RecordKey::Program(_), RecordKey::Access, RecordKey::Forgotten(_), RecordKey::InitialLevel,
         RecordKey::Tls, RecordKey::Enrolment(_), RecordKey::Audit(_), RecordKey::Network(_), RecordKey::Service(_),
-        RecordKey::Timer(_), RecordKey::TimerEntry(..), RecordKey::TimerWorker(_));
+        RecordKey::Timer(_), RecordKey::TimerEntry(..), RecordKey::TimerWorker(_), RecordKey::Labels(_));
     check_enum!("record", samples::tls::all_records(), Record:
         Record::Meta(_), Record::Machine(_), Record::Session(_), Record::Lease(_), Record::Server(_), Record::Set(_),
         Record::Version(_), Record::Sync(_), Record::Answer(_), Record::Ledger(_), Record::Policy(_),
         Record::Program(_), Record::Access(_), Record::SyncUnder(..), Record::Forgotten(_), Record::InitialLevel(_),
         Record::Tls(_), Record::Enrolment(_), Record::Audit(_), Record::SessionOf(..), Record::Network(..),
         Record::Service(_),
-        Record::Timer(_), Record::TimerEntry(_), Record::TimerWorker(_));
+        Record::Timer(_), Record::TimerEntry(_), Record::TimerWorker(_), Record::Labels(_));
     check_enum!("placement", samples::placements(), Placement:
         Placement::Unplaced { .. }, Placement::Assigned(_), Placement::Expired(_), Placement::Failed { .. });
     check_enum!("lease_state", samples::lease_states(), LeaseState: LeaseState::Held(_), LeaseState::Delayed { .. });
@@ -257,7 +257,8 @@ fn records_and_their_names() {
         Event::MachineSuspected { .. }, Event::ServerPrepared { .. }, Event::SetDefined { .. }, Event::SetPinned { .. },
         Event::RolloutChanged { .. }, Event::Restored { .. }, Event::ProgramReported { .. },
         Event::TokenChanged { .. },
-        Event::TlsChanged { .. }, Event::Requested(_), Event::NetworkChanged { .. }, Event::Service(_), Event::Timer(..));
+        Event::TlsChanged { .. }, Event::Requested(_), Event::NetworkChanged { .. }, Event::Service(_),
+        Event::Timer(..), Event::MachineLabelled { .. });
     check_enum!("readiness", samples::readinesses(), Readiness:
         Readiness::Preparing, Readiness::Ready, Readiness::Lacking(_));
 }

@@ -7,6 +7,7 @@ mod audit;
 mod config;
 mod failover_target;
 pub mod feature;
+mod label;
 mod lease;
 mod lost_content;
 mod machine;
@@ -65,6 +66,7 @@ impl State {
                 self.end_delay(lease, *token, events)
             }
             Command::Cordon { machine, cordon } => self.cordon(machine, cordon.as_ref(), events),
+            Command::LabelMachine { machine, change } => self.label_machine(machine, change, events),
             Command::RemoveMachine { machine } => self.remove_machine(machine, events),
             Command::PutServer { server, spec, if_version } => self.put_server(server, spec, *if_version, events),
             Command::RemoveServer { server, if_version } => self.remove_server(server, *if_version, events),
@@ -243,6 +245,7 @@ fn check_parts(commands: &[Command]) -> Result<(), Refusal> {
             | Command::ConfirmDead { .. }
             | Command::PutPolicy { .. }
             | Command::Cordon { .. }
+            | Command::LabelMachine { .. }
             | Command::Publish { .. }
             | Command::PutSet { .. }
             | Command::PinSet { .. }

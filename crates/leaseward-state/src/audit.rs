@@ -121,7 +121,10 @@ impl Command {
     fn object(&self) -> String {
         match self {
             Self::Revoke { lease, .. } => format!("lease/{lease}"),
-            Self::Cordon { machine, .. } | Self::RemoveMachine { machine } | Self::ConfirmDead { machine, .. } => {
+            Self::Cordon { machine, .. }
+            | Self::LabelMachine { machine, .. }
+            | Self::RemoveMachine { machine }
+            | Self::ConfirmDead { machine, .. } => {
                 format!("machine/{machine}")
             }
             Self::PutServer { server, .. }

@@ -73,6 +73,7 @@ impl State {
 
             Command::Revoke { .. }
             | Command::Cordon { .. }
+            | Command::LabelMachine { .. }
             | Command::RemoveMachine { .. }
             | Command::PutServer { .. }
             | Command::RemoveServer { .. }

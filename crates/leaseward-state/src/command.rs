@@ -18,6 +18,7 @@ use crate::config::program::ProgramReport;
 use crate::config::render_inputs::RenderInputs;
 use crate::config::rollout::{Pin, RolloutAction, RolloutStep};
 use crate::config::spec::SetSpec;
+use crate::label::LabelChange;
 use crate::lease::Grant;
 use crate::machine::Cordon;
 use crate::name::{LeaseName, MachineName, ServerName, SetName, TokenName};
@@ -454,6 +455,13 @@ pub enum Command {
     Service(Box<ServiceCommand>),
     /// Changes timers, their workers or their runs.
     Timer(Box<TimerCommand>),
+    /// Overrides the labels that a machine's agent declares.
+    LabelMachine {
+        /// The machine.
+        machine: MachineName,
+        /// The change.
+        change: Box<LabelChange>,
+    },
 }
 
 /// The result of applying a command.

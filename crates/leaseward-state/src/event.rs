@@ -9,6 +9,7 @@ use crate::audit::Action;
 use crate::config::SyncState;
 use crate::config::program::ProgramReport;
 use crate::config::rollout::Pin;
+use crate::label::LabelChange;
 use crate::lease::GrantEnd;
 use crate::machine::Cordon;
 use crate::name::{LeaseName, MachineName, ServerName, SetName, TimerName, TokenName};
@@ -327,6 +328,13 @@ pub enum Event {
     Service(Box<ServiceEvent>),
     /// A timer changed.
     Timer(TimerName, TimerEvent),
+    /// An operator changed a machine's labels.
+    MachineLabelled {
+        /// The machine.
+        machine: MachineName,
+        /// The change.
+        change: Box<LabelChange>,
+    },
 }
 
 /// What became of a rollout.
@@ -356,6 +364,7 @@ impl Event {
             Self::LeaseGranted { .. } | Self::LeaseEnded { .. } | Self::LeaseQueued { .. } => "lease",
             Self::MachineCordoned { .. }
             | Self::MachineRemoved { .. }
+            | Self::MachineLabelled { .. }
             | Self::MachineConfirmedDead { .. }
             | Self::NetworkChanged { .. }
             | Self::MachineSuspected { .. } => "machine",
@@ -400,6 +409,7 @@ impl Event {
             }
             Self::MachineCordoned { machine, .. }
             | Self::MachineRemoved { machine }
+            | Self::MachineLabelled { machine, .. }
             | Self::MachineConfirmedDead { machine, .. }
             | Self::NetworkChanged { machine, .. }
             | Self::MachineSuspected { machine, .. } => machine.to_string(),

@@ -141,6 +141,11 @@ impl State {
     }
 
     fn check_machines(&self) -> Result<(), String> {
+        for (name, sources) in &self.labels {
+            if self.machine(name).is_none_or(|machine| machine.profile.labels != sources.effective()) {
+                return Err(format!("the labels of machine {name} do not match their sources"));
+            }
+        }
         for (name, machine) in &self.machines {
             let Some(session) = machine.session else { continue };
             let owner = self.sessions.get(&session).map(|session| &session.owner);

@@ -21,6 +21,7 @@ pub mod event;
 pub mod feature;
 mod group;
 pub mod invariants;
+pub mod label;
 pub mod lease;
 pub mod limits;
 pub mod machine;

@@ -56,7 +56,7 @@ pub struct Cordon {
 /// What an agent says of its machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineProfile {
-    /// Free words for placement.
+    /// Labels for placement and config sets. In the state, they include the overrides of operators.
     pub labels: BTreeMap<String, String>,
     /// The fence that its privileges earn.
     pub fence: FenceLevel,

@@ -20,6 +20,7 @@ use crate::config::spec::SetSpec;
 use crate::config::{Digest, MemberSync, Version};
 use crate::event::RecordedEvent;
 use crate::feature::{OLDEST_ANSWERS_GO, REFUSALS_PASS};
+use crate::label::LabelSources;
 use crate::lease::Lease;
 use crate::limits::{ANSWER_KEPT_MS, ANSWERS_KEPT_MAX, NAMED_ANSWER_KEPT_MS};
 use crate::machine::Machine;
@@ -86,6 +87,8 @@ pub enum RecordKey {
     TimerEntry(TimerName, u64),
     /// A session that runs timers.
     TimerWorker(SessionId),
+    /// The label sources of a machine with overrides.
+    Labels(MachineName),
 }
 
 /// A record. Grows at the end only: it is stored by position.
@@ -141,6 +144,8 @@ pub enum Record {
     TimerEntry(Arc<HistoryEntry>),
     /// A session that runs timers.
     TimerWorker(Arc<Worker>),
+    /// The label sources of a machine with overrides.
+    Labels(Arc<LabelSources>),
 }
 
 /// The numbers of the whole state.
@@ -226,6 +231,7 @@ impl State {
                 elapsed: self.elapsed,
             }),
             RecordKey::Machine(name) => Record::Machine(self.machines.get(name)?.clone()),
+            RecordKey::Labels(name) => Record::Labels(self.labels.get(name)?.clone()),
             RecordKey::Session(id) => {
                 let session = self.sessions.get(id)?;
                 let record = SessionRecord {
@@ -312,6 +318,7 @@ impl State {
             .chain(self.timers.all.keys().cloned().map(RecordKey::Timer))
             .chain(self.timers.history.keys().map(|(name, number)| RecordKey::TimerEntry(name.clone(), *number)))
             .chain(self.timers.workers.keys().copied().map(RecordKey::TimerWorker))
+            .chain(self.labels.keys().cloned().map(RecordKey::Labels))
     }
 
     fn stores_tls(&self) -> bool {
@@ -434,6 +441,9 @@ impl State {
                 }
                 (RecordKey::Network(machine), Record::Network(sequence, report)) => {
                     state.networks.insert(machine, (sequence, report));
+                }
+                (RecordKey::Labels(name), Record::Labels(sources)) => {
+                    state.labels.insert(name, sources);
                 }
                 (key, _) => return Err(InconsistentState(format!("{key:?} holds a record of another kind"))),
             }

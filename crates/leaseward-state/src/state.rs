@@ -21,6 +21,7 @@ use crate::config::spec::SetSpec;
 use crate::config::{Digest, MemberSync, Version};
 use crate::event::{Event, RecordedEvent};
 use crate::group::Relations;
+use crate::label::LabelSources;
 use crate::lease::Lease;
 use crate::limits::LEDGER_MAX;
 use crate::machine::Machine;
@@ -148,6 +149,8 @@ pub struct State {
     pub(crate) initial_level: Option<u32>,
     pub(crate) compacted: Revision,
     pub(crate) machines: OrdMap<MachineName, Arc<Machine>>,
+    /// Only for machines with overrides.
+    pub(crate) labels: OrdMap<MachineName, Arc<LabelSources>>,
     pub(crate) sessions: OrdMap<SessionId, Arc<Session>>,
     pub(crate) leases: OrdMap<LeaseName, Arc<Lease>>,
     /// What each session waits for. Not stored: it follows from the waiters.

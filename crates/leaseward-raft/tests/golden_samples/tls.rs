@@ -6,6 +6,7 @@ use leaseward_raft::net::wire::{EnrolRequest, Issued, LeaseView, RpcRequest, Rpc
 use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::audit::{Action, AuditRecord, Principal};
 use leaseward_state::config::Digest;
+use leaseward_state::label::{LabelChange, LabelSources};
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::tls::*;
@@ -95,6 +96,14 @@ fn network() -> NetworkReport {
     }
 }
 
+fn label_change() -> Box<LabelChange> {
+    Box::new(LabelChange {
+        set: [("a".into(), "1".into())].into(),
+        remove: ["b".into()].into(),
+        reset: ["c".into()].into(),
+    })
+}
+
 pub(crate) fn all_commands() -> Vec<Command> {
     let report =
         Command::ReportNetwork { machine: machine(), session: SessionId(3), sequence: 4, report: network().into() };
@@ -104,6 +113,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         vec![wrapped, Command::Tls(Box::new(TlsChange::AdvanceRotation)), Command::Note(action()), report],
         services::actions().into_iter().map(|action| action.on(&services::name())).collect(),
         timers::commands().into_iter().map(Into::into).collect(),
+        vec![Command::LabelMachine { machine: machine(), change: label_change() }],
     ]
     .concat()
 }
@@ -126,6 +136,7 @@ pub(crate) fn all_record_keys() -> Vec<RecordKey> {
             RecordKey::Timer(timers::name()),
             RecordKey::TimerEntry(timers::name(), 2),
             RecordKey::TimerWorker(SessionId(1)),
+            RecordKey::Labels(machine()),
         ],
     ]
     .concat()
@@ -154,6 +165,10 @@ pub(crate) fn all_records() -> Vec<Record> {
         Record::Service(services::service().into()),
     ]);
     all.extend(timers::records());
+    all.push(Record::Labels(Arc::new(LabelSources {
+        declared: [("b".into(), "2".into())].into(),
+        overrides: [("a".into(), Some("1".into())), ("b".into(), None)].into(),
+    })));
     all
 }
 
@@ -166,6 +181,7 @@ pub(crate) fn all_events() -> Vec<Event> {
             Event::NetworkChanged { machine: machine(), text: "t".into(), outage: true },
             Event::Service(services::event().into()),
             Event::Timer(timers::name(), leaseward_state::timer::TimerEvent::Paused),
+            Event::MachineLabelled { machine: machine(), change: label_change() },
         ],
     ]
     .concat()

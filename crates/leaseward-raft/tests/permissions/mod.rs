@@ -51,8 +51,10 @@ fn allowed(name: &str) -> String {
         "OpenMachine" | "ReportSync" | "ReportSyncUnder" | "ReportPrepared" | "ReportNetwork" => "n1 n2 m1",
         "Acquire" | "AcquireOpening" | "Withdraw" | "Release" | "Atomic" => "n1 n2 holder operator admin",
         "Publish" | "Resync" | "SteerRollout" => "n1 n2 publisher operator admin",
-        "Revoke" | "Cordon" | "RemoveMachine" | "PutServer" | "RemoveServer" | "SetWanted" | "Move" | "Restart"
-        | "Pause" | "ConfirmDead" | "PutPolicy" | "RemoveSet" | "PutSet" | "PinSet" => "n1 n2 operator admin",
+        "Revoke" | "Cordon" | "LabelMachine" | "RemoveMachine" | "PutServer" | "RemoveServer" | "SetWanted"
+        | "Move" | "Restart" | "Pause" | "ConfirmDead" | "PutPolicy" | "RemoveSet" | "PutSet" | "PinSet" => {
+            "n1 n2 operator admin"
+        }
         "put_service" | "remove_service" | "move_service" => "n1 n2 operator admin",
         "report_service" => "n1 n2 m1 m2",
         "grant_service" | "time_out_service" | "advance_timers" => "",

@@ -8,7 +8,7 @@ use crate::command::{Command, Reply};
 use crate::config::links::Links;
 use crate::config::spec::SetHook;
 use crate::event::Event;
-use crate::feature::{ANY_LINKS, HOOK_SUCCESS_CODES, PRINCIPALS, SERVER_OPTIONS, TIMERS_AND_SERVICES};
+use crate::feature::{ANY_LINKS, HOOK_SUCCESS_CODES, LABEL_OVERRIDES, PRINCIPALS, SERVER_OPTIONS, TIMERS_AND_SERVICES};
 use crate::policy::VOTERS_MIN_DEFAULT;
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
@@ -28,6 +28,7 @@ impl Command {
             Self::As { command, .. } => command.feature_level().max(PRINCIPALS),
             Self::Tls(_) | Self::Note(_) => PRINCIPALS,
             Self::Timer(_) => TIMERS_AND_SERVICES,
+            Self::LabelMachine { .. } => LABEL_OVERRIDES,
             Self::ChangeToken { token: Some(token), .. } if token.roles.contains(&Role::Metrics) => PRINCIPALS,
             Self::AcquireOpening { .. } | Self::ChangeToken { .. } => 1,
             Self::ReportNetwork { .. } => SERVER_OPTIONS,

@@ -35,8 +35,9 @@ impl State {
             && let Some(session) = machine.session
             && self.sessions.get(&session).is_some_and(|session| session.ttl_ms == open.ttl_ms)
         {
-            if self.feature_level >= PROFILES_FOLLOW && machine.profile != open.profile {
-                self.know_anew(&open.machine, Machine { profile: open.profile.clone(), ..Machine::clone(machine) });
+            let profile = self.declare_profile(&open.machine, &open.profile);
+            if self.feature_level >= PROFILES_FOLLOW && machine.profile != profile {
+                self.know_anew(&open.machine, Machine { profile, ..Machine::clone(machine) });
             }
             return Ok(Reply::Session(session));
         }
@@ -77,7 +78,7 @@ impl State {
         let machine = Machine {
             created: known.as_ref().map_or(self.revision, |machine| machine.created),
             modified: self.revision,
-            profile: open.profile.clone(),
+            profile: self.declare_profile(&open.machine, &open.profile),
             incarnation: open.incarnation.clone(),
             session: Some(id),
             since: self.now,
@@ -278,6 +279,7 @@ impl State {
         // A node keeps its certificate until it leaves the membership.
         self.revoke_keys(|subject| subject.name == *name && !subject.role.is_node());
         self.machines.remove(name);
+        self.forget_labels(name);
         self.touched.insert(RecordKey::Machine(name.clone()));
         events.push(Event::MachineRemoved { machine: name.clone() });
         Ok(Reply::Done)

@@ -18,6 +18,7 @@ impl Command {
             Self::Revoke { .. } => "revoke",
             Self::EndDelay { .. } => "end_delay",
             Self::Cordon { .. } => "cordon",
+            Self::LabelMachine { .. } => "label_machine",
             Self::RemoveMachine { .. } => "remove_machine",
             Self::PutServer { .. } => "put_server",
             Self::RemoveServer { .. } => "remove_server",

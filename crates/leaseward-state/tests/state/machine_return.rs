@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use leaseward_state::command::{Assign, OpenMachine};
+use leaseward_state::label::LabelChange;
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{Cause, FenceEarned, FenceLevel, ServerSpec};
 use leaseward_state::session::Incarnation;
@@ -60,4 +61,39 @@ fn it_is_known_as_it_is_now_and_what_runs_there_has_no_fence_that_is_gone() {
         let fence = state.server(&server).unwrap().assignment().unwrap().fence;
         assert_eq!(fence, FenceEarned { level: level_of_fence, watchdog_ms: Some(20_000) }, "level {level}");
     }
+}
+
+#[test]
+fn label_overrides_outlast_sessions_and_snapshots_but_not_the_machine() {
+    let labels = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
+        pairs.iter().map(|&(key, value)| (key.into(), value.into())).collect()
+    };
+    let profile = |zone| MachineProfile {
+        labels: labels(&[("zone", zone), ("disk", "ssd"), ("rack", zone)]),
+        ..MachineProfile::default()
+    };
+    let machine = MachineName::new("m1").unwrap();
+    let label = |change| Command::LabelMachine { machine: machine.clone(), change: Box::new(change) };
+    let effective = |state: &State| state.machine(&machine).unwrap().profile.labels.clone();
+    let change = LabelChange { set: labels(&[("zone", "x")]), remove: ["disk".into()].into(), reset: [].into() };
+    assert_eq!(label(change.clone()).feature_level(), 21);
+
+    let mut state = State::default();
+    apply(&mut state, Command::RaiseFeatureLevel { to: 21, term: Term(1) });
+    open(&mut state, &profile("a"));
+    apply(&mut state, label(change));
+    let session = open(&mut state, &profile("b"));
+    assert_eq!(effective(&state), labels(&[("zone", "x"), ("rack", "b")]));
+
+    apply(&mut state, Command::EndSession { session });
+    let mut state = State::restore(state.records()).unwrap();
+    let session = open(&mut state, &profile("c"));
+    assert_eq!(effective(&state), labels(&[("zone", "x"), ("rack", "c")]));
+    apply(&mut state, label(LabelChange { reset: ["zone".into()].into(), ..LabelChange::default() }));
+    assert_eq!(effective(&state), labels(&[("zone", "c"), ("rack", "c")]));
+
+    apply(&mut state, Command::EndSession { session });
+    apply(&mut state, Command::RemoveMachine { machine: machine.clone() });
+    open(&mut state, &profile("d"));
+    assert_eq!(effective(&state), profile("d").labels);
 }

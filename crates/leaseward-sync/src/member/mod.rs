@@ -420,6 +420,7 @@ async fn run(
                     gate: Arc::clone(&gate),
                     servers: Arc::clone(&servers),
                     facts: Arc::clone(&facts),
+                    declared: Arc::clone(&facts),
                     keys: Arc::clone(&keys),
                     filler: config.filler.clone(),
                     terms: RenderInputs::of(now[&set].attempt, &now[&set].spec, &facts.labels),

@@ -75,7 +75,10 @@ pub(crate) struct SetTask {
     pub(crate) gate: Arc<dyn Gate>,
     pub(crate) servers: Arc<dyn Servers>,
     pub(crate) reports: mpsc::Sender<Report>,
+    /// The facts to render with, including the label overrides of the current order.
     pub(crate) facts: Arc<Facts>,
+    /// The facts in the agent's settings.
+    pub(crate) declared: Arc<Facts>,
     pub(crate) keys: Arc<Keys>,
     pub(crate) filler: Option<Filler>,
     pub(crate) parallel: usize,
@@ -142,8 +145,8 @@ pub(crate) struct TaskState {
     ignored: Option<Vec<String>>,
     /// What the disk says of that, and of patterns that were forgotten.
     noted: IgnoreRecord,
-    /// Whether files were made from layers, and from templates, when that was looked at last.
-    made_from: Option<(bool, bool)>,
+    /// Whether the last attempt used overlays and templates, and with which facts.
+    made_from: Option<(bool, bool, Arc<Facts>)>,
     /// Somebody else is named since: what belongs to the one before is nobody's change by hand.
     is_given_away: bool,
     /// The set asked its machine to leave the load balancer, and has not let it come back since.
@@ -205,6 +208,7 @@ impl SetTask {
             }
             if let Some(want) = &want {
                 let asked = *answered.get_or_insert(want.attempt) != want.attempt;
+                self.facts = self.facts_under(&want.spec);
                 self.terms = RenderInputs::of(want.attempt, &want.spec, &self.facts.labels);
                 let outcome = self.attempt(want).await;
                 if !matches!(outcome, Ok(Outcome::Superseded)) {
@@ -361,6 +365,17 @@ impl SetTask {
         }
     }
 
+    fn facts_under(&self, spec: &SetSpec) -> Arc<Facts> {
+        match spec.ordered_labels() {
+            Some(labels) => Arc::new(Facts { machine: self.declared.machine.clone(), labels }),
+            None => Arc::clone(&self.declared),
+        }
+    }
+
+    fn made_from(&self, spec: &SetSpec) -> (bool, bool, Arc<Facts>) {
+        (spec.overlays, spec.templates, self.facts_under(spec))
+    }
+
     async fn attempt(&mut self, want: &WantedSet) -> Result<Outcome, Failure> {
         self.claim().await?;
         if want.live.is_none() && want.staged.is_none() {
@@ -413,7 +428,7 @@ impl SetTask {
             self.now.is_given_away = true;
         }
         self.now.owner.clone_from(&want.spec.owner);
-        let made_from = Some((want.spec.overlays, want.spec.templates));
+        let made_from = Some(self.made_from(&want.spec));
         if self.now.made_from != made_from {
             // The same version is other files now.
             if self.now.made_from.is_some() {
@@ -507,7 +522,7 @@ impl SetTask {
         } else if want.spec.reload.is_some() && is_news {
             self.progress(SyncState::OnDisk { version: goal.number }, goal.number).await;
         }
-        let is_made_alike = |spec: &SetSpec| self.now.made_from == Some((spec.overlays, spec.templates));
+        let is_made_alike = |spec: &SetSpec| self.now.made_from == Some(self.made_from(spec));
         if !self.still_wanted(|wanted| wanted.live == Some(goal) && is_made_alike(&wanted.spec)) {
             return Ok(Outcome::Superseded);
         }

@@ -1,7 +1,6 @@
 //! Handles the long polls with which agents follow their machine's orders, config sets and drain state.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use leaseward_state::config::Version;
 use leaseward_state::config::rollout::WantedSet;
@@ -22,7 +21,7 @@ pub fn machine_view(state: &State, machine: &MachineName) -> MachineView {
         live: wanted.live.map(version),
         staged: wanted.staged.map(version),
         attempt: wanted.attempt,
-        spec: Arc::clone(wanted.spec),
+        spec: state.spec_for_member(machine, wanted.spec),
     };
     let sets: BTreeMap<_, _> = state.wanted_sets(machine).map(|(name, wanted)| (name.clone(), order(wanted))).collect();
     MachineView { revision: view_revision(state, machine), orders: state.orders(machine), sets }
