@@ -3,6 +3,7 @@
 pub(crate) mod describe;
 pub(crate) mod explain;
 pub(crate) mod history;
+pub(crate) mod label;
 pub(crate) mod operation;
 mod position;
 pub(crate) mod prediction;

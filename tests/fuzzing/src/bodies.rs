@@ -36,6 +36,7 @@ pub const BODIES: &[Body] = bodies! {
     ChangeFiles: r#"{"parent":1,"changes":[{"path":"a/b","content":"x","mode":"600"},{"path":"c","base64":"AAE="},{"path":"d","target":"c"},{"path":"e","remove":true},{"path":"f","blob":{"digest":"00","size":7}}]}"#;
     ConfirmDead: r#"{"confirm":"alfa","by":"me"}"#;
     Cordon: r#"{"reason":"disk","for":"10m","quarantine":true}"#;
+    LabelMachine: r#"{"set":{"zone":"a"},"remove":["disk"],"reset":["rack"]}"#;
     CreateToken: r#"{"secret_hash":"00","roles":["admin","config:app"],"ttl":"30d","by":"me"}"#;
     CreateJoinToken: r#"{"secret_hash":"00","role":"member","machine":"alfa","replace":true,"ttl":"1h"}"#;
     ExecCommand: r#"{"command":["id","-u"],"timeout":"5s"}"#;

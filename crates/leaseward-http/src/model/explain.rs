@@ -29,7 +29,7 @@ pub struct Explanation {
 /// A fact about a related object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Fact {
-    /// The object's name.
+    /// The object's name. Explanations of machines, services and timers write it as `kind/name`.
     pub subject: String,
     /// The fact.
     pub text: String,

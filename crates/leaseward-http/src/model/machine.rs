@@ -100,3 +100,36 @@ pub struct ConfirmDead {
     /// The operator who makes the request.
     pub by: String,
 }
+
+/// A request to override a machine's labels. It names each key once.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LabelMachine {
+    /// Labels to set.
+    #[serde(default)]
+    pub set: BTreeMap<String, String>,
+    /// Keys to remove, even if the agent's settings have them.
+    #[serde(default)]
+    pub remove: Vec<String>,
+    /// Keys that follow the agent's settings again.
+    #[serde(default)]
+    pub reset: Vec<String>,
+}
+
+/// A machine's labels and their sources.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct MachineLabels {
+    /// The machine's name.
+    pub name: String,
+    /// The labels in force.
+    pub labels: BTreeMap<String, String>,
+    /// The labels in the agent's settings.
+    pub declared: BTreeMap<String, String>,
+    /// The labels that operators set. They take precedence.
+    pub overrides: BTreeMap<String, String>,
+    /// The declared keys that operators removed.
+    pub removed: Vec<String>,
+    /// In the response to a change, its effects on running servers, config sets and timers.
+    pub effects: Vec<String>,
+}

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use leaseward_state::{LeaseName, ServerName, SetName};
+use leaseward_state::{LeaseName, MachineName, ServerName, ServiceName, SetName, TimerName};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -18,16 +18,16 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(object))
 }
 
-const KINDS: [&str; 4] = ["server", "lease", "node", "config"];
+const KINDS: [&str; 7] = ["server", "service", "timer", "machine", "lease", "node", "config"];
 
-/// Explains the status of a server, lease, node or config set.
+/// Explains the status of a server, service, timer, machine, lease, node or config set.
 ///
 /// A node is probed during the request, which also works without a leader. A lease that does not exist is reported as
 /// free.
 #[utoipa::path(
     get, path = "/v1/explain/{kind}/{*name}",
     params(
-        ("kind" = String, Path, description = "server, lease, node or config"),
+        ("kind" = String, Path, description = "server, service, timer, machine, lease, node or config"),
         ("name" = String, Path, description = "May contain slashes")
     ),
     responses((status = 200, body = Explanation))
@@ -49,6 +49,18 @@ async fn object(
         "lease" => {
             let lease: LeaseName = name(&what)?;
             explain::lease(&*api.read(&fresh).await?, &api.remaining(), &lease)
+        }
+        "machine" => {
+            let machine: MachineName = name(&what)?;
+            explain::machine(&*api.read(&fresh).await?, &machine).ok_or_else(|| not_found("machine", &machine))?
+        }
+        "service" => {
+            let service: ServiceName = name(&what)?;
+            explain::service(&*api.read(&fresh).await?, &service).ok_or_else(|| not_found("service", &service))?
+        }
+        "timer" => {
+            let timer: TimerName = name(&what)?;
+            explain::timer(&*api.read(&fresh).await?, &timer).ok_or_else(|| not_found("timer", &timer))?
         }
         "config" => {
             let set: SetName = name(&what)?;

@@ -1,10 +1,11 @@
-//! Routes to list, cordon, drain, resume and remove machines, and to confirm that one is dead.
+//! Routes to list, label, cordon, drain, resume and remove machines, and to confirm that one is dead.
 
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_state::command::Condition;
+use leaseward_state::label::LabelChange;
 use leaseward_state::machine::Cordon;
 use leaseward_state::{Code, Command, MachineName, Revision};
 use utoipa_axum::router::OpenApiRouter;
@@ -12,7 +13,7 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
-use crate::model::{self, ConfirmDead, Machine, MachineList, Operation};
+use crate::model::{self, ConfirmDead, LabelMachine, Machine, MachineLabels, MachineList, Operation};
 use crate::page::Page;
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
@@ -24,6 +25,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(get, remove))
+        .routes(routes!(labels, label))
         .routes(routes!(cordon))
         .routes(routes!(resume))
         .routes(routes!(drain))
@@ -73,6 +75,64 @@ async fn remove(
     let command = Command::RemoveMachine { machine: name(&machine)? };
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
     Ok(At(revision, StatusCode::NO_CONTENT))
+}
+
+/// Returns a machine's labels and their sources.
+#[utoipa::path(
+    get, path = "/v1/machines/{name}/labels", params(("name" = String, Path)),
+    responses((status = 200, body = MachineLabels))
+)]
+async fn labels(
+    State(api): State<Api>,
+    fresh: Freshness,
+    Path(machine): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+) -> Result<At<Response>, Fault> {
+    let machine: MachineName = name(&machine)?;
+    shown_labels(&*api.read(&fresh).await?, &machine, Vec::new())
+}
+
+/// Sets, removes or resets labels of a machine.
+///
+/// These overrides take precedence over the agent's settings until they are reset. Running servers stay where they are.
+/// Config sets follow the new labels at once.
+#[utoipa::path(
+    post, path = "/v1/machines/{name}/labels", params(("name" = String, Path)), request_body = LabelMachine,
+    responses((status = 200, body = MachineLabels))
+)]
+async fn label(
+    State(api): State<Api>,
+    Path(machine): Path<String>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Body(LabelMachine { set, remove, reset }): Body<LabelMachine>,
+) -> Result<At<Response>, Fault> {
+    let machine: MachineName = name(&machine)?;
+    let change = LabelChange { set, remove: remove.into_iter().collect(), reset: reset.into_iter().collect() };
+    let effects = view::label::effects(&*api.read_now().await?, &machine, &change);
+    let command = Command::LabelMachine { machine: machine.clone(), change: Box::new(change) };
+    match api.commit(&write, 0, if_match(&write, &machine), command).await {
+        Ok((revision, _)) => shown_labels(&*api.after(revision, "the change")?, &machine, effects),
+        Err(Fault::Foreseen(mut prediction)) => {
+            prediction.sentence.extend(effects.iter().flat_map(|effect| ["; ", effect.as_str()]));
+            Err(Fault::Foreseen(prediction))
+        }
+        Err(fault) => Err(fault),
+    }
+}
+
+fn shown_labels(
+    state: &leaseward_state::State,
+    machine: &MachineName,
+    effects: Vec<String>,
+) -> Result<At<Response>, Fault> {
+    let found = state.machine(machine).zip(view::label::labels(state, machine, effects));
+    let (found, labels) = found.ok_or_else(|| not_found("machine", machine))?;
+    Ok(At(state.revision(), tagged(StatusCode::OK, found.modified.0, labels)))
+}
+
+fn if_match(write: &Write, machine: &MachineName) -> Vec<Condition> {
+    write.version().map(|version| Condition::Machine(machine.clone(), Revision(version))).into_iter().collect()
 }
 
 /// Cordons a machine, so that no new servers are placed on it.
@@ -163,8 +223,7 @@ async fn confirm_dead(
 
 async fn set_cordon(api: &Api, machine: &str, write: &Write, cordon: Option<Cordon>) -> Result<Revision, Fault> {
     let machine: MachineName = name(machine)?;
-    let condition = |version| Condition::Machine(machine.clone(), Revision(version));
-    let conditions = write.version().map(condition).into_iter().collect();
+    let conditions = if_match(write, &machine);
     let (revision, _) = api.commit(write, 0, conditions, Command::Cordon { machine, cordon }).await?;
     Ok(revision)
 }

@@ -1,33 +1,45 @@
-//! Explains the status of a server, lease, node or config set. Pure: the inputs are the state, its events and the
-//! nodes' status responses.
+//! Explains the status of an object, with one module per kind. The inputs are the state, its events, the nodes' status
+//! responses and, for timers, the time of day.
 //!
-//! Invariant: an explanation states only what those inputs show. It does not guess values that only the leader's clock
-//! knows, such as the remaining grace period, or anything that a machine never reported.
+//! Invariants:
+//! - An explanation states only what those inputs show. It does not guess values that only the leader's clock knows,
+//!   such as the remaining grace period, or anything that a machine never reported.
+//! - Any reader may ask, so an explanation contains no environment variable and no timer output. A hook's output keeps
+//!   its marker, at which a restricted reader's copy is cut.
 
 mod config;
 mod lease;
+mod machine;
 mod node;
 mod server;
+mod service;
+mod timer;
 
-use leaseward_state::State;
+use leaseward_state::session::Owner;
+use leaseward_state::{Event, State};
 
 pub(crate) use self::config::config;
 pub(crate) use self::lease::lease;
+pub(crate) use self::machine::machine;
 pub(crate) use self::node::node;
 pub(crate) use self::server::server;
+pub(crate) use self::service::service;
+pub(crate) use self::timer::timer;
 use crate::limits::EXPLAINED_EVENTS;
 use crate::model::{Explanation, Fact, Hint};
 use crate::view::describe::describe;
 
 fn begin(state: &State, kind: &str, name: &str, sentence: String) -> Explanation {
-    let concerns = |found: &(String, &'static str)| {
-        (found.1 == kind && found.0 == name)
-            || (found.1 == "lease" && kind == "server" && found.0 == format!("server/{name}"))
+    let concerns = |event: &Event| match event {
+        Event::SessionOpened { owner: Owner::Machine(machine), .. }
+        | Event::SessionEnded { owner: Owner::Machine(machine), .. } => kind == "machine" && machine.as_str() == name,
+        _ if event.kind() == "lease" && kind == "server" => event.subject() == format!("server/{name}"),
+        _ => event.kind() == kind && event.subject() == name,
     };
     let mut events: Vec<_> = state
         .ledger()
         .rev()
-        .filter(|recorded| concerns(&(recorded.event.subject(), recorded.event.kind())))
+        .filter(|recorded| concerns(&recorded.event))
         .take(EXPLAINED_EVENTS)
         .map(describe)
         .collect();

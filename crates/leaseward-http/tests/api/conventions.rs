@@ -44,6 +44,7 @@ fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<Asked> {
         ask("POST", "/v1/timers/job/pause", None),
         ask("POST", "/v1/timers/job/resume", None),
         ask("DELETE", "/v1/timers/job", None),
+        ask("POST", "/v1/machines/m1/labels", Some(json!({ "set": { "zone": "a" } }))),
         ask("POST", "/v1/machines/m1/cordon", Some(json!({ "reason": "r" }))),
         ask("POST", "/v1/machines/m1/resume", None),
         ask("POST", "/v1/machines/m1/drain", Some(json!({ "reason": "r" }))),

@@ -76,7 +76,7 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
         }
     }
     if members.iter().any(|member| member.phase == SyncPhase::Rejected && member.connected) {
-        says.hint(format!("leaseward config sync {name}"), "retry after fixing the cause");
+        says.hint(format!("leaseward config sync {name}"), "retry after fixing the cause; discards edits made by hand");
     }
     if let Some(good) = accepted_before(set, &members) {
         says.hint(format!("leaseward config rollback {name} --to {good}"), "roll back to the last accepted version");
@@ -85,8 +85,8 @@ pub(crate) fn config(state: &State, name: &SetName) -> Option<Explanation> {
     Some(says)
 }
 
-/// Returns the newest version that members who refuse one have live instead, if it can be brought back: none in between was
-/// accepted by them.
+/// Returns the newest version that members who refuse one have live instead, if it can be brought back: none in between
+/// was accepted by them.
 fn accepted_before(set: &ConfigSet, members: &[MemberSync]) -> Option<u64> {
     let refusing = members.iter().filter(|member| member.phase == SyncPhase::Rejected);
     let is_good =
@@ -94,7 +94,7 @@ fn accepted_before(set: &ConfigSet, members: &[MemberSync]) -> Option<u64> {
     refusing.map(|member| member.applied).filter(is_good).max()
 }
 
-fn member_text(member: &MemberSync) -> String {
+pub(super) fn member_text(member: &MemberSync) -> String {
     let version = member.version.map_or_else(String::new, |version| format!(" v{version}"));
     let gone = if member.connected { "" } else { "; its agent is not connected" };
     let applied = match member.applied {

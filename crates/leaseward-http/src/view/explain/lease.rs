@@ -55,7 +55,7 @@ pub(crate) fn lease(state: &State, remaining: &Remaining, name: &LeaseName) -> E
         says.fact(&waiter.holder, text);
     }
     if let Some(service) = state.service_of(name) {
-        says.hint(format!("leaseward service get {service}"), "show the lease's service");
+        says.hint(format!("leaseward explain service/{service}"), "explain the lease's service");
         return says;
     }
     match name.as_str().strip_prefix("server/") {

@@ -180,8 +180,8 @@ fn ended(says: &mut Explanation, server: &Server, expired: &Expired, leader: Opt
             Duration::from_millis(expired.wait_ms + grace)
         )),
         None => says.because(format!(
-            "{} has fence level {}, which gives this server no default grace period, and `grace` is not set: its agent must \
-             reconnect and prove that the instance is dead",
+            "{} has fence level {}, which gives this server no default grace period, and `grace` is not set: its \
+             agent must reconnect and prove that the instance is dead",
             expired.machine, expired.earned.level
         )),
     }

@@ -1,0 +1,151 @@
+//! Explains whether a machine is connected and accepts work, and what runs on it.
+
+use leaseward_state::machine::Machine;
+use leaseward_state::server::{FenceLevel, Placement};
+use leaseward_state::session::{Owner, SessionEnd};
+use leaseward_state::{Event, MachineName, State};
+
+use super::begin;
+use super::config::member_text;
+use crate::model::{Duration, Explanation, ServerPhase, SyncPhase, Time};
+use crate::view;
+
+pub(crate) fn machine(state: &State, name: &MachineName) -> Option<Explanation> {
+    let machine = state.machine(name)?;
+    let status = match (machine.session, &machine.cordoned) {
+        (None, _) if machine.confirmed_dead => "is DISCONNECTED and confirmed dead",
+        (None, _) => "is DISCONNECTED",
+        _ if machine.suspected.is_some() => "is UNREACHABLE, but its session has not expired yet",
+        (_, Some(cordon)) if cordon.drains => "is DRAINING: its servers move away, and it accepts no new ones",
+        (_, Some(cordon)) if cordon.quarantine => "is QUARANTINED: it gets new servers only as a last resort",
+        (_, Some(_)) => "is CORDONED: it accepts no new servers",
+        _ if machine.profile.capacity == Some(0) => "is connected, but accepts no servers: its capacity is 0",
+        _ => "is connected and accepts servers",
+    };
+    let mut says = begin(state, "machine", name.as_str(), format!("{name} {status}."));
+    connection(&mut says, state, name, machine);
+    restrictions(&mut says, state, name, machine);
+    servers(&mut says, state, name, machine);
+    other_work(&mut says, state, name, machine);
+    labels(&mut says, state, name);
+    says.hint(format!("leaseward events --for machine/{name}"), "show the machine's events");
+    Some(says)
+}
+
+fn connection(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
+    let since = Time::from(machine.since);
+    if let Some(session) = machine.session.and_then(|id| state.session(id)) {
+        let ttl = Duration::from_millis(session.ttl_ms);
+        says.because(format!("its agent opened session {} at {since}, with a time to live of {ttl}", session.id));
+        says.hint(format!("leaseward whatif machine {name} down"), "predict the effect of losing the machine");
+    } else {
+        let end = state.ledger().rev().find_map(|recorded| match &recorded.event {
+            Event::SessionEnded { owner: Owner::Machine(owner), why, .. } if owner == name => {
+                Some(*why).filter(|_| recorded.at == machine.since)
+            }
+            _ => None,
+        });
+        says.because(match end {
+            Some(SessionEnd::Expired) => format!("its agent stopped renewing, and the session expired at {since}"),
+            Some(SessionEnd::Ended) => format!("its session was closed at {since}"),
+            _ => format!("it has had no session since {since}"),
+        });
+        says.hint("leaseward machine check", "run on the machine to find out why its agent does not connect");
+    }
+    if let Some(at) = machine.suspected {
+        says.because(format!("its agent had missed two renewals by {}", Time::from(at)));
+    }
+    if let Some(last) = machine.losses.last() {
+        says.fact("losses", format!("{} recorded, the last at {}", machine.losses.len(), Time::from(*last)));
+    }
+    says.fact("agent", format!("version {}, fence level {}", machine.profile.version, machine.profile.fence));
+}
+
+fn restrictions(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
+    if let Some(cordon) = &machine.cordoned {
+        let until = cordon.until.map_or_else(|| "it is resumed".to_owned(), |until| Time::from(until).to_string());
+        says.because(format!("placement on it is restricted until {until}: {}", cordon.why));
+        says.hint(format!("leaseward machine resume {name}"), "allow servers on the machine again");
+    }
+    if machine.profile.fence == FenceLevel::F0 {
+        says.because("at fence level F0, it runs only servers and timers with `requires_fence = \"F0\"`");
+    }
+    if let Some(pause) = &state.policy().maintenance {
+        says.because(format!("cluster-wide maintenance suspends automatic moves and restarts: {}", pause.why));
+        says.hint("leaseward maintenance off", "end cluster-wide maintenance");
+    }
+    if let Some((_, report)) = state.network_reports().find(|(machine, _)| *machine == name) {
+        for link in state.service_faults(name, report).values() {
+            says.because(format!("a service network has a fault: {link}"));
+        }
+        report.alerts.iter().for_each(|alert| says.fact("network", alert));
+    }
+}
+
+fn servers(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
+    let drains = machine.cordoned.as_ref().is_some_and(|cordon| cordon.drains);
+    let (mut is_unfenced, mut weight) = (false, 0);
+    for (server, found) in state.servers() {
+        let subject = format!("server/{server}");
+        match &found.placement {
+            Placement::Assigned(at) if at.machine == *name => {
+                weight += u64::from(found.spec.weight);
+                says.fact(&subject, format!("token {}, {}", at.token, view::status(&at.status).0));
+                if let Some(label) = view::label::missing(&machine.profile.labels, &found.spec.labels) {
+                    says.fact(&subject, format!("cannot be placed here again without the label {label}"));
+                }
+            }
+            Placement::Expired(at) if at.machine == *name => {
+                is_unfenced |= at.fence.is_none();
+                says.fact(&subject, view::server(state, server, found).status);
+            }
+            _ => continue,
+        }
+        if drains || view::phase(found) != ServerPhase::Running {
+            says.hint(format!("leaseward explain {subject}"), "see what the server waits for");
+        }
+    }
+    if let Some(capacity) = machine.profile.capacity {
+        says.fact("capacity", format!("{weight} of {capacity} in use"));
+    }
+    match (machine.session, is_unfenced) {
+        (None, true) => says.hint(
+            format!("leaseward machine confirm-dead {name}"),
+            "only after you verified that it is powered off: let its servers start elsewhere",
+        ),
+        (None, false) => says.hint(format!("leaseward machine rm {name}"), "remove it if it is permanently lost"),
+        (Some(_), _) => {}
+    }
+}
+
+fn other_work(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
+    for (service, found) in state.services() {
+        if found.activation.as_ref().is_some_and(|at| at.machine == *name) {
+            says.fact(format!("service/{service}"), view::service::service(state, service, found).status);
+        }
+    }
+    for (timer, _) in state.timers() {
+        let grant = state.lease(&timer.lease()).and_then(|lease| lease.grant());
+        if let Some(grant) = grant.filter(|grant| state.session_machine(grant.session) == Some(name)) {
+            says.fact(format!("timer/{timer}"), format!("running since {}", Time::from(grant.at)));
+        }
+    }
+    for (set, found) in state.sets() {
+        if state.members_of(set, found).any(|(member, _)| member == name) {
+            let member = view::member(state, set, found, name, machine);
+            says.fact(format!("config/{set}"), member_text(&member));
+            if matches!(member.phase, SyncPhase::Rejected | SyncPhase::Drifted) {
+                says.hint(format!("leaseward explain config/{set}"), "see how to bring the set back in sync");
+            }
+        }
+    }
+}
+
+fn labels(says: &mut Explanation, state: &State, name: &MachineName) {
+    let Some(shown) = view::label::labels(state, name, Vec::new()) else { return };
+    for (key, value) in &shown.labels {
+        let source = if shown.overrides.contains_key(key) { "set by an operator" } else { "from the agent's settings" };
+        says.fact("labels", format!("{key}={value}, {source}"));
+    }
+    shown.removed.iter().for_each(|key| says.fact("labels", format!("{key} was removed by an operator")));
+}

@@ -1,0 +1,86 @@
+//! Explains where a service is active, or what keeps each candidate from hosting it.
+
+use leaseward_state::service::{MigrationPolicy, Service, ServiceChange};
+use leaseward_state::{Event, ServiceName, State};
+
+use super::begin;
+use crate::model::{Explanation, ServicePhase, Time};
+use crate::view;
+
+pub(crate) fn service(state: &State, name: &ServiceName) -> Option<Explanation> {
+    let service = state.service(name)?;
+    let shown = view::service::service(state, name, service);
+    let status = match (shown.phase, &service.activation) {
+        (ServicePhase::Active, Some(at)) => {
+            let since = Time::from(at.at);
+            format!("is active in {} on {}, granted at {since}, token {}", at.server, at.machine, at.token)
+        }
+        (ServicePhase::Inactive, _) => "is INACTIVE: no server can take it".to_owned(),
+        (ServicePhase::Fencing, _) => "is WAITING for fencing: its last host is not proven dead yet".to_owned(),
+        (ServicePhase::Deactivating, _) => "is being deactivated".to_owned(),
+        (ServicePhase::Activating, _) => "is being activated".to_owned(),
+        _ => "is waiting to be activated".to_owned(),
+    };
+    let mut says = begin(state, "service", name.as_str(), format!("{name} {status}."));
+    if shown.phase != ServicePhase::Active {
+        says.because(shown.status);
+    }
+    if service.removing {
+        says.because("an operator removed the service; it is deleted once it is inactive");
+    }
+    if let Some(why) = last_end(state, name, service) {
+        says.because(why);
+    }
+    says.because(match service.spec.policy {
+        MigrationPolicy::ExactlyOnce => "its policy is exactly-once: it moves whenever its host stops or fails",
+        MigrationPolicy::FailureRecovery => "its policy is failure-recovery: it moves only after a failure",
+        MigrationPolicy::Manual => "its policy is manual: only an operator moves it",
+    });
+    candidates(&mut says, state, name, service, shown.phase);
+    says.hint(format!("leaseward service history {name}"), "show the service's activations");
+    Some(says)
+}
+
+/// Returns why the previous activation ended, if the event history still has it.
+fn last_end(state: &State, name: &ServiceName, service: &Service) -> Option<String> {
+    state.ledger().rev().take_while(|recorded| recorded.revision > service.created).find_map(|recorded| {
+        let Event::Service(event) = &recorded.event else { return None };
+        let (ServiceChange::Inactive(why), Some((host, _))) = (&event.change, &event.host) else { return None };
+        (event.service == *name).then(|| format!("it left {host} at {}: {why}", Time::from(recorded.at)))
+    })
+}
+
+fn candidates(says: &mut Explanation, state: &State, name: &ServiceName, service: &Service, phase: ServicePhase) {
+    let host = service.activation.as_ref().map(|at| &at.server);
+    for candidate in &service.spec.candidates {
+        let subject = format!("server/{candidate}");
+        let Some(server) = state.server(candidate) else {
+            says.fact(subject, "not eligible: no such server is defined");
+            continue;
+        };
+        let (failure, is_ready) = (service.failures.get(candidate), state.ready_host(candidate).is_some());
+        let is_blocked = failure.is_some_and(|failure| failure.blocked);
+        let role = if host == Some(candidate) {
+            "the host"
+        } else if is_blocked {
+            "blocked after a failed deactivate"
+        } else if !is_ready || state.is_paused(candidate) && *candidate != service.home {
+            "not eligible"
+        } else {
+            "eligible"
+        };
+        let place = server.assignment().map_or_else(String::new, |at| format!(" on {}", at.machine));
+        let paused = if state.is_paused(candidate) { ", paused" } else { "" };
+        says.fact(&subject, format!("{role}: {}{place}{paused}", view::phase(server).as_str()));
+        if let Some(failure) = failure {
+            says.fact(&subject, format!("recent failures: {}; the last: {}", failure.count, failure.why));
+        }
+        if !is_ready && phase != ServicePhase::Active {
+            says.hint(format!("leaseward explain {subject}"), "see why this candidate is not running");
+        } else if is_ready && (phase == ServicePhase::Inactive || is_blocked && host != Some(candidate)) {
+            let why =
+                if is_blocked { "try this candidate again, after you fixed `deactivate`" } else { "activate it there" };
+            says.hint(format!("leaseward service move {name} --to {candidate}"), why);
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Renders a machine's labels, and the effects of changing them.
+
+use std::collections::BTreeMap;
+
+use leaseward_state::label::LabelChange;
+use leaseward_state::{MachineName, State};
+use serde_json::{Value, json};
+
+use crate::model::MachineLabels;
+
+type Labels = BTreeMap<String, String>;
+
+pub(crate) fn labels(state: &State, name: &MachineName, effects: Vec<String>) -> Option<MachineLabels> {
+    let sources = state.label_sources(name)?;
+    let overrides = sources.overrides.iter();
+    Some(MachineLabels {
+        name: name.to_string(),
+        labels: sources.effective(),
+        overrides: overrides.clone().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect(),
+        removed: overrides.filter(|(_, value)| value.is_none()).map(|(key, _)| key.clone()).collect(),
+        declared: sources.declared,
+        effects,
+    })
+}
+
+/// Returns the first required label that is absent or different, as `key=value`.
+pub(super) fn missing(labels: &Labels, required: &Labels) -> Option<String> {
+    required.iter().find(|(key, value)| labels.get(*key) != Some(*value)).map(|(key, value)| format!("{key}={value}"))
+}
+
+/// Returns the effects of a change that the planner's prediction does not show.
+pub(crate) fn effects(state: &State, name: &MachineName, change: &LabelChange) -> Vec<String> {
+    let sources = state.label_sources(name).unwrap_or_default();
+    let (old, new) = (sources.effective(), sources.changed(change).effective());
+    let matches = |required: &Labels| (missing(&old, required).is_none(), missing(&new, required).is_none());
+    let mut effects = Vec::new();
+    for (server, found) in state.servers() {
+        let sets = found.spec.needs_sets.iter().filter_map(|set| state.set(&set.parse().ok()?));
+        let mut selectors = sets.map(|set| &set.spec.members).chain([&found.spec.labels]);
+        if found.assignment().is_some_and(|at| at.machine == *name)
+            && selectors.any(|required| matches(required) == (true, false))
+        {
+            effects.push(format!("server/{server} keeps running on {name}, but cannot be placed there again"));
+        }
+    }
+    for (set, found) in state.sets() {
+        effects.push(match matches(&found.spec.members) {
+            (false, true) => format!("{name} joins config/{set}"),
+            (true, false) => format!("{name} leaves config/{set}, whose files stay without updates"),
+            (true, true) if old != new && (found.spec.templates || found.spec.overlays) => {
+                format!(
+                    "{name} renders config/{set} again (a different result is reloaded, and discards edits by hand)"
+                )
+            }
+            _ => continue,
+        });
+    }
+    for (timer, found) in state.timers() {
+        let is_candidate = found.spec.candidates.is_empty() || found.spec.candidates.contains(name);
+        effects.push(match matches(&found.spec.labels) {
+            (false, true) if is_candidate => format!("{name} matches the labels of timer/{timer}"),
+            (true, false) if is_candidate => format!("{name} gets no further runs of timer/{timer}"),
+            _ => continue,
+        });
+    }
+    effects
+}
+
+pub(super) fn event(name: &MachineName, change: &LabelChange) -> (String, Value) {
+    let data = json!({ "event": "labelled", "set": change.set, "remove": change.remove, "reset": change.reset });
+    (format!("labels of {name} changed: {change}"), data)
+}
