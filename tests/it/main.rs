@@ -44,6 +44,7 @@ mod logs;
 mod machines;
 mod memory;
 mod metrics;
+mod operating;
 mod output;
 mod placement;
 mod postgres;

@@ -156,7 +156,8 @@ pub(crate) enum Command {
     /// Explain an error code, or the state of an object and its cause.
     #[command(after_help = "Examples:\n  leaseward explain LW0412\n  leaseward explain server/pay-1")]
     Explain {
-        /// Error code (such as LW0412) or object: server/NAME, lease/NAME, node/NAME or config/SET
+        /// Error code (such as LW0412) or object: server/NAME, service/NAME, timer/NAME, machine/NAME, lease/NAME,
+        /// node/NAME or config/SET
         what: String,
     },
     /// Predict where servers would move, and how long it would take, if machines failed.
@@ -183,6 +184,7 @@ pub(crate) enum Command {
             leaseward wait config/app=synced@1 --timeout 1m")]
     Wait {
         /// Condition to wait for: server/NAME=PHASE (such as running or stopped), config/SET=synced[@VERSION],
+        /// service/NAME=PHASE (such as active), timer/NAME=STATE (scheduled, running, retrying, waiting or paused),
         /// lease/NAME=free, lease/NAME=held, cluster=healthy, or op/ID for the end of an operation.
         condition: String,
     },
@@ -349,6 +351,29 @@ pub(crate) enum LeaseCommand {
     Get {
         /// Name of the lease.
         name: String,
+        /// Succeed only if this machine holds the lease, for one of its servers or services. Never uses a stale read.
+        #[arg(long)]
+        local: bool,
+        /// Settings file that names this machine, for --local. Default: /etc/leaseward/leaseward.toml, or else the host
+        /// name is used.
+        #[arg(long, value_name = "FILE", env = "LEASEWARD_CONFIG", value_parser = crate::value::path_flag())]
+        config: Option<PathBuf>,
+    },
+    /// Print a lease's holder, then every grant, end and new waiter, until interrupted.
+    #[command(after_help = "Examples:\n  leaseward lease watch batch/nightly\n  leaseward lease watch x -o jsonl")]
+    Watch {
+        /// Name of the lease. It need not exist yet.
+        name: String,
+    },
+    /// List a lease's holders and fencing tokens, oldest first.
+    ///
+    /// The list goes back as far as the cluster's event history.
+    #[command(after_help = "Examples:\n  \
+            leaseward lease history batch/nightly\n  \
+            leaseward lease history server/pay-1 -o json")]
+    History {
+        /// Name of the lease.
+        name: String,
     },
     /// Acquire a lease in a new session, and print the lease.
     ///
@@ -491,6 +516,15 @@ pub(crate) enum ContextCommand {
     /// List contexts.
     #[command(after_help = "Examples:\n  leaseward context ls\n  leaseward context ls -o json")]
     Ls,
+    /// Show the connection settings in effect, without contacting the cluster or reading the token.
+    ///
+    /// A flag takes precedence over the environment, then the context, then the default.
+    #[command(after_help = "Examples:\n  leaseward context show\n  leaseward context show --origin")]
+    Show {
+        /// Also show where each value comes from.
+        #[arg(long)]
+        origin: bool,
+    },
     /// Select the default context.
     #[command(after_help = "Examples:\n  leaseward context use prod\n  leaseward context use dev")]
     Use {

@@ -48,7 +48,7 @@ fn acts(command: &Command) -> Option<&'static str> {
         Command::Agent(_)
         | Command::Man { .. }
         | Command::Remote(_)
-        | Command::Context(ContextCommand::Ls)
+        | Command::Context(ContextCommand::Ls | ContextCommand::Show { .. })
         | Command::Backup(BackupCommand::Create { .. } | BackupCommand::Verify { .. })
         | Command::Token(TokenCommand::Create { .. } | TokenCommand::Ls { .. } | TokenCommand::Revoke { .. })
         | Command::Config(

@@ -107,9 +107,9 @@ impl Contexts {
     }
 }
 
-impl Target {
-    /// Returns the cluster that the flags, the environment and the contexts file mean.
-    pub(crate) fn resolve(global: &Global) -> Result<Self, Diagnostic> {
+impl Context {
+    /// Returns the addresses and files in effect, and whether the user chose the addresses. It reads no credentials.
+    pub(crate) fn effective(global: &Global) -> Result<(Self, bool), Diagnostic> {
         let chosen = match &global.addr {
             Some(addresses) => Some(at(addresses, global)),
             None => selected(global)?,
@@ -128,13 +128,23 @@ impl Target {
             // The socket would ignore the credentials that the user chose.
             context.api.retain(|address| !is_socket(address));
         }
-        let ca = global.ca_file.clone().or(context.ca_file);
-        let ca = ca.map(|file| ClientTls::from_ca_file(&file).map(|trusted| (file, trusted))).transpose()?;
+        context.ca_file = global.ca_file.clone().or(context.ca_file);
+        context.token_file = global.token_file.clone().or(context.token_file);
+        Ok((context, is_listed))
+    }
+}
+
+impl Target {
+    /// Returns the cluster that the flags, the environment and the contexts file mean.
+    pub(crate) fn resolve(global: &Global) -> Result<Self, Diagnostic> {
+        let (context, is_listed) = Context::effective(global)?;
+        let ca =
+            context.ca_file.map(|file| ClientTls::from_ca_file(&file).map(|trusted| (file, trusted))).transpose()?;
         if ca.is_none() && context.api.iter().any(|address| is_https(address)) {
             return Err(Diagnostic::new(Code::BadValue, "an https address needs the cluster's CA certificate")
                 .hint("--ca-file FILE      a copy of /var/lib/leaseward/tls/ca.pem from any machine of the cluster"));
         }
-        let token = global.token_file.clone().or(context.token_file).map(|file| token(&file)).transpose()?;
+        let token = context.token_file.map(|file| token(&file)).transpose()?;
         let api = endpoints(&context.api)?;
         Ok(Self { api, token, timeout: global.timeout, ca, is_listed: is_listed && context.api.len() > 1 })
     }

@@ -221,7 +221,10 @@ pub(crate) enum ConfigCommand {
         #[arg(long)]
         machine: Option<String>,
     },
-    /// Make members rescan all files, repair drift and retry rejected versions.
+    /// Restore the published files on members, discarding edits made by hand, and retry rejected versions.
+    ///
+    /// It does not ask for confirmation. Run `config monitor SET` first to see which files were edited. Ignored paths
+    /// and members pinned with --as-is are left unchanged.
     #[command(
         after_help = "Examples:\n  leaseward config sync app\n  leaseward config sync app --machine m1 --machine m2"
     )]

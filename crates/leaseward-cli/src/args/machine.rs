@@ -33,6 +33,29 @@ pub(crate) enum MachineCommand {
         #[command(flatten)]
         inputs: CheckInputs,
     },
+    /// Show, set or remove a machine's labels.
+    ///
+    /// Changes are stored in the cluster and survive agent restarts. They take precedence over `machine.labels` in the
+    /// agent's settings until --reset.
+    ///
+    /// Running servers stay where they are. The machine joins, leaves and renders config sets at once, without a
+    /// rollout. Use --dry-run to see the effects first.
+    #[command(after_help = "Examples:\n  \
+            leaseward machine label m2 zone=east disk=ssd\n  \
+            leaseward machine label m2 --remove disk --reset zone --dry-run")]
+    Label {
+        /// Name of the machine.
+        name: String,
+        /// Labels to set.
+        #[arg(value_name = "KEY=VALUE")]
+        set: Vec<String>,
+        /// Label to remove, even if the agent's settings have it; repeat for several.
+        #[arg(long, value_name = "KEY")]
+        remove: Vec<String>,
+        /// Label that follows the agent's settings again; repeat for several.
+        #[arg(long, value_name = "KEY")]
+        reset: Vec<String>,
+    },
     /// Stop placing new servers on a machine.
     #[command(after_help = "Examples:\n  \
             leaseward machine cordon m2 -m \"new disk\"\n  \

@@ -1,5 +1,7 @@
 //! `leaseward context`: manages the user's saved cluster connections.
 
+mod show;
+
 use std::path::PathBuf;
 
 use leaseward_state::Code;
@@ -34,6 +36,7 @@ pub(crate) fn run(output: &Output, global: &Global, command: ContextCommand) -> 
             ];
             printer::list(output, &serde_json::json!({ "items": items }), &columns)
         }
+        ContextCommand::Show { origin } => show::run(output, global, &contexts, origin),
         ContextCommand::Use { name } => {
             if !contexts.contexts.contains_key(&name) {
                 return Err(Diagnostic::new(Code::NotFound, format!("there is no context `{name}`")));

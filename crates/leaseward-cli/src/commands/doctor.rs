@@ -77,7 +77,7 @@ pub(crate) async fn run(global: Global, mut doctor: DoctorArguments) -> Result<u
         items.extend(leasing::check(settings, config).await);
     }
     if doctor.cluster {
-        items.extend(workload.add_cluster(&Session::new(global)?.api, true).await);
+        items.extend(workload.add_cluster(&Session::new(global)?.api, settings.as_ref(), true).await);
     }
     items.extend(workload.check(settings.as_ref(), limit).await);
     items.extend(ssh::check(&inputs.ssh, &inputs.ssh_option, limit).await);
@@ -111,7 +111,8 @@ pub(crate) async fn check_machine(
         if let Some((settings, config)) = settings.as_ref().zip(config.as_deref()) {
             items.extend(leasing::check(settings, config).await);
         }
-        items.extend(workload.add_cluster(&session.api, global.addr.is_some() || global.context.is_some()).await);
+        let required = global.addr.is_some() || global.context.is_some();
+        items.extend(workload.add_cluster(&session.api, settings.as_ref(), required).await);
     }
     items.extend(workload.check(settings.as_ref(), limit).await);
     items.extend(ssh::check(inputs.ssh, inputs.ssh_options, limit).await);

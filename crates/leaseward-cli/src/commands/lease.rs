@@ -1,4 +1,8 @@
-//! `leaseward lease`: lists, acquires, renews, releases and revokes leases.
+//! `leaseward lease`: inspects, acquires, renews, releases and revokes leases.
+
+mod history;
+mod local;
+mod watch;
 
 use leaseward_http::model::{
     AcquireLease, Duration, KeepAlive, Lease, LeaseList, Renew, RenewOne, Renewed, RenewedOne, Revoke, Wide,
@@ -32,6 +36,15 @@ fn bad(what: &str, error: impl std::fmt::Display) -> Diagnostic {
     Diagnostic::new(Code::BadValue, format!("{what}: {error}"))
 }
 
+/// Returns the route of a lease's events. It also matches longer names.
+fn events_route(name: &str) -> Result<Route, Diagnostic> {
+    Route::lease(name)?;
+    if let Some(timer) = name.strip_prefix("timer/") {
+        note!("the runs of a timer are not in the event history: see `leaseward timer history {timer}`");
+    }
+    Ok(Route::from("/v1/events").with("kinds", "lease").with("prefix", name))
+}
+
 pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), Diagnostic> {
     let api = &session.api;
     match command {
@@ -44,7 +57,17 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
                 })
                 .await
         }
-        LeaseCommand::Get { name } => {
+        LeaseCommand::Watch { name } => watch::run(session, &name).await,
+        LeaseCommand::History { name } => session.show(|| history::show(session, &name)).await,
+        LeaseCommand::Get { name, local: true, config } => {
+            let machine = local::machine_name(config)?;
+            session
+                .show(|| async {
+                    printer::object(&session.output, &local::held_by(api, &name, &machine).await?, &columns())
+                })
+                .await
+        }
+        LeaseCommand::Get { name, .. } => {
             session
                 .show(|| async {
                     let lease: Lease = api.get(Route::lease(&name)?).await?;

@@ -1,4 +1,6 @@
-//! `leaseward machine`: lists, checks, cordons, drains and removes machines.
+//! `leaseward machine`: lists, checks, labels, cordons, drains and removes machines.
+
+mod label;
 
 use leaseward_http::model::{ConfirmDead, Cordon, Machine, MachineList};
 use reqwest::Method;
@@ -64,6 +66,7 @@ pub(crate) async fn run(session: &Session, command: MachineCommand) -> Result<()
             };
             doctor::check_machine(session, config, offline, inputs).await
         }
+        MachineCommand::Label { name, set, remove, reset } => label::run(session, &name, &set, remove, reset).await,
         MachineCommand::Cordon(arguments) => cordon(session, arguments, false).await,
         MachineCommand::Quarantine(arguments) => cordon(session, arguments, true).await,
         MachineCommand::Drain(CordonArguments { name, message, lasting }) => {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use leaseward_http::model::{
     ClusterStatus, ConfigDiff, ConfigSet, ConfigVersion, ConfigVersionList, Health, Lease, LeaseState, MemberSyncList,
-    Server, ServerPhase, SyncPhase,
+    Server, ServerPhase, Service, ServicePhase, SyncPhase, Timer,
 };
 use leaseward_state::Code;
 
@@ -27,7 +27,7 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
     let bad = || {
         Diagnostic::new(Code::BadValue, format!("`{condition}` is not a condition")).hint(
             "server/NAME=running, config/SET=synced[@VERSION], lease/NAME=free, lease/NAME=held, \
-             cluster=healthy, op/ID",
+             service/NAME=active, timer/NAME=scheduled, cluster=healthy, op/ID",
         )
     };
     let (object, state) = condition.split_once('=').ok_or_else(bad)?;
@@ -42,11 +42,16 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
     let is_phase = || serde_json::from_value::<ServerPhase>(state.into()).is_ok();
     let route = match (kind, state) {
         ("server", _) if is_phase() => Route::server(name)?,
+        ("service", _) if serde_json::from_value::<ServicePhase>(state.into()).is_ok() => Route::service(name)?,
+        ("timer", "scheduled" | "running" | "retrying" | "waiting" | "paused") => Route::timer(name)?,
         ("lease", "free" | "held") => Route::lease(name)?,
         ("cluster", "healthy") => Route::from("/v1/cluster"),
         _ => return Err(bad()),
     };
     match session.until(condition, || holds(session, &route, kind, state)).await {
+        Err(late) if matches!(kind, "service" | "timer") && late.code == Code::TimedOut => {
+            Err(late.hint(format!("leaseward explain {object}      show its state and the cause")))
+        }
         Err(late) if kind == "cluster" && late.code == Code::TimedOut => {
             let Ok(status) = session.api.get::<ClusterStatus>(route).await else { return Err(late) };
             let more = status.warnings.iter().filter(|warning| !status.sentence.contains(warning.as_str()));
@@ -70,6 +75,11 @@ async fn holds(session: &Session, route: &Route, kind: &str, state: &str) -> Res
             }
             Ok(server.phase.as_str() == state)
         }
+        "service" => {
+            let service = absent(api.get::<Service>(route).await)?;
+            Ok(service.is_some_and(|service| serde_json::json!(service.phase) == state))
+        }
+        "timer" => Ok(absent(api.get::<Timer>(route).await)?.is_some_and(|timer| timer.state == state)),
         "lease" => {
             let lease = absent(api.get::<Lease>(route).await)?;
             // While its delay runs it is neither: nobody has it, and nobody can.

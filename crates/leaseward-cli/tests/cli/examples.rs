@@ -64,6 +64,8 @@ const ENDLESS: &[(&str, &str)] = &[
     ("leaseward agent", "voter started"),
     ("leaseward events -f --for server/pay-1", "pay-1"),
     ("leaseward lease ls batch/ -w", "LEASE"),
+    ("leaseward lease watch batch/nightly", "is held by ops"),
+    ("leaseward lease watch x -o jsonl", r#""name":"x""#),
     ("leaseward config monitor app -w", "app v"),
 ];
 

@@ -222,16 +222,15 @@ pub(super) async fn unpin(session: &Session, set: &str, machine: Option<String>)
 pub(super) async fn sync(session: &Session, set: &str, machines: Vec<String>) -> Result<(), Diagnostic> {
     let who = if machines.is_empty() { "every member".to_owned() } else { machines.join(", ") };
     let ask = Resync { machines };
+    if session.api.is_dry_run() {
+        note!("a resync of {set} would discard edits made by hand on {who}");
+    }
     let found: ConfigSet = session.api.call(Method::POST, Route::set(set)?.then("sync"), Some(&ask)).await?;
     let as_is = found.pins.iter().filter(|pin| pin.version.is_none()).map(|pin| pin.machine.as_ref());
     let mut as_is =
         as_is.filter(|machine| machine.is_none_or(|it| ask.machines.is_empty() || ask.machines.contains(it)));
-    match as_is.next() {
-        None => note!("✓ resync of {set} requested on {who}"),
-        Some(_) => {
-            note!("✓ resync of {set} requested on {who}; members pinned with --as-is are left unchanged");
-        }
-    }
+    let pinned = if as_is.next().is_some() { "; members pinned with --as-is are left unchanged" } else { "" };
+    note!("✓ resync of {set} requested on {who}; it discards edits made by hand{pinned}");
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_http::model::{ConfigSetList, LayoutWord, Policy, Problem, ServerList, SetPolicy};
+use leaseward_http::model::{ConfigSetList, LayoutWord, MachineLabels, Policy, Problem, ServerList, SetPolicy};
 use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_node::doctor::{directory, host, program, server};
 use leaseward_state::Code;
@@ -15,6 +15,7 @@ use rustix::thread::CapabilitySet;
 
 use super::{node, within};
 use crate::api::Api;
+use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::settings::{Role, Settings};
 
@@ -25,6 +26,8 @@ pub(super) struct Workload {
     sets: BTreeMap<String, (SetPolicy, Source)>,
     /// The cluster's candidates for servers that list none.
     candidates: Vec<String>,
+    /// The cluster's overrides of this machine's labels.
+    labels: Option<MachineLabels>,
 }
 
 /// A file is always checked. An object of the cluster is checked only if it can come to this machine.
@@ -69,7 +72,7 @@ impl Workload {
 
     /// Compares clocks, and adds the cluster's objects, except those that a file defines. An unreachable cluster is a
     /// failure only if it is `required`. A missing token never is, because members have none.
-    pub(super) async fn add_cluster(&mut self, api: &Api, required: bool) -> Vec<Finding> {
+    pub(super) async fn add_cluster(&mut self, api: &Api, settings: Option<&Settings>, required: bool) -> Vec<Finding> {
         let clocks = api.clocks().await.into_iter();
         let mut found: Vec<_> = clocks.map(|node| host::clock_offset(&node.address, node.request, node.date)).collect();
         if let Err(error) = self.fetch(api, &mut found).await {
@@ -78,6 +81,9 @@ impl Workload {
             let flag = if denied { "--token-file" } else { "a voter's address with --addr" };
             let fact = format!("its servers and config sets were not checked: {}", error.what());
             found.push(bad("cluster", state, fact, &format!("pass {flag}, or files with -f and --policy")));
+        } else if let Some(route) = settings.and_then(|settings| Route::machine(&settings.node.name).ok()) {
+            // A machine that has not joined yet has no overrides, nor has a cluster of an older release.
+            self.labels = api.get(route.then("labels")).await.ok();
         }
         found
     }
@@ -117,10 +123,14 @@ impl Workload {
             };
             found.extend(within(limit, checks).await);
         }
+        let mut own_labels = settings.map(|settings| settings.machine.labels.clone()).unwrap_or_default();
+        if let Some(labels) = self.labels {
+            own_labels.retain(|key, _| !labels.removed.contains(key));
+            own_labels.extend(labels.overrides);
+        }
         let matches = |labels: &BTreeMap<String, String>| {
             settings.is_none_or(|settings| {
-                settings.is_machine()
-                    && labels.iter().all(|(key, value)| settings.machine.labels.get(key) == Some(value))
+                settings.is_machine() && labels.iter().all(|(key, value)| own_labels.get(key) == Some(value))
             })
         };
         let effective = settings.cloned().unwrap_or_default();
