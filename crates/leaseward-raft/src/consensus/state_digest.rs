@@ -59,6 +59,7 @@ fn of_record(state: &State, key: &RecordKey) -> u64 {
         | Record::Timer(_)
         | Record::TimerEntry(_)
         | Record::TimerWorker(_)
+        | Record::Labels(_)
         | Record::SessionOf(..)
         | Record::Tls(_)
         | Record::Network(..)

@@ -311,6 +311,7 @@ fn key_bytes(key: &RecordKey) -> Vec<u8> {
             text(22, &[name.as_str()]);
             out.extend_from_slice(&number.to_be_bytes());
         }
+        RecordKey::Labels(name) => text(24, &[name.as_str()]),
         RecordKey::TimerWorker(id) => {
             text(23, &[]);
             out.extend_from_slice(&id.0.to_be_bytes());
