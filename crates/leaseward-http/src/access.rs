@@ -223,7 +223,7 @@ async fn known(api: &Api, needs_leader: bool, reads_log: bool) -> Result<Arc<Clu
 }
 
 /// Returns what a request needs, as far as its path says it; `None`: nothing.
-fn need(method: &Method, path: &str) -> Option<Permission> {
+pub(crate) fn need(method: &Method, path: &str) -> Option<Permission> {
     let mut parts = path.strip_prefix("/v1/").unwrap_or_default().split('/');
     let (noun, name, verb) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default(), parts.next());
     Some(match (method.is_safe(), noun) {

@@ -1,12 +1,19 @@
 //! Builds the OpenAPI document from the annotations that also define the routes.
 //!
 //! Invariants: routes are registered only here, through `routes!`, which adds each to both the router and the document.
-//! [`finish`] adds the error response and headers that all routes share.
+//! [`finish`] gives every route its ID, tag, security, and the common parameters and responses.
 
+mod bodies;
+mod names;
+
+use std::collections::BTreeSet;
+
+use axum::http::Method;
 use serde_json::{Map, Value, json};
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 
+use crate::access::need;
 use crate::api::Api;
 use crate::extract::can_be_tried;
 use crate::model::Problem;
@@ -65,28 +72,46 @@ pub fn document() -> Value {
 pub(crate) fn finish(document: utoipa::openapi::OpenApi) -> Value {
     let mut document = serde_json::to_value(document).expect("the OpenAPI document always serializes to JSON");
     let Some(paths) = document.get_mut("paths").and_then(Value::as_object_mut) else { return document };
-    let all = std::mem::take(paths);
-    for (path, mut item) in all {
-        let noun = path.split(['/', ':']).find(|part| !part.is_empty() && *part != "v1").unwrap_or("other").to_owned();
+    let mut tags = BTreeSet::new();
+    for (path, mut item) in std::mem::take(paths) {
+        tags.insert(names::tag(&path).to_owned());
         for (method, operation) in item.as_object_mut().into_iter().flatten() {
             if let Some(operation) = operation.as_object_mut() {
-                share(method, &noun, &path, operation);
+                complete(method, &path, operation);
+                add_parameters(method, &path, operation);
             }
         }
         paths.insert(path.replace("{*", "{"), item);
     }
+    document["tags"] = tags.iter().map(|name| json!({ "name": name })).collect();
+    let components = &mut document["components"];
+    components["securitySchemes"]["bearer"] = json!({
+        "type": "http", "scheme": "bearer",
+        "description": "An access token from `leaseward token create`. Required once the cluster has any token",
+    });
+    components["headers"]["Revision"] =
+        json!({ "description": "The revision that the response reflects", "schema": bodies::schema("Wide") });
+    if let Some(schemas) = components["schemas"].as_object_mut() {
+        bodies::name_variants(schemas);
+    }
     document
 }
 
-fn share(method: &str, noun: &str, path: &str, operation: &mut Map<String, Value>) {
-    operation.insert("tags".into(), json!([noun]));
-    let problem = json!({
-        "description": "An error, as an RFC 9457 problem document",
-        "content": { "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } } },
-    });
-    if let Some(responses) = operation.entry("responses").or_insert_with(|| json!({})).as_object_mut() {
-        responses.insert("default".into(), problem);
+fn complete(method: &str, path: &str, operation: &mut Map<String, Value>) {
+    let handler = operation.get("operationId").and_then(Value::as_str).unwrap_or(method);
+    let id = names::operation_id(method, path, handler);
+    operation.insert("operationId".into(), id.into());
+    operation.insert("tags".into(), json!([names::tag(path)]));
+    let is_public = method == "get" && need(&Method::GET, path).is_none();
+    operation.insert("security".into(), if is_public { json!([]) } else { json!([{ "bearer": [] }]) });
+    if let Some(body) = operation.get_mut("requestBody") {
+        bodies::complete_request(body);
     }
+    let responses = operation.entry("responses").or_insert(Value::Null);
+    bodies::complete_responses(responses, method != "get" && can_be_tried(path));
+}
+
+fn add_parameters(method: &str, path: &str, operation: &mut Map<String, Value>) {
     if !path.starts_with("/v1/") {
         return;
     }
@@ -119,10 +144,10 @@ fn share(method: &str, noun: &str, path: &str, operation: &mut Map<String, Value
         ));
         shared.push(header(
             "Leaseward-Fence",
-            "`<lease>;<token>`: apply the write only if the lease is held under this token",
+            "`<lease>;<token>`: apply the write only if the lease is held under this token. Refused where unsupported",
         ));
-        shared.push(header("If-Match", "The ETag that the object must have"));
-        shared.push(header("If-None-Match", "`*`: the object must not exist"));
+        shared.push(header("If-Match", "The ETag that the object must have. Refused where unsupported"));
+        shared.push(header("If-None-Match", "`*`: the object must not exist. Refused where unsupported"));
     }
     if let Some(parameters) = operation.entry("parameters").or_insert_with(|| json!([])).as_array_mut() {
         for parameter in parameters.iter_mut() {

@@ -104,8 +104,28 @@ fn the_document_says_what_all_routes_share() {
     let schemas = document["components"]["schemas"].as_object().unwrap();
     assert_eq!(schemas["Duration"]["type"], "string");
     for reference in references(&document) {
-        let name = reference.trim_start_matches("#/components/schemas/");
-        assert!(schemas.contains_key(name), "{reference} leads nowhere");
+        assert!(document.pointer(&reference[1..]).is_some(), "{reference} leads nowhere");
+    }
+}
+
+#[test]
+fn every_operation_has_a_unique_id_and_described_responses() {
+    let document = leaseward_http::document();
+    let mut ids = BTreeSet::new();
+    for operation in document["paths"].as_object().unwrap().values().flat_map(|item| item.as_object().unwrap().values())
+    {
+        let id = operation["operationId"].as_str().unwrap();
+        assert!(ids.insert(id), "two operations are named {id}");
+        assert!(operation["summary"].is_string(), "{id}");
+        for response in operation["responses"].as_object().unwrap().values() {
+            assert!(response["description"].as_str().is_some_and(|text| !text.is_empty()), "{id}");
+        }
+        if operation["parameters"].as_array().into_iter().flatten().any(|parameter| parameter["name"] == "dry_run") {
+            assert!(operation["responses"]["200"].to_string().contains("schemas/Prediction"), "{id}");
+        }
+    }
+    for id in ["list_leases", "acquire_lease", "keep_lease_alive", "move_server", "get_config_version_file"] {
+        assert!(ids.contains(id), "{id} is not in {ids:?}");
     }
 }
 

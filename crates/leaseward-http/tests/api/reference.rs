@@ -17,8 +17,9 @@ fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
 fn body(message: &Value) -> String {
     let names = entries(&message["content"]).map(|(media_type, content)| {
         let schema = content["schema"].to_string();
-        let name = schema.split_once("#/components/schemas/").and_then(|(_, rest)| rest.split('"').next());
-        format!("`{}`", name.unwrap_or(media_type))
+        let names: Vec<_> =
+            schema.split("#/components/schemas/").skip(1).filter_map(|rest| rest.split('"').next()).collect();
+        format!("`{}`", if names.is_empty() { media_type.clone() } else { names.join("` or `") })
     });
     names.collect::<Vec<_>>().join(" or ")
 }
@@ -62,7 +63,9 @@ fn http_page_matches_the_openapi_document() {
             page += &format!("- Request: {}\n", body(&operation["requestBody"]));
         }
         for (status, response) in entries(&operation["responses"]).filter(|(status, _)| *status != "default") {
-            let about = format!("{} {}", body(response), text(&response["description"]));
+            let reason = status.parse::<reqwest::StatusCode>().unwrap().canonical_reason().unwrap();
+            let description = Some(text(&response["description"])).filter(|description| description != reason);
+            let about = format!("{} {}", body(response), description.unwrap_or_default());
             page += format!("- Response {status}: {}", about.trim()).trim_end_matches(": ");
             page += "\n";
         }
