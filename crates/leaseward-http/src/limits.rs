@@ -47,6 +47,12 @@ pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// Default time limit of a command that runs in a server's context.
 pub const ACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long a read waits for the leader to report remaining times. The response omits them after that.
+pub(crate) const REMAINING_WITHIN: Duration = Duration::from_secs(1);
+
+/// The same for a stale read, which must stay prompt without a leader. It covers a round trip between continents.
+pub(crate) const STALE_REMAINING_WITHIN: Duration = Duration::from_millis(300);
+
 /// Added to [`WAIT_MAX`] to give the timeout of a request that sets none.
 pub const REQUEST_WITHIN: Duration = Duration::from_secs(30);
 

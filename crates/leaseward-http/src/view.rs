@@ -30,7 +30,7 @@ use leaseward_sync::rollout::waits_for;
 
 use crate::model::{self, Duration, ServerFile, ServerPhase, SyncPhase};
 
-/// The time until each session expires, by the leader's timers. Empty on other nodes.
+/// The time until each session expires, by the leader's timers.
 pub type Remaining = BTreeMap<SessionId, Span>;
 
 /// Returns a lease as the API shows it.

@@ -23,8 +23,8 @@ pub struct Lease {
     pub token: Wide,
     /// The time to live of the session.
     pub ttl: Option<Duration>,
-    /// Time until the leader expires the session. Known only to the leader. A holder must track validity with its own
-    /// clock.
+    /// Time until the leader expires the session. Null if the leader is unreachable, and in some responses to an
+    /// acquire. A holder must track validity with its own clock.
     pub remaining: Option<Duration>,
     /// Time of the grant.
     pub held_since: Option<Time>,
@@ -123,7 +123,8 @@ pub struct Session {
     pub owner: SessionOwner,
     /// Time to live, counted from when a renewal is sent.
     pub ttl: Duration,
-    /// Time until the leader expires the session. Known only to the leader.
+    /// Time until the leader expires the session. Null if the leader is unreachable, and when a follower responds to
+    /// the request that opens the session.
     pub remaining: Option<Duration>,
     /// Time at which the session was opened.
     pub opened: Time,

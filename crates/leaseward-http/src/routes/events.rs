@@ -243,7 +243,7 @@ async fn list(
 }
 
 /// Returns why this node cannot tell a reader what happens any more. An election is no reason. Cancel safe.
-async fn falls_behind(api: Api, fresh: Freshness) -> Fault {
+pub(super) async fn falls_behind(api: Api, fresh: Freshness) -> Fault {
     loop {
         sleep(STREAM_LOOK_EACH).await;
         let is_recent = api.replica.state_age().is_some_and(|age| age < STREAM_BEHIND_MAX);
@@ -256,7 +256,7 @@ async fn falls_behind(api: Api, fresh: Freshness) -> Fault {
 }
 
 /// Returns whether a reader goes on from what this cluster has not come to: a backup brought back what was before.
-fn is_of_an_earlier_life(fresh: &Freshness, after: Revision, newest: Revision) -> bool {
+pub(super) fn is_of_an_earlier_life(fresh: &Freshness, after: Revision, newest: Revision) -> bool {
     // Of a stale read it may be this node that is late.
     fresh.consistency() != Consistency::Stale && after > newest
 }
@@ -299,7 +299,7 @@ fn newest<'a>(
     items
 }
 
-fn compacted(state: &ClusterState, after: Revision) -> Fault {
+pub(super) fn compacted(state: &ClusterState, after: Revision) -> Fault {
     let detail = match state.revision() {
         newest if after > newest => {
             format!(

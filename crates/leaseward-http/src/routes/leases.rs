@@ -4,10 +4,12 @@
 //! granted, or if the grant cannot be reported. A client with an idempotency key can still learn of the grant by
 //! retrying at any node.
 
+mod poll;
+
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use leaseward_raft::net::wire::Renewal;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::command::Acquire;
@@ -25,7 +27,7 @@ use crate::limits::TTL_MS_USUAL;
 use crate::model::{self, AcquireLease, Lease, LeaseList, Revoke, Wide};
 use crate::page::Page;
 use crate::response::{At, Fault, tagged};
-use crate::routes::ListParams;
+use crate::routes::{ListParams, sessions};
 use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
@@ -42,26 +44,56 @@ async fn list(
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.leases().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (leases, next_page) = page.take(&api, all, |(name, _)| name.to_string());
-    let remaining = api.remaining();
+    let records: Vec<_> = leases.iter().map(|(_, lease)| *lease).collect();
+    let remaining = remaining(&api, &fresh, records).await;
     let items = leases.into_iter().map(|(name, lease)| view::lease(&page.state, &remaining, name, lease)).collect();
     Ok(At(page.revision, Json(LeaseList { revision: page.revision.into(), items, next_page })))
 }
 
+/// Returns the remaining time of the sessions that hold these leases.
+pub(super) fn remaining<'a>(
+    api: &Api,
+    fresh: &Freshness,
+    leases: impl IntoIterator<Item = &'a leaseward_state::lease::Lease>,
+) -> impl Future<Output = view::Remaining> {
+    sessions::remaining(api, fresh, leases.into_iter().filter_map(|lease| Some(lease.grant()?.session)).collect())
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct PollParams {
+    /// How long to wait for the lease to change. Maximum: 10m.
+    #[serde(default)]
+    wait: Option<model::Duration>,
+    /// Wait for a change after this revision: the `Leaseward-Revision` of the previous response. Default: the current
+    /// revision.
+    #[serde(default)]
+    after: Option<Wide>,
+}
+
 /// Returns a lease that is held, is delayed or has waiters.
+///
+/// With `wait`, the response is sent when the lease's holder, state or queue changes, or when the time is up. A renewal
+/// is not a change. A poll of a free lease may return early.
 #[utoipa::path(
-    get, path = "/v1/leases/{*name}", params(("name" = String, Path, description = "May contain slashes")),
-    responses((status = 200, body = Lease))
+    get, path = "/v1/leases/{*name}", params(("name" = String, Path, description = "May contain slashes"), PollParams),
+    responses((status = 200, body = Lease), (status = 404, description = "The lease is free"))
 )]
 async fn get(
     State(api): State<Api>,
     fresh: Freshness,
     Path(lease): Path<String>,
-    Params(NoParams {}): Params<NoParams>,
+    Params(params): Params<PollParams>,
 ) -> Result<At<Response>, Fault> {
     let lease: LeaseName = name(&lease)?;
-    let state = api.read(&fresh).await?;
-    let found = state.lease(&lease).ok_or_else(|| not_found("lease", &lease))?;
-    let object = view::lease(&state, &api.remaining(), &lease, found);
+    let deadline = Instant::now() + params.wait.map(wait).transpose()?.unwrap_or_default();
+    let state = poll::next_change(&api, &fresh, &lease, params.after.map(Into::into), deadline).await?;
+    let Some(found) = state.lease(&lease) else {
+        // The next poll resumes at this revision, so it must be one at which the lease was free.
+        return Ok(At(state.revision(), not_found("lease", &lease).into_response()));
+    };
+    let object = view::lease(&state, &remaining(&api, &fresh, [found]).await, &lease, found);
     Ok(At(state.revision(), tagged(StatusCode::OK, found.modified.0, object)))
 }
 
@@ -93,7 +125,7 @@ async fn acquire(
         false => Ok(()),
     };
     let granted = match outcome {
-        Ok(()) => claim.granted(),
+        Ok(()) => claim.granted(begun),
         Err(mut fault) => {
             if let Fault::Problem(problem) = &mut fault {
                 problem.waited = patience.map(|_| begun.elapsed().into());
@@ -322,20 +354,20 @@ impl Claim {
         }
     }
 
-    fn granted(&self) -> Result<At<Response>, Fault> {
+    fn granted(&self, begun: Instant) -> Result<At<Response>, Fault> {
         let state = self.api.here();
         is_here(&state, self.committed, &self.what())?;
         if !self.is_granted(&state) {
             return Err(self.held());
         }
         let found = state.lease(&self.lease).ok_or_else(|| not_found("lease", &self.lease))?;
-        let mut remaining = self.api.remaining();
+        let mut remaining = sessions::remaining_here(&self.api, self.session);
         if let Some(session) = state.session(self.session).filter(|_| self.is_ours && !self.queued)
             && let Some(grant) = found.grant()
         {
-            // The leader's timers hear of it a moment later, and other nodes never do. Whoever asks again asks later.
-            let since = wall_millis().saturating_sub(grant.at.0);
-            remaining.entry(self.session).or_insert(Duration::from_millis(session.ttl_ms.saturating_sub(since)));
+            // This request opened the session, unless it is a retry under an idempotency key.
+            let age = begun.elapsed().max(Duration::from_millis(wall_millis().saturating_sub(grant.at.0)));
+            remaining.entry(self.session).or_insert(Duration::from_millis(session.ttl_ms).saturating_sub(age));
         }
         let object = view::lease(&state, &remaining, &self.lease, found);
         Ok(At(state.revision(), tagged(StatusCode::OK, found.modified.0, object)))
@@ -378,6 +410,8 @@ struct ReleaseParams {
 }
 
 /// Releases a lease.
+///
+/// Its session stays open for other leases. If it has none and is not renewed, it is closed as idle.
 #[utoipa::path(
     delete, path = "/v1/leases/{*name}",
     params(("name" = String, Path, description = "May contain slashes"), ReleaseParams), responses((status = 204))

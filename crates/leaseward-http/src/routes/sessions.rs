@@ -6,12 +6,13 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use leaseward_raft::net::wire::{self, Renewal};
 use leaseward_state::{Code, Command, FencingToken, LeaseName, Refusal, Reply, Revision, SessionId};
+use tokio::time::{Duration, Instant};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
-use crate::extract::{Body, Freshness, NoParams, Params, Write, name};
-use crate::limits::{RENEWALS_MAX, TTL_MS_USUAL};
+use crate::extract::{Body, Consistency, Freshness, NoParams, Params, Write, name};
+use crate::limits::{REMAINING_WITHIN, RENEWALS_MAX, STALE_REMAINING_WITHIN, TTL_MS_USUAL};
 use crate::model::{self, KeepAlive, Lease, OpenSession, Renew, Renewed, RenewedOne, Session, SessionList};
 use crate::page::{Page, number_key};
 use crate::response::{At, Fault, tagged};
@@ -26,6 +27,21 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(keep_alive))
 }
 
+/// Returns the remaining time of sessions for a read. A follower asks the leader.
+pub(super) async fn remaining(api: &Api, fresh: &Freshness, sessions: Vec<SessionId>) -> view::Remaining {
+    let within = match fresh.consistency() {
+        Consistency::Stale if api.leader_heard().is_none() => return view::Remaining::new(),
+        Consistency::Stale => STALE_REMAINING_WITHIN,
+        Consistency::Linearizable | Consistency::Leader => REMAINING_WITHIN,
+    };
+    api.replica.remaining(sessions, within).await
+}
+
+/// Returns the remaining time of a session if this node leads. A write does not spend a round trip on it.
+pub(super) fn remaining_here(api: &Api, session: SessionId) -> view::Remaining {
+    api.replica.sessions().map(|sessions| sessions.remaining_of(&[session])).unwrap_or_default()
+}
+
 /// Lists open sessions.
 #[utoipa::path(get, path = "/v1/sessions", params(ListParams), responses((status = 200, body = SessionList)))]
 async fn list(
@@ -36,14 +52,14 @@ async fn list(
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.sessions().filter(|(_, session)| session.owner.name().starts_with(&params.prefix));
     let (sessions, next_page) = page.take(&api, all, |(id, _)| number_key(id.0));
-    let remaining = api.remaining();
+    let remaining = remaining(&api, &fresh, sessions.iter().map(|(id, _)| **id).collect()).await;
     let items = sessions.into_iter().map(|(_, session)| view::session(&page.state, &remaining, session)).collect();
     Ok(At(page.revision, Json(SessionList { revision: page.revision.into(), items, next_page })))
 }
 
 /// Returns an open session.
 #[utoipa::path(
-    get, path = "/v1/sessions/{id}", params(("id" = u64, Path)), responses((status = 200, body = Session))
+    get, path = "/v1/sessions/{id}", params(("id" = String, Path)), responses((status = 200, body = Session))
 )]
 async fn get(
     State(api): State<Api>,
@@ -54,7 +70,7 @@ async fn get(
     let id = session_id(&id)?;
     let state = api.read(&fresh).await?;
     let found = state.session(id).ok_or_else(|| api.refused(&Refusal::NoSession { session: id }))?;
-    let object = view::session(&state, &api.remaining(), found);
+    let object = view::session(&state, &remaining(&api, &fresh, vec![id]).await, found);
     Ok(At(state.revision(), tagged(StatusCode::OK, found.leases_revision.0, object)))
 }
 
@@ -75,12 +91,12 @@ async fn open(
     let Reply::Session(id) = reply else { return Err(problem::of(Code::Internal, "no session was opened").into()) };
     let state = api.after(revision, "the session")?;
     let found = state.session(id).ok_or_else(|| api.refused(&Refusal::NoSession { session: id }))?;
-    let object = view::session(&state, &api.remaining(), found);
+    let object = view::session(&state, &remaining_here(&api, id), found);
     Ok(At(revision, tagged(StatusCode::CREATED, found.leases_revision.0, object)))
 }
 
 /// Ends a session and immediately releases its leases.
-#[utoipa::path(delete, path = "/v1/sessions/{id}", params(("id" = u64, Path)), responses((status = 204)))]
+#[utoipa::path(delete, path = "/v1/sessions/{id}", params(("id" = String, Path)), responses((status = 204)))]
 async fn end(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -165,10 +181,13 @@ async fn keep_alive(
         caller.may_renew(&state, session)?;
     }
     write.source.note_use(&api.replica, session);
+    let sent = Instant::now();
     // Only the leader's response proves that the lease is still held.
     match confirmed(&api, vec![Renewal { session, known: Revision(0) }]).await?.pop() {
         Some(wire::Renewed::Alive { leases: Some(held), .. }) if held.leases.contains(&(lease.clone(), token)) => {
-            Ok(Json(view::lease(&state, &view::Remaining::default(), &lease, found)))
+            let mut object = view::lease(&state, &view::Remaining::default(), &lease, found);
+            object.remaining = object.ttl.map(|ttl| Duration::from(ttl).saturating_sub(sent.elapsed()).into());
+            Ok(Json(object))
         }
         Some(wire::Renewed::Alive { .. }) => Err(lost(None)),
         Some(wire::Renewed::Over) | None => Err(api.refused(&Refusal::NoSession { session })),

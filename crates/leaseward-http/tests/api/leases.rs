@@ -331,3 +331,23 @@ async fn all_pages_of_a_list_are_of_one_revision() {
     }
     assert_eq!(seen, ["l0", "l1", "l2", "l3", "l4"], "what came later is not in it");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_does_not_ask_an_older_leader_for_the_remaining_time() {
+    let cluster = Cluster::of_level(3, 20).await;
+    cluster.put("/v1/leases/job", json!({ "holder": "a", "ttl": "1h" })).await.ok(200);
+    let follower = (cluster.leader().await + 1) % 3;
+    let response = ask(cluster.request_at(follower, "GET", "/v1/leases/job")).await;
+    let leads = response.header("leaseward-leader") == response.header("leaseward-served-by");
+    assert_eq!(response.ok(200)["remaining"].is_string(), leads);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn released_session_can_be_reused_and_then_expires_with_its_new_lease() {
+    let cluster = Cluster::of(1).await;
+    let first = cluster.put("/v1/leases/first", json!({ "holder": "a", "ttl": "3s" })).await.ok(200);
+    cluster.delete(&format!("/v1/leases/first?token={}", first["token"].as_str().unwrap())).await.ok(204);
+    cluster.put("/v1/leases/second", json!({ "holder": "a", "session": first["session"] })).await.ok(200);
+    eventually("the session ends", || cluster.nodes[0].published().borrow().state.sessions().count() == 0).await;
+    assert_eq!(cluster.get("/v1/events?kinds=session&limit=1").await.ok(200)["items"][0]["data"]["why"], "expired");
+}

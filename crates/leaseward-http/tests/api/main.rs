@@ -10,6 +10,7 @@ mod document;
 mod events;
 mod explain;
 mod harness;
+mod lease_polls;
 mod leases;
 mod nodes;
 mod operations;

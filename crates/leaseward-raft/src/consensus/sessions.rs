@@ -183,6 +183,22 @@ impl Sessions {
         let now = self.shared.clock.now();
         table.sessions.iter().map(|(id, (deadline, _))| (*id, now.until(*deadline))).collect()
     }
+
+    /// Like [`Sessions::remaining`], but only for these sessions, and never more than a session's TTL.
+    #[must_use]
+    pub fn remaining_of(&self, sessions: &[SessionId]) -> BTreeMap<SessionId, Duration> {
+        let table = self.shared.lock();
+        if table.term.is_none() {
+            return BTreeMap::new();
+        }
+        let now = self.shared.clock.now();
+        let left = |id: &SessionId| match table.sessions.get(id) {
+            Some((deadline, ttl)) => Some(now.until(*deadline).min(*ttl)),
+            // The session is so new that its timer has not started.
+            None => self.shared.state().session(*id).map(|session| Duration::from_millis(session.ttl_ms)),
+        };
+        sessions.iter().filter_map(|id| Some((*id, left(id)?))).collect()
+    }
 }
 
 fn renew_one(table: &mut Table, state: &State, now: Reading, renewal: &Renewal) -> Renewed {
@@ -462,7 +478,11 @@ fn close(shared: &Arc<Shared>, propose: &impl Propose, term: Term, sessions: Vec
     if sessions.is_empty() {
         return;
     }
-    info!(count = sessions.len(), first = %sessions[0], "expiring sessions that were not renewed in time");
+    let state = shared.state();
+    let missed: Vec<_> = sessions.iter().filter(|id| !state.is_session_idle(**id)).collect();
+    if let Some(first) = missed.first() {
+        info!(count = missed.len(), %first, "expiring sessions that were not renewed in time");
+    }
     let (shared, propose) = (Arc::clone(shared), propose.clone());
     tokio::spawn(async move {
         let command = Command::CloseSessions { sessions, term };

@@ -5,6 +5,7 @@
 //! - The leader's internal commands are never forwarded.
 
 mod caps;
+mod remaining;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
