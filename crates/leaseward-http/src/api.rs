@@ -2,7 +2,6 @@
 //!
 //! Invariants: a write waits for its reply and for the resulting state. Reads are linearizable by default.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -14,7 +13,7 @@ use leaseward_state::propose::Propose;
 use leaseward_state::record::StoredReply;
 use leaseward_state::{Code, Command, Refusal, Reply, Request, Revision, SessionId, State};
 use tokio::sync::Semaphore;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use crate::content::Content;
 use crate::extract::{AsOf, Consistency, Freshness, Write, is_here};
@@ -198,11 +197,6 @@ impl Api {
     /// Returns the fault for a refusal, with what this node knows.
     pub(crate) fn refused(&self, refusal: &Refusal) -> Fault {
         problem::of_refusal(refusal, &self.here()).into()
-    }
-
-    /// Returns what the leader's timers say; empty elsewhere.
-    pub(crate) fn remaining(&self) -> BTreeMap<SessionId, Duration> {
-        self.replica.sessions().map(leaseward_raft::consensus::sessions::Sessions::remaining).unwrap_or_default()
     }
 
     /// Returns the state with what was committed at this revision, to say what became of it.

@@ -242,8 +242,8 @@ fn records_and_their_names() {
     use GrantEnd::{Expired, Released, Revoked, Superseded};
     check_enum!("grant_end", vec![Released, Expired, Revoked, Superseded], GrantEnd:
         Released, Expired, Revoked, Superseded);
-    check_enum!("session_end", vec![SessionEnd::Ended, SessionEnd::Expired, SessionEnd::Superseded], SessionEnd:
-        SessionEnd::Ended, SessionEnd::Expired, SessionEnd::Superseded);
+    check_enum!("session_end", vec![SessionEnd::Ended, SessionEnd::Expired, SessionEnd::Superseded, SessionEnd::Idle],
+        SessionEnd: SessionEnd::Ended, SessionEnd::Expired, SessionEnd::Superseded, SessionEnd::Idle);
     check_enum!("owner", samples::owners(), Owner: Owner::Machine(_), Owner::Client(_));
     check_enum!("event", samples::tls::all_events(), Event:
         Event::SessionOpened { .. }, Event::SessionEnded { .. }, Event::LeaseGranted { .. }, Event::LeaseEnded { .. },
@@ -297,7 +297,8 @@ fn the_wire() {
         RpcRequest::Authenticate(_), RpcRequest::Enrol(_), RpcRequest::CheckIn { .. }, RpcRequest::AuthorityKey(_),
         RpcRequest::PlaintextCallers, RpcRequest::Announce { .. }, RpcRequest::ServiceOrder { .. },
         RpcRequest::Lease { .. }, RpcRequest::AwaitGrant(_),
-        RpcRequest::SetHead(_), RpcRequest::Timers(_), RpcRequest::UsesDatabase, RpcRequest::DatabaseHealth);
+        RpcRequest::SetHead(_), RpcRequest::Timers(_), RpcRequest::UsesDatabase, RpcRequest::DatabaseHealth,
+        RpcRequest::Remaining(_));
     check_enum!("answer", samples::tls::all_answers(), RpcResponse:
         RpcResponse::Appended(_), RpcResponse::Voted { .. }, RpcResponse::Yes(_), RpcResponse::Recalled { .. },
         RpcResponse::SnapshotAt(_), RpcResponse::Done, RpcResponse::SnapshotInstalled { .. }, RpcResponse::Proposed(_),
@@ -306,7 +307,7 @@ fn the_wire() {
         RpcResponse::Question(_), RpcResponse::Told(_), RpcResponse::Frames { .. }, RpcResponse::Delta(_),
         RpcResponse::Set(_), RpcResponse::Digest(_),
         RpcResponse::Issued(_), RpcResponse::AuthorityKey(_), RpcResponse::PlaintextCallers(_), RpcResponse::Address(_),
-        RpcResponse::ServiceOrder(_), RpcResponse::Lease(_), RpcResponse::Timers(_));
+        RpcResponse::ServiceOrder(_), RpcResponse::Lease(_), RpcResponse::Timers(_), RpcResponse::Remaining(_));
     check_enum!("about", samples::about(), AgentQueryKind:
         AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. },
         AgentQueryKind::Act(_));

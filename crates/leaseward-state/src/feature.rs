@@ -120,6 +120,12 @@ pub const SERVER_OPTIONS: u32 = 18;
 /// From this level on, the state has timers and services, and every node answers requests to watch a lease.
 pub const TIMERS_AND_SERVICES: u32 = 19;
 
+/// From this level on, followers ask the leader for the remaining time of sessions.
+pub const REMAINING_TIME: u32 = 21;
+
+/// From this level on, a session that outlives its leases ends as idle, and not as expired.
+pub(crate) const IDLE_SESSIONS: u32 = 21;
+
 /// From this level on, a config set may have links that lead out of it.
 pub const ANY_LINKS: u32 = 20;
 

@@ -55,6 +55,8 @@ pub enum SessionEnd {
     Expired,
     /// A new incarnation of its machine opened another one.
     Superseded,
+    /// Its client stopped renewing it after its last lease ended, so nothing was lost.
+    Idle,
 }
 
 /// Which run of which boot of a machine speaks.

@@ -48,7 +48,8 @@ async fn object(
         }
         "lease" => {
             let lease: LeaseName = name(&what)?;
-            explain::lease(&*api.read(&fresh).await?, &api.remaining(), &lease)
+            let state = api.read(&fresh).await?;
+            explain::lease(&state, &super::leases::remaining(&api, &fresh, state.lease(&lease)).await, &lease)
         }
         "machine" => {
             let machine: MachineName = name(&what)?;

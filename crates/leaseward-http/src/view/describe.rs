@@ -155,6 +155,7 @@ fn of_session(event: &Event) -> (String, Value) {
             let (word, text) = match why {
                 SessionEnd::Ended => ("ended", "ended by its owner"),
                 SessionEnd::Expired => ("expired", "not renewed in time"),
+                SessionEnd::Idle => ("idle", "closed after its last lease ended"),
                 SessionEnd::Superseded => ("superseded", "superseded after its agent restarted"),
             };
             let text = format!("session {session} of {}: {text}", owner(whose));

@@ -12,6 +12,8 @@ mod security;
 pub mod timer;
 mod views;
 
+use std::time::Duration;
+
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::propose::{Committed, NotCommitted};
@@ -400,6 +402,9 @@ pub enum RpcRequest {
     /// Fails with the reason why the node cannot use its database, or else yields [`RpcResponse::Done`]. Only for the
     /// nodes of a cluster that has a database.
     DatabaseHealth,
+    /// Requests the time until these sessions expire, for display. It renews nothing, and proves nothing about
+    /// leadership. Needs feature level 21.
+    Remaining(Vec<SessionId>),
 }
 
 impl RpcRequest {
@@ -535,6 +540,8 @@ pub enum RpcResponse {
     Lease(LeaseView),
     /// The response to a request about timers.
     Timers(timer::TimerResponse),
+    /// To [`RpcRequest::Remaining`]: the sessions that are open. Empty if the node does not lead.
+    Remaining(Vec<(SessionId, Duration)>),
 }
 
 /// The result of a proposal.
@@ -609,6 +616,7 @@ impl RpcRequest {
                 | Self::PutDelta(_)
                 | Self::Told { .. }
                 | Self::Digest(_)
+                | Self::Remaining(_)
                 | Self::PlaintextCallers
                 | Self::Announce { .. }
                 | Self::DatabaseHealth

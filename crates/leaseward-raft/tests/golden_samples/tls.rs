@@ -209,7 +209,7 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::AwaitGrant(SessionId(1)),
         RpcRequest::SetHead(super::set()),
     ];
-    let leasing = vec![RpcRequest::UsesDatabase, RpcRequest::DatabaseHealth];
+    let leasing = vec![RpcRequest::UsesDatabase, RpcRequest::DatabaseHealth, RpcRequest::Remaining(vec![SessionId(1)])];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }
 
@@ -228,5 +228,6 @@ pub(crate) fn all_answers() -> Vec<RpcResponse> {
         RpcResponse::ServiceOrder(Some(services::order().into())),
         RpcResponse::Lease(LeaseView { revision: Revision(1), grant: Some(super::grant()) }),
     ];
-    [super::answers(), own, vec![RpcResponse::Timers(timers::responses().remove(0))]].concat()
+    let remaining = RpcResponse::Remaining(vec![(SessionId(1), std::time::Duration::from_millis(1_500))]);
+    [super::answers(), own, vec![RpcResponse::Timers(timers::responses().remove(0)), remaining]].concat()
 }

@@ -7,6 +7,7 @@ use imbl::OrdSet;
 use super::Outcome;
 use crate::command::Reply;
 use crate::event::Event;
+use crate::feature::IDLE_SESSIONS;
 use crate::lease::GrantEnd;
 use crate::limits::{SESSIONS_MAX, TEXT_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use crate::record::RecordKey;
@@ -64,10 +65,25 @@ impl State {
         Reply::Done
     }
 
+    /// Returns whether a client's session has held a lease, and now has no lease, queue entry or other purpose.
+    /// Letting such a session lapse is not a missed renewal.
+    #[must_use]
+    pub fn is_session_idle(&self, id: SessionId) -> bool {
+        let Some(session) = self.session(id) else { return false };
+        self.feature_level >= IDLE_SESSIONS
+            && matches!(session.owner, Owner::Client(_))
+            && session.leases.is_empty()
+            && session.leases_revision.0 > id.0
+            && !self.waits.contains_key(&id)
+            && !self.programs.contains_key(&id)
+            && !self.timers.workers.contains_key(&id)
+    }
+
     /// Ends open sessions: first all of them stop waiting, so that none inherits what another leaves behind.
     pub(super) fn finish_sessions(&mut self, ids: &[SessionId], why: SessionEnd, events: &mut Vec<Event>) {
         let mut ended = Vec::with_capacity(ids.len());
         for id in ids {
+            let why = if why == SessionEnd::Expired && self.is_session_idle(*id) { SessionEnd::Idle } else { why };
             let Some(session) = self.sessions.remove(id) else { continue };
             self.touched.insert(RecordKey::Session(*id));
             self.session_principals.remove(id);
@@ -82,7 +98,7 @@ impl State {
         self.forget_waiters(ids);
 
         let (end, cause) = match why {
-            SessionEnd::Ended => (GrantEnd::Released, Cause::MachineLost),
+            SessionEnd::Ended | SessionEnd::Idle => (GrantEnd::Released, Cause::MachineLost),
             SessionEnd::Expired => (GrantEnd::Expired, Cause::MachineLost),
             SessionEnd::Superseded => (GrantEnd::Superseded, Cause::MachineRestarted),
         };

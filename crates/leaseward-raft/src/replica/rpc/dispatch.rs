@@ -71,6 +71,7 @@ impl Shared {
 
             RpcRequest::Propose(request) => active()?.handle_proposal(request, may_forward).await,
             RpcRequest::Renew(renewals) => RpcResponse::Renewed(active()?.renew(renewals, may_forward).await),
+            RpcRequest::Remaining(ids) => RpcResponse::Remaining(Vec::from_iter(core()?.sessions.remaining_of(&ids))),
             RpcRequest::ReadPoint => RpcResponse::ReadPoint(active()?.read_point(may_forward).await),
             RpcRequest::Set { set, known } => active()?.set_view(&set, known).await,
             RpcRequest::SetHead(set) => active()?.set_head(&set).await,

@@ -49,6 +49,7 @@ pub(super) fn permits(state: &State, who: Option<&Principal>, request: &RpcReque
         | RpcRequest::SnapshotEnd { .. }
         | RpcRequest::TakeOver { .. }
         | RpcRequest::Members(_)
+        | RpcRequest::Remaining(_)
         | RpcRequest::Told { .. }
         | RpcRequest::PutFrames(_)
         | RpcRequest::PutDelta(_)
