@@ -197,6 +197,14 @@ async fn a_machine_whose_wall_clock_is_stepped_stops_what_it_may_not_believe_in_
                 })
             })
             .await;
+        hosts
+            .until("the status reports the offset", async |hosts| {
+                let status = hosts.get("/v1/cluster").unwrap_or_default();
+                let offset = |host: usize| status["node_stats"][HOSTS[host % HOSTS.len()]]["clock_offset_ms"].as_f64();
+                offset(on).zip(offset(on + 1)).is_some_and(|(own, other)| is_near((own - other) / 1e3, seconds as f64))
+                    && status["warnings"].to_string().contains("the clock of node") == (seconds != 0)
+            })
+            .await;
         // A time that is over on the holder's clock is over, and it executes in another life then. Unless a renewal was answered before
         // anybody looked: whoever renews is heard, and nobody else has it.
         hosts

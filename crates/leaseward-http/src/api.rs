@@ -19,6 +19,7 @@ use tokio::time::{Duration, Instant};
 use crate::content::Content;
 use crate::extract::{AsOf, Consistency, Freshness, Write, is_here};
 use crate::limits::LEADER_SILENT_MAX;
+use crate::metrics::Metrics;
 use crate::page::cache::PageCache;
 use crate::problem;
 use crate::response::Fault;
@@ -39,6 +40,7 @@ pub(crate) struct Shared {
     pub(crate) lists: Mutex<PageCache>,
     /// Turns to work on a patch.
     pub(crate) patches: Arc<Semaphore>,
+    pub(crate) metrics: Metrics,
     started: u64,
     requests: AtomicU64,
     /// Whether this node has heard, in this run, what everybody knew.
@@ -65,6 +67,7 @@ impl Api {
             name,
             lists: Mutex::default(),
             patches: Arc::new(Semaphore::new(crate::limits::PATCHES_AT_ONCE)),
+            metrics: Metrics::start(&replica),
             started,
             requests: AtomicU64::new(0),
             caught_up: AtomicBool::new(false),

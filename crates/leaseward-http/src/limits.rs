@@ -68,6 +68,12 @@ pub const REVISIONS_EACH_MIN: Duration = Duration::from_millis(100);
 /// Age of a version at which a node that lacks its content is reported. A commit needs the content on a quorum only.
 pub const CONTENT_LATE_AFTER: Duration = Duration::from_secs(10);
 
+/// Clock difference at which the status warns: above the error of a probe, and below the 5 s that put timers on hold.
+pub(crate) const CLOCK_OFFSET_WARN: Duration = Duration::from_secs(1);
+
+/// Pause between two updates of the event counters. The event history lasts this long at 100,000 events a second.
+pub(crate) const COUNT_EVENTS_EACH: Duration = Duration::from_millis(100);
+
 /// Timeout of a status request to a peer.
 pub const STATUS_WITHIN: Duration = Duration::from_millis(500);
 

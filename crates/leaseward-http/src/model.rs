@@ -53,7 +53,7 @@ pub use lease::{
     AcquireLease, HeldLease, KeepAlive, Lease, LeaseList, LeaseState, OpenSession, Renew, RenewOne, Renewed,
     RenewedOne, Revoke, Session, SessionList, SessionOwner, Waiter,
 };
-pub use leasing::{DatabaseProblem, Leasing, StatusReport};
+pub use leasing::{DatabaseProblem, Leasing, NodeStats, StatusReport};
 pub use machine::{ConfirmDead, Cordon, CordonShown, Machine, MachineList};
 pub use operation::{Operation, OperationList, OperationPhase, OperationStep, OperationWait};
 pub use policy::{BeginPause, Pause, Policy};

@@ -40,6 +40,7 @@ use crate::runtime::background;
 use crate::settings::{Settings, Timing};
 use crate::storage::identity::Identity;
 use crate::storage::snapshot::Snapshots;
+use crate::timings::SyncTimes;
 use crate::types::{BatchReplies, Metrics};
 
 /// The longest interval between two beats, whatever the timing profile: renewals wait for the next one.
@@ -72,6 +73,7 @@ pub(crate) struct Node {
     pub(crate) fresh: Arc<Freshness>,
     pub(crate) heard: Arc<LeaderContact>,
     pub(crate) snapshots: Snapshots,
+    pub(crate) sync_times: Arc<SyncTimes>,
     pub(crate) published: watch::Receiver<Published>,
     pub(crate) reign: watch::Sender<Option<Term>>,
 }
@@ -113,7 +115,12 @@ impl DatabaseLog {
                 self.submit(Job::Confirm(waiter));
             }
         };
-        let marks = mark::keep(&self.node.settings.data, self.node.identity.cluster, self.applier.mark.subscribe());
+        let marks = mark::keep(
+            &self.node.settings.data,
+            self.node.identity.cluster,
+            self.applier.mark.subscribe(),
+            &self.node.sync_times,
+        );
         tokio::join!(
             follower::run(&self),
             confirm,

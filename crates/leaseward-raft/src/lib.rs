@@ -16,6 +16,7 @@ pub mod limits;
 pub mod replica;
 pub mod settings;
 pub mod storage;
+mod timings;
 
 pub use consensus::state_machine::Published;
 pub use leaseward_postgres::{self as postgres, Database, DatabaseError};

@@ -204,3 +204,6 @@ pub(crate) const DISPUTES_MAX: u32 = 5;
 
 /// How long an embedded node waits for sled to close. sled's last flush has no timeout of its own.
 pub const SLED_CLOSE_WITHIN: Duration = Duration::from_secs(10);
+
+/// Syncs from which `status` computes the 99th percentile. An idle node does not sync, so the window is not a time.
+pub(crate) const RECENT_SYNCS: usize = 256;

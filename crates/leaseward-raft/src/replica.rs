@@ -20,6 +20,7 @@ pub mod restore;
 pub(crate) mod rpc;
 mod shared;
 mod start;
+mod stats;
 mod stop;
 pub mod survivor;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leaseward_http::model::{Health, Leasing, StatusReport};
+use leaseward_http::model::{Health, Leasing, Node, StatusReport};
 
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line};
@@ -40,8 +40,20 @@ fn screen(session: &Session, report: &StatusReport) -> Result<(), Diagnostic> {
     let leader = status.leader.as_deref().unwrap_or("none");
     line(&format!("{sign} {}            leader {leader} · term {}", status.sentence, status.term));
     line("");
-    let nodes: Vec<_> = status.voters.iter().chain(&status.learners).collect();
-    printer::list(&session.output, &serde_json::json!({ "items": nodes }), &super::node::columns())?;
+    let with_stats = |node: &Node| {
+        let mut row = serde_json::json!(node);
+        row["stats"] = serde_json::json!(report.node_stats.get(&node.name));
+        row
+    };
+    let nodes: Vec<_> = status.voters.iter().chain(&status.learners).map(with_stats).collect();
+    let mut columns = super::node::columns();
+    columns.push(column("CLOCK OFFSET", |row| {
+        row["stats"]["clock_offset_ms"].as_i64().map_or_else(|| "-".into(), |ms| format!("{ms:+}ms"))
+    }));
+    columns.push(column("FSYNC P99", |row| {
+        row["stats"]["fsync_p99_ms"].as_f64().map_or_else(|| "-".into(), |ms| format!("{ms:.1}ms"))
+    }));
+    printer::list(&session.output, &serde_json::json!({ "items": nodes }), &columns)?;
     line("");
     let counts = |map: &std::collections::BTreeMap<String, u64>| {
         let all: Vec<_> = map.iter().map(|(state, count)| format!("{count} {state}")).collect();

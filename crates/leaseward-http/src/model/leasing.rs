@@ -1,4 +1,4 @@
-//! Types for the leasing backend in the cluster status.
+//! Types for the leasing backend and the node measurements in the cluster status.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +17,22 @@ pub struct StatusReport {
     /// The backend. Older nodes, which all use Raft, leave it out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leasing: Option<Leasing>,
+    /// Measurements by node name. A node that is unreachable or runs an older release has no entry.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub node_stats: BTreeMap<String, NodeStats>,
+}
+
+/// A node's clock offset and disk sync time.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct NodeStats {
+    /// How far the node's wall clock is ahead of the leader's, in milliseconds. Absent if the leader's is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clock_offset_ms: Option<i64>,
+    /// The 99th percentile of the node's last 256 disk syncs, in milliseconds. Absent before the first sync.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<f64>)]
+    pub fsync_p99_ms: Option<serde_json::Number>,
 }
 
 /// Where the cluster keeps its log, as the responding node sees it.

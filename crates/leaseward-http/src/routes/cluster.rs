@@ -20,6 +20,7 @@ use crate::limits::STATUS_READ_WITHIN;
 use crate::model::{
     ClusterStatus, Count, DatabaseProblem, Duration, Health, Leasing, Node, NodeRole, ServerPhase, StatusReport,
 };
+use crate::node_stats::Samples;
 use crate::response::{At, Fault};
 use crate::routes::nodes::nodes;
 use crate::{leasing, problem, view};
@@ -48,7 +49,11 @@ async fn status(
             false => timeout(STATUS_READ_WITHIN, api.read(&fresh)).await.ok().and_then(Result::ok),
         }
     };
-    let (state, nodes, node_problems) = tokio::join!(read, nodes(&api), leasing::node_problems(&api.replica));
+    let probe = async {
+        let nodes = nodes(&api).await;
+        (Samples::take(&api.replica, &nodes).await, nodes)
+    };
+    let (state, (samples, nodes), node_problems) = tokio::join!(read, probe, leasing::node_problems(&api.replica));
     let answers = state.is_some() || (stale && !has_stopped && api.leader_heard().is_some());
     let state = state.unwrap_or(here);
     let status = api.replica.status();
@@ -58,6 +63,8 @@ async fn status(
     let mut said = summary(cluster, &state, nodes, leader, status.term, &leasing);
     said.warnings.extend_from_slice(&leasing.warnings);
     said.warnings.extend(crate::advice::all(&api.replica, &state, status.membership.nodes.len()));
+    said.warnings.extend(samples.clock_warning());
+    let node_stats = samples.stats(said.leader.as_deref());
     if !answers {
         let since =
             api.state_as_of().map_or_else(String::new, |as_of| format!(", {} ago", Duration::from(as_of.elapsed())));
@@ -67,7 +74,7 @@ async fn status(
         );
         said.warnings.insert(0, warning);
     }
-    Ok(At(state.revision(), Json(StatusReport { status: said, leasing: Some(leasing) })))
+    Ok(At(state.revision(), Json(StatusReport { status: said, leasing: Some(leasing), node_stats })))
 }
 
 /// Refuses to speak of a cluster that this node knows as it was, unless that is asked for: others know better.
@@ -121,7 +128,7 @@ pub(crate) fn summary(
     }
 }
 
-pub(crate) fn count<'a>(words: impl Iterator<Item = &'a str>) -> BTreeMap<String, u64> {
+fn count<'a>(words: impl Iterator<Item = &'a str>) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     for word in words {
         *counts.entry(word.to_owned()).or_default() += 1;

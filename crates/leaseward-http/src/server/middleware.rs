@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use axum::extract::{Request, State};
+use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -50,6 +50,7 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
     let noted = AsOfSlot::default();
     request.extensions_mut().insert(noted.clone());
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let route = request.extensions().get::<MatchedPath>().cloned();
     let mut response = match deadline(&request) {
         Ok(within) => match timeout(within, next.run(request)).await {
             Ok(response) => response,
@@ -84,6 +85,7 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
     headers.insert(STALENESS, staleness(as_of));
     headers.insert(SERVED_BY, text(&api.shared.name));
     headers.insert(REQUEST_ID, text(&id));
+    api.shared.metrics.count_request(route.as_ref().map(MatchedPath::as_str), response.status());
     response
 }
 

@@ -48,7 +48,7 @@ pub(crate) fn warnings(state: &State) -> impl Iterator<Item = String> {
     })
 }
 
-fn status(state: &State, service: &Service) -> (ServicePhase, String) {
+pub(crate) fn status(state: &State, service: &Service) -> (ServicePhase, String) {
     if let Some((server, ..)) = state.unfenced_hosts(service).next() {
         return (ServicePhase::Fencing, format!("waiting until {server} is fenced"));
     }

@@ -332,7 +332,7 @@ async fn the_monitor_shows_every_member() {
     let session = cluster.machine("m2").await;
     cluster.nodes[0].propose(Command::EndSession { session }.into()).await.unwrap();
     let metrics = cluster.get("/metrics").await.text;
-    assert!(metrics.contains("{set=\"app\",state=\"lost\"} 1") && !metrics.contains("\"rejected\""), "{metrics}");
+    assert!(metrics.contains("{set=\"app\",state=\"lost\"} 1") && metrics.contains("\"rejected\"} 0"), "{metrics}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -26,6 +26,7 @@ use crate::limits::{
     PROPOSALS_PATIENT_MAX, PROPOSALS_WAITING_MAX,
 };
 use crate::runtime::clock;
+use crate::timings::CommitTimes;
 use crate::types::{Batch, BatchReplies, Metrics, Raft};
 
 type Respond = oneshot::Sender<Result<Committed, NotCommitted>>;
@@ -49,6 +50,7 @@ pub struct Batcher {
     first: mpsc::Sender<Proposal>,
     others: mpsc::Sender<Proposal>,
     turns: Arc<Semaphore>,
+    pub(crate) times: CommitTimes,
 }
 
 impl Batcher {
@@ -62,7 +64,10 @@ impl Batcher {
         let ((first, first_queue), (others, others_queue)) =
             (mpsc::channel(PROPOSALS_WAITING_MAX), mpsc::channel(PROPOSALS_WAITING_MAX));
         let turns = Arc::new(Semaphore::new(BATCHES_IN_FLIGHT_MAX));
-        (Self { first, others, turns }, Queue { first: first_queue, others: others_queue, held_back: None })
+        (
+            Self { first, others, turns, times: CommitTimes::default() },
+            Queue { first: first_queue, others: others_queue, held_back: None },
+        )
     }
 
     /// Waits for what is under way, and holds back what comes until the guard is dropped. Cancel safe.
@@ -77,8 +82,18 @@ impl Batcher {
         let size = codec::encoded_len(&request);
         let (respond, answer) = oneshot::channel();
         let queue = if comes_first(&request.command) { &self.first } else { &self.others };
-        queue.try_send(Proposal { request, size, since: Instant::now(), respond }).map_err(|_| too_many())?;
+        let (since, is_acquire) = (Instant::now(), acquires(&request.command));
+        queue.try_send(Proposal { request, size, since, respond }).map_err(|_| too_many())?;
+        let _timer = self.times.start(since, is_acquire);
         answer.await.unwrap_or(Err(NotCommitted::Unknown))
+    }
+}
+
+fn acquires(command: &Command) -> bool {
+    match command {
+        Command::As { command, .. } => acquires(command),
+        Command::Atomic { commands, .. } => commands.iter().any(acquires),
+        _ => matches!(command, Command::Acquire { .. } | Command::AcquireOpening { .. }),
     }
 }
 

@@ -31,6 +31,7 @@ use crate::limits::DEAF_AFTER;
 use crate::net::wire::{HeldLeases, Renewal, Renewed};
 use crate::rules::{Rule, broken};
 use crate::runtime::clock::{GrantClock, Reading};
+use crate::timings::{RenewalTimes, Timer};
 
 /// How often the timekeeper notes that it is awake: fine enough to see deafness, too coarse to cost anything.
 const AWAKE_TICK: Duration = Duration::from_millis(25);
@@ -67,6 +68,7 @@ struct Shared {
     reign: watch::Receiver<Option<Term>>,
     table: Mutex<Table>,
     changed: Notify,
+    times: RenewalTimes,
     /// See [`Sessions::resume_after_own_term`].
     resume_slack: OnceLock<Duration>,
     /// How often somebody asked for the table.
@@ -134,6 +136,7 @@ impl Sessions {
             reign,
             table,
             changed,
+            times: RenewalTimes::default(),
             resume_slack: OnceLock::new(),
             #[cfg(test)]
             asked: Default::default(),
@@ -152,6 +155,7 @@ impl Sessions {
     /// Renews sessions. Returns the answers in the order of the renewals, or `None` if this node does not lead or
     /// cannot prove it now. Cancel safe: a renewal whose answer is dropped may count all the same.
     pub async fn renew(&self, renewals: &[Renewal]) -> Option<Vec<Renewed>> {
+        let _timer = Timer::start(&self.times().renew);
         // R2: the round starts after the renewals arrived.
         let confirmed = if broken(Rule::R2) {
             (*self.shared.reign.borrow())?
@@ -172,7 +176,11 @@ impl Sessions {
         }
         // R3: read after they arrived.
         let now = self.shared.clock.now();
-        Some(renewals.iter().map(|renewal| renew_one(&mut table, &state, now, renewal)).collect())
+        Some(renewals.iter().map(|renewal| renew_one(&mut table, &state, now, renewal, self.times())).collect())
+    }
+
+    pub(crate) fn times(&self) -> &RenewalTimes {
+        &self.shared.times
     }
 
     /// Returns how long each session has left on this leader's clock; empty if this node does not lead. For people:
@@ -185,11 +193,13 @@ impl Sessions {
     }
 }
 
-fn renew_one(table: &mut Table, state: &State, now: Reading, renewal: &Renewal) -> Renewed {
+fn renew_one(table: &mut Table, state: &State, now: Reading, renewal: &Renewal, times: &RenewalTimes) -> Renewed {
     let id = renewal.session;
     let Some(session) = state.session(id).filter(|_| !table.closing.contains(&id)) else { return Renewed::Over };
-    if !broken(Rule::R3) {
-        table.set_session(id, now, Duration::from_millis(session.ttl_ms));
+    if !broken(Rule::R3)
+        && let Some(previous) = table.set_session(id, now, Duration::from_millis(session.ttl_ms))
+    {
+        times.margin.observe(now.until(previous).as_secs_f64());
     }
     table.heard.insert(id);
     let leases = (session.leases_revision != renewal.known)
@@ -214,8 +224,8 @@ impl Shared {
 }
 
 impl Table {
-    fn set_session(&mut self, id: SessionId, now: Reading, ttl: Duration) {
-        self.set_deadline(id, now.after(ttl), ttl);
+    fn set_session(&mut self, id: SessionId, now: Reading, ttl: Duration) -> Option<Reading> {
+        self.set_deadline(id, now.after(ttl), ttl)
     }
 
     /// R4: a session of this term may have been answered after any word of the earlier ones.
@@ -235,11 +245,14 @@ impl Table {
         id.0 <= earlier.upto.0 && !self.sessions.contains_key(&id)
     }
 
-    fn set_deadline(&mut self, id: SessionId, deadline: Reading, ttl: Duration) {
-        if let Some((old, _)) = self.sessions.insert(id, (deadline, ttl)) {
+    /// Returns the previous deadline.
+    fn set_deadline(&mut self, id: SessionId, deadline: Reading, ttl: Duration) -> Option<Reading> {
+        let previous = self.sessions.insert(id, (deadline, ttl)).map(|(old, _)| old);
+        if let Some(old) = previous {
             self.due.remove(&(old.raw, Due::Session(id)));
         }
         self.due.insert((deadline.raw, Due::Session(id)));
+        previous
     }
 
     fn forget_session(&mut self, id: SessionId) {

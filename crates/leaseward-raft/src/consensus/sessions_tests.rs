@@ -83,7 +83,7 @@ fn reigning(state: &Arc<State>, now: Reading) -> Table {
 }
 
 fn renew(table: &mut Table, state: &State, now: Reading) -> Renewed {
-    renew_one(table, state, now, &Renewal { session: ONE, known: Revision(1) })
+    renew_one(table, state, now, &Renewal { session: ONE, known: Revision(1) }, &RenewalTimes::default())
 }
 
 fn is_alive(renewed: &Renewed) -> bool {

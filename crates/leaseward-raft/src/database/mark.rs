@@ -7,13 +7,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::codec::{self, Kind};
 use crate::runtime::background;
 use crate::storage::identity::write_durably;
 use crate::stored::LogPosition;
+use crate::timings::SyncTimes;
 
 pub(crate) const FILE: &str = "database-mark";
 pub(crate) const WAIT_FILE: &str = "database-wait";
@@ -34,11 +35,15 @@ pub(super) async fn write(dir: &Path, cluster: u128, position: Option<LogPositio
     matches!(background::blocking(move || write_durably(&dir, FILE, &bytes)).await, Ok(Ok(())))
 }
 
-pub(super) async fn keep(dir: &Path, cluster: u128, mut mark: watch::Receiver<Option<LogPosition>>) {
+pub(super) async fn keep(dir: &Path, cluster: u128, mut mark: watch::Receiver<Option<LogPosition>>, times: &SyncTimes) {
     let mut has_failed = false;
     while has_failed || mark.changed().await.is_ok() {
         let position = *mark.borrow_and_update();
+        let began = Instant::now();
         let is_written = write(dir, cluster, position).await;
+        if is_written && position.is_some() {
+            times.observe(began.elapsed());
+        }
         if !is_written && !has_failed {
             warn!(file = %dir.join(FILE).display(), "cannot record the last applied entry; retrying");
         }

@@ -45,6 +45,7 @@ impl Shared {
             heard: Arc::clone(&self.heard),
             fresh: Arc::clone(&self.fresh),
             snapshots: self.snapshots.clone(),
+            sync_times: Arc::clone(&self.log.writer().sync_times),
             published: self.published(),
             reign,
         };

@@ -16,6 +16,7 @@ use super::format::{Record, RecordKind};
 use super::segments::{EntryLocation, Wal};
 use crate::limits::DISK_WAIT_MIN;
 use crate::runtime::disk::{Disk, DiskFile};
+use crate::timings::SyncTimes;
 
 /// Writes that wait for the thread. Beyond it, writers wait.
 const QUEUE: usize = 4_096;
@@ -70,6 +71,7 @@ pub struct Writer {
     files: Arc<Mutex<BTreeMap<u64, Arc<dyn DiskFile>>>>,
     lazy: Arc<Mutex<Option<Record>>>,
     stats: Arc<WriterStats>,
+    pub(crate) sync_times: Arc<SyncTimes>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -87,6 +89,7 @@ impl Writer {
         let files = Arc::new(Mutex::new(wal.files()));
         let lazy = Arc::default();
         let stats = Arc::new(WriterStats::default());
+        let sync_times = Arc::<SyncTimes>::default();
         let thread = Thread {
             wal,
             disk,
@@ -95,6 +98,7 @@ impl Writer {
             files: Arc::clone(&files),
             lazy: Arc::clone(&lazy),
             stats: Arc::clone(&stats),
+            sync_times: Arc::clone(&sync_times),
             failed: None,
             preparing: None,
         };
@@ -102,7 +106,7 @@ impl Writer {
         if let Some(host) = crate::runtime::simulation::host() {
             let (jobs, queue) = tokio::sync::mpsc::unbounded_channel();
             tokio::spawn(thread.run_simulated(queue, host));
-            return Ok(Self { jobs: Jobs::Task(jobs), files, lazy, stats, thread: Mutex::new(None) });
+            return Ok(Self { jobs: Jobs::Task(jobs), files, lazy, stats, sync_times, thread: Mutex::new(None) });
         }
         let (jobs, queue) = sync_channel(QUEUE);
         let run = move || {
@@ -114,7 +118,7 @@ impl Writer {
             }
         };
         let thread = std::thread::Builder::new().name("wal".into()).spawn(run)?;
-        Ok(Self { jobs: Jobs::Thread(jobs), files, lazy, stats, thread: Mutex::new(Some(thread)) })
+        Ok(Self { jobs: Jobs::Thread(jobs), files, lazy, stats, sync_times, thread: Mutex::new(Some(thread)) })
     }
 
     /// Writes the records as one batch, possibly together with others, and calls `then` once they are durable.
@@ -178,6 +182,7 @@ struct Thread {
     files: Arc<Mutex<BTreeMap<u64, Arc<dyn DiskFile>>>>,
     lazy: Arc<Mutex<Option<Record>>>,
     stats: Arc<WriterStats>,
+    sync_times: Arc<SyncTimes>,
     failed: Option<String>,
     preparing: Option<JoinHandle<()>>,
 }
@@ -277,6 +282,7 @@ impl Thread {
         let committed = self.wal.commit(records);
         let took = began.elapsed();
         self.stats.sync_us.fetch_add(took.as_micros() as u64, Ordering::Relaxed);
+        self.sync_times.observe(took);
         if took > DISK_WAIT_MIN {
             let took_ms = took.as_millis() as u64;
             warn!(

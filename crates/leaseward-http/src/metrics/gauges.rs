@@ -1,0 +1,177 @@
+//! The metrics that a scrape reads from the node and from its copy of the state.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use leaseward_raft::Replica;
+use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::config::SyncState;
+use leaseward_state::propose::Propose;
+use leaseward_state::state::ConfigSet;
+use leaseward_state::{Code, MachineName, SetName, State as ClusterState};
+
+use super::Peers;
+use super::page::Page;
+use crate::model::{Leasing, NodeRole, ServicePhase};
+use crate::view;
+
+const SERVER_PHASES: &[&str] = &[
+    "stopped",
+    "unplaced",
+    "ordered",
+    "preparing",
+    "starting",
+    "running",
+    "unhealthy",
+    "restarting",
+    "stopping",
+    "moving",
+    "stuck",
+    "fencing",
+    "fenced",
+    "failed",
+];
+const MEMBER_STATES: &[&str] =
+    &["behind", "fetching", "on_disk", "draining", "applied", "rejected", "drifted", "disabled", "lost"];
+const SERVICE_PHASES: [(ServicePhase, &str); 6] = [
+    (ServicePhase::Inactive, "inactive"),
+    (ServicePhase::Pending, "pending"),
+    (ServicePhase::Activating, "activating"),
+    (ServicePhase::Active, "active"),
+    (ServicePhase::Deactivating, "deactivating"),
+    (ServicePhase::Fencing, "fencing"),
+];
+
+/// Counts label values, with a zero for each known one that does not occur.
+fn count<'a>(known: &[&'a str], found: impl IntoIterator<Item = &'a str>) -> BTreeMap<[&'a str; 1], f64> {
+    let mut counts: BTreeMap<_, _> = known.iter().map(|value| ([*value], 0.0)).collect();
+    found.into_iter().for_each(|value| *counts.entry([value]).or_default() += 1.0);
+    counts
+}
+
+pub(super) fn node(page: &mut Page, replica: &Replica, state: &ClusterState, peers: &Peers) {
+    let status = replica.status();
+    let level = status.feature_level.to_string();
+    let build = [([status.version.as_str(), level.as_str()], 1.0)];
+    page.gauges("build_info", "The release that this node runs", ["version", "feature_level"], build);
+    page.gauge("raft_term", "Current Raft term", status.term as f64);
+    let leads = peers.has_leader && replica.leading().is_some();
+    page.gauge("raft_is_leader", "Whether this node is the leader and in contact with a quorum", leads);
+    let help = "Whether this node is in contact with a leader; if not, its cluster metrics may be stale";
+    page.gauge("raft_has_leader", help, peers.has_leader);
+    page.gauge("raft_applied_index", "Index of the last applied log entry", status.applied_index as f64);
+    page.gauge("raft_last_index", "Index of the last log entry", status.last_index as f64);
+    page.total("storage_log_syncs_total", "Number of log syncs to disk", status.log_syncs as f64);
+    let waited = replica.log_sync_time().as_secs_f64();
+    page.total("storage_log_sync_seconds_total", "Total time spent syncing the log", waited);
+    page.gauge("wall_clock_seconds", "Wall clock of this node, as Unix time", (wall_millis() / 1_000) as f64);
+    let offset = peers.clock_offset_ms.map(|ms| ([], ms as f64 / 1e3));
+    page.gauges("clock_offset_seconds", "How far this node's wall clock is ahead of the leader's", [], offset);
+    let voters = peers.nodes.iter().filter(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
+    let voters = count(&["up", "down"], voters.map(|node| if node.up { "up" } else { "down" }));
+    page.gauges("quorum_nodes", "Voters by whether they respond to this node and are in service", ["state"], voters);
+    leasing(page, &crate::leasing::local(replica, state));
+}
+
+fn leasing(page: &mut Page, leasing: &Leasing) {
+    page.gauge("quorum_nodes_needed", "Voters that must be up to commit", leasing.voters_needed as f64);
+    page.gauges("leasing_info", "The leasing backend", ["backend"], [([leasing.backend.as_str()], 1.0)]);
+    if leasing.database.is_none() {
+        return;
+    }
+    page.gauge("database_up", "Whether this node can use the leasing database", leasing.problem.is_none());
+    let has_stopped = leasing.problem.as_ref().is_some_and(|problem| problem.code == Code::DatabaseLostCommits);
+    let help = "Whether this node has stopped because the database may have lost commits";
+    page.gauge("database_needs_recovery", help, has_stopped);
+    page.gauge("database_warnings", "Settings that put commits or servers at risk", leasing.warnings.len() as f64);
+    let survived = leasing.survived_outage_ms.map(|ms| ([], ms as f64 / 1e3));
+    page.gauges("database_survived_outage_seconds", "Longest database outage that stops no server", [], survived);
+}
+
+pub(super) fn cluster(page: &mut Page, state: &ClusterState) {
+    page.gauge("revision", "The revision of this node's state", state.revision().0 as f64);
+    page.gauge("sessions", "Open sessions", state.sessions().count() as f64);
+    let leases = state.leases().map(|(_, lease)| if lease.grant().is_some() { "held" } else { "delayed" });
+    page.gauges("leases", "Leases by state", ["state"], count(&["held", "delayed"], leases));
+    let machines = state.machines().map(|(_, machine)| machine.session.map_or("lost", |_| "connected"));
+    page.gauges("machines", "Machines by state", ["state"], count(&["connected", "lost"], machines));
+    let problems = state
+        .network_reports()
+        .map(|(machine, report)| state.service_faults(machine, report).len() + report.alerts.len());
+    let help = "Faulty service links, address conflicts and flushed network fences";
+    page.gauge("network_problems", help, problems.sum::<usize>() as f64);
+    page.gauge("answers_kept", "Responses cached to deduplicate retries", state.answers_kept() as f64);
+    page.gauge("events_kept", "Events in the event history", state.events_kept() as f64);
+    servers(page, state);
+    timers(page, state, wall_millis());
+    certificates(page, state, wall_millis());
+    config(page, state);
+}
+
+fn servers(page: &mut Page, state: &ClusterState) {
+    let phases = state.servers().map(|(_, server)| view::phase(server).as_str());
+    page.gauges("servers", "Servers by phase", ["phase"], count(SERVER_PHASES, phases));
+    let servers = state.servers().flat_map(|(name, server)| {
+        let current = view::phase(server).as_str();
+        SERVER_PHASES.iter().map(move |phase| ([name.as_str(), *phase], f64::from(*phase == current)))
+    });
+    page.gauges("server_state", "Whether the server is in this phase", ["server", "state"], servers);
+    let services = state.services().flat_map(|(name, service)| {
+        let (current, _) = view::service::status(state, service);
+        SERVICE_PHASES.map(|(phase, label)| ([name.as_str(), label], f64::from(phase == current)))
+    });
+    page.gauges("service_state", "Whether the service is in this phase", ["service", "state"], services);
+}
+
+fn timers(page: &mut Page, state: &ClusterState, now_ms: u64) {
+    let mut each = |name, help, value: &dyn Fn(&leaseward_state::timer::Timer) -> f64| {
+        page.gauges(name, help, ["timer"], state.timers().map(|(name, timer)| ([name.as_str()], value(timer))));
+    };
+    each("timer_paused", "Whether the timer is paused", &|timer| timer.paused.into());
+    each("timer_running", "Whether an attempt is in progress", &|timer| timer.running().is_some().into());
+    each("timer_failing", "Whether the last finished run did not succeed", &|timer| timer.failing.into());
+    each("timer_overdue_seconds", "How long a run has been due while no attempt is in progress", &|timer| {
+        let next = timer.next.filter(|_| timer.running().is_none());
+        next.map_or(0.0, |next| now_ms.saturating_sub(next.0) as f64 / 1e3)
+    });
+}
+
+fn certificates(page: &mut Page, state: &ClusterState, now_ms: u64) {
+    let expiries = crate::advice::certificate_expiries(state);
+    let first = expiries.values().min().map(|ms| ([], (ms / 1_000) as f64));
+    let help = "Earliest expiry of any machine's certificate, as Unix time";
+    page.gauges("certificate_expiry_timestamp_seconds", help, [], first);
+    let left = expiries.into_iter().map(|(name, ms)| ([name], (ms as f64 - now_ms as f64) / 1e3));
+    page.gauges("cert_expiry_seconds", "Time until the machine's certificate expires", ["name"], left);
+}
+
+fn config(page: &mut Page, state: &ClusterState) {
+    page.gauge("config_sets", "Config sets", state.sets().count() as f64);
+    let versions = state.sets().map(|(name, set)| ([name.as_str()], set.head as f64));
+    page.gauges("config_version", "Newest version of each config set", ["set"], versions);
+    let members = state.sets().flat_map(|(name, set)| {
+        let states = state.members_of(name, set).map(|(at, machine)| {
+            let member = view::member(state, name, set, at, machine);
+            if member.connected { member.phase.as_str() } else { "lost" }
+        });
+        count(MEMBER_STATES, states).into_iter().map(move |([state], count)| ([name.as_str(), state], count))
+    });
+    let help = "Members of each config set by sync state; lost means disconnected";
+    page.gauges("config_members", help, ["set", "state"], members);
+    let slowest =
+        state.sets().filter_map(|(name, set)| Some(([name.as_str()], synced_within(state, name, set)?.as_secs_f64())));
+    let help = "Time from publishing the newest version to the last member report of applying it, including after \
+        a repair; measured across two clocks";
+    page.gauges("config_sync_seconds", help, ["set"], slowest);
+}
+
+/// Returns how long the slowest member took that has the newest version; `None` while nobody has it.
+fn synced_within(state: &ClusterState, name: &SetName, set: &ConfigSet) -> Option<Duration> {
+    let newest = set.newest()?;
+    let took = |machine: &MachineName| {
+        let sync = state.sync(name, machine)?;
+        let is_there = sync.applied == newest.number && matches!(sync.state, SyncState::Applied);
+        is_there.then(|| Duration::from_millis(sync.at.0.saturating_sub(newest.at.0)))
+    };
+    state.members_of(name, set).filter_map(|(machine, _)| took(machine)).max()
+}
