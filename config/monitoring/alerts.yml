@@ -1,0 +1,157 @@
+# Alert rules for Leaseward. Each cluster is one job, whose name starts with "leaseward".
+# Every node reports the whole cluster, so rules on its state use only the nodes that have a leader.
+groups:
+  - name: leaseward
+    rules:
+      - alert: LeasewardNodeDown
+        expr: up{job=~"leaseward.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardnodedown
+      - alert: LeasewardNoLeader
+        expr: max by (job) (leaseward_raft_has_leader or 0 * up{job=~"leaseward.*"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node reports a leader"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardnoleader
+      - alert: LeasewardQuorumAtRisk
+        expr: |
+          max by (job) (
+            leaseward_quorum_nodes{state="up"} <= ignoring (state) leaseward_quorum_nodes_needed
+            and ignoring (state) leaseward_quorum_nodes{state="down"} > 0
+            and on (job, instance) leaseward_raft_has_leader == 1
+          )
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "One more voter failure stops the cluster"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardquorumatrisk
+      - alert: LeasewardLeaderFlapping
+        expr: max by (job) (increase(leaseward_raft_leader_changes_total[15m])) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader changed more than 3 times in 15 minutes"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardleaderflapping
+      - alert: LeasewardDatabaseUnusable
+        expr: leaseward_database_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the leasing database"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewarddatabaseunusable
+      - alert: LeasewardSlowDisk
+        expr: |
+          rate(leaseward_storage_fsync_seconds_bucket{le="0.1"}[5m])
+            / ignoring (le) rate(leaseward_storage_fsync_seconds_count[5m]) < 0.99
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over 1% of the syncs on {{ $labels.instance }} exceed 100 ms"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardslowdisk
+      - alert: LeasewardClockOffset
+        expr: abs(leaseward_clock_offset_seconds) > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is over 1 s from that of the leader"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardclockoffset
+      - alert: LeasewardLeaseMarginLow
+        expr: sum by (job) (increase(leaseward_lease_margin_seconds_bucket{le="0.5"}[10m])) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "Sessions are renewed within 500 ms of expiry"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardleasemarginlow
+      - alert: LeasewardMachineLost
+        expr: |
+          max by (job) (
+            leaseward_machines{state="lost"}
+            and on (job, instance) leaseward_raft_has_leader == 1
+          ) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A machine is disconnected"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardmachinelost
+      - alert: LeasewardServerDown
+        expr: |
+          max by (job, server) (
+            leaseward_server_state{state=~"running|stopped"}
+            and on (job, instance) leaseward_raft_has_leader == 1
+          ) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Server {{ $labels.server }} is not running"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardserverdown
+      - alert: LeasewardServerFlapping
+        expr: |
+          max by (job, server) (
+            sum without (reason) (increase(leaseward_failover_total[15m]))
+            + increase(leaseward_server_restarts_total[15m])
+          ) > 2.5
+        labels: {severity: warning}
+        annotations:
+          summary: "Server {{ $labels.server }} failed 3 or more times in 15 minutes"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardserverflapping
+      - alert: LeasewardServiceDown
+        expr: |
+          max by (job, service) (
+            leaseward_service_state{state="active"}
+            and on (job, instance) leaseward_raft_has_leader == 1
+          ) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Service {{ $labels.service }} is not active"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardservicedown
+      - alert: LeasewardTimerFailing
+        expr: |
+          max by (job, timer) (
+            ((leaseward_timer_failing == 1 or leaseward_timer_overdue_seconds > 60) unless leaseward_timer_paused == 1)
+            and on (job, instance) leaseward_raft_has_leader == 1
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Timer {{ $labels.timer }} failed or is overdue"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardtimerfailing
+      - alert: LeasewardConfigOutOfSync
+        expr: |
+          max by (job, set) (
+            leaseward_config_members{state!~"applied|disabled|lost"}
+            and on (job, instance) leaseward_raft_has_leader == 1
+          ) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Members of config set {{ $labels.set }} are out of sync"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardconfigoutofsync
+      - alert: LeasewardCertificateExpiring
+        expr: |
+          max by (job, name) (
+            leaseward_cert_expiry_seconds
+            and on (job, instance) leaseward_raft_has_leader == 1
+          ) < 3 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.name }} expires within 3 days"
+          runbook_url:
+            https://github.com/leaseward/leaseward/blob/main/docs/reference/alerts.md#leasewardcertificateexpiring
