@@ -97,8 +97,9 @@ impl Metrics {
 fn update(counters: &mut Counters, replica: &Replica) -> Arc<leaseward_state::State> {
     let state = Arc::clone(&replica.published().borrow().state);
     counters.advance(&state);
-    if let Some((leader, _)) = replica.leader() {
-        counters.note_leader(leader);
+    let status = replica.status();
+    if status.leader.is_some() {
+        counters.note_leader(status.term);
     }
     state
 }

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leaseward_raft::NodeId;
 use leaseward_state::lease::GrantEnd;
 use leaseward_state::service::ServiceChange;
 use leaseward_state::timer::HistoryEntry;
@@ -22,7 +21,8 @@ const RESULTS: [&str; 5] = ["succeeded", "failed", "timed-out", "interrupted", "
 pub(super) struct Counters {
     /// The last revision that was counted. `None` until the node has caught up.
     counted: Option<Revision>,
-    leader: Option<NodeId>,
+    /// The last term in which this node knew a leader.
+    term: Option<u64>,
     servers: Servers,
     services: BTreeSet<ServiceName>,
     /// The revision that created each timer, and its last counted history entry.
@@ -45,11 +45,11 @@ impl Counters {
         };
         Self {
             counted: None,
-            leader: None,
+            term: None,
             servers: Servers::new(),
             services: BTreeSet::new(),
             timers: BTreeMap::new(),
-            leader_changes: plain("raft_leader_changes_total", "Times that this node saw a different node lead"),
+            leader_changes: plain("raft_leader_changes_total", "Times that this node saw a leader in a new term"),
             gaps: plain("event_gaps_total", "Times that events left the history before this node counted them"),
             expired: zeroed(
                 "lease_expired_total",
@@ -75,8 +75,9 @@ impl Counters {
         self.counted = Some(state.revision());
     }
 
-    pub(super) fn note_leader(&mut self, leader: NodeId) {
-        if self.counted.is_some() && self.leader.replace(leader).is_some_and(|previous| previous != leader) {
+    /// Compares terms, because a node can lose and regain leadership between two samples.
+    pub(super) fn note_leader(&mut self, term: u64) {
+        if self.counted.is_some() && self.term.replace(term).is_some_and(|previous| previous != term) {
             self.leader_changes.inc();
         }
     }
