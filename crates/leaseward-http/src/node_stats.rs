@@ -8,12 +8,10 @@ use futures_util::future::join_all;
 use leaseward_raft::Replica;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_state::feature::NODE_STATS;
 
 use crate::limits::{CLOCK_OFFSET_WARN, STATUS_WITHIN};
 use crate::model::{Duration, Node, NodeStats};
-
-/// A node that can read this feature level knows [`RpcRequest::Stats`], whatever the level of the cluster.
-const NODE_STATS: u32 = 21;
 
 struct Sample {
     /// Relative to this node. The error is at most half the round trip.

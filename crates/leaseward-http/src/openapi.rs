@@ -15,7 +15,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 use crate::access::need;
 use crate::api::Api;
-use crate::extract::can_be_tried;
+use crate::extract::accepts_dry_run;
 use crate::model::Problem;
 use crate::routes;
 
@@ -110,7 +110,7 @@ fn complete(method: &str, path: &str, operation: &mut Map<String, Value>) {
         bodies::complete_request(body);
     }
     let responses = operation.entry("responses").or_insert(Value::Null);
-    bodies::complete_responses(responses, method != "get" && can_be_tried(path));
+    bodies::complete_responses(responses, method != "get" && accepts_dry_run(path));
 }
 
 fn add_parameters(method: &str, path: &str, operation: &mut Map<String, Value>) {
@@ -132,7 +132,7 @@ fn add_parameters(method: &str, path: &str, operation: &mut Map<String, Value>) 
             "schema": { "$ref": "#/components/schemas/Duration" },
         }));
     } else {
-        if can_be_tried(path) {
+        if accepts_dry_run(path) {
             shared.push(json!({
                 "name": "dry_run", "in": "query", "required": false,
                 "description": "Change nothing; respond with 200 and a Prediction of the outcome",

@@ -298,7 +298,7 @@ fn the_wire() {
         RpcRequest::PlaintextCallers, RpcRequest::Announce { .. }, RpcRequest::ServiceOrder { .. },
         RpcRequest::Lease { .. }, RpcRequest::AwaitGrant(_),
         RpcRequest::SetHead(_), RpcRequest::Timers(_), RpcRequest::UsesDatabase, RpcRequest::DatabaseHealth,
-        RpcRequest::Remaining(_));
+        RpcRequest::Remaining(_), RpcRequest::Stats);
     check_enum!("answer", samples::tls::all_answers(), RpcResponse:
         RpcResponse::Appended(_), RpcResponse::Voted { .. }, RpcResponse::Yes(_), RpcResponse::Recalled { .. },
         RpcResponse::SnapshotAt(_), RpcResponse::Done, RpcResponse::SnapshotInstalled { .. }, RpcResponse::Proposed(_),
@@ -307,7 +307,8 @@ fn the_wire() {
         RpcResponse::Question(_), RpcResponse::Told(_), RpcResponse::Frames { .. }, RpcResponse::Delta(_),
         RpcResponse::Set(_), RpcResponse::Digest(_),
         RpcResponse::Issued(_), RpcResponse::AuthorityKey(_), RpcResponse::PlaintextCallers(_), RpcResponse::Address(_),
-        RpcResponse::ServiceOrder(_), RpcResponse::Lease(_), RpcResponse::Timers(_), RpcResponse::Remaining(_));
+        RpcResponse::ServiceOrder(_), RpcResponse::Lease(_), RpcResponse::Timers(_), RpcResponse::Remaining(_),
+        RpcResponse::Stats { .. });
     check_enum!("about", samples::about(), AgentQueryKind:
         AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. },
         AgentQueryKind::Act(_));

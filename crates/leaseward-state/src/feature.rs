@@ -123,6 +123,9 @@ pub const TIMERS_AND_SERVICES: u32 = 19;
 /// From this level on, followers ask the leader for the remaining time of sessions.
 pub const REMAINING_TIME: u32 = 21;
 
+/// A node that can read this level reports its clock and disk sync time, whatever the level of the cluster.
+pub const NODE_STATS: u32 = 21;
+
 /// From this level on, a session that outlives its leases ends as idle, and not as expired.
 pub(crate) const IDLE_SESSIONS: u32 = 21;
 

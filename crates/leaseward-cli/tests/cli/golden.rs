@@ -106,6 +106,10 @@ const RELEASE: &str = "leaseward lease release short --token $(leaseward lease g
 
 /// Nodes are listed by their ids, in the order in which they came: of two that start at once either may be first.
 fn in_order(said: String) -> String {
+    // The keys of `node_stats`, which precedes the voters, are already sorted by name.
+    if let Some((stats, voters)) = said.rsplit_once("voters").filter(|_| said.contains("node_stats")) {
+        return format!("{stats}voters{}", in_order(voters.to_owned()));
+    }
     match (said.find("n2"), said.find("n3")) {
         (Some(second), Some(third)) if third < second => {
             said.replace("n2", "n?").replace("n3", "n2").replace("n?", "n3")

@@ -24,7 +24,8 @@ const COUNTERS: [&str; 17] = [
 ];
 
 /// Columns of tables with the same.
-const COLUMNS: [&str; 7] = ["TOKEN", "SESSION", "ID", "LAG", "APPLIED", "LEFT", "ANSWERED IN"];
+const COLUMNS: [&str; 9] =
+    ["TOKEN", "SESSION", "ID", "LAG", "APPLIED", "LEFT", "ANSWERED IN", "CLOCK OFFSET", "FSYNC P99"];
 
 /// Words before a number that counts such things.
 const BEFORE: [&str; 7] = ["token", "session", "revision", "process", "term", "pid", "(pid"];
@@ -138,7 +139,7 @@ pub(crate) fn document(form: &str, text: &str, counted: bool) -> String {
 
 fn redact(key: &str, value: Value, counted: bool) -> Value {
     match value {
-        _ if key == "events" => "<varies>".into(),
+        _ if ["events", "clock_offset_ms", "fsync_p99_ms"].contains(&key) => "<varies>".into(),
         _ if key == "version" && counted => "<n>".into(),
         Value::Object(map) => Value::Object(
             map.into_iter().map(|(key, value)| (key.clone(), redact(&key, value, counted))).collect::<Map<_, _>>(),

@@ -16,7 +16,7 @@ use crate::response::{At, Fault};
 use crate::view::history;
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new().routes(routes!(list_incidents))
+    OpenApiRouter::new().routes(routes!(list))
 }
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -39,7 +39,7 @@ struct IncidentParams {
 
 /// Lists the incidents in the event history, newest first, including those of removed servers.
 #[utoipa::path(get, path = "/v1/incidents", params(IncidentParams), responses((status = 200, body = TimelineList)))]
-async fn list_incidents(
+async fn list(
     State(api): State<Api>,
     fresh: Freshness,
     Params(params): Params<IncidentParams>,

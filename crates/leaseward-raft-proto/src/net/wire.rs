@@ -405,6 +405,8 @@ pub enum RpcRequest {
     /// Requests the time until these sessions expire, for display. It renews nothing, and proves nothing about
     /// leadership. Needs feature level 21.
     Remaining(Vec<SessionId>),
+    /// Requests the node's wall clock and disk sync time. Only for nodes that can read feature level 21.
+    Stats,
 }
 
 impl RpcRequest {
@@ -542,6 +544,13 @@ pub enum RpcResponse {
     Timers(timer::TimerResponse),
     /// To [`RpcRequest::Remaining`]: the sessions that are open. Empty if the node does not lead.
     Remaining(Vec<(SessionId, Duration)>),
+    /// To [`RpcRequest::Stats`].
+    Stats {
+        /// The wall clock, in Unix milliseconds.
+        wall_ms: u64,
+        /// The 99th percentile of recent disk syncs, in microseconds.
+        fsync_p99_us: Option<u64>,
+    },
 }
 
 /// The result of a proposal.
@@ -620,6 +629,7 @@ impl RpcRequest {
                 | Self::PlaintextCallers
                 | Self::Announce { .. }
                 | Self::DatabaseHealth
+                | Self::Stats
         )
     }
 }

@@ -209,7 +209,12 @@ pub(crate) fn all_asks() -> Vec<RpcRequest> {
         RpcRequest::AwaitGrant(SessionId(1)),
         RpcRequest::SetHead(super::set()),
     ];
-    let leasing = vec![RpcRequest::UsesDatabase, RpcRequest::DatabaseHealth, RpcRequest::Remaining(vec![SessionId(1)])];
+    let leasing = vec![
+        RpcRequest::UsesDatabase,
+        RpcRequest::DatabaseHealth,
+        RpcRequest::Remaining(vec![SessionId(1)]),
+        RpcRequest::Stats,
+    ];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }
 
@@ -228,6 +233,7 @@ pub(crate) fn all_answers() -> Vec<RpcResponse> {
         RpcResponse::ServiceOrder(Some(services::order().into())),
         RpcResponse::Lease(LeaseView { revision: Revision(1), grant: Some(super::grant()) }),
     ];
+    let stats = RpcResponse::Stats { wall_ms: 1, fsync_p99_us: Some(2) };
     let remaining = RpcResponse::Remaining(vec![(SessionId(1), std::time::Duration::from_millis(1_500))]);
-    [super::answers(), own, vec![RpcResponse::Timers(timers::responses().remove(0)), remaining]].concat()
+    [super::answers(), own, vec![RpcResponse::Timers(timers::responses().remove(0)), remaining, stats]].concat()
 }

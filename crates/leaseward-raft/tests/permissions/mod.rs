@@ -42,7 +42,7 @@ fn allowed(name: &str) -> String {
         "MissingBlobs" | "PutBlobs" => "n1 n2 publisher other-publisher operator admin",
         "Append" | "Vote" | "PreVote" | "Confirm" | "Recall" | "SnapshotBegin" | "SnapshotPiece" | "SnapshotEnd"
         | "TakeOver" | "Told" | "PutFrames" | "PutDelta" | "Digest" | "PlaintextCallers" | "Announce"
-        | "DatabaseHealth" | "Remaining" | "Authenticate" => "",
+        | "DatabaseHealth" | "Remaining" | "Stats" | "Authenticate" => "",
 
         "OpenSession" | "ReportProgram" => "n1 n2 READERS",
         // The samples' session and server do not exist. Other tests cover their owners.

@@ -38,6 +38,7 @@ impl Shared {
             RpcRequest::Ping => RpcResponse::Done,
             RpcRequest::Full => RpcResponse::Yes(self.disk_full.load(Ordering::Relaxed)),
             RpcRequest::Status => RpcResponse::Status(Box::new(self.status())),
+            RpcRequest::Stats => self.stats(),
             RpcRequest::UsesDatabase => RpcResponse::Yes(self.database.is_some()),
             RpcRequest::DatabaseHealth => return self.leasing().problem.map_or(Ok(RpcResponse::Done), Err),
 

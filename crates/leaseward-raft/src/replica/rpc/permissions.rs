@@ -57,6 +57,7 @@ pub(super) fn permits(state: &State, who: Option<&Principal>, request: &RpcReque
         | RpcRequest::AuthorityKey(_)
         | RpcRequest::PlaintextCallers
         | RpcRequest::DatabaseHealth
+        | RpcRequest::Stats
         | RpcRequest::Announce { .. } => false,
     }
 }
