@@ -11,6 +11,7 @@ use std::sync::Arc;
 use leaseward_http::model::{ConfigSet, ConfigVersion, MissingBlobs, Publish, PublishSize};
 use leaseward_state::Code;
 use leaseward_state::config::{Chunk, Digest, Manifest};
+use leaseward_state::text::counted;
 use leaseward_sync::format::frame;
 use leaseward_sync::format::patch::Part;
 use leaseward_sync::format::secret;
@@ -24,6 +25,7 @@ use tokio::task::JoinSet;
 use crate::api::route::Route;
 use crate::api::{Api, Key};
 use crate::output::diagnostic::Diagnostic;
+use crate::output::escape::shell_quoted;
 
 /// Digests in one question about what is missing.
 const DIGESTS_AT_ONCE: usize = 50_000;
@@ -153,9 +155,9 @@ impl PreparedPublish {
     /// Warns if members will give the files other owners than they have here.
     pub(crate) fn warn_about_owners(&self, original: Option<&Path>, policy: Option<&str>) {
         if let Some(keeping) = self.scanned.lost_owners(original, policy) {
-            let set = &self.set;
+            let (set, owner) = (&self.set, shell_quoted(&format!("owner={keeping}")));
             crate::output::printer::note!(
-                "{set}: the files' owners are not kept; to keep them: leaseward config policy {set} 'owner={keeping}'"
+                "{set}: the files' owners are not kept; to keep them: leaseward config policy {set} {owner}"
             );
         }
     }
@@ -169,7 +171,8 @@ impl PreparedPublish {
                 format!("; the files have {users} different owners here, but on members the policy's `owner` applies")
             }
         };
-        format!("{files} files, {bytes} bytes; {} of {} chunks are new{whose}", self.new, self.scanned.pieces() + 1)
+        let (files, bytes) = (counted(files, "file"), counted(bytes, "byte"));
+        format!("{files}, {bytes}; {} of {} chunks are new{whose}", self.new, self.scanned.pieces() + 1)
     }
 
     /// Sends what the cluster lacks.

@@ -1,14 +1,20 @@
 //! Sets up logging to stderr: by default text on a terminal, and JSON otherwise.
+//!
+//! Invariant: an event is one line, whatever its message and fields contain.
 
-use std::io::{IsTerminal, Write, stderr};
+use std::io::{self, IsTerminal, Write, stderr};
 use std::sync::OnceLock;
 
 use leaseward_raft::{REPETITIONS, STALE_MESSAGES};
 use leaseward_state::Code;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
 
+use crate::output::printer::note;
+use crate::output::{escape, style};
 use crate::settings::{Format, Log};
 
 /// Installs the log subscriber of this process.
@@ -24,10 +30,35 @@ pub(crate) fn init(log: &Log) {
     // Whoever writes to a terminal that is gone, or to a full disk, goes on without a word: saying so there would end it.
     let lines = fmt::layer().with_writer(stderr).with_target(false).log_internal_errors(false);
     let lines = match json {
-        true => lines.json().flatten_event(true).boxed(),
-        false => lines.with_ansi(stderr().is_terminal()).boxed(),
+        true => lines.json().flatten_event(true).with_writer(|| JsonWriter).boxed(),
+        false => lines.with_ansi(style::has_color(&stderr())).fmt_fields(TextFields).boxed(),
     };
     tracing_subscriber::registry().with(filter).with(lines).init();
+}
+
+/// Escapes the message and the fields of events and spans in the text log.
+struct TextFields;
+
+impl<'writer> FormatFields<'writer> for TextFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape::line(&text))
+    }
+}
+
+/// Escapes the JSON log on its way to stderr. The subscriber passes each event in one write.
+struct JsonWriter;
+
+impl Write for JsonWriter {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        stderr().write_all(escape::json(&String::from_utf8_lossy(event)).as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        stderr().flush()
+    }
 }
 
 /// Reports a fatal error of this process's node, also if nothing is logged, and exits with status 70.
@@ -35,7 +66,7 @@ pub(crate) fn exit_after_fatal_error(why: &str) {
     if tracing::enabled!(tracing::Level::ERROR) {
         tracing::error!(why, "{}: fatal error; exiting", Code::NodeFailed);
     } else {
-        writeln!(stderr(), "{}: fatal error; exiting: {why}", Code::NodeFailed).ok();
+        note!("{}: fatal error; exiting: {why}", Code::NodeFailed);
     }
     std::process::exit(70);
 }
@@ -65,6 +96,17 @@ fn directives(level: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_log_escapes_messages_fields_and_spans() {
+        let (file, text) = (tempfile::NamedTempFile::new().unwrap(), "a\n\u{202e}b");
+        let lines = fmt::layer().with_writer(file.reopen().unwrap()).fmt_fields(TextFields);
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
+            tracing::info_span!("span", %text).in_scope(|| tracing::info!(%text, "{text}"));
+        });
+        let log = std::fs::read_to_string(file.path()).unwrap();
+        assert_eq!((log.lines().count(), log.matches(r"a\n\u{202e}b").count()), (1, 3), "{log}");
+    }
 
     #[test]
     fn replication_is_silent_unless_somebody_asks() {

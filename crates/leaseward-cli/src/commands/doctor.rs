@@ -127,7 +127,8 @@ pub(crate) async fn preflight(settings: &Settings) -> Result<(), Diagnostic> {
     let items = within(PREFLIGHT_HUNG_AFTER, move || node::before_start(&settings)).await;
     for Finding { name, state, fact, advice } in items.iter().filter(|finding| finding.state != State::Ok) {
         let state = if *state == State::Failed { "failed" } else { "warning" };
-        note!("{state}: {name}: {fact}\n  do    {advice}");
+        note!("{state}: {name}: {fact}");
+        note!("  do    {advice}");
     }
     verdict(&items)
 }

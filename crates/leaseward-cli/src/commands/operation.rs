@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::api::route::Route;
 use crate::commands::specs::Specs;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Column, column, field, note, wide};
+use crate::output::printer::{self, Column, column, field, note, progress, wide};
 use crate::session::Session;
 
 fn columns() -> Vec<Column> {
@@ -68,13 +68,13 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
                 answer => answer?,
             };
             for step in operation.steps.iter().skip(shown) {
-                note!("  {}  {}", clock(&step.at.to_string()), step.text);
+                progress!("  {}  {}", clock(&step.at.to_string()), step.text);
             }
             shown = operation.steps.len();
             for wait in &operation.waits {
                 let text = describe_wait(&wait.server, &wait.why);
                 if told.insert(text.clone()) {
-                    note!("  {text}");
+                    progress!("  {text}");
                 }
             }
             let ended = operation.phase != OperationPhase::Running;
@@ -90,7 +90,7 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
             let keeps: Vec<_> = keeps.map(|wait| describe_wait(&wait.server, &wait.why)).collect();
             let status = if last.is_some() { "it was still running at the last check" } else { "its state is unknown" };
             let error = error.map_what(|what| format!("{what}; {status}")).hint_alone(hint);
-            if keeps.is_empty() { error } else { error.why(keeps.join("\n        ")) }
+            if keeps.is_empty() { error } else { error.why_lines(keeps) }
         }
         _ => error,
     })?;

@@ -24,7 +24,7 @@ use crate::api::target::Target;
 use crate::args::RunArguments;
 use crate::commands::doctor::hangup_is_ignored;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::note;
+use crate::output::printer::{note, progress};
 
 /// The lease was lost and the command stopped (EX_TEMPFAIL, so that queues and systemd try again).
 const LOST: u8 = 75;
@@ -93,7 +93,7 @@ async fn acquire(
 ) -> Result<Acquired, Diagnostic> {
     let wait = if arguments.restart { Duration::MAX } else { arguments.wait };
     if !wait.is_zero() {
-        note!("leaseward: waiting for {} …", arguments.lease);
+        progress!("leaseward: waiting for {} …", arguments.lease);
     }
     let given_up = CancellationToken::new();
     let request = request.until_cancelled(given_up.clone());
@@ -131,7 +131,7 @@ async fn run_term(
     budget: Duration,
     signals: &mut Signals,
 ) -> Result<(u8, bool), Diagnostic> {
-    note!("leaseward: acquired {}, token {}", lease.name(), lease.token());
+    progress!("leaseward: acquired {}, token {}", lease.name(), lease.token());
     let order = guard_order(&lease, command);
     let spawned = if unfenced { Guarded::spawn_unfenced(order).await } else { Guarded::spawn(order).await };
     let guarded = match spawned {

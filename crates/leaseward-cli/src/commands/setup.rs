@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::target::Contexts;
 use crate::args::{Global, SetupArguments};
 use crate::output::diagnostic::Diagnostic;
+use crate::output::escape::shell_word;
 use crate::output::printer::note;
 use crate::session::ask_to_continue;
 use crate::settings::{Role, Settings, UNIT_CONFIG};
@@ -83,7 +84,10 @@ async fn start(arguments: &SetupArguments, settings: &Settings) -> Result<(), Di
         && Path::new("/run/systemd/system").exists()
         && systemctl(&["cat"]).is_ok_and(|output| output.status.success());
     if !has_unit {
-        note!("  no systemd unit uses these settings; run: leaseward agent --config {}", arguments.config.display());
+        note!(
+            "  no systemd unit uses these settings; run: leaseward agent --config {}",
+            shell_word(arguments.config.display())
+        );
         return Ok(());
     }
     if arguments.no_start {

@@ -14,7 +14,7 @@ use crate::api::route::Route;
 use crate::args::TimerCommand;
 use crate::commands::spec_file;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Column, Output, column, field, line, note, wide};
+use crate::output::printer::{self, Column, Output, column, field, line, note, progress, wide};
 use crate::session::{RefreshMode, Session};
 
 /// How long `apply` waits for an agent to start its first worker before it warns.
@@ -176,7 +176,7 @@ async fn run_now(session: &Session, name: &str) -> Result<(), Diagnostic> {
     let requested: RequestedRun = session.api.call(Method::POST, route.clone().then("run"), NO_BODY).await?;
     let id = &requested.run_id;
     if let Some(what) = timer.waiting_for.as_deref().or(timer.running.is_some().then_some("the current run")) {
-        note!("{id} waits for {what}");
+        progress!("{id} waits for {what}");
     }
     if session.global.no_wait {
         return printer::object(&session.output, &requested, &history_columns()[..1]);

@@ -20,6 +20,7 @@ use serde_json::Value;
 use crate::api::route::Route;
 use crate::args::{TokenArguments, TokenCommand};
 use crate::output::diagnostic::Diagnostic;
+use crate::output::escape::shell_word;
 use crate::output::printer::{self, column, field, line, note};
 use crate::session::{Session, person};
 
@@ -161,7 +162,9 @@ async fn create_join(session: &Session, arguments: TokenArguments) -> Result<(),
     note!("✓ join token {name} enrols one {}, until {}", made.role, made.until);
     match &arguments.to {
         _ if *gateway => note!("  put it in a file on the gateway, and name that file in `join_token_file`"),
-        Some(path) => note!("  copy it there, and run: leaseward join {address} --token-file {}{pg}", path.display()),
+        Some(path) => {
+            note!("  copy it there, and run: leaseward join {address} --token-file {}{pg}", shell_word(path.display()))
+        }
         None => note!("  run there, with the token below: leaseward join {address} --token TOKEN{pg}"),
     }
     if arguments.to.is_none() {

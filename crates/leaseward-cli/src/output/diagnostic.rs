@@ -4,13 +4,15 @@ use std::fmt;
 
 use leaseward_state::Code;
 
+use crate::output::escape::line;
+
 /// An error with a stable code and a hint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Diagnostic {
     /// The stable code of its page.
     pub(crate) code: String,
     pub(crate) what: String,
-    why: Option<String>,
+    why: Vec<String>,
     hints: Vec<String>,
     exit: u8,
 }
@@ -24,7 +26,7 @@ impl Diagnostic {
             what = rest;
         }
         let exit = exit_code(&code);
-        Self { code, what, why: None, hints: Vec::new(), exit }
+        Self { code, what, why: Vec::new(), hints: Vec::new(), exit }
     }
 
     /// Rewrites the main message, keeping the code, cause and hints.
@@ -35,7 +37,13 @@ impl Diagnostic {
 
     /// Adds the facts behind it.
     pub(crate) fn why(mut self, why: impl Into<String>) -> Self {
-        self.why = Some(why.into());
+        self.why = vec![why.into()];
+        self
+    }
+
+    /// As [`Self::why`], with one line for each fact.
+    pub(crate) fn why_lines(mut self, lines: Vec<String>) -> Self {
+        self.why = lines;
         self
     }
 
@@ -124,16 +132,16 @@ fn exit_code(code: &str) -> u8 {
 
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error {}: {}", self.code, self.what)?;
-        if let Some(why) = &self.why {
-            write!(f, "\n  why   {why}")?;
+        write!(f, "error {}: {}", line(&self.code), line(&self.what))?;
+        for (index, why) in self.why.iter().enumerate() {
+            write!(f, "\n  {:<6}{}", if index == 0 { "why" } else { "" }, line(why))?;
         }
         for hint in
             self.hints.iter().map(String::as_str).chain(usual_hint(&self.code).filter(|_| self.hints.is_empty()))
         {
-            write!(f, "\n  do    {hint}")?;
+            write!(f, "\n  do    {}", line(hint))?;
         }
-        write!(f, "\n  more  leaseward explain {}", self.code)
+        write!(f, "\n  more  leaseward explain {}", line(&self.code))
     }
 }
 

@@ -2,9 +2,11 @@
 //!
 //! Invariants:
 //! - Data goes to stdout, everything else to stderr. JSON uses the API's field names.
-//! - Colour is used only on a terminal, and never as the only signal.
-//! - Untrusted text cannot control the terminal. Messages and names are escaped in every format except JSON and YAML;
-//!   file content and server logs are escaped only on a terminal.
+//! - Colour is never the only signal.
+//! - One call of [`line()`] or [`note`] prints one line, and a table cell stays one cell, whatever the text contains.
+//!   Commands pass text unescaped, and make one call for each line.
+//! - JSON, YAML and TOML are escaped without changing their value.
+//! - [`content`] is exact in a pipe and escaped on a terminal. Only [`bytes`] never escapes.
 //! - A command that cannot write its output exits with a non-zero code.
 
 use std::borrow::Cow;
@@ -17,14 +19,25 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::output::diagnostic::Diagnostic;
+use crate::output::{escape, style, yaml};
 
-/// Prints a line on stderr, as `eprintln!` would. Where nobody reads it, we go on.
+/// Prints one line on stderr, ignoring write errors. `--quiet` omits a success message, which starts with `✓`.
 macro_rules! note {
     ($($text:tt)*) => {
         $crate::output::printer::say(format_args!($($text)*))
     };
 }
 pub(crate) use note;
+
+/// As [`note`], for a progress message, which `--quiet` omits.
+macro_rules! progress {
+    ($($text:tt)*) => {
+        if !$crate::output::style::flags().quiet {
+            $crate::output::printer::say(format_args!($($text)*))
+        }
+    };
+}
+pub(crate) use progress;
 
 /// What is printed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,8 +128,8 @@ pub(crate) fn list(output: &Output, document: &impl Serialize, columns: &[Column
     match output {
         Output::Table | Output::Wide => print_table(items, columns, *output == Output::Wide),
         Output::JsonLines => items.iter().for_each(|item| document_line(&item.to_string())),
-        Output::Name => items.iter().for_each(|item| content_line(&name(item))),
-        Output::Field(path) => items.iter().for_each(|item| content_line(&at_path(item, path))),
+        Output::Name => items.iter().for_each(|item| data_line(&name(item))),
+        Output::Field(path) => items.iter().for_each(|item| field_line(&at_path(item, path))),
         Output::Json | Output::Yaml => document_as(output, &document),
     }
     Ok(())
@@ -128,8 +141,8 @@ pub(crate) fn object(output: &Output, object: &impl Serialize, columns: &[Column
     match output {
         Output::Table | Output::Wide => print_table(std::slice::from_ref(&object), columns, *output == Output::Wide),
         Output::JsonLines => document_line(&object.to_string()),
-        Output::Name => content_line(&name(&object)),
-        Output::Field(path) => content_line(&at_path(&object, path)),
+        Output::Name => data_line(&name(&object)),
+        Output::Field(path) => field_line(&at_path(&object, path)),
         Output::Json | Output::Yaml => document_as(output, &object),
     }
     Ok(())
@@ -137,7 +150,7 @@ pub(crate) fn object(output: &Output, object: &impl Serialize, columns: &[Column
 
 fn document_as(output: &Output, document: &Value) {
     if *output == Output::Yaml {
-        document_line(yaml(document, 0).trim_end());
+        bytes(yaml::document(document).as_bytes());
     } else {
         document_line(&serde_json::to_string_pretty(document).expect("a JSON value always serializes"));
     }
@@ -164,7 +177,7 @@ fn at_path(item: &Value, path: &[String]) -> String {
     }
     match at {
         Value::String(text) => text.clone(),
-        other => other.to_string(),
+        other => escape::json(&other.to_string()).into_owned(),
     }
 }
 
@@ -177,10 +190,11 @@ fn print_table(items: &[Value], columns: &[Column], all: bool) {
     }
     table.set_header(shown.iter().map(|column| column.head));
     for item in items {
-        table.add_row(shown.iter().map(|column| (column.show)(item)));
+        // Escaped before the layout, so that the widths are those of the printed text.
+        table.add_row(shown.iter().map(|column| escape::line(&(column.show)(item)).into_owned()));
     }
     for printed in table.to_string().lines() {
-        line(printed.trim_end().strip_prefix(' ').unwrap_or(printed));
+        data_line(printed.trim_end().strip_prefix(' ').unwrap_or(printed));
     }
 }
 
@@ -188,37 +202,34 @@ fn print_table(items: &[Value], columns: &[Column], all: bool) {
 /// what was not said may be that something differs.
 const NOBODY_READS: i32 = 141;
 
-/// Returns a text with everything spelled out that would steer a terminal, or turn the order of what stands there.
-pub(crate) fn visible(text: &str) -> Cow<'_, str> {
-    let steers = |c: char| {
-        (c.is_control() && c != '\n' && c != '\t') || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
-    if !text.contains(steers) {
-        return Cow::Borrowed(text);
-    }
-    let mut shown = String::with_capacity(text.len() + 16);
-    for c in text.chars() {
-        match steers(c) {
-            true => shown.extend(c.escape_default()),
-            false => shown.push(c),
-        }
-    }
-    Cow::Owned(shown)
-}
-
-/// Returns a name for a line with others: it may hold what would begin a new one, or another column.
-pub(crate) fn one_line(name: &str) -> String {
-    name.replace('\n', "\\n").replace('\t', "\\t")
-}
-
-/// Prints a line on stdout.
+/// Prints one line on stdout.
 pub(crate) fn line(text: &str) {
-    document_line(&visible(text));
+    written(try_line(text));
 }
 
-/// Prints a line of a document that programs read, as it is.
+/// As [`line()`], for a caller that must clean up even if stdout is closed.
+pub(crate) fn try_line(text: &str) -> io::Result<()> {
+    write(format!("{}\n", style::render(text, &stdout())).as_bytes())
+}
+
+/// Prints serialized JSON and a newline.
 pub(crate) fn document_line(text: &str) {
-    bytes(format!("{text}\n").as_bytes());
+    bytes(format!("{}\n", escape::json(text)).as_bytes());
+}
+
+/// Prints a TOML document.
+pub(crate) fn toml(document: &str) {
+    bytes(escape::toml(document).as_bytes());
+}
+
+/// Prints one line that is never coloured, because its first word is data.
+fn data_line(text: &str) {
+    bytes(format!("{}\n", escape::line(text)).as_bytes());
+}
+
+/// Prints the value of `-o field=`: exact in a pipe, and as one line on a terminal.
+fn field_line(text: &str) {
+    if stdout().is_terminal() { data_line(text) } else { content_line(text) }
 }
 
 /// Prints a line that somebody else wrote.
@@ -233,10 +244,19 @@ pub(crate) fn content(bytes: &[u8]) {
 
 /// As [`content`], for whoever has something to save when it fails.
 pub(crate) fn try_content(bytes: &[u8]) -> io::Result<()> {
-    if stdout().is_terminal() {
-        return write(visible(&String::from_utf8_lossy(bytes)).as_bytes());
+    write(&content_for(&stdout(), bytes))
+}
+
+/// As [`content`], on stderr.
+pub(crate) fn error_content(bytes: &[u8]) {
+    stderr().write_all(&content_for(&stderr(), bytes)).ok();
+}
+
+fn content_for<'a>(stream: &impl IsTerminal, bytes: &'a [u8]) -> Cow<'a, [u8]> {
+    match stream.is_terminal() {
+        true => escape::block(&String::from_utf8_lossy(bytes)).as_bytes().to_vec().into(),
+        false => bytes.into(),
     }
-    write(bytes)
 }
 
 /// Writes bytes on stdout as they are.
@@ -263,80 +283,38 @@ fn written(done: io::Result<()>) {
         std::process::exit(NOBODY_READS);
     }
     let diagnostic = unwritten(&error);
-    note!("{diagnostic}");
+    self::error(&diagnostic);
     std::process::exit(diagnostic.exit_code().into());
 }
 
-/// What [`note`] does.
+/// Implements [`note`].
 pub(crate) fn say(text: fmt::Arguments<'_>) {
-    writeln!(stderr(), "{}", visible(&text.to_string())).ok();
-}
-
-/// Prints a question on stderr; the answer is typed behind it.
-pub(crate) fn ask(question: &str) {
-    write!(stderr(), "{}", visible(question)).ok();
-}
-
-/// Returns a value as YAML.
-fn yaml(value: &Value, depth: usize) -> String {
-    let pad = "  ".repeat(depth);
-    match value {
-        Value::Object(map) if !map.is_empty() => map
-            .iter()
-            .map(|(key, value)| match value {
-                Value::Object(inner) if !inner.is_empty() => format!("{pad}{key}:\n{}", yaml(value, depth + 1)),
-                Value::Array(items) if !items.is_empty() => format!("{pad}{key}:\n{}", yaml(value, depth)),
-                other => format!("{pad}{key}: {}\n", scalar(other)),
-            })
-            .collect(),
-        Value::Array(items) if !items.is_empty() => items
-            .iter()
-            .map(|item| match item {
-                Value::Object(map) if !map.is_empty() => {
-                    let inner = yaml(item, depth + 1);
-                    format!("{pad}- {}", inner.trim_start())
-                }
-                other => format!("{pad}- {}\n", scalar(other)),
-            })
-            .collect(),
-        other => format!("{pad}{}\n", scalar(other)),
+    let text = text.to_string();
+    if !(style::flags().quiet && text.starts_with("✓ ")) {
+        writeln!(stderr(), "{}", style::render(&text, &stderr())).ok();
     }
 }
 
-/// JSON's scalars are YAML's too; strings stay quoted, so that no word turns into a truth value.
-fn scalar(value: &Value) -> String {
-    value.to_string()
+/// Prints an error on stderr, with its cause and hints.
+pub(crate) fn error(diagnostic: &Diagnostic) {
+    diagnostic.to_string().lines().for_each(|line| note!("{line}"));
+}
+
+/// Prints a one-line question on stderr; the answer is typed after it.
+pub(crate) fn ask(question: &str) {
+    write!(stderr(), "{}", escape::line(question)).ok();
+}
+
+/// Replaces the current line of stderr, which must be a terminal.
+pub(crate) fn overwrite(text: &str) {
+    write!(stderr(), "\r{}\x1b[K", escape::line(text)).ok();
 }
 
 #[cfg(test)]
 mod tests {
-    use expect_test::expect;
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn yaml_keeps_strings_strings() {
-        let value = json!({"name": "no", "list": [{"a": 1, "b": []}, "x"], "empty": {}, "nested": {"k": null}});
-        expect![[r#"
-            empty: {}
-            list:
-            - a: 1
-              b: []
-            - "x"
-            name: "no"
-            nested:
-              k: null
-        "#]]
-        .assert_eq(&yaml(&value, 0));
-    }
-
-    #[test]
-    fn what_would_steer_a_terminal_is_spelled_out() {
-        expect![[r"a\u{1b}[2J\u{7}\r\u{9b}1m\u{202e}b"]].assert_eq(&visible("a\x1b[2J\x07\r\u{9b}1m\u{202e}b"));
-        let plain = "● ä\tb\nc — ✓";
-        assert!(matches!(visible(plain), Cow::Borrowed(text) if text == plain));
-    }
 
     #[test]
     fn a_field_is_found_by_its_path() {

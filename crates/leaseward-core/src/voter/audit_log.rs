@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use leaseward_raft::Published;
 use leaseward_state::Revision;
 use leaseward_state::audit::AuditRecord;
+use leaseward_state::text::escape_json;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -63,7 +64,7 @@ fn lines(records: &[AuditRecord], written: u64) -> String {
         .then(|| json!({ "missed": missed }))
         .into_iter()
         .chain(actions)
-        .map(|line| format!("{line}\n"))
+        .map(|line| format!("{}\n", escape_json(&line.to_string(), false)))
         .collect()
 }
 

@@ -21,6 +21,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt as _, stream};
 use leaseward_raft::Published;
 use leaseward_state::event::RecordedEvent;
+use leaseward_state::text::escape_json;
 use leaseward_state::{Code, Revision, State as ClusterState, UnixMillis};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -324,7 +325,9 @@ struct EventStream {
 }
 
 fn line(name: &str, data: &impl Serialize) -> Line {
-    Line::default().event(name).data(serde_json::to_string(data).expect("event data always serializes to JSON"))
+    let json = serde_json::to_string(data).expect("event data always serializes to JSON");
+    // Some clients also split lines at U+0085 and U+2028.
+    Line::default().event(name).data(escape_json(&json, false))
 }
 
 fn snapshot(state: &ClusterState) -> Line {

@@ -20,7 +20,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_enco
 
 use super::local_files::{failed, refused, set_mode};
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{note, one_line};
+use crate::output::printer::note;
 
 /// What stands before the names of extended attributes in a tar file.
 const XATTR: &str = "SCHILY.xattr.";
@@ -263,7 +263,7 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
         entry.unpack_in(to)?;
     }
     if !owners.is_empty() {
-        let owners = one_line(&Vec::from_iter(owners).join(", "));
+        let owners = Vec::from_iter(owners).join(", ");
         note!("members keep the archive's owners ({owners}) only if the policy's `owner` names them");
     }
     // The deepest first: a mode may forbid to go on below.

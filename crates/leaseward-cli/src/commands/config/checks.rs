@@ -11,7 +11,7 @@ use leaseward_sync::patterns::{IGNORE_FILE, Patterns};
 use super::query::listing;
 use crate::commands::wait::absent;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{note, one_line};
+use crate::output::printer::note;
 use crate::publish::blocking;
 use crate::session::Session;
 
@@ -50,7 +50,7 @@ pub(super) fn warn_about_paths<'a>(set: &str, paths: impl Iterator<Item = &'a st
 
 fn named(paths: &[&str]) -> String {
     let (first, rest) = paths.split_at(paths.len().min(NAMED_MAX));
-    let first = one_line(&first.join(", "));
+    let first = first.join(", ");
     if rest.is_empty() { first } else { format!("{first} and {} more", rest.len()) }
 }
 
@@ -107,9 +107,8 @@ pub(super) async fn file_changes(
             templates.push(Source::new(path, bytes, is_private, key.as_ref()));
         } else if before.is_some_and(|before| before.size > Some(empty)) {
             note!(
-                "warning: {name}: empty input replaces the content of {}; to undo: leaseward config rollback {name} \
-                 --to {version}",
-                one_line(path)
+                "warning: {name}: empty input replaces the content of {path}; to undo: leaseward config rollback \
+                 {name} --to {version}"
             );
         }
     }

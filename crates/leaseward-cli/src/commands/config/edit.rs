@@ -23,6 +23,7 @@ use super::secrets::{fits, seal_change, stays_whole};
 use super::wait;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
+use crate::output::escape;
 use crate::output::printer::{self, Output, field, note};
 use crate::session::{Session, person};
 use crate::unfinished::private_dir;
@@ -190,9 +191,10 @@ async fn edit_draft(
         note!("nothing was changed");
         return Ok(None);
     }
+    let name = escape::line(path);
     let difference = match key {
-        Some(_) => format!("{path} changed (encrypted; diff hidden)\n"),
-        None if before.is_private => format!("{path} changed (readable only by its owner; diff hidden)\n"),
+        Some(_) => format!("{name} changed (encrypted; diff hidden)\n"),
+        None if before.is_private => format!("{name} changed (readable only by its owner; diff hidden)\n"),
         None => text_diff(path, &before.bytes, &after),
     };
     say_if_halted(read);
@@ -202,7 +204,7 @@ async fn edit_draft(
             printer::unwritten(&error).why("nothing was published because the diff could not be shown")
         })?;
     } else {
-        note!("{difference}");
+        printer::error_content(difference.as_bytes());
     }
     let mut change = change_of(path.to_owned(), Some(after), None, false);
     if let Some(key) = key {

@@ -15,6 +15,7 @@ use leaseward_http::model::{FileEntry, FileKind, ManifestListing};
 use leaseward_state::Code;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::{BadPath, Manifest, ManifestEntry, ManifestNode, Xattrs};
+use leaseward_state::text::counted;
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::{ScanRules, digest_of, write_xattrs};
 use serde_json::json;
@@ -288,7 +289,7 @@ pub(super) async fn verify(
             note!("✓ {} matches {set} v{version}; not compared: {}", dir.display(), ignore.join(", "));
         }
         0 => note!("✓ {} matches {set} v{version}", dir.display()),
-        count => note!("✖ {} differs from {set} v{version} in {count} paths", dir.display()),
+        count => note!("✖ {} differs from {set} v{version} in {}", dir.display(), counted(count, "path")),
     }
     Ok(u8::from(!differences.is_empty()))
 }

@@ -10,6 +10,7 @@ use leaseward_http::model::{
     ChangeFiles, ConfigDiff, ConfigSet, ConfigVersion, FileChange, FileDiffKind, FileEntry, FileKind, RolloutView,
 };
 use leaseward_state::Code;
+use leaseward_state::text::counted;
 use leaseward_sync::format::secret::{Key, is_sealed};
 use leaseward_sync::patterns::Excludes;
 use reqwest::Method;
@@ -25,7 +26,8 @@ use crate::commands::config::local_files::failed;
 use crate::commands::config::query::{listing, newest, policy};
 use crate::commands::wait::absent;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Output, column, field, line, note, one_line, wide};
+use crate::output::escape;
+use crate::output::printer::{self, Output, column, field, line, note, wide};
 use crate::session::{Session, person};
 
 /// So often somebody else may be faster before `put` gives up: each time one of those who publish has done so.
@@ -67,7 +69,7 @@ async fn show(
         None => {
             let listing = listing(session, set, version).await?;
             let columns = [
-                column("PATH", |entry| one_line(&field(entry, "path"))),
+                column("PATH", |entry| field(entry, "path")),
                 column("KIND", |entry| field(entry, "kind")),
                 column("MODE", |entry| field(entry, "mode")),
                 column("SIZE", |entry| field(entry, "size")),
@@ -235,10 +237,10 @@ pub(super) async fn diff(
                     }
                     _ => String::new(),
                 };
-                line(&format!("{letter} {}{modes}", one_line(&changed.path)));
+                line(&format!("{letter} {}{modes}", changed.path));
                 for (sign, entry) in [('-', &changed.old), ('+', &changed.new)] {
                     if let Some(target) = entry.as_ref().and_then(|entry| entry.target.as_ref()) {
-                        line(&format!("  {sign} link to {}", one_line(target)));
+                        line(&format!("  {sign} link to {target}"));
                     }
                 }
                 let text = async |entry: &Option<FileEntry>, version: u64| match entry {
@@ -252,21 +254,18 @@ pub(super) async fn diff(
                     if changed.in_private_directory
                         || [&changed.old, &changed.new].into_iter().flatten().any(is_private)
                     {
-                        line(&format!(
-                            "  {} changed (readable only by its owner; diff hidden)",
-                            one_line(&changed.path)
-                        ));
+                        line(&format!("  {} changed (readable only by its owner; diff hidden)", changed.path));
                         continue;
                     }
                     let [before, now] = [&changed.old, &changed.new]
                         .map(|entry| entry.as_ref().and_then(|entry| entry.size).unwrap_or(0));
                     if before.max(now) > COMPARED_BYTES_MAX {
-                        let path = one_line(&changed.path);
+                        let path = &changed.path;
                         line(&format!("  {path} is too large to compare: {now} bytes, {before} bytes before"));
                         continue;
                     }
                     let (old, new) = (text(&changed.old, from).await?, text(&changed.new, to).await?);
-                    printer::content(text_diff(&one_line(&changed.path), &old, &new).as_bytes());
+                    printer::content(text_diff(&changed.path, &old, &new).as_bytes());
                 }
             }
         }
@@ -283,6 +282,7 @@ pub(super) fn is_private(entry: &FileEntry) -> bool {
 
 /// Returns how two texts differ; of secrets and other bytes only that they do.
 pub(super) fn text_diff(path: &str, old: &[u8], new: &[u8]) -> String {
+    let path = escape::line(path);
     if is_sealed(old) || is_sealed(new) {
         return format!("  {path} is encrypted: changed\n");
     }
@@ -290,7 +290,7 @@ pub(super) fn text_diff(path: &str, old: &[u8], new: &[u8]) -> String {
         (Ok(old), Ok(new)) => {
             TextDiff::from_lines(old, new).unified_diff().context_radius(2).missing_newline_hint(false).to_string()
         }
-        _ => format!("  {path} is not text: {} bytes, {} bytes before\n", new.len(), old.len()),
+        _ => format!("  {path} is not text: {}, {} before\n", counted(new.len(), "byte"), counted(old.len(), "byte")),
     }
 }
 

@@ -8,6 +8,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use leaseward_http::model::{Duration, MemberSync, MemberSyncList, RolloutView, SyncPhase};
+use leaseward_state::text::counted;
 use serde_json::{Value, json};
 
 use crate::api::route::Route;
@@ -146,10 +147,10 @@ pub(super) fn rollout_line(rollout: &RolloutView) -> String {
         failed => format!(", {failed} rejected it"),
     };
     format!(
-        "rollout of v{}: released to {} of {} members{failed}{halted}{lost}",
+        "rollout of v{}: released to {} of {}{failed}{halted}{lost}",
         rollout.version,
         rollout.released.len(),
-        rollout.members
+        counted(rollout.members, "member")
     )
 }
 

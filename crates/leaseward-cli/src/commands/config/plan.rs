@@ -3,7 +3,6 @@
 //! Invariant: without a terminal there is no prompt, and the preview is computed only for a dry run.
 
 use std::cmp::Ordering;
-use std::fmt::Write as _;
 use std::io::{IsTerminal as _, stdin};
 
 use leaseward_http::model::{
@@ -11,11 +10,13 @@ use leaseward_http::model::{
 };
 use leaseward_state::Code;
 use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
+use leaseward_state::text::counted;
 
 use super::query::listing;
 use crate::api::route::Route;
 use crate::commands::wait::absent;
 use crate::output::diagnostic::Diagnostic;
+use crate::output::escape::shell_word;
 use crate::output::printer::note;
 use crate::session::Session;
 
@@ -43,11 +44,14 @@ pub(super) async fn confirm(
     if let Some(members) = absent(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)? {
         told.extend(edits_lost(&members.items));
     }
+    // The prompt prints the last line.
+    let last = told.pop().unwrap_or_default();
+    told.iter().for_each(|line| note!("{line}"));
     if is_dry_run {
-        note!("{told}");
+        note!("{last}");
         return Ok(());
     }
-    session.confirm(&told)
+    session.confirm(&last)
 }
 
 /// Returns a line that names the members whose changes by hand the version replaces, if there are any.
@@ -56,7 +60,7 @@ fn edits_lost(members: &[MemberSync]) -> Option<String> {
     let names: Vec<&str> = drifted.map(|member| member.machine.as_str()).collect();
     let more = if names.len() > NAMED_MAX { format!(" and {} more", names.len() - NAMED_MAX) } else { String::new() };
     let named = names[..names.len().min(NAMED_MAX)].join(", ");
-    (!names.is_empty()).then(|| format!("\nThis overwrites local changes on {named}{more}"))
+    (!names.is_empty()).then(|| format!("This overwrites local changes on {named}{more}"))
 }
 
 /// Returns the paths that differ, ascending, each with A, M or D as in `config diff`. Both lists ascend.
@@ -94,10 +98,10 @@ fn is_same(before: &FileEntry, after: &ManifestEntry) -> bool {
     }
 }
 
-fn told(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPolicy) -> String {
+fn told(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPolicy) -> Vec<String> {
     let count = |kind: char| changes.iter().filter(|(found, _)| *found == kind).count();
-    let mut text = match version {
-        0 => format!("first version of {set}: {} paths", changes.len()),
+    let summary = match version {
+        0 => format!("first version of {set}: {}", counted(changes.len(), "path")),
         _ => format!(
             "{set} v{version} → v{}: {} changed, {} added, {} removed",
             version + 1,
@@ -106,19 +110,19 @@ fn told(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPolicy) -
             count('D')
         ),
     };
-    // Writing to a string cannot fail.
+    let mut lines = vec![summary];
     for (kind, path) in changes.iter().take(NAMED_MAX) {
-        let _ = write!(text, "\n  {kind} {path}");
+        lines.push(format!("  {kind} {path}"));
     }
     if changes.len() > NAMED_MAX {
-        let _ = write!(text, "\n  and {} more", changes.len() - NAMED_MAX);
+        lines.push(format!("  and {} more", changes.len() - NAMED_MAX));
     }
-    let runs = |hook: &SetHookFile| hook.command.join(" ");
+    let runs = |hook: &SetHookFile| hook.command.iter().map(shell_word).collect::<Vec<_>>().join(" ");
     if let Some(check) = &policy.check {
-        let _ = write!(text, "\nCheck command on each member: {}", runs(check));
+        lines.push(format!("Check command on each member: {}", runs(check)));
     }
     if let Some(reload) = &policy.reload {
-        let _ = write!(text, "\nReload command on each member: {}", runs(reload));
+        lines.push(format!("Reload command on each member: {}", runs(reload)));
     }
     let rollout = &policy.rollout;
     let steps = [
@@ -128,9 +132,9 @@ fn told(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPolicy) -
     ];
     let steps: Vec<_> = steps.into_iter().filter_map(|(is, step)| is.then_some(step)).collect();
     if !steps.is_empty() {
-        let _ = write!(text, "\nRollout: {}; stops at failure {}", steps.join(", "), rollout.max_failed + 1);
+        lines.push(format!("Rollout: {}; stops at failure {}", steps.join(", "), rollout.max_failed + 1));
     }
-    text
+    lines
 }
 
 #[cfg(test)]
@@ -176,7 +180,7 @@ mod tests {
               A f
             Check command on each member: nginx -t
             Rollout: canaries first: 1; stops at failure 1"#]]
-        .assert_eq(&told("app", 42, &changes(&now, &next), &policy));
-        expect!["first version of new: 0 paths"].assert_eq(&told("new", 0, &[], &SetPolicy::default()));
+        .assert_eq(&told("app", 42, &changes(&now, &next), &policy).join("\n"));
+        expect!["first version of new: 0 paths"].assert_eq(&told("new", 0, &[], &SetPolicy::default()).join("\n"));
     }
 }

@@ -40,7 +40,7 @@ pub(super) async fn policy(
                 let policy: SetPolicy = session.api.get(&route).await?;
                 match session.output {
                     Output::Table | Output::Wide => {
-                        printer::bytes(policy.to_toml().map_err(told)?.as_bytes());
+                        printer::toml(&policy.to_toml().map_err(told)?);
                         Ok(())
                     }
                     _ => printer::object(&session.output, &policy, &[column("DRIFT", |policy| field(policy, "drift"))]),

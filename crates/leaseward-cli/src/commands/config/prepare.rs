@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use leaseward_http::model::{ConfigSet, ConfigVersion, FileKind};
 use leaseward_state::Code;
 use leaseward_state::config::{Manifest, ManifestNode};
+use leaseward_state::text::counted;
 use leaseward_sync::ScanRules;
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::encrypt::{TreeEncryptor, refuse_sealed};
@@ -17,7 +18,7 @@ use crate::commands::config::query::{listing, policy};
 use crate::commands::config::secrets::fits;
 use crate::commands::config::{checks, plan};
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::note;
+use crate::output::printer::{note, progress};
 use crate::publish::{PreparedPublish, Tree};
 use crate::session::Session;
 use crate::unfinished::TempPath;
@@ -93,7 +94,7 @@ pub(super) async fn prepared(
         refuse_sealed(set, from, prepared.tree())?;
         say_if_laid_open(session, set, from, prepared.tree()).await?;
     }
-    note!("{set}: {}", prepared.summary());
+    progress!("{set}: {}", prepared.summary());
     if !options.is_unpacked {
         prepared.warn_about_owners(sealed.as_ref().map(|_| from), policy.owner.as_deref());
     }
@@ -149,8 +150,8 @@ async fn confirm_only_ignored(session: &Session, set: &str, ignore: &Patterns) -
     match entries.iter().filter(|entry| entry.kind != FileKind::Directory && !ignore.ignores(&entry.path)).count() {
         0 => Ok(()),
         lost => session.confirm(&format!(
-            "Every file to publish matches `ignore`: every member of {set} will lose the {lost} other files \
-             of v{version}."
+            "Every file to publish matches `ignore`: every member of {set} will lose the {} of v{version}.",
+            counted(lost, "other file")
         )),
     }
 }
@@ -159,8 +160,9 @@ async fn confirm_only_ignored(session: &Session, set: &str, ignore: &Patterns) -
 pub(super) async fn confirm_empty(session: &Session, set: &str) -> Result<(), Diagnostic> {
     match replaced(session, set).await?.filter(|newest| newest.files > 0) {
         Some(newest) => session.confirm(&format!(
-            "The new version has no files: every member of {set} will lose the {} files of v{}.",
-            newest.files, newest.version
+            "The new version has no files: every member of {set} will lose the {} of v{}.",
+            counted(newest.files, "file"),
+            newest.version
         )),
         None => Ok(()),
     }

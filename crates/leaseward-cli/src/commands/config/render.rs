@@ -19,7 +19,7 @@ use super::local_files::refused;
 use super::query::{listing, newest};
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, Output, line, note, one_line};
+use crate::output::printer::{self, Output, line, note};
 use crate::publish::{Tree, blocking};
 use crate::session::Session;
 
@@ -107,7 +107,7 @@ fn show_all(session: &Session, files: &[PreviewFile]) -> Result<(), Diagnostic> 
         note!("no file comes from a template or an overlay; the policy enables them with `templates` and `overlays`");
     }
     for file in files {
-        line(&format!("==> {} (from {}) <==", one_line(&file.path), one_line(&file.source)));
+        line(&format!("==> {} (from {}) <==", file.path, file.source));
         let text = visible_text(file).unwrap_or("(private or binary; name the file to print it)");
         printer::content(format!("{}\n", text.strip_suffix('\n').unwrap_or(text)).as_bytes());
     }

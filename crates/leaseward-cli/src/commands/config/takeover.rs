@@ -21,7 +21,7 @@ use super::local_files::{failed, refused};
 use super::query::policy;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, column, field, note};
+use crate::output::printer::{self, column, field, note, progress};
 use crate::session::Session;
 
 const POLL_EACH: Duration = Duration::from_millis(100);
@@ -112,7 +112,7 @@ impl Member<'_> {
         let mut patience = self.session.global.timeout;
         // A resync also repairs the drift of a live version, which nobody has agreed to yet.
         if self.session.api.is_dry_run() || self.status().await?.applied > 0 {
-            note!("waiting for the next attempt of {}", self.machine);
+            progress!("waiting for the next attempt of {}", self.machine);
             patience = patience.saturating_add(leaseward_sync::limits::RETRY_LONGEST);
         } else {
             self.retry().await?;

@@ -19,7 +19,7 @@ use crate::commands::config::query::policy;
 use crate::commands::specs::Specs;
 use crate::commands::wait::{absent, was_taken_back};
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::note;
+use crate::output::printer::{note, progress};
 use crate::session::Session;
 
 /// So many members are told of one by one; of more, only how many are where.
@@ -255,7 +255,7 @@ impl ProgressReporter {
                         "drifted" => Some("this version overwrites its local changes"),
                         _ => None,
                     };
-                    note!("  {}  {now}{}", member.machine, why.map_or_else(String::new, |why| format!(": {why}")));
+                    progress!("  {}  {now}{}", member.machine, why.map_or_else(String::new, |why| format!(": {why}")));
                 }
             }
         } else {
@@ -265,7 +265,7 @@ impl ProgressReporter {
             }
             let counts = counts.iter().map(|(phase, count)| format!("{count} {phase}")).collect::<Vec<_>>().join(", ");
             if counts != self.counts {
-                note!("  {counts}");
+                progress!("  {counts}");
                 self.counts = counts;
             }
         }

@@ -17,6 +17,7 @@ use leaseward_node::limits::ATTACK_SERVERS_MAX;
 use leaseward_node::os::watchdog;
 use leaseward_state::Code;
 use leaseward_state::server::FenceLevel;
+use leaseward_state::text::counted;
 use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -95,7 +96,7 @@ pub(super) async fn run(output: &Output, doctor: DoctorArguments) -> Result<u8, 
     };
     let is_short = rows.iter().any(Row::is_short);
     if is_short {
-        note!("timed out: --budget expired before every attack had {} trials", doctor.trials);
+        note!("timed out: --budget expired before every attack had {}", counted(doctor.trials, "trial"));
     }
     let matrix = Matrix::of(allowed, &rows, doctor.watchdog.as_deref());
     let fails = matrix.level == FenceLevel::F0.to_string() || is_short;

@@ -1,11 +1,13 @@
 //! Reports fence test progress on stderr: one updating line on a terminal, periodic lines otherwise.
 
-use std::io::{IsTerminal, Write, stderr};
+use std::io::{IsTerminal, stderr};
 use std::time::Duration;
 
+use leaseward_state::text::counted;
 use tokio::time::Instant;
 
-use crate::output::printer::note;
+use crate::output::printer::{self, note};
+use crate::output::style;
 
 /// What one trial takes on an idle machine with two processors; refined as soon as there are some.
 const TRIAL: Duration = Duration::from_millis(190);
@@ -32,7 +34,8 @@ impl Progress {
         let progress = Self { planned, done: 0, begun: Instant::now(), is_terminal: stderr().is_terminal() };
         if progress.is_told() {
             let takes = words(TRIAL * u32::try_from(planned).unwrap_or(u32::MAX));
-            note!("{attacks} attacks, {trials} trials of each: about {takes}; Ctrl-C stops and cleans up");
+            let (attacks, trials) = (counted(attacks, "attack"), counted(trials, "trial"));
+            note!("{attacks}, {trials} of each: about {takes}; Ctrl-C stops and cleans up");
         }
         progress
     }
@@ -50,9 +53,10 @@ impl Progress {
             note!("{text}");
             return;
         }
-        // Back to the line's start, and nothing left of a longer one.
-        let end = if self.done >= self.planned { "\n" } else { "" };
-        write!(stderr(), "\r{text}\x1b[K{end}").ok();
+        printer::overwrite(&text);
+        if self.done >= self.planned {
+            note!("");
+        }
     }
 
     /// Plans for fewer trials.
@@ -63,13 +67,13 @@ impl Progress {
     /// Says something on a line of its own.
     pub(super) fn say(&self, line: &str) {
         if self.is_terminal && self.is_told() {
-            write!(stderr(), "\r\x1b[K").ok();
+            printer::overwrite("");
         }
         note!("{line}");
     }
 
     fn is_told(&self) -> bool {
-        self.is_terminal || self.planned >= MANY
+        !style::flags().quiet && (self.is_terminal || self.planned >= MANY)
     }
 }
 

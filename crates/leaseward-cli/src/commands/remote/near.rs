@@ -10,6 +10,7 @@ use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
+use leaseward_state::text::counted;
 use leaseward_state::tls::MachineRole;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -35,7 +36,7 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
     let settings = RemoteSettings::of(&arguments)?;
     let machines = settings.machines()?;
     if arguments.check {
-        crate::output::printer::line(&format!("settings are valid: {} machines", machines.len()));
+        crate::output::printer::line(&format!("settings are valid: {}", counted(machines.len(), "machine")));
         return Ok(());
     }
     telemetry::init(&settings.log);

@@ -1,6 +1,5 @@
 //! `leaseward server exec` and `leaseward server reload`.
 
-use std::io::{IsTerminal, Write, stderr};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -46,11 +45,7 @@ fn print_streams(result: &ExecResult) -> Result<(), Diagnostic> {
         BASE64_STANDARD.decode(text).map_err(invalid)
     };
     printer::content(&decode(&result.stdout_base64)?);
-    let mut errors = decode(&result.stderr_base64)?;
-    if stderr().is_terminal() {
-        errors = printer::visible(&String::from_utf8_lossy(&errors)).as_bytes().to_vec();
-    }
-    stderr().write_all(&errors).ok();
+    printer::error_content(&decode(&result.stderr_base64)?);
     if result.truncated {
         note!("warning: the output was truncated to the last 256 KiB of each stream");
     }

@@ -15,6 +15,7 @@ use leaseward_state::Code;
 use super::settings_file::{SettingsFile, absolute};
 use crate::args::SetupArguments;
 use crate::output::diagnostic::Diagnostic;
+use crate::output::escape::{shell_quoted, shell_word};
 use crate::output::printer::note;
 use crate::settings::Settings;
 
@@ -141,6 +142,6 @@ pub(super) async fn prepare(database: &Database) -> Result<(), Diagnostic> {
 
 /// Returns the end of a `join` command for a database. A printed URL has its quotes percent-encoded.
 pub(crate) fn join_flags(url: &str, schema: &str) -> String {
-    let schema = if schema == "leaseward" { String::new() } else { format!(" --pg-schema {schema}") };
-    format!(" --pg '{url}'{schema}")
+    let schema = if schema == "leaseward" { String::new() } else { format!(" --pg-schema {}", shell_word(schema)) };
+    format!(" --pg {}{schema}", shell_quoted(url))
 }
