@@ -54,10 +54,12 @@ leaseward maintenance on -m "$T"
 const WITH_TEXT: &str = "status, events, lease ls, lease get job, explain lease/job, server ls, server get web, \
     server get broken, explain server/web, explain server/broken, service ls, service get queue, timer ls, \
     timer get report, timer history report, machine ls, machine get n1, config ls, config get app, config history app, \
-    config policy app, config monitor bad, explain config/bad, config verify app --dir empty, policy get";
+    config policy app, config monitor bad, explain config/bad, config verify app --dir empty, policy get, \
+    lease history job, machine label n1, explain machine/n1";
 
 const OTHERS: &str = "server history broken, service history queue, config monitor app, explain config/app, node ls, \
-    node get n1, explain node/n1, whatif machine n1 down, token ls, cert ls, context ls, config rollout bad";
+    node get n1, explain node/n1, whatif machine n1 down, token ls, cert ls, context ls, config rollout bad, \
+    explain timer/report, explain service/queue, context show";
 
 fn quoted() -> String {
     json!(TEXT).to_string().replace('\x7f', r"\u007f")

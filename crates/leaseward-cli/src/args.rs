@@ -14,6 +14,8 @@ mod leasing;
 mod local;
 #[path = "args/machine.rs"]
 mod machine;
+#[path = "args/output.rs"]
+mod output;
 #[path = "args/remote.rs"]
 mod remote;
 #[path = "args/server.rs"]
@@ -42,6 +44,7 @@ pub(crate) use self::config::{ConfigCommand, PublishArguments, PutArguments, Rol
 pub(crate) use self::leasing::{LeasingBackend, LeasingCommand};
 pub(crate) use self::local::{DevArguments, DoctorArguments, RunArguments};
 pub(crate) use self::machine::{CordonArguments, MachineCommand, MaintenanceCommand, PolicyCommand};
+pub(crate) use self::output::OutputFlags;
 pub(crate) use self::remote::{RemoteAgent, RemoteCommand, RemoteRun};
 pub(crate) use self::server::ServerCommand;
 pub(crate) use self::service::ServiceCommand;
@@ -112,6 +115,8 @@ pub(crate) struct Global {
     /// version.
     #[arg(long, global = true, env = "LEASEWARD_NO_WAIT", value_parser = FalseyValueParser::new())]
     pub(crate) no_wait: bool,
+    #[command(flatten)]
+    pub(crate) output_flags: OutputFlags,
 }
 
 #[derive(Debug, Subcommand)]

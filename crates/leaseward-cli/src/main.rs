@@ -54,6 +54,7 @@ fn main() -> ExitCode {
         _ => {}
     }
     let arguments = arguments();
+    output::style::init(arguments.global.output_flags);
     let mut runtime = match arguments.command {
         // Children die with the thread that started them, so that thread must be the main one.
         Command::Dev(_) => tokio::runtime::Builder::new_current_thread(),
@@ -77,7 +78,7 @@ fn main() -> ExitCode {
                 note!("{}", diagnostic.what());
             }
         } else {
-            note!("{diagnostic}");
+            output::printer::error(&diagnostic);
         }
         ExitCode::from(diagnostic.exit_code())
     })
@@ -86,7 +87,9 @@ fn main() -> ExitCode {
 /// Returns what the command line says, and the environment where it says nothing: a context that is named here is not overruled by
 /// an address that is set there.
 fn arguments() -> Arguments {
-    let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| output::password::hide(error).exit());
+    let matches = output::style::for_help(Arguments::command())
+        .try_get_matches()
+        .unwrap_or_else(|error| output::escape::usage_error(output::password::hide(error)).exit());
     let from = |name| matches.value_source(name);
     let is_overruled =
         from("context") == Some(ValueSource::CommandLine) && from("addr") == Some(ValueSource::EnvVariable);

@@ -65,7 +65,8 @@ impl RetryState {
             }
             Err(error) if passes(&error) => {
                 if self.0.as_ref() != Some(&error.code) {
-                    note!("{error}\nRetrying until the cluster responds.");
+                    printer::error(&error);
+                    note!("Retrying until the cluster responds.");
                     self.0 = Some(error.code);
                 }
                 tokio::time::sleep(ASKED_AGAIN_AFTER).await;
@@ -216,7 +217,8 @@ impl Session {
         let typed = match given {
             Some(given) => given,
             None if stdin().is_terminal() => {
-                printer::ask(&format!("{what}\nType the name to confirm: "));
+                note!("{what}");
+                printer::ask("Type the name to confirm: ");
                 let mut answer = String::new();
                 stdin().read_line(&mut answer).ok();
                 answer.trim().to_owned()
@@ -253,7 +255,8 @@ impl Session {
 
 /// Asks on the terminal whether to go on.
 pub(crate) fn ask_to_continue(what: &str) -> Result<(), Diagnostic> {
-    printer::ask(&format!("{what}\nContinue? [y/N] "));
+    note!("{what}");
+    printer::ask("Continue? [y/N] ");
     let mut answer = String::new();
     stdin().read_line(&mut answer).ok();
     if answer.trim().eq_ignore_ascii_case("y") {

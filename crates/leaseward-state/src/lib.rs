@@ -42,6 +42,7 @@ pub mod server;
 pub mod service;
 pub mod session;
 pub mod state;
+pub mod text;
 pub mod timer;
 pub mod tls;
 pub mod token;

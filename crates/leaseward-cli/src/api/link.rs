@@ -20,7 +20,10 @@ use leaseward_raft::tls::{ClientTls, Port, TlsError};
 use reqwest::{Body, Method, Request, RequestBuilder, Response};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
+
+use crate::output::printer::note;
+use crate::output::style;
 
 const CONNECT_WITHIN: Duration = Duration::from_millis(800);
 
@@ -59,6 +62,19 @@ impl Link {
 
     pub(super) async fn execute(&self, request: reqwest::Result<Request>) -> Result<Response, Failure> {
         let request = request.map_err(|_| Failure::Unreachable)?;
+        if !style::flags().verbose {
+            return self.send(request).await;
+        }
+        // Headers and bodies are left out, because they can hold secrets.
+        let (what, began) = (format!("{} {}", request.method(), request.url()), Instant::now());
+        note!("> {what}");
+        let response = self.send(request).await;
+        let status = response.as_ref().map_or_else(|_| "no response".to_owned(), |it| it.status().to_string());
+        note!("< {status} after {} ms: {what}", began.elapsed().as_millis());
+        response
+    }
+
+    async fn send(&self, request: Request) -> Result<Response, Failure> {
         let Some(tls) = &self.tls else {
             let classify = |error: reqwest::Error| match error.is_connect() || error.is_builder() {
                 true => Failure::Unreachable,

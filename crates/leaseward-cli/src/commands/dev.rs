@@ -7,8 +7,7 @@
 /// Prints a line. Whoever reads it may have gone away; that must not keep us from cleaning up.
 macro_rules! show {
     ($($text:tt)*) => {{
-        use std::io::Write as _;
-        writeln!(std::io::stdout(), $($text)*).ok();
+        $crate::output::printer::try_line(&format!($($text)*)).ok();
     }};
 }
 

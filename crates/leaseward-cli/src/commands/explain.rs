@@ -14,7 +14,7 @@ pub(crate) fn page(what: &str) -> Result<(), Diagnostic> {
     let code = what.to_uppercase();
     match PAGES.iter().find(|(known, _)| *known == code) {
         Some((_, page)) => {
-            line(page.trim_end());
+            page.trim_end().lines().for_each(line);
             Ok(())
         }
         None => Err(Diagnostic::new(Code::NotFound, format!("unknown error code {what}"))

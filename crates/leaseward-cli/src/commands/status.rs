@@ -39,6 +39,10 @@ fn screen(session: &Session, report: &StatusReport) -> Result<(), Diagnostic> {
     };
     let leader = status.leader.as_deref().unwrap_or("none");
     line(&format!("{sign} {}            leader {leader} · term {}", status.sentence, status.term));
+    if session.global.output_flags.quiet {
+        status.warnings.iter().for_each(|warning| line(&format!("⚠ {warning}")));
+        return Ok(());
+    }
     line("");
     let with_stats = |node: &Node| {
         let mut row = serde_json::json!(node);
@@ -60,11 +64,11 @@ fn screen(session: &Session, report: &StatusReport) -> Result<(), Diagnostic> {
         if all.is_empty() { "none".to_owned() } else { all.join(", ") }
     };
     line(&format!(
-        "leases {}   servers {}   machines {}   config {} sets, {}/{} in sync",
+        "leases {}   servers {}   machines {}   config {}, {}/{} in sync",
         counts(&status.leases),
         counts(&status.servers),
         counts(&status.machines),
-        status.sets,
+        leaseward_state::text::counted(status.sets, "set"),
         status.in_sync.of,
         status.in_sync.all
     ));

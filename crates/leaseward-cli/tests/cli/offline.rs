@@ -49,7 +49,8 @@ fn help_lists_own_flags_apart_from_global_ones() {
         assert_eq!(flags(own).join(" "), expected, "{help}");
         assert_eq!(
             flags(global).join(" "),
-            "--addr --context --token-file --ca-file --output --watch --timeout --consistency --yes --dry-run --no-wait",
+            "--addr --context --token-file --ca-file --output --watch --timeout --consistency --yes --dry-run \
+             --no-wait --quiet --verbose --no-color --ascii",
             "{help}"
         );
     }
