@@ -359,9 +359,9 @@ pub(crate) enum LeaseCommand {
         /// Succeed only if this machine holds the lease, for one of its servers or services. Never uses a stale read.
         #[arg(long)]
         local: bool,
-        /// Settings file that names this machine, for --local. Default: /etc/leaseward/leaseward.toml, or else the host
-        /// name is used.
-        #[arg(long, value_name = "FILE", env = "LEASEWARD_CONFIG", value_parser = crate::value::path_flag())]
+        /// Settings file that names this machine, for --local. Default: `LEASEWARD_CONFIG`, then
+        /// /etc/leaseward/leaseward.toml; without one, the host name is used.
+        #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
         config: Option<PathBuf>,
     },
     /// Print a lease's holder, then every grant, end and new waiter, until interrupted.

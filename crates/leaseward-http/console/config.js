@@ -76,8 +76,8 @@ export async function one(name, chosen) {
     set.pins?.length > 0 && h("p", { class: "notice" }, "Pinned: ", set.pins.map((/** @type {any} */ pin, /** @type {number} */ index) => [index > 0 && ", ", link("machine", pin.machine) ?? "all members", pin.version ? ` at v${pin.version}` : " as is"])),
     monitor(name, members, chosen),
     programs(members.programs ?? []),
-    happened(name, events.items),
     versions(name, set, history.items),
+    happened(name, events.items),
   ];
 }
 

@@ -54,7 +54,7 @@ pub use lease::{
     RenewedOne, Revoke, Session, SessionList, SessionOwner, Waiter,
 };
 pub use leasing::{DatabaseProblem, Leasing, NodeStats, StatusReport};
-pub use machine::{ConfirmDead, Cordon, CordonShown, LabelMachine, Machine, MachineLabels, MachineList};
+pub use machine::{ConfirmDead, Cordon, CordonShown, LabelMachine, LabelReport, Machine, MachineList};
 pub use operation::{Operation, OperationList, OperationPhase, OperationStep, OperationWait};
 pub use policy::{BeginPause, Pause, Policy};
 pub use problem::Problem;

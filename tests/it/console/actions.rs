@@ -93,6 +93,8 @@ async fn a_timer_runs_once_even_if_the_response_is_lost() {
         json!({ "cron": "0 0 29 2 *", "command": ["sh", "-c", "echo $((6 * 7)) rows; exit 3"] }),
     )
     .await;
+    lab.until("every agent runs timers", async |lab| Some(field(lab, "/v1/timers/job", "workers").await), json!(3))
+        .await;
     browser.open("#/timer/job");
     browser.click(&lab, "Run now timer/job").await;
     browser.until(&lab, &["Runs the timer once", "Eligible workers: 3"]).await;

@@ -163,7 +163,7 @@ async fn create_join(session: &Session, arguments: TokenArguments) -> Result<(),
     match &arguments.to {
         _ if *gateway => note!("  put it in a file on the gateway, and name that file in `join_token_file`"),
         Some(path) => {
-            note!("  copy it there, and run: leaseward join {address} --token-file {}{pg}", shell_word(path.display()))
+            note!("  copy it there, and run: leaseward join {address} --token-file {}{pg}", shell_word(path.display()));
         }
         None => note!("  run there, with the token below: leaseward join {address} --token TOKEN{pg}"),
     }

@@ -128,7 +128,7 @@ pub(crate) fn list(output: &Output, document: &impl Serialize, columns: &[Column
     match output {
         Output::Table | Output::Wide => print_table(items, columns, *output == Output::Wide),
         Output::JsonLines => items.iter().for_each(|item| document_line(&item.to_string())),
-        Output::Name => items.iter().for_each(|item| data_line(&name(item))),
+        Output::Name => items.iter().for_each(|item| name_line(&name(item))),
         Output::Field(path) => items.iter().for_each(|item| field_line(&at_path(item, path))),
         Output::Json | Output::Yaml => document_as(output, &document),
     }
@@ -141,7 +141,7 @@ pub(crate) fn object(output: &Output, object: &impl Serialize, columns: &[Column
     match output {
         Output::Table | Output::Wide => print_table(std::slice::from_ref(&object), columns, *output == Output::Wide),
         Output::JsonLines => document_line(&object.to_string()),
-        Output::Name => data_line(&name(&object)),
+        Output::Name => name_line(&name(&object)),
         Output::Field(path) => field_line(&at_path(&object, path)),
         Output::Json | Output::Yaml => document_as(output, &object),
     }
@@ -225,6 +225,11 @@ pub(crate) fn toml(document: &str) {
 /// Prints one line that is never coloured, because its first word is data.
 fn data_line(text: &str) {
     bytes(format!("{}\n", escape::line(text)).as_bytes());
+}
+
+/// Prints a name as a script needs it, unless it would become two lines.
+fn name_line(text: &str) {
+    if text.contains(['\n', '\r']) { data_line(text) } else { field_line(text) }
 }
 
 /// Prints the value of `-o field=`: exact in a pipe, and as one line on a terminal.

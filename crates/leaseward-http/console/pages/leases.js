@@ -26,7 +26,10 @@ const load = (prefix, limit) => read(`/v1/leases?${new URLSearchParams({ prefix,
  * @param {Api.Lease} lease
  * @returns {Content}
  */
-const holderOf = ({ name, holder }) => (name.startsWith("server/") ? link("machine", holder) : holder);
+function holderOf({ name, holder }) {
+  if (name.startsWith("service/")) return link("server", holder);
+  return name.startsWith("server/") ? link("machine", holder) : holder;
+}
 
 /**
  * @param {Api.Lease} lease

@@ -4,6 +4,9 @@ import { h, same, table } from "../dom.js";
 import { story } from "../events.js";
 import { prose } from "./links.js";
 
+/** Commands that interrupt work or discard data. */
+const DESTRUCTIVE = /^leaseward \w+ (confirm-dead|drain|failback|kill|move|replace|restart|revoke|rm|rollback|stop|sync|unpin)\b/;
+
 /**
  * @param {string} title
  * @param {Content} state
@@ -42,9 +45,9 @@ export function explanation(found, mood, names) {
   return h("section", { "aria-label": "Explanation" },
     h("div", { class: `notice ${mood}` },
       h("strong", {}, prose(found.sentence, names)),
-      found.because.map((cause) => h("div", {}, "because ", prose(cause, names)))),
+      h("ul", {}, found.because.map((cause) => h("li", {}, prose(cause, names))))),
     facts.length > 0 && table([["about"], ["finding", "text"]], facts, "Findings"),
-    found.do.map((hint) => same(hint.command, hint.why)));
+    found.do.map((hint) => same(hint.command, `${DESTRUCTIVE.test(hint.command) ? "⚠ destructive: " : ""}${hint.why}`)));
 }
 
 /**

@@ -128,7 +128,8 @@ impl Servers {
             let tracked = self.track(name);
             tracked.is_wanted = server.wanted == Wanted::Running;
             let is_interrupted = server.assignment().map_or(server.last_token.is_some(), |at| {
-                !matches!(at.status, ServerStatus::Running { .. }) && (at.ready || at.cause != Cause::Started)
+                !matches!(at.status, ServerStatus::Running { .. })
+                    && (at.ready || at.restarts > 0 || at.cause != Cause::Started)
             });
             let outage = tracked.outage.take().unwrap_or_else(|| Outage::new(None, 0.0));
             tracked.outage = (tracked.is_wanted && is_interrupted).then_some(outage);

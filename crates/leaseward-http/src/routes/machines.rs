@@ -13,7 +13,7 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name, not_found};
-use crate::model::{self, ConfirmDead, LabelMachine, Machine, MachineLabels, MachineList, Operation};
+use crate::model::{self, ConfirmDead, LabelMachine, LabelReport, Machine, MachineList, Operation};
 use crate::page::Page;
 use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
@@ -80,7 +80,7 @@ async fn remove(
 /// Returns a machine's labels and their sources.
 #[utoipa::path(
     get, path = "/v1/machines/{name}/labels", params(("name" = String, Path)),
-    responses((status = 200, body = MachineLabels))
+    responses((status = 200, body = LabelReport))
 )]
 async fn labels(
     State(api): State<Api>,
@@ -98,7 +98,7 @@ async fn labels(
 /// Config sets follow the new labels at once.
 #[utoipa::path(
     post, path = "/v1/machines/{name}/labels", params(("name" = String, Path)), request_body = LabelMachine,
-    responses((status = 200, body = MachineLabels))
+    responses((status = 200, body = LabelReport))
 )]
 async fn label(
     State(api): State<Api>,

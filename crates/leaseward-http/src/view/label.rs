@@ -6,14 +6,14 @@ use leaseward_state::label::LabelChange;
 use leaseward_state::{MachineName, State};
 use serde_json::{Value, json};
 
-use crate::model::MachineLabels;
+use crate::model::LabelReport;
 
 type Labels = BTreeMap<String, String>;
 
-pub(crate) fn labels(state: &State, name: &MachineName, effects: Vec<String>) -> Option<MachineLabels> {
+pub(crate) fn labels(state: &State, name: &MachineName, effects: Vec<String>) -> Option<LabelReport> {
     let sources = state.label_sources(name)?;
     let overrides = sources.overrides.iter();
-    Some(MachineLabels {
+    Some(LabelReport {
         name: name.to_string(),
         labels: sources.effective(),
         overrides: overrides.clone().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect(),

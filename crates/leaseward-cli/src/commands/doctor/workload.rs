@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_http::model::{ConfigSetList, LayoutWord, MachineLabels, Policy, Problem, ServerList, SetPolicy};
+use leaseward_http::model::{ConfigSetList, LabelReport, LayoutWord, Policy, Problem, ServerList, SetPolicy};
 use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_node::doctor::{directory, host, program, server};
 use leaseward_state::Code;
@@ -27,7 +27,7 @@ pub(super) struct Workload {
     /// The cluster's candidates for servers that list none.
     candidates: Vec<String>,
     /// The cluster's overrides of this machine's labels.
-    labels: Option<MachineLabels>,
+    labels: Option<LabelReport>,
 }
 
 /// A file is always checked. An object of the cluster is checked only if it can come to this machine.

@@ -70,7 +70,7 @@ fn record(grants: &mut BTreeMap<u64, Grant>, event: &EventRecord) {
     let grant = grants.entry(token).or_default();
     match event.data["event"].as_str() {
         Some("granted") => {
-            (grant.holder, grant.session, grant.granted) = (text("holder"), text("session"), Some(event.at))
+            (grant.holder, grant.session, grant.granted) = (text("holder"), text("session"), Some(event.at));
         }
         Some("ended") => (grant.ended, grant.state) = (Some(event.at), text("why")),
         _ => {}

@@ -13,6 +13,8 @@ use crate::output::diagnostic::Diagnostic;
 use crate::settings::{Settings, UNIT_CONFIG};
 
 pub(super) fn machine_name(config: Option<PathBuf>) -> Result<String, Diagnostic> {
+    let config =
+        config.or_else(|| std::env::var_os("LEASEWARD_CONFIG").filter(|path| !path.is_empty()).map(Into::into));
     // Unreadable settings are an error: the host name may be another machine's name.
     let config = config.or_else(|| Some(PathBuf::from(UNIT_CONFIG)).filter(|path| path.try_exists().unwrap_or(true)));
     Ok(config.as_deref().map(Settings::read).transpose()?.unwrap_or_default().node.name)

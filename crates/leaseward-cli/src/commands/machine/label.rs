@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leaseward_http::model::{LabelMachine, MachineLabels};
+use leaseward_http::model::{LabelMachine, LabelReport};
 use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::json;
@@ -28,7 +28,7 @@ pub(super) async fn run(
     if request == LabelMachine::default() {
         return session.show(|| async { show(&session.output, &session.api.get(&route).await?) }).await;
     }
-    let labels: MachineLabels = session.api.call(Method::POST, route, Some(&request)).await?;
+    let labels: LabelReport = session.api.call(Method::POST, route, Some(&request)).await?;
     note!("✓ labels of {name} saved; overrides take precedence over the agent's settings until --reset");
     labels.effects.iter().for_each(|effect| note!("  {effect}"));
     show(&session.output, &labels)
@@ -50,7 +50,7 @@ fn parse(pairs: &[String]) -> Result<BTreeMap<String, String>, Diagnostic> {
     Ok(labels)
 }
 
-fn show(output: &Output, shown: &MachineLabels) -> Result<(), Diagnostic> {
+fn show(output: &Output, shown: &LabelReport) -> Result<(), Diagnostic> {
     if !matches!(output, Output::Table | Output::Wide) {
         return printer::object(output, shown, &[]);
     }

@@ -63,6 +63,10 @@ fn has_changed(state: &State, lease: &LeaseName, after: Revision, existed: Optio
 fn delay_may_have_ended(state: &State, lease: &LeaseName, after: Revision) -> bool {
     let is_under = |prefix| lease.as_str().starts_with(prefix);
     let mut candidates = state.revision().0 - after.0;
+    if is_under("timer/") {
+        // Timer runs take and release their lease without events.
+        return candidates > 0;
+    }
     if !is_under("server/") && !is_under("service/") {
         // The delay of any other lease ends in an entry of its own, which has no events.
         let with_events = state.events_after(after).into_iter().flatten().filter(|one| one.part == 0).count();
@@ -70,8 +74,7 @@ fn delay_may_have_ended(state: &State, lease: &LeaseName, after: Revision) -> bo
     }
     candidates > 0
         && match state.ledger().rev().find_map(|one| grant_end(&one.event, lease)) {
-            // A timer's lease is also delayed when its worker leaves during a run.
-            Some(why) => why != GrantEnd::Released || is_under("timer/"),
+            Some(why) => why != GrantEnd::Released,
             None => state.compacted() > Revision(0),
         }
 }
