@@ -147,14 +147,14 @@ impl Browser {
         self.ask("Emulation.setDeviceMetricsOverride", &size);
     }
 
-    /// Waits until the page sends no request for longer than it takes to be drawn again.
+    /// Waits until the page reloads no data for longer than it takes to be drawn again.
     pub(crate) async fn until_idle(&mut self, lab: &Lab) {
         let browser = std::sync::Mutex::new(self);
         let look = async |_: &Lab| {
             let mut browser = browser.lock().expect("the lock is not poisoned");
             let before = browser.requests.len();
             browser.evaluate("new Promise((done) => setTimeout(done, 1500))");
-            (browser.requests.len() == before).then_some(())
+            browser.requests[before..].iter().all(|url| url.ends_with("/v1/whoami")).then_some(())
         };
         lab.until_some("a page that sends no request", look).await;
     }

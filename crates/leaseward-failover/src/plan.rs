@@ -201,7 +201,12 @@ fn exhausted(state: &State, server: &Server) -> Option<String> {
         return None;
     }
     let last = recent.last()?;
-    Some(format!("failed {}, most recently on {}: {}", leaseward_state::text::counted(recent.len(), "time"), last.machine, last.why))
+    Some(format!(
+        "failed {}, most recently on {}: {}",
+        leaseward_state::text::counted(recent.len(), "time"),
+        last.machine,
+        last.why
+    ))
 }
 
 /// Returns why a server counts as poison: machine after machine was lost soon after it was placed there.

@@ -20,7 +20,8 @@ import { serverPage, serversPage, servicePage } from "./pages/servers.js";
 import { timerPage, timersPage } from "./pages/timers.js";
 import { whatIfPage } from "./pages/whatif.js";
 import { operation, strip } from "./running.js";
-import { Unknown, listen, moved, note, useToken } from "./voter.js";
+import { watchStaleness } from "./ui/stale.js";
+import { Missing, Unknown, listen, moved, note, useToken } from "./voter.js";
 
 /** How often a page is drawn again, in milliseconds. Only expired responses are reloaded. */
 const EACH = 1000;
@@ -108,7 +109,7 @@ async function go() {
         return;
       }
       // What a page shows stays while its voter does not answer.
-      if (first) show(page, h("p", { class: "notice bad" }, `Cannot load this page: ${why}`));
+      if (first || error instanceof Missing) show(page, h("p", { class: "notice bad" }, `Cannot load this page: ${why}`));
     }
     await moved(pause);
     while (document.hidden && mine === turn) await moved();
@@ -123,4 +124,5 @@ function again() {
 listenToKeys();
 addEventListener("hashchange", () => void go());
 void listen();
+void watchStaleness();
 void go();

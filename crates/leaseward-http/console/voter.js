@@ -19,6 +19,9 @@ const AGAIN_AFTER_FAULT = 2000;
 /** It is not known who asks. */
 export class Unknown extends Error {}
 
+/** The object does not exist. */
+export class Missing extends Error {}
+
 /** What was answered since the last move. A cluster at rest is asked nothing. @type {Map<string, { at: number, body: any }>} */
 let answers = new Map();
 
@@ -61,7 +64,7 @@ export async function ask(path, lasts = Infinity) {
   heard(answer.headers);
   const body = await answer.json();
   if (answer.status === 401) throw new Unknown(body.detail ?? "an access token is required");
-  if (!answer.ok) throw new Error(`${body.code ?? answer.status}: ${body.detail ?? body.title ?? answer.statusText}`);
+  if (!answer.ok) throw new (answer.status === 404 ? Missing : Error)(`${body.code ?? answer.status}: ${body.detail ?? body.title ?? answer.statusText}`);
   kept.set(path, { at, body });
   return structuredClone(body);
 }

@@ -48,7 +48,7 @@ const FILES: &[File] = files! {
         "actions/identity.js" "actions/placement.js" "actions/request.js" "actions/run-timer.js" "actions/sets.js"
         "pages/admin.js" "pages/failover.js" "pages/leases.js" "pages/machines.js" "pages/servers.js"
         "pages/timers.js" "pages/whatif.js" "ui/detail.js" "ui/links.js" "ui/list.js" "ui/logs.js" "ui/patch.js"
-        "ui/status.js" "ui/text.js" "ui/time.js" "ui/timeline.js",
+        "ui/stale.js" "ui/status.js" "ui/text.js" "ui/time.js" "ui/timeline.js",
 };
 
 /// Returns the console, with the way to it from the top.

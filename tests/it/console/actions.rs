@@ -68,7 +68,7 @@ async fn servers_are_moved_stopped_started_and_drained_only_as_confirmed() {
     browser.open("#/server/pay");
     browser.click(lab, "Move server/pay").await;
     browser.until(lab, &["Nothing was done. LW0413", "m1 is not eligible"]).await;
-    assert_eq!(browser.evaluate("document.querySelector('[data-key=confirm]').disabled"), true);
+    assert_eq!(browser.evaluate("document.querySelector('[data-key=confirm]').innerText"), "Plan again");
     browser.open("#/machine/m1");
     act(lab, browser, "Resume machine/m1", &["leaseward machine resume m1"], "● done").await;
     assert_eq!(field(lab, "/v1/machines/m1", "cordon").await, Value::Null);

@@ -48,7 +48,7 @@ async fn a_failover_is_drawn_to_scale_and_its_link_outlives_the_history() {
     browser.open("#/failover");
     browser.until(lab, &["✖ ongoing"]).await;
     lab.works(&["server", "stop", "pay", "--no-wait"]);
-    browser.until(lab, &["○ abandoned", "an operator stops the server"]).await;
+    browser.until(lab, &["○ abandoned", "an operator stops the server", "no recovery"]).await;
     let first: Value = lab.get("/v1/incidents?limit=1").await.unwrap();
     let second: Value = lab.get(&format!("/v1/incidents?page={}", first["next_page"].as_str().unwrap())).await.unwrap();
     assert_eq!([&first["items"][0]["outcome"], &second["items"][0]["outcome"]], ["abandoned", "recovered"]);

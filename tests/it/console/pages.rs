@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use leaseward_tests::eventually;
 use leaseward_tests::site::Site;
+use leaseward_tests::{Lab, Plan, eventually};
 use serde_json::json;
 
 use super::{define, publish, sign_in, start};
@@ -104,6 +104,11 @@ async fn every_page_shows_its_objects_with_failures_first() {
     browser.click(&lab, "down-n1").await;
     browser.until(&lab, &["✖ the cluster stops"]).await;
     browser.assert_no_errors(&[]);
+
+    browser.open("#/timer/report");
+    browser.until(&lab, &["Run now…"]).await;
+    lab.works(&["timer", "rm", "report"]);
+    browser.until(&lab, &["Cannot load this page: LW0404"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -124,4 +129,18 @@ async fn the_admin_page_of_a_tls_cluster_lists_certificates_and_tokens() {
     assert_eq!(browser.evaluate(FLAW), json!(null));
     browser.pictures("admin");
     browser.assert_no_errors(&["status of 401"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_page_says_when_its_state_may_be_out_of_date() {
+    let mut lab = Lab::start(Plan::default()).await;
+    let Some(mut browser) = Browser::start(&format!("http://{}/console/#/servers", lab.api(0))) else { return };
+    browser.until(&lab, &["Services"]).await;
+    lab.kill_voter(1);
+    lab.kill_voter(2);
+    browser.until(&lab, &["may be out of date", "no contact with a leader"]).await;
+    lab.start_voter(1);
+    browser.until_true(&lab, "document.getElementById('stale').hidden").await;
+    lab.signal_voter(0, rustix::process::Signal::STOP);
+    browser.until(&lab, &["This node does not respond"]).await;
 }

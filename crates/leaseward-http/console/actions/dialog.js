@@ -88,10 +88,11 @@ class Dialog {
   async prepare(confirmed) {
     const turn = (this.turn += 1);
     this.confirm.disabled = true;
-    if (!this.body.hasChildNodes()) show(this.body, h("p", { class: "dim" }, "Planning…"));
+    this.confirm.textContent = "Planning…";
     try {
       const plan = await this.action.plan(this.input.value);
       if (turn !== this.turn || !this.element.open) return;
+      this.confirm.textContent = this.action.verb;
       const shown = h("div", {}, plan.content);
       const signature = JSON.stringify([shown.textContent, plan.write]);
       if (signature === confirmed) return await this.send(plan, crypto.getRandomValues(new Uint32Array(4)).join("-"));
@@ -100,7 +101,10 @@ class Dialog {
         h("h3", {}, "Plan"), shown, same(plan.command));
       this.offer(() => this.prepare(signature));
     } catch (error) {
-      if (turn === this.turn) show(this.body, h("p", { class: "notice bad" }, `Nothing was done. ${messageOf(error)}`));
+      if (turn !== this.turn) return;
+      show(this.body, h("p", { class: "notice bad" }, `Nothing was done. ${messageOf(error)}`));
+      this.confirm.textContent = "Plan again";
+      this.offer(() => this.prepare());
     }
   }
 
@@ -147,7 +151,6 @@ class Dialog {
       const runs = phase === "running";
       show(this.body, h("h3", {}, status(runs ? "in progress" : phase)), content,
         runs && h("p", { class: "dim" }, "The action continues if you close this dialog."));
-      if (!runs) return;
       await moved(1000);
     }
   }

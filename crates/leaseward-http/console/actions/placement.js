@@ -2,7 +2,8 @@
 
 import { h, table } from "../dom.js";
 import { pathOf, read } from "../read.js";
-import { prose } from "../ui/links.js";
+import { link, prose } from "../ui/links.js";
+import { status } from "../ui/status.js";
 import { time } from "../ui/time.js";
 import { quoted } from "../words.js";
 import { actionButton } from "./dialog.js";
@@ -17,8 +18,15 @@ import { dryRun } from "./request.js";
  */
 export function serverActions(server, machines) {
   const subject = `server/${server.name}`;
+  /** @type {(accepted: Api.Operation) => Promise<Progress>} */
+  const progress = async (accepted) => {
+    const { phase, content } = await operation(accepted);
+    /** A server can fail right after its operation is done. @type {Api.Server} */
+    const now = await read(pathOf("servers", server.name));
+    return { phase, content: [h("p", {}, "Now: ", status(now.phase), now.machine && [" on ", link("machine", now.machine)]), content] };
+  };
   const plan = (/** @type {string} */ verb, query = "", flags = "") =>
-    predict({ path: `${pathOf("servers", server.name)}/${verb}${query}` }, `server ${verb} ${quoted(server.name)}${flags}`, operation);
+    predict({ path: `${pathOf("servers", server.name)}/${verb}${query}` }, `server ${verb} ${quoted(server.name)}${flags}`, progress);
   const { candidates = [] } = server.spec;
   const choices = machines.filter((machine) => machine.connected).map((machine) => machine.name)
     .filter((name) => name !== server.machine && (candidates.length === 0 || candidates.includes(name)));

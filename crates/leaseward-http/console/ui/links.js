@@ -8,7 +8,7 @@ import { duration, time } from "./time.js";
 const KINDS = ["server", "service", "machine", "lease", "timer", "config", "node"];
 
 /** A time in RFC 3339, or a word that can be a name. */
-const TOKEN = /(\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d)|[\w./-]*\w)/;
+const TOKEN = /(\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d)|[\w./-]*[\w-])/;
 
 /**
  * @param {string} kind
@@ -48,20 +48,20 @@ export function prose(text, names = {}) {
     const known = Object.keys(names).find((kind) => names[kind].includes(word));
     if (known) return link(known, word);
     const [kind, ...rest] = word.split("/");
-    return KINDS.includes(kind) && rest.length > 0 ? link(kind, rest.join("/"), word) : word;
+    return KINDS.includes(kind) && rest.length > 0 ? link(kind, rest.join("/"), word) : null;
   });
 }
 
 /**
  * @param {string} text
- * @param {(word: string) => Content} other
+ * @param {(word: string) => Content} other returns null for an ordinary word
  * @returns {Content[]}
  */
 function formatted(text, other) {
   return text.split(TOKEN).map((part, index) => {
     if (index % 2 === 0) return part;
     if (part.includes(":")) return time(part);
-    return /^\d+ms$/.test(part) ? duration(part) : other(part);
+    return other(part) ?? (/^\d+ms$/.test(part) ? duration(part) : part);
   });
 }
 
@@ -71,8 +71,8 @@ function formatted(text, other) {
  * @returns {HTMLElement}
  */
 export function warning(text) {
-  const about = /^(?:the [a-z ]+? of |non-voting )?(server|service|machine|timer|config|node|voter)[ /]([\w.-]*\w)/.exec(text);
+  const about = /^(?:the [a-z ]+? of |non-voting )?(server|service|machine|timer|config|node|voter)[ /]([\w.-]+)/.exec(text);
   const general = /^(maintenance|leases, servers)/.test(text) ? "#/servers" : "#/admin";
   const href = about ? pageOf(about[1] === "voter" ? "node" : about[1], about[2]) : general;
-  return h("a", { href }, formatted(text, (word) => word));
+  return h("a", { href }, formatted(text, (word) => (word === about?.[2] ? word : null)));
 }

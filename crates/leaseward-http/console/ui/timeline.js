@@ -9,7 +9,7 @@ import { millis, span } from "./time.js";
 /**
  * Times are milliseconds since the incident began. A step without `end` is a moment, and one without `machine` is the
  * leader's.
- * @typedef {{ machine?: string | null, label: string, mood: Mood, start: number, end?: number }} Step
+ * @typedef {{ machine?: string | null, label: string, mood: Mood, start: number, end?: number, isOpen?: boolean }} Step
  */
 
 /** What goes on from a phase until the next one. Any other phase prepares a resource. @type {Map<string, [string, Mood]>} */
@@ -98,9 +98,9 @@ export function timeline(found, isLive = true) {
     return element;
   };
   /** @type {(step: Step) => HTMLElement} */
-  const row = ({ label, mood, start, end }) => h("div", { class: "step" },
+  const row = ({ label, mood, start, end, isOpen }) => h("div", { class: "step" },
     h("span", {}, label),
-    h("span", { class: "took" }, end === undefined ? `at ${span(start)}` : span(end - start)),
+    h("span", { class: "took" }, isOpen ? "no recovery" : end === undefined ? `at ${span(start)}` : span(end - start)),
     h("div", { class: "track" },
       ticks(total).map((at) => mark("gridline", at)),
       mark(`${end === undefined ? "moment" : "interval"} ${mood}`, start, end),
@@ -110,12 +110,13 @@ export function timeline(found, isLive = true) {
 
   const steps = stepsOf(found, last);
   const owners = [...new Set([incident.from, null, ...steps.map((step) => step.machine)])];
+  const isOpen = outcome === "failed" || outcome === "abandoned";
   const broke = incident.phases.find((phase) => phase.name !== "asked" && phase.name !== "prepared");
   const start = incident.out_of_service ? last - millis(incident.out_of_service) : millis(broke?.after ?? "0s");
   return h("figure", { class: "timeline", "aria-label": "Timeline" },
     h("div", { class: "axis" }, ticks(total).map((at) => mark("tick", at, undefined, span(at)))),
     owners.map((owner) => lane(link("machine", owner) ?? "leader", steps.filter((step) => step.machine === owner))),
-    outcome !== "pending" && lane("clients", [{ label: "out of service", mood: "bad", start, end: last }]),
+    outcome !== "pending" && lane("clients", [{ label: "out of service", mood: "bad", start, end: isOpen ? total : last, isOpen }]),
     bound !== null && h("div", { class: "axis" }, mark(`bound-label ${bound > total / 2 ? "before" : ""}`, bound, undefined, `bound ${span(bound)}`)),
     h("figcaption", { class: "dim" }, bound === null
       ? "No bound is drawn: it applies only to a lease that expired while the cluster had a leader."
