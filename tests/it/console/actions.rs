@@ -17,6 +17,7 @@ async fn act(lab: &Lab, browser: &mut Browser, button: &str, plan: &[&str], outc
 }
 
 async fn confirm(lab: &Lab, browser: &mut Browser, outcome: &str) -> String {
+    browser.until_true(lab, "document.querySelector('.flow .same') !== null").await;
     let command = browser.evaluate("document.querySelector('.flow .same code').textContent");
     let script = format!("leaseward() {{ \"$0\" \"$@\" --help; }}; {}", command.as_str().expect("a command"));
     let parsed = std::process::Command::new("sh").args(["-c", &script]).arg(leaseward_tests::binary()).output();

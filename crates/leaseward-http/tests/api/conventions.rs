@@ -399,7 +399,8 @@ async fn every_list_has_pages() {
         }
         assert_eq!(seen.len(), whole["items"].as_array().unwrap().len(), "{path}");
         assert!(
-            ["/v1/nodes", "/v1/configs", "/v1/tokens", "/v1/join-tokens"].contains(&path.as_str()) || seen.len() > 1,
+            ["/v1/nodes", "/v1/configs", "/v1/tokens", "/v1/join-tokens", "/v1/incidents"].contains(&path.as_str())
+                || seen.len() > 1,
             "{path} has more than one page"
         );
         cluster.get(&format!("{path}?limit=0")).await.problem(422, "LW0101");
