@@ -88,14 +88,7 @@ impl State {
                 self.report_sync(machine, &[(set.clone(), *applied, state.clone())], Some(terms), events)
             }
             Command::Atomic { conditions, commands } => self.atomic(conditions, commands, term, events),
-            Command::AcquireOpening { name, ttl_ms, acquire } => {
-                let before = self.clone();
-                let outcome = self.acquire_opening(name, *ttl_ms, acquire, events);
-                if outcome.is_err() {
-                    *self = before;
-                }
-                outcome
-            }
+            Command::AcquireOpening { name, ttl_ms, acquire } => self.acquire_opening(name, *ttl_ms, acquire, events),
             Command::Settle { server, token, fence, term: judged } => {
                 own_term(*judged, term)?;
                 self.settle(server, *token, fence.as_ref(), events)
@@ -177,21 +170,34 @@ impl State {
         check_parts(commands)?;
         conditions.iter().try_for_each(|condition| self.check_condition(condition))?;
 
-        // The clone shares everything, so taking back costs nothing.
-        let before = self.clone();
-        let mut replies = Vec::with_capacity(commands.len());
-        let mut happened = Vec::new();
-        for (part, command) in (0..).zip(commands) {
-            match self.dispatch(command, term, &mut happened) {
-                Ok(reply) => replies.push(reply),
-                Err(refusal) => {
-                    *self = before;
-                    return Err(Refusal::Part { part, refusal: Box::new(refusal) });
-                }
-            }
+        self.all_or_nothing(events, |state, events| {
+            let apply = |(part, command)| {
+                state
+                    .dispatch(command, term, events)
+                    .map_err(|refusal| Refusal::Part { part, refusal: Box::new(refusal) })
+            };
+            (0..).zip(commands).map(apply).collect::<Result<_, _>>().map(Reply::Atomic)
+        })
+    }
+
+    /// Makes a change, and rolls it back if it is refused halfway.
+    fn all_or_nothing(
+        &mut self,
+        events: &mut Vec<Event>,
+        change: impl FnOnce(&mut Self, &mut Vec<Event>) -> Outcome,
+    ) -> Outcome {
+        // A clone shares everything but this set, which grows through a batch.
+        let mut touched = self.take_touched();
+        let (before, mut happened) = (self.clone(), Vec::new());
+        let outcome = change(self, &mut happened);
+        if outcome.is_ok() {
+            touched.extend(self.take_touched());
+            events.append(&mut happened);
+        } else {
+            *self = before;
         }
-        events.append(&mut happened);
-        Ok(Reply::Atomic(replies))
+        self.touched = touched;
+        outcome
     }
 
     fn check_condition(&self, condition: &Condition) -> Result<(), Refusal> {

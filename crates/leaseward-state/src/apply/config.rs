@@ -39,20 +39,14 @@ impl State {
             }
             self.check_publish(set)?;
         }
-        // The clone shares everything, so taking back costs nothing.
-        let before = self.clone();
-        let mut happened = Vec::new();
-        let mut versions = Vec::with_capacity(sets.len());
-        for publish in sets {
-            let number = self.add_version(publish, author, message, &mut happened);
-            versions.push((publish.set.clone(), number));
-        }
-        if let Err(refusal) = self.check_config_bytes(before.config_bytes) {
-            *self = before;
-            return Err(refusal);
-        }
-        events.append(&mut happened);
-        Ok(Reply::Versions(versions))
+        let bytes_before = self.config_bytes;
+        self.all_or_nothing(events, |state, events| {
+            let versions = sets
+                .iter()
+                .map(|publish| (publish.set.clone(), state.add_version(publish, author, message, events)))
+                .collect();
+            state.check_config_bytes(bytes_before).map(|()| Reply::Versions(versions))
+        })
     }
 
     /// Refuses what adds to more bytes than the policy allows. Where there is more already, because the bound came later,

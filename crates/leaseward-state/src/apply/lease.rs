@@ -59,7 +59,7 @@ impl State {
         Ok(Reply::Queued { ahead: place as u32 })
     }
 
-    /// Opens a session and acquires with it. The caller takes back what a refusal leaves behind.
+    /// Opens a session and acquires with it.
     pub(super) fn acquire_opening(
         &mut self,
         name: &str,
@@ -70,7 +70,11 @@ impl State {
         let mut happened = Vec::new();
         self.open_session(name, ttl_ms, &mut happened)?;
         let session = SessionId(self.revision.0);
-        let reply = self.acquire(&Acquire { session, ..acquire.clone() }, &mut happened)?;
+        let reply = self.acquire(&Acquire { session, ..acquire.clone() }, &mut happened).inspect_err(|_| {
+            // A refused acquire has changed nothing, so only the session is left to remove.
+            self.sessions.remove(&session);
+            self.touched.remove(&RecordKey::Session(session));
+        })?;
         events.append(&mut happened);
         Ok(Reply::Atomic(vec![Reply::Session(session), reply]))
     }
