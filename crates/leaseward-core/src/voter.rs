@@ -133,12 +133,12 @@ fn open_store(dir: &Path) -> Result<Arc<BlobStore>> {
 async fn run_master(replica: Replica, content: QuorumContent, fences: PathBuf) {
     replica.ready().await;
     let Some(reign) = replica.reign() else { return };
-    let mut published = replica.published();
-    let (publish, states) = watch::channel(Arc::clone(&published.borrow_and_update().state));
+    let mut objects = replica.objects();
+    let (publish, states) = watch::channel(objects.state());
     let managers = Agents { states: states.clone() };
     let follow = async move {
-        while published.changed().await.is_ok() {
-            publish.send_replace(Arc::clone(&published.borrow_and_update().state));
+        while objects.changed().await {
+            publish.send_replace(objects.state());
         }
     };
     let clock = MasterClock { start: KernelClock.now() };

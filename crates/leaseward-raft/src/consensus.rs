@@ -14,3 +14,4 @@ pub mod proposer;
 pub mod sessions;
 pub(crate) mod state_digest;
 pub mod state_machine;
+pub mod wakeups;

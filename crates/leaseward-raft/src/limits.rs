@@ -11,7 +11,7 @@ pub const SEGMENT_BYTES: u64 = 16 << 20;
 pub const RECORD_BYTES_MAX: usize = 8 << 20;
 
 /// Encoded entries kept in memory for followers that are a little behind, in bytes.
-pub const ENTRY_CACHE_BYTES: usize = 32 << 20;
+pub const ENTRY_CACHE_BYTES: usize = 8 << 20;
 
 /// Entries sent to a follower at once, in bytes, or one that is larger: a slow link must not hold back the heartbeat behind it for long.
 pub const APPEND_BYTES_MAX: usize = 256 << 10;
@@ -114,15 +114,23 @@ pub const RECALL_BYTES_MAX: usize = 64 << 10;
 /// Snapshots kept on disk.
 pub const SNAPSHOTS_KEPT: usize = 2;
 
-/// Changes of the state are gathered for so long before they go to the store. A restart replays as much of the log.
+/// The shortest time for which changes are gathered before they are written to the state store.
 pub const STORE_GATHERS_FOR: Duration = Duration::from_millis(500);
 
-/// Records after which a batch goes to the store without waiting longer, and records in one batch of sled. It keeps every
+/// The time for which each changed record delays that write: about 100 times the CPU time that the record costs.
+pub(crate) const STORE_DELAY_PER_RECORD: Duration = Duration::from_millis(1);
+
+/// The longest delay of that write. Snapshots, not the store, bound the replay after a crash.
+pub(crate) const STORE_DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// How often the planners see a state in which only leases and sessions have changed.
+pub(crate) const LEASE_CHANGES_EACH: Duration = Duration::from_millis(100);
+
+/// Records in one batch of sled. It keeps every
 /// page that a batch replaces until the batch ends, one for each record: ten kilobytes each, so five megabytes.
 pub const STORE_BATCH_RECORDS: usize = 512;
 
-/// Records that wait for a slow store. Beyond it all of them are written at one go, each once. A crash meanwhile costs the
-/// reading of a snapshot.
+/// Changed records whose keys are tracked for the next write. Beyond it, the writer compares the two states.
 pub const STORE_BACKLOG_RECORDS_MAX: usize = 16_384;
 
 /// sled's cache of pages, in bytes as they are on disk; in memory they are a few times larger. The store is read when a node

@@ -34,6 +34,7 @@ use tokio::task::JoinSet;
 
 use crate::consensus::sessions::Sessions;
 use crate::consensus::state_machine::Published;
+use crate::consensus::wakeups::{Subscription, Topic};
 use crate::limits::PRINTED_WITHIN;
 use crate::net::connection::CallError;
 use crate::net::connector::Connector;
@@ -132,6 +133,12 @@ impl Replica {
     #[must_use]
     pub fn published(&self) -> watch::Receiver<Published> {
         self.shared.published.clone()
+    }
+
+    /// Follows everything but leases and sessions, for work that is too costly to repeat after each acquire.
+    #[must_use]
+    pub fn objects(&self) -> Subscription {
+        self.shared.subscribe([Topic::Objects])
     }
 
     /// Returns the term in which this node leads and has applied everything before it, as it goes on.

@@ -3,6 +3,7 @@
 pub mod identity;
 pub mod sled_store;
 pub mod snapshot;
+pub(crate) mod store_writer;
 pub mod wal;
 
 #[doc(inline)]

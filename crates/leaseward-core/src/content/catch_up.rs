@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use leaseward_raft::consensus::state_machine::Published;
+use leaseward_raft::consensus::wakeups::Subscription;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::{Blobs as _, NodeId};
 use leaseward_state::config::delta::InlineDelta;
@@ -19,7 +19,6 @@ use leaseward_state::state::ConfigSet;
 use leaseward_state::{Code, SetName, State};
 use leaseward_sync::BlobStore;
 use leaseward_sync::format::{delta, manifest};
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
@@ -35,7 +34,7 @@ type VersionKeys = BTreeSet<(SetName, u64, Digest)>;
 impl QuorumContent {
     /// Makes and fetches what committed versions name, and removes what none does, until it is dropped.
     pub(crate) async fn catch_up(self) {
-        let mut published = self.replica.published();
+        let mut objects = self.replica.objects();
         let mut seen = VersionKeys::new();
         let (mut unsettled, mut losses) = (None, 0);
         let started = Instant::now();
@@ -50,9 +49,9 @@ impl QuorumContent {
                 Ok(_) | Err(_) => {}
             }
             if self.votes() {
-                self.let_members_go_first(&mut published, &seen).await;
+                self.let_members_go_first(&mut objects, &seen).await;
             }
-            let state = Arc::clone(&published.borrow_and_update().state);
+            let state = objects.state();
             let before = seen.clone();
             if !self.complete(&state, &mut seen).await {
                 // Not at every change of the state: on a full disk nothing comes of it but load and words.
@@ -72,7 +71,7 @@ impl QuorumContent {
                 self.replica.has_content_of(state.revision());
             }
             tokio::select! {
-                changed = published.changed() => if changed.is_err() { return },
+                changed = objects.changed() => if !changed { return },
                 () = sleep_until(unsettled.unwrap_or(collect_at)) => {}
             }
             if unsettled.is_some_and(|at| at <= Instant::now()) {
@@ -111,15 +110,15 @@ impl QuorumContent {
     }
 
     /// Waits while all that is new can be made of what is here, for a moment, and until somebody asks for it.
-    async fn let_members_go_first(&self, published: &mut watch::Receiver<Published>, seen: &VersionKeys) {
+    async fn let_members_go_first(&self, objects: &mut Subscription, seen: &VersionKeys) {
         let mut until = Instant::now() + MAKE_AFTER;
         let latest = until + MAKE_AFTER_MEMBERS;
-        while can_wait(&published.borrow_and_update().state, seen) {
+        while can_wait(&objects.state(), seen) {
             tokio::select! {
-                changed = published.changed() => if changed.is_err() { return },
+                changed = objects.changed() => if !changed { return },
                 () = self.asked.notified() => return,
                 () = sleep_until(until) => {
-                    if until >= latest || !members_are_busy(&published.borrow().state, seen) {
+                    if until >= latest || !members_are_busy(&objects.state(), seen) {
                         return;
                     }
                     until = latest.min(until + MAKE_AFTER / 2);

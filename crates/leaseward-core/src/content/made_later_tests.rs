@@ -69,8 +69,8 @@ impl World {
 
     /// Returns whether the voter would wait now, if it has the versions up to this number.
     async fn waits(&self, most: u64) -> bool {
-        let (mut published, seen) = (self.content().replica.published(), self.seen(most));
-        timeout(Duration::ZERO, self.content().let_members_go_first(&mut published, &seen)).await.is_err()
+        let (mut objects, seen) = (self.content().replica.objects(), self.seen(most));
+        timeout(Duration::ZERO, self.content().let_members_go_first(&mut objects, &seen)).await.is_err()
     }
 
     async fn stop(self) {

@@ -7,7 +7,6 @@
 mod plan;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_raft::Replica;
@@ -50,14 +49,17 @@ pub(super) async fn run(replica: Replica, mut reign: watch::Receiver<Option<Term
 /// Returns only if the node stops.
 async fn lead(replica: &Replica, term: Term) -> Option<()> {
     let (mut published, mut planner, mut clock) = (replica.published(), Planner::default(), Clock::default());
+    let mut objects = replica.objects();
     loop {
-        published.wait_for(|now| now.state.timers().next().is_some()).await.ok()?;
+        while objects.state().timers().next().is_none() {
+            objects.changed().await.then_some(())?;
+        }
         let now = clock.read(replica).await;
-        let state = Arc::clone(&published.borrow_and_update().state);
+        let state = objects.state();
         let (steps, wake) = planner.plan(&state, now);
         if steps.is_empty() {
             let wait = Duration::from_millis(wake.0.saturating_sub(wall_millis())).min(TICK);
-            timeout(wait, published.changed()).await.unwrap_or(Ok(())).ok()?;
+            timeout(wait, objects.changed()).await.unwrap_or(true).then_some(())?;
             continue;
         }
         let command = Command::from(TimerCommand::Advance { steps, now, term });

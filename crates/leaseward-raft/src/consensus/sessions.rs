@@ -13,17 +13,20 @@
 //!
 //! `leaseward-state` defines what a session holds, and what happens when it ends.
 
+mod suspicion;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use leaseward_state::propose::Propose;
 use leaseward_state::session::Owner;
-use leaseward_state::{Command, FencingToken, LeaseName, MachineName, Request, Revision, SessionId, State, Term};
+use leaseward_state::{Command, FencingToken, LeaseName, Request, Revision, SessionId, State, Term};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
+use self::suspicion::{Checks, Suspicion};
 use crate::consensus::confirm::Confirmer;
 use crate::consensus::leader_contact::{AckTimes, Ballots};
 use crate::consensus::state_machine::Published;
@@ -46,10 +49,6 @@ const LISTEN_SHARE: u32 = 2;
 /// And not before this, however short its time to live is: who has to find the leader first may meet two nodes without power
 /// on the way, each of which costs a client a tenth of a second.
 const LISTEN_MIN: Duration = Duration::from_millis(250);
-
-/// A machine is suspected after so many eighths of its time to live: it renews after each quarter, so two renewals are
-/// missing, and have had an eighth to arrive.
-const SUSPECT_EIGHTHS: u32 = 5;
 
 /// A lease's delay: which one, under which token.
 type Delay = (LeaseName, FencingToken);
@@ -93,6 +92,7 @@ struct Table {
     heard: BTreeSet<SessionId>,
     /// Those whose suspicion, or its end, is being proposed.
     judging: BTreeSet<SessionId>,
+    checks: Checks,
 }
 
 /// What the leader knows of the renewals that previous leaders acknowledged.
@@ -102,13 +102,6 @@ struct InheritedRenewals {
     words: AckTimes,
     /// Sessions up to this revision are of earlier terms.
     upto: Revision,
-}
-
-/// What is thought of a machine from now on.
-struct Suspicion {
-    machine: MachineName,
-    session: SessionId,
-    suspected: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -278,6 +271,7 @@ impl Table {
         self.closing.remove(&id);
         self.heard.remove(&id);
         self.judging.remove(&id);
+        self.checks.cancel(id);
     }
 
     fn set_delay(&mut self, delay: Delay, deadline: Reading) {
@@ -287,7 +281,8 @@ impl Table {
     }
 
     fn forget_delays(&mut self, lease: &LeaseName) {
-        let known: Vec<Delay> = self.delays.keys().filter(|(name, _)| name == lease).cloned().collect();
+        let later = self.delays.range((lease.clone(), FencingToken(0))..).map(|(delay, _)| delay);
+        let known: Vec<Delay> = later.take_while(|(name, _)| name == lease).cloned().collect();
         for delay in known {
             if let Some(deadline) = self.delays.remove(&delay) {
                 self.due.remove(&(deadline.raw, Due::Delay(delay)));
@@ -308,6 +303,7 @@ impl Table {
     fn resume(&mut self, before: Self, gap: Duration) {
         if before.term.map(|term| Term(term.0 + 1)) == self.term {
             (self.sessions, self.delays, self.seen) = (before.sessions, before.delays, before.seen);
+            self.checks = before.checks;
             self.shift(gap);
         }
     }
@@ -318,6 +314,9 @@ impl Table {
         for (id, ttl_ms) in changes.opened {
             let ttl = Duration::from_millis(ttl_ms);
             self.set_deadline(id, self.first_deadline(id, now, ttl), ttl);
+            if state.session(id).is_some_and(|session| matches!(session.owner, Owner::Machine(_))) {
+                self.checks.schedule(id, now.raw);
+            }
         }
         for id in changes.ended {
             self.forget_session(id);
@@ -374,28 +373,6 @@ impl Table {
             }
         }
         (sessions, delays)
-    }
-
-    /// Returns the machines that were not heard for two renewals, and those that are heard again, each once. Nobody's
-    /// rights depend on it.
-    fn judge(&mut self, now: Reading) -> Vec<Suspicion> {
-        let mut changed = Vec::new();
-        for (name, machine) in self.seen.machines() {
-            let Some(session) = machine.session.filter(|id| !self.closing.contains(id)) else { continue };
-            let Some((deadline, ttl)) = self.sessions.get(&session) else { continue };
-            let silent = ttl.saturating_sub(now.until(*deadline));
-            // A new leader has not missed what was sent to nobody: a renewal must have had its time here.
-            let missed = self.heard.contains(&session)
-                || self.began.is_none_or(|began| now.since(began) >= *ttl * (SUSPECT_EIGHTHS - 2) / 8);
-            let suspected = match machine.suspected {
-                None => missed && silent >= *ttl * SUSPECT_EIGHTHS / 8,
-                Some(_) => !(self.heard.contains(&session) && silent < *ttl / 2),
-            };
-            if suspected != machine.suspected.is_some() && self.judging.insert(session) {
-                changed.push(Suspicion { machine: name.clone(), session, suspected });
-            }
-        }
-        changed
     }
 
     fn next(&self, now: Reading) -> Option<Duration> {

@@ -11,6 +11,8 @@ use leaseward_state::{ClusterMillis, Entry, UnixMillis};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{self, timeout};
 
+use leaseward_state::MachineName;
+
 use super::*;
 use crate::consensus::confirm::Waiter;
 use crate::consensus::leader_contact::LastLeaderAck;
@@ -265,6 +267,18 @@ fn with_machine() -> State {
 fn apply(state: &mut State, command: Command) {
     let (revision, request) = (state.revision().next(), command.into());
     state.apply(&Entry { revision, term: Term(1), at: UnixMillis(0), elapsed: ClusterMillis(0), request });
+}
+
+#[test]
+fn a_machine_that_renews_is_checked_only_when_it_could_be_suspect() {
+    let state = Arc::new(with_machine());
+    let mut table = reigning(&state, at(0));
+    assert!(table.judge(at(0)).is_empty());
+    assert!(is_alive(&renew(&mut table, &state, at(500))));
+    assert_eq!(table.checks.due(at(624)), []);
+    assert!(table.judge(at(625)).is_empty());
+    assert_eq!(table.checks.due(at(1_124)), []);
+    assert!(table.judge(at(1_125))[0].suspected);
 }
 
 #[test]

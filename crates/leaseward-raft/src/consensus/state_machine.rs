@@ -5,12 +5,11 @@
 //! - The state is published only at the end of an apply call, so readers never see part of a batch.
 //! - Commits take priority, so the state store may lag. Replaying the log brings it up to date.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use leaseward_state::record::RecordKey;
 use leaseward_state::{Code, Entry, Revision, State, Term};
 use openraft::storage::RaftStateMachine;
 use openraft::{
@@ -18,14 +17,15 @@ use openraft::{
     StorageError, StorageIOError,
 };
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
-use tracing::{debug, error, info, warn};
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
 
 use crate::consensus::state_digest::{DigestHistory, StateDigest};
-use crate::limits::{STORE_BACKLOG_RECORDS_MAX, STORE_BATCH_RECORDS, STORE_GATHERS_FOR};
+use crate::consensus::wakeups::{Waker, Wakeups};
 use crate::runtime::background;
 use crate::storage::snapshot::Snapshots;
-use crate::storage::store::{AppliedTo, Change, StateStore};
+use crate::storage::store::{AppliedTo, StateStore};
+use crate::storage::store_writer::StoreWriter;
 use crate::stored::{LogPosition, StoredMembership};
 use crate::types::{Batch, BatchReplies, NodeId, NodeInfo, SnapshotFile, TypeConfig};
 
@@ -52,16 +52,13 @@ pub struct StateMachine {
     applied: AppliedTo,
     began: Option<(Term, Revision)>,
     publish: watch::Sender<Published>,
+    /// Declared after `publish`, for the order in which they are dropped.
+    waker: Waker,
     digest: StateDigest,
     digests: DigestHistory,
-    keep: Sender<StoreJob>,
+    store: StoreWriter,
     snapshots: Snapshots,
     current: Option<(SnapshotMeta<NodeId, NodeInfo>, SnapshotFile)>,
-}
-
-enum StoreJob {
-    Changes(Vec<Change>, AppliedTo),
-    Replace(Box<State>, AppliedTo),
 }
 
 impl StateMachine {
@@ -76,16 +73,31 @@ impl StateMachine {
     ) -> (Self, watch::Receiver<Published>, Option<JoinHandle<()>>) {
         let (publish, published) =
             watch::channel(Published { state: Arc::new(state.clone()), applied: applied.clone(), began: None });
-        let (keep, keeper) = start_keeper(store);
+        let (store, keeper) = StoreWriter::start(store, Arc::clone(&published.borrow().state));
         let current = current.map(|(applied, file)| (meta(&applied), file));
         let (digest, digests) = (StateDigest::of(&state), DigestHistory::default());
-        let machine = Self { state, applied, began: None, publish, digest, digests, keep, snapshots, current };
+        let machine = Self {
+            state,
+            applied,
+            began: None,
+            publish,
+            digest,
+            digests,
+            store,
+            waker: Waker::default(),
+            snapshots,
+            current,
+        };
         machine.record_digest();
         (machine, published, keeper)
     }
 
     pub(crate) fn digests(&self) -> DigestHistory {
         self.digests.clone()
+    }
+
+    pub(crate) fn wakeups(&self) -> Wakeups {
+        self.waker.0.clone()
     }
 
     fn record_digest(&self) {
@@ -96,7 +108,7 @@ impl StateMachine {
 
     /// Has the whole state kept instead of what the store holds. Until that is done a start begins with the snapshot.
     pub fn keep_whole(&self) {
-        self.keep.send(StoreJob::Replace(Box::new(self.state.clone()), self.applied.clone())).ok();
+        self.store.update(Arc::new(self.state.clone()), self.applied.clone(), None);
     }
 
     /// Continues from the state of a snapshot.
@@ -105,15 +117,21 @@ impl StateMachine {
         self.digest = StateDigest::of(&self.state);
         self.record_digest();
         self.publish();
+        self.waker.wake_all();
         self.keep_whole();
     }
 
-    fn publish(&self) {
+    fn publish(&self) -> Arc<State> {
         let state = Arc::new(self.state.clone());
-        self.publish.send_replace(Published { state, applied: self.applied.clone(), began: self.began });
+        self.publish.send_replace(Published {
+            state: Arc::clone(&state),
+            applied: self.applied.clone(),
+            began: self.began,
+        });
+        state
     }
 
-    fn apply_one(&mut self, entry: RaftEntry, changes: &mut Vec<Change>) -> BatchReplies {
+    fn apply_one(&mut self, entry: RaftEntry, changes: &mut Vec<RecordKey>) -> BatchReplies {
         let position = LogPosition::from(entry.log_id);
         if self.applied.position.is_none_or(|before| before.term < position.term) {
             self.began = Some((Term(position.term), self.state.revision()));
@@ -131,10 +149,7 @@ impl StateMachine {
                 let answers = apply_batch(&mut self.state, Term(position.term), batch);
                 let touched = self.state.take_touched();
                 self.digest.update(&before, &self.state, &touched);
-                changes.extend(touched.into_iter().map(|key| {
-                    let record = self.state.record(&key);
-                    (key, record)
-                }));
+                changes.extend(touched);
                 answers
             }
         };
@@ -167,128 +182,6 @@ fn meta(applied: &AppliedTo) -> SnapshotMeta<NodeId, NodeInfo> {
     }
 }
 
-/// Starts the thread that keeps the state on disk. If the store fails it stops writing: the next start rebuilds.
-fn start_keeper(mut store: Box<dyn StateStore>) -> (Sender<StoreJob>, Option<JoinHandle<()>>) {
-    let (keep, work) = channel();
-    #[cfg(feature = "simulation")]
-    if crate::runtime::simulation::host().is_some() {
-        tokio::spawn(keep_simulated(store, work));
-        return (keep, None);
-    }
-    let keeper = std::thread::Builder::new()
-        .name("state-store".into())
-        .spawn(move || {
-            background::yield_to_commits();
-            let mut backlog = Backlog::default();
-            while receive(&work, &mut backlog) {
-                let outcome = match backlog.take() {
-                    Some(StoreJob::Changes(changes, applied)) => store.write(&changes, &applied),
-                    Some(StoreJob::Replace(state, applied)) => {
-                        let records: Vec<_> = state.records().collect();
-                        store.replace(&records, &applied)
-                    }
-                    None => Ok(()),
-                };
-                if let Err(error) = outcome {
-                    error!(%error, "cannot write to the state store; it will be rebuilt at the next start");
-                    return;
-                }
-            }
-        })
-        .expect("failed to start the state store thread");
-    (keep, Some(keeper))
-}
-
-/// Gathers the work of a moment, or a batch of it. Returns whether there is any; if not, the machine is gone.
-fn receive(work: &Receiver<StoreJob>, backlog: &mut Backlog) -> bool {
-    let mut until = Instant::now();
-    if backlog.is_empty() {
-        let Ok(first) = work.recv() else { return false };
-        backlog.push(first);
-        until = Instant::now() + STORE_GATHERS_FOR;
-    }
-    while !backlog.has_batch() {
-        match work.recv_timeout(until.saturating_duration_since(Instant::now())) {
-            Ok(job) => backlog.push(job),
-            Err(_) => break,
-        }
-    }
-    // How much there is decides how much is written at once.
-    work.try_iter().for_each(|job| backlog.push(job));
-    true
-}
-
-/// What waits for the store, oldest first.
-#[derive(Default)]
-struct Backlog {
-    replace: Option<(Box<State>, AppliedTo)>,
-    changes: VecDeque<(Vec<Change>, AppliedTo)>,
-    records: usize,
-}
-
-impl Backlog {
-    fn is_empty(&self) -> bool {
-        self.replace.is_none() && self.changes.is_empty()
-    }
-
-    fn has_batch(&self) -> bool {
-        self.replace.is_some() || self.records >= STORE_BATCH_RECORDS
-    }
-
-    fn push(&mut self, job: StoreJob) {
-        match job {
-            StoreJob::Changes(changes, applied) => {
-                self.records += changes.len();
-                self.changes.push_back((changes, applied));
-            }
-            // The whole state holds everything that came before it.
-            StoreJob::Replace(state, applied) => {
-                *self = Self { replace: Some((state, applied)), ..Self::default() };
-            }
-        }
-    }
-
-    /// Returns what is written next: a batch of whole entries; all that waits, if the store does not keep up. Later changes
-    /// win, so that its backlog never outgrows the state itself: an event that is kept and dropped again costs nothing.
-    fn take(&mut self) -> Option<StoreJob> {
-        if let Some((state, applied)) = self.replace.take() {
-            return Some(StoreJob::Replace(state, applied));
-        }
-        let all = self.records > STORE_BACKLOG_RECORDS_MAX;
-        let (mut merged, mut to) = (BTreeMap::new(), None);
-        let mut taken = 0;
-        while (all || taken < STORE_BATCH_RECORDS)
-            && let Some((changes, applied)) = self.changes.pop_front()
-        {
-            taken += changes.len();
-            merged.extend(changes);
-            to = Some(applied);
-        }
-        self.records -= taken;
-        to.map(|applied| StoreJob::Changes(merged.into_iter().collect(), applied))
-    }
-}
-
-/// The keeper of a simulated host: as late as the thread may be.
-#[cfg(feature = "simulation")]
-async fn keep_simulated(mut store: Box<dyn StateStore>, work: Receiver<StoreJob>) {
-    loop {
-        tokio::time::sleep(STORE_GATHERS_FOR).await;
-        loop {
-            let outcome = match work.try_recv() {
-                Ok(StoreJob::Changes(changes, applied)) => store.write(&changes, &applied),
-                Ok(StoreJob::Replace(state, applied)) => store.replace(&state.records().collect::<Vec<_>>(), &applied),
-                Err(std::sync::mpsc::TryRecvError::Empty) => break,
-                Err(std::sync::mpsc::TryRecvError::Disconnected) => return,
-            };
-            if let Err(error) = outcome {
-                error!(%error, "cannot write to the state store; it will be rebuilt at the next start");
-                return;
-            }
-        }
-    }
-}
-
 fn failure(verb: ErrorVerb, error: &(impl std::error::Error + 'static)) -> Failure {
     StorageError::IO { source: StorageIOError::new(ErrorSubject::StateMachine, verb, AnyError::new(error)) }
 }
@@ -309,8 +202,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let mut changes = Vec::new();
         let answers = entries.into_iter().map(|entry| self.apply_one(entry, &mut changes)).collect();
-        self.publish();
-        self.keep.send(StoreJob::Changes(changes, self.applied.clone())).ok();
+        let state = self.publish();
+        self.waker.wake(&changes);
+        self.store.update(state, self.applied.clone(), Some(changes));
         Ok(answers)
     }
 
@@ -388,8 +282,6 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
 #[cfg(test)]
 mod tests {
-    use leaseward_state::record::{Record, RecordKey};
-
     use super::*;
 
     #[tokio::test]
@@ -402,69 +294,7 @@ mod tests {
         assert_eq!(snapshots.newest().expect("readable").expect("there").1.applied, at(3));
     }
 
-    /// The changes of one entry: so many events from `first` on, gone or not.
-    fn job(index: u64, first: u64, records: usize) -> StoreJob {
-        let changes = (first..).take(records).map(|n| (RecordKey::Ledger(Revision(n), 0), None::<Record>)).collect();
-        StoreJob::Changes(changes, at(index))
-    }
-
     fn at(index: u64) -> AppliedTo {
         AppliedTo { position: Some(LogPosition { term: 1, node: 1, index }), ..AppliedTo::default() }
-    }
-
-    /// Takes everything. Returns up to which entry, with how many records, each batch went.
-    fn batches(backlog: &mut Backlog) -> Vec<(u64, usize)> {
-        std::iter::from_fn(|| backlog.take())
-            .map(|job| match job {
-                StoreJob::Changes(changes, to) => (to.position.expect("it has one").index, changes.len()),
-                StoreJob::Replace(_, to) => (to.position.expect("it has one").index, usize::MAX),
-            })
-            .collect()
-    }
-
-    #[test]
-    fn batches_are_small_and_of_whole_entries() {
-        let mut backlog = Backlog::default();
-        let each = STORE_BATCH_RECORDS / 2 + 1;
-        for index in 0..4 {
-            backlog.push(job(index, index * 1_000, each));
-        }
-        assert_eq!(batches(&mut backlog), [(1, 2 * each), (3, 2 * each)]);
-        assert!(backlog.is_empty());
-        assert_eq!(backlog.records, 0);
-    }
-
-    #[test]
-    fn a_store_that_does_not_keep_up_writes_each_record_once() {
-        let mut backlog = Backlog::default();
-        for index in 0..=(STORE_BACKLOG_RECORDS_MAX / 100) as u64 {
-            backlog.push(job(index, 0, 100));
-        }
-        let last = (STORE_BACKLOG_RECORDS_MAX / 100) as u64;
-        assert_eq!(batches(&mut backlog), [(last, 100)]);
-    }
-
-    #[test]
-    fn a_whole_state_takes_the_place_of_what_came_before_it() {
-        let mut backlog = Backlog::default();
-        backlog.push(job(1, 0, 10));
-        backlog.push(StoreJob::Replace(Box::default(), at(7)));
-        backlog.push(job(8, 0, 3));
-        assert_eq!(batches(&mut backlog), [(7, usize::MAX), (8, 3)]);
-    }
-
-    #[test]
-    fn what_waits_when_the_machine_goes_is_written() {
-        let (keep, work) = channel();
-        let mut backlog = Backlog::default();
-        for index in 0..3 {
-            keep.send(job(index, index * 10_000, STORE_BATCH_RECORDS)).expect("it is heard");
-        }
-        drop(keep);
-        let mut taken = Vec::new();
-        while receive(&work, &mut backlog) {
-            taken.extend(backlog.take());
-        }
-        assert_eq!(taken.len(), 3);
     }
 }

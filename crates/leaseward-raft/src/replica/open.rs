@@ -174,7 +174,7 @@ fn load_store(store: &mut dyn StateStore, purged: u64) -> Option<(AppliedTo, Sta
     };
     let index = applied.position.map_or(0, |position| position.index);
     if index < purged && !broken(Rule::Stored) {
-        warn!(index, purged, "the stored state is older than the log; rebuilding it");
+        tracing::info!(index, purged, "the stored state is older than the log; rebuilding it");
         return None;
     }
     match State::restore(records) {

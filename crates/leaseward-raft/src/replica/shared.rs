@@ -21,6 +21,7 @@ use crate::consensus::proposer::Batcher;
 use crate::consensus::sessions::Sessions;
 use crate::consensus::state_digest::DigestHistory;
 use crate::consensus::state_machine::Published;
+use crate::consensus::wakeups::{Subscription, Topic, Wakeups};
 use crate::net::BytesReceived;
 use crate::net::links::Links;
 use crate::net::wire::NodeStatus;
@@ -56,6 +57,7 @@ pub(crate) struct Shared {
     pub(crate) quarantined: Mutex<Option<String>>,
     pub(crate) divergence: watch::Sender<Option<Divergence>>,
     pub(crate) digests: DigestHistory,
+    pub(super) wakeups: Wakeups,
     /// The log on this node's disk. With a database, it stays empty.
     pub(crate) log: LogStore,
     /// The operator's choice, if there is one.
@@ -132,6 +134,10 @@ impl Shared {
 
     pub(crate) fn published(&self) -> watch::Receiver<Published> {
         self.published.clone()
+    }
+
+    pub(crate) fn subscribe(&self, topics: impl Into<Vec<Topic>>) -> Subscription {
+        self.wakeups.subscribe(self.published(), topics.into())
     }
 
     pub(crate) fn state(&self) -> Arc<State> {

@@ -123,6 +123,7 @@ impl Replica {
                 quarantined: Mutex::new(None),
                 divergence: watch::Sender::new(Divergence::recorded(data.path())),
                 digests: opened.machine.digests(),
+                wakeups: opened.machine.wakeups(),
                 log: opened.log.clone(),
                 trusts_local_users: OnceLock::new(),
                 publish_check: OnceLock::new(),

@@ -7,7 +7,7 @@ use leaseward_state::config::rollout::WantedSet;
 use leaseward_state::{Code, MachineName, Revision, ServiceName, State};
 use tokio::time::timeout;
 
-use crate::consensus::state_machine::Published;
+use crate::consensus::wakeups::Topic;
 use crate::net::wire::{MachineView, RpcResponse, SetOrder, VersionOrder};
 use crate::replica::rpc::{VIEW_WITHIN, failed};
 use crate::replica::shared::Shared;
@@ -42,24 +42,11 @@ impl Shared {
         {
             return failed(Code::Unavailable, error.to_string());
         }
-        let mut published = self.published();
-        let changed = async {
-            loop {
-                {
-                    // Thousands of machines look at each change: what they should have is made only if it is news.
-                    let state = &published.borrow_and_update().state;
-                    if view_revision(state, machine) > known {
-                        return machine_view(state, machine);
-                    }
-                }
-                if published.changed().await.is_err() {
-                    std::future::pending::<()>().await;
-                }
-            }
-        };
-        let view = timeout(VIEW_WITHIN, changed).await;
-        let view = view.unwrap_or_else(|_| machine_view(&self.published().borrow().state, machine));
-        RpcResponse::View(Box::new(view))
+        let changes = self.subscribe([Topic::Machine(machine.clone()), Topic::Sets]);
+        match timeout(VIEW_WITHIN, changes.until(|state| view_revision(state, machine) > known)).await {
+            Ok(None) => failed(Code::Unavailable, "the node is shutting down"),
+            _ => RpcResponse::View(Box::new(machine_view(&self.state(), machine))),
+        }
     }
 
     pub(super) async fn service_order(&self, machine: &MachineName, service: &ServiceName) -> RpcResponse {
@@ -70,16 +57,16 @@ impl Shared {
     }
 
     pub(super) async fn drained(&self, machine: &MachineName, known: bool) -> RpcResponse {
-        let is_drained = |now: &Published| {
-            let cordon = now.state.machine(machine).and_then(|machine| machine.cordoned.as_ref());
+        let is_drained = |state: &State| {
+            let cordon = state.machine(machine).and_then(|machine| machine.cordoned.as_ref());
             cordon.is_some_and(|cordon| cordon.drains)
         };
-        let mut published = self.published();
-        timeout(VIEW_WITHIN, published.wait_for(|now| is_drained(now) != known)).await.ok();
+        let changes = self.subscribe([Topic::Machine(machine.clone())]);
+        timeout(VIEW_WITHIN, changes.until(|now| is_drained(now) != known)).await.ok();
         // Only what is so now is said: a voter that is behind would send a drained machine its clients again, and one that is cut
         // off would keep from everybody that it is drained.
         match self.read(self.settings.propose_within).await {
-            Ok(now) => RpcResponse::Yes(is_drained(&now)),
+            Ok(now) => RpcResponse::Yes(is_drained(&now.state)),
             Err(error) => failed(Code::Unavailable, error.to_string()),
         }
     }

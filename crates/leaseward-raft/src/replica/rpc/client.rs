@@ -7,6 +7,7 @@ use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Code, Request, Revision, SetName, State};
 use tokio::time::timeout;
 
+use crate::consensus::wakeups::Topic;
 use crate::net::wire::{MemberChange, Purpose, RpcRequest, RpcResponse, SetView, VersionOrder};
 use crate::replica::rpc::{VIEW_WITHIN, failed};
 use crate::replica::shared::Shared;
@@ -100,15 +101,14 @@ impl Shared {
 
     pub(super) async fn set_view(&self, set: &SetName, known: Option<Revision>) -> RpcResponse {
         if let Some(known) = known {
-            let mut published = self.published();
             // A set that is gone is news, too. Whoever knows more than this node is not taken back.
             let is_news = |state: &State| match state.set(set) {
                 Some(found) => found.modified > known,
                 None => known > Revision(0) && state.revision() > known,
             };
-            match timeout(VIEW_WITHIN, published.wait_for(|published| is_news(&published.state))).await {
-                Ok(Ok(published)) => return RpcResponse::Set(set_view(&published.state, set)),
-                Ok(Err(_)) => return failed(Code::Unavailable, "the node is shutting down"),
+            match timeout(VIEW_WITHIN, self.subscribe([Topic::Sets]).until(is_news)).await {
+                Ok(Some(state)) => return RpcResponse::Set(set_view(&state, set)),
+                Ok(None) => return failed(Code::Unavailable, "the node is shutting down"),
                 // That nothing is new is said only if it is so: a node whose disk stands still passes renewals on, and would be asked for ever.
                 Err(_) => {}
             }

@@ -4,6 +4,7 @@ use leaseward_state::lease::{Grant, Lease};
 use leaseward_state::{Code, FencingToken, LeaseName, Revision, SessionId, State};
 use tokio::time::timeout;
 
+use crate::consensus::wakeups::Topic;
 use crate::net::wire::{LeaseView, RpcResponse};
 use crate::replica::rpc::{VIEW_WITHIN, failed};
 use crate::replica::shared::Shared;
@@ -26,9 +27,9 @@ impl Shared {
             // A lagging node must not report an earlier holder.
             let has_changed =
                 |state: &State| state.revision() > revision && grant(state, lease).map(|grant| grant.token) != token;
-            let mut published = self.published();
-            if let Ok(Ok(now)) = timeout(VIEW_WITHIN, published.wait_for(|now| has_changed(&now.state))).await {
-                return view(&now.state, lease);
+            let changes = self.subscribe([Topic::Lease(lease.clone())]);
+            if let Ok(Some(state)) = timeout(VIEW_WITHIN, changes.until(has_changed)).await {
+                return view(&state, lease);
             }
         }
         match self.read(self.settings.propose_within).await {
@@ -42,9 +43,8 @@ impl Shared {
         let is_decided = |state: &State| {
             state.revision().0 >= id.0 && state.session(id).is_none_or(|session| !session.leases.is_empty())
         };
-        let mut published = self.published();
-        match timeout(VIEW_WITHIN, published.wait_for(|now| is_decided(&now.state))).await {
-            Ok(Err(_)) => failed(Code::Unavailable, "the node is shutting down"),
+        match timeout(VIEW_WITHIN, self.subscribe([Topic::Session(id)]).until(is_decided)).await {
+            Ok(None) => failed(Code::Unavailable, "the node is shutting down"),
             waited => RpcResponse::Yes(waited.is_ok()),
         }
     }

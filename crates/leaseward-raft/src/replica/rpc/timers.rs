@@ -5,6 +5,7 @@ use leaseward_state::audit::Principal;
 use leaseward_state::{Code, Revision, SessionId, State, UnixMillis};
 use tokio::time::timeout;
 
+use crate::consensus::wakeups::Topic;
 use crate::net::wire::timer::{TimerQuery, TimerResponse};
 use crate::replica::rpc::VIEW_WITHIN;
 use crate::replica::shared::Shared;
@@ -34,19 +35,20 @@ fn orders(state: &State, session: SessionId, known: Revision) -> TimerResponse {
 
 impl Shared {
     pub(super) async fn answer_timers(&self, query: TimerQuery) -> Result<TimerResponse, (Code, String)> {
-        let mut published = self.published();
         let read = async || match self.read(self.settings.propose_within).await {
             Ok(now) => Ok(now.state),
             Err(error) => Err((Code::Unavailable, error.to_string())),
         };
         Ok(match query {
             TimerQuery::Needed(machine) => {
-                timeout(VIEW_WITHIN, published.wait_for(|now| now.state.has_timers_for(&machine))).await.ok();
+                timeout(VIEW_WITHIN, self.subscribe([Topic::Timers]).until(|state| state.has_timers_for(&machine)))
+                    .await
+                    .ok();
                 TimerResponse::Needed(self.state().has_timers_for(&machine))
             }
             TimerQuery::Orders(session, known) => {
                 let has_news = |state: &State| state.session(session).is_some_and(|it| it.leases_revision > known);
-                timeout(VIEW_WITHIN, published.wait_for(|now| has_news(&now.state))).await.ok();
+                timeout(VIEW_WITHIN, self.subscribe([Topic::Session(session)]).until(has_news)).await.ok();
                 orders(&self.state(), session, known)
             }
             TimerQuery::Names => TimerResponse::Names(read().await?.timers().map(|(name, _)| name.clone()).collect()),

@@ -1,0 +1,182 @@
+//! Wakes a waiting task only when a record that it depends on has changed. Thousands of long polls then cost a commit
+//! nothing.
+//!
+//! Invariant: the state machine publishes a state before it wakes, and a task subscribes before it reads. So no change
+//! is missed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use leaseward_state::record::RecordKey;
+use leaseward_state::{LeaseName, MachineName, SessionId, State};
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+
+use crate::consensus::state_machine::Published;
+use crate::limits::LEASE_CHANGES_EACH;
+
+/// A part of the state.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Topic {
+    Machine(MachineName),
+    Session(SessionId),
+    Lease(LeaseName),
+    Sets,
+    Timers,
+    /// Everything that an acquire or a release leaves unchanged.
+    Objects,
+}
+
+fn topics_of(key: &RecordKey) -> [Option<Topic>; 2] {
+    let object = Some(Topic::Objects);
+    match key {
+        RecordKey::Meta | RecordKey::Answer(_) | RecordKey::Ledger(..) => [None, None],
+        RecordKey::Session(id) => [Some(Topic::Session(*id)), None],
+        RecordKey::Lease(name) => [Some(Topic::Lease(name.clone())), None],
+        RecordKey::Machine(name) => [Some(Topic::Machine(name.clone())), object],
+        RecordKey::Set(_) => [Some(Topic::Sets), object],
+        RecordKey::Timer(_) => [Some(Topic::Timers), object],
+        _ => [None, object],
+    }
+}
+
+/// The subscriptions of one node. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct Wakeups(Arc<Mutex<Subscribers>>);
+
+#[derive(Default)]
+struct Subscribers {
+    last_id: u64,
+    all: BTreeMap<(Topic, u64), Arc<Notify>>,
+}
+
+impl Wakeups {
+    fn lock(&self) -> MutexGuard<'_, Subscribers> {
+        self.0.lock().expect("lock is not poisoned")
+    }
+
+    pub(crate) fn subscribe(&self, published: watch::Receiver<Published>, topics: Vec<Topic>) -> Subscription {
+        let (mut subscribers, signal) = (self.lock(), Arc::new(Notify::new()));
+        subscribers.last_id += 1;
+        let id = subscribers.last_id;
+        subscribers.all.extend(topics.iter().map(|topic| ((topic.clone(), id), Arc::clone(&signal))));
+        Subscription { wakeups: self.clone(), id, topics, signal, published }
+    }
+}
+
+/// The state machine's side. Drop it after the sender of the state, so that the woken tasks find the channel closed.
+#[derive(Default)]
+pub(crate) struct Waker(pub(crate) Wakeups);
+
+impl Waker {
+    pub(crate) fn wake(&self, touched: &[RecordKey]) {
+        let topics: BTreeSet<_> = touched.iter().flat_map(topics_of).flatten().collect();
+        let subscribers = self.0.lock();
+        for topic in topics {
+            subscribers.all.range((topic.clone(), 0)..(topic, u64::MAX)).for_each(|(_, signal)| signal.notify_one());
+        }
+    }
+
+    pub(crate) fn wake_all(&self) {
+        self.0.lock().all.values().for_each(|signal| signal.notify_one());
+    }
+}
+
+impl Drop for Waker {
+    fn drop(&mut self) {
+        self.wake_all();
+    }
+}
+
+/// Follows a part of a node's state.
+pub struct Subscription {
+    wakeups: Wakeups,
+    id: u64,
+    topics: Vec<Topic>,
+    signal: Arc<Notify>,
+    published: watch::Receiver<Published>,
+}
+
+impl Subscription {
+    /// Returns the newest state, and marks it as seen.
+    pub fn state(&mut self) -> Arc<State> {
+        Arc::clone(&self.published.borrow_and_update().state)
+    }
+
+    /// Waits for a state that was not seen yet. A change outside the subscribed part is reported up to 100 ms late.
+    /// Returns false if the node has stopped. Cancel safe.
+    pub async fn changed(&mut self) -> bool {
+        if self.published.clone().changed().await.is_err() {
+            return false;
+        }
+        timeout(LEASE_CHANGES_EACH, self.signal.notified()).await.ok();
+        true
+    }
+
+    /// Returns a state that meets a condition on the subscribed part, or `None` if the node stops first.
+    pub(crate) async fn until(mut self, is_met: impl Fn(&State) -> bool) -> Option<Arc<State>> {
+        loop {
+            if let Some(state) = Some(self.state()).filter(|state| is_met(state)) {
+                return Some(state);
+            }
+            self.published.has_changed().ok()?;
+            self.signal.notified().await;
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        let mut subscribers = self.wakeups.lock();
+        for topic in self.topics.drain(..) {
+            subscribers.all.remove(&(topic, self.id));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::time::Duration;
+
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiter_checks_only_its_own_changes_and_ends_with_the_node() {
+        let ((publish, published), waker) = (watch::channel(Published::default()), Waker::default());
+        let checks = Cell::new(0);
+        let mut waiter = Box::pin(waker.0.subscribe(published, vec![Topic::Session(SessionId(1))]).until(|_| {
+            checks.set(checks.get() + 1);
+            false
+        }));
+        for (session, expected) in [(2, 1), (2, 1), (1, 2), (2, 2)] {
+            publish.send_replace(Published::default());
+            waker.wake(&[RecordKey::Meta, RecordKey::Session(SessionId(session))]);
+            assert!(timeout(Duration::from_secs(1), &mut waiter).await.is_err());
+            assert_eq!(checks.get(), expected);
+        }
+        let wakeups = waker.0.clone();
+        drop((publish, waker));
+        assert!(waiter.await.is_none());
+        assert!(wakeups.lock().all.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_of_an_object_is_reported_at_once_and_lease_traffic_later() {
+        let ((publish, published), waker) = (watch::channel(Published::default()), Waker::default());
+        let mut objects = waker.0.subscribe(published, vec![Topic::Objects]);
+        for (key, delay) in
+            [(RecordKey::Policy, Duration::ZERO), (RecordKey::Session(SessionId(1)), LEASE_CHANGES_EACH)]
+        {
+            let began = Instant::now();
+            publish.send_replace(Published::default());
+            waker.wake(&[key]);
+            assert!(objects.changed().await);
+            assert_eq!(began.elapsed(), delay);
+            objects.state();
+            assert!(timeout(Duration::from_secs(1), objects.changed()).await.is_err());
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! Writes the applied state to the state store in the background, and coalesces the writes.
+//!
+//! Invariants:
+//! - After each write, the store holds the state as of one log entry.
+//! - The more records have changed, the longer a write waits, so the store takes little CPU time from commits. It is
+//!   only a cache: after a crash, the snapshot and the log supply the rest.
+//! - Changes to credentials never wait longer than the minimum, because a restarted node authenticates callers from the
+//!   store until it has replayed its log.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use leaseward_state::State;
+use leaseward_state::record::RecordKey;
+use tokio::time::Instant;
+use tracing::error;
+
+use crate::limits::{STORE_BACKLOG_RECORDS_MAX, STORE_DELAY_MAX, STORE_DELAY_PER_RECORD, STORE_GATHERS_FOR};
+use crate::runtime::background;
+use crate::storage::store::{AppliedTo, Change, StateStore};
+
+/// The handle of the writing thread. When it is dropped, the thread writes what is pending and ends.
+pub(crate) struct StoreWriter(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    inbox: Mutex<Inbox>,
+    filled: Condvar,
+}
+
+#[derive(Default)]
+struct Inbox {
+    pending: Option<Pending>,
+    is_closed: bool,
+}
+
+/// The newest state, and how it differs from the stored one.
+struct Pending {
+    state: Arc<State>,
+    applied: AppliedTo,
+    dirty: Dirty,
+    since: Instant,
+    is_urgent: bool,
+}
+
+enum Dirty {
+    Keys(BTreeSet<RecordKey>),
+    /// Too many keys to track. Comparing the two states finds them.
+    Many,
+    /// The store's content is unknown.
+    All,
+}
+
+impl StoreWriter {
+    /// Starts the thread for a store that holds `stored`. A simulated host gets a task instead.
+    pub(crate) fn start(store: Box<dyn StateStore>, stored: Arc<State>) -> (Self, Option<JoinHandle<()>>) {
+        let shared = Arc::<Shared>::default();
+        let (writer, mut target) = (Self(Arc::clone(&shared)), Target { store, stored });
+        #[cfg(feature = "simulation")]
+        if crate::runtime::simulation::host().is_some() {
+            tokio::spawn(run_simulated(shared, target));
+            return (writer, None);
+        }
+        let run = move || {
+            background::yield_to_commits();
+            while shared.next().is_some_and(|pending| target.write(pending)) {}
+        };
+        let thread = std::thread::Builder::new().name("state-store".into()).spawn(run);
+        (writer, Some(thread.expect("failed to start the state store thread")))
+    }
+
+    /// Schedules a write of `state`. `touched` has the keys that changed since the last call; `None` replaces everything.
+    pub(crate) fn update(&self, state: Arc<State>, applied: AppliedTo, touched: Option<Vec<RecordKey>>) {
+        let mut inbox = self.0.lock();
+        if inbox.pending.is_none() || touched.is_none() {
+            self.0.filled.notify_one();
+        }
+        inbox.pending = Some(Pending::merge(inbox.pending.take(), state, applied, touched));
+    }
+}
+
+impl Drop for StoreWriter {
+    fn drop(&mut self) {
+        self.0.lock().is_closed = true;
+        self.0.filled.notify_one();
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, Inbox> {
+        self.inbox.lock().expect("lock is not poisoned")
+    }
+
+    /// Blocks until a write is due. Returns `None` after the last one.
+    fn next(&self) -> Option<Pending> {
+        let mut inbox = self.lock();
+        while !inbox.is_closed {
+            inbox = match inbox.pending.as_ref().map(Pending::due_in) {
+                None => self.filled.wait(inbox).expect("lock is not poisoned"),
+                Some(Duration::ZERO) => break,
+                // The write may become urgent meanwhile.
+                Some(left) => {
+                    self.filled.wait_timeout(inbox, left.min(STORE_GATHERS_FOR)).expect("lock is not poisoned").0
+                }
+            };
+        }
+        inbox.pending.take()
+    }
+}
+
+impl Pending {
+    fn merge(older: Option<Self>, state: Arc<State>, applied: AppliedTo, touched: Option<Vec<RecordKey>>) -> Self {
+        let (dirty, since, was_urgent) = match older {
+            Some(older) => (older.dirty, older.since, older.is_urgent),
+            None => (Dirty::Keys(BTreeSet::new()), Instant::now(), false),
+        };
+        let is_credential =
+            |key: &RecordKey| matches!(key, RecordKey::Access | RecordKey::Tls | RecordKey::Enrolment(_));
+        let is_urgent = was_urgent || touched.iter().flatten().any(is_credential);
+        let dirty = match (dirty, touched) {
+            (_, None) => Dirty::All,
+            (Dirty::Keys(mut keys), Some(touched)) => {
+                keys.extend(touched);
+                if keys.len() > STORE_BACKLOG_RECORDS_MAX { Dirty::Many } else { Dirty::Keys(keys) }
+            }
+            (dirty, Some(_)) => dirty,
+        };
+        Self { state, applied, dirty, since, is_urgent }
+    }
+
+    fn delay(&self) -> Duration {
+        match &self.dirty {
+            Dirty::All => Duration::ZERO,
+            _ if self.is_urgent => STORE_GATHERS_FOR,
+            Dirty::Keys(keys) => STORE_GATHERS_FOR.max(STORE_DELAY_PER_RECORD * keys.len() as u32),
+            Dirty::Many => STORE_DELAY_MAX,
+        }
+    }
+
+    fn due_in(&self) -> Duration {
+        self.delay().saturating_sub(self.since.elapsed())
+    }
+}
+
+/// A store, and the state that it holds.
+struct Target {
+    store: Box<dyn StateStore>,
+    stored: Arc<State>,
+}
+
+impl Target {
+    /// Returns false if the store has failed, and must not be written again.
+    fn write(&mut self, Pending { state, applied, dirty, .. }: Pending) -> bool {
+        let old = std::mem::replace(&mut self.stored, Arc::clone(&state));
+        let outcome = match dirty {
+            Dirty::Keys(keys) => self.store.write(&changes(&old, &state, keys.into_iter()), &applied),
+            Dirty::Many => {
+                let removed = old.keys().filter(|key| state.record(key).is_none());
+                self.store.write(&changes(&old, &state, removed.chain(state.keys())), &applied)
+            }
+            Dirty::All => self.store.replace(&state.records().collect::<Vec<_>>(), &applied),
+        };
+        outcome
+            .inspect_err(
+                |error| error!(%error, "cannot write to the state store; it will be rebuilt at the next start"),
+            )
+            .is_ok()
+    }
+}
+
+/// A record that was added and removed again between two writes costs nothing.
+fn changes(old: &State, new: &State, keys: impl Iterator<Item = RecordKey>) -> Vec<Change> {
+    // Every state has these two, whether or not they were ever stored.
+    let is_implied = |key: &RecordKey| matches!(key, RecordKey::Meta | RecordKey::Policy);
+    let change = |key| {
+        let record = new.record(&key);
+        (is_implied(&key) || record != old.record(&key)).then_some((key, record))
+    };
+    keys.filter_map(change).collect()
+}
+
+#[cfg(feature = "simulation")]
+async fn run_simulated(shared: Arc<Shared>, mut target: Target) {
+    loop {
+        tokio::time::sleep(STORE_GATHERS_FOR).await;
+        let mut inbox = shared.lock();
+        let is_last = inbox.is_closed;
+        let due = inbox.pending.take_if(|pending| is_last || pending.due_in() <= STORE_GATHERS_FOR);
+        if due.is_some_and(|pending| !target.write(pending)) || is_last {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leaseward_state::{ClusterMillis, Command, Entry, SessionId, Term, UnixMillis};
+
+    use super::*;
+    use crate::storage::sled_store::SledStore;
+
+    fn apply(state: &mut State, command: Command) {
+        let (revision, request) = (state.revision().next(), command.into());
+        state.apply(&Entry { revision, term: Term(1), at: UnixMillis(0), elapsed: ClusterMillis(0), request });
+    }
+
+    fn open() -> Command {
+        Command::OpenSession { name: "job".into(), ttl_ms: 1_000 }
+    }
+
+    fn sessions(count: usize) -> Vec<RecordKey> {
+        (0..count as u64).map(|id| RecordKey::Session(SessionId(id))).collect()
+    }
+
+    #[test]
+    fn the_delay_grows_with_distinct_changes_unless_credentials_changed() {
+        let delay = |updates: &[Option<Vec<RecordKey>>]| {
+            let merge = |older, touched| Some(Pending::merge(older, Arc::default(), AppliedTo::default(), touched));
+            updates.iter().cloned().fold(None, merge).unwrap().delay()
+        };
+        let many = || Some(sessions(STORE_BACKLOG_RECORDS_MAX + 1));
+        assert_eq!(delay(&vec![Some(sessions(100)); 200]), STORE_GATHERS_FOR);
+        assert_eq!(delay(&[Some(sessions(3_000))]), 3_000 * STORE_DELAY_PER_RECORD);
+        assert_eq!(delay(&[many(), Some(sessions(1))]), STORE_DELAY_MAX);
+        assert_eq!(delay(&[many(), Some(vec![RecordKey::Access]), many()]), STORE_GATHERS_FOR);
+        assert_eq!(delay(&[None, many()]), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_record_that_came_and_went_is_not_written() {
+        let mut state = State::default();
+        apply(&mut state, open());
+        apply(&mut state, Command::EndSession { session: SessionId(1) });
+        assert_eq!(changes(&State::default(), &state, sessions(2).into_iter()), []);
+    }
+
+    #[test]
+    fn the_store_ends_with_the_last_state_whether_or_not_keys_were_tracked() {
+        let (dir, mut state) = (tempfile::tempdir().unwrap(), State::default());
+        for (session, is_tracked) in [(9, true), (1, false), (3, true)] {
+            let store = Box::new(SledStore::open(dir.path()).unwrap());
+            let (writer, thread) = StoreWriter::start(store, Arc::new(state.clone()));
+            for command in [open(), Command::EndSession { session: SessionId(session) }] {
+                apply(&mut state, command);
+                let touched = Vec::from_iter(state.take_touched());
+                let touched = if is_tracked { touched } else { sessions(STORE_BACKLOG_RECORDS_MAX + 1) };
+                writer.update(Arc::new(state.clone()), AppliedTo::default(), Some(touched));
+            }
+            drop(writer);
+            thread.unwrap().join().unwrap();
+            let (_, stored) = SledStore::open(dir.path()).unwrap().load().unwrap().unwrap();
+            assert_eq!(stored, state.records().collect::<Vec<_>>());
+        }
+    }
+}
