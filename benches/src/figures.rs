@@ -27,3 +27,8 @@ pub(crate) fn at_share(all: &[f64], share: f64) -> f64 {
     let place = ((all.len() as f64 - 1.0) * share).round() as usize;
     all.get(place).copied().unwrap_or(0.0)
 }
+
+/// Returns `figure / base` to two decimals, or `None` if either is missing.
+pub(crate) fn ratio(figure: Option<f64>, base: Option<f64>) -> Option<f64> {
+    Some((figure? / base? * 100.0).round() / 100.0)
+}

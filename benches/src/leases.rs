@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::figures::micros;
 use crate::floor;
 
-fn quiet() -> Plan {
+pub(crate) fn quiet() -> Plan {
     Plan { profile: "default", ttl: "3s", log: "warn", ..Plan::default() }
 }
 
@@ -27,7 +27,7 @@ const CLIENTS: usize = 64;
 /// How long a rate is measured.
 const SPAN: Duration = Duration::from_secs(5);
 
-async fn open(client: &Client, ttl_ms: u64) -> SessionId {
+pub(crate) async fn open(client: &Client, ttl_ms: u64) -> SessionId {
     match client.write(Command::OpenSession { name: "bench".into(), ttl_ms }).await {
         Ok(Reply::Session(session)) => session,
         other => panic!("{other:?}"),
@@ -47,7 +47,7 @@ fn acquire(session: SessionId, lease: String) -> Command {
 }
 
 /// Returns a client that talks with the leader, so that no hop is measured.
-async fn at_leader(lab: &Lab) -> Client {
+pub(crate) async fn at_leader(lab: &Lab) -> Client {
     let leader = lab.leader().await;
     Client::new(vec![lab.peer(leader).to_string()], Transport::PlainLoopback)
 }

@@ -7,12 +7,16 @@
 mod failover;
 mod figures;
 mod floor;
+mod holder;
 mod leases;
 mod load;
 mod members;
 mod outage;
+#[cfg(feature = "peers")]
+mod peers;
 mod postgres;
 mod publish;
+mod scale;
 mod singleton;
 mod soak;
 mod sync;
@@ -56,6 +60,9 @@ const SYNC: &[(&str, Bench)] = &[("sync", |runtime| failover::on_hosts(runtime, 
 const LONG: &[(&str, Bench)] = &[
     ("members", |runtime| runtime.block_on(members::members())),
     ("load", |runtime| runtime.block_on(load::load())),
+    #[cfg(feature = "peers")]
+    ("peers", |runtime| failover::on_hosts(runtime, peers::compare())),
+    ("scale", |runtime| failover::on_hosts(runtime, scale::scale())),
     ("tls", |runtime| runtime.block_on(tls::cost())),
     ("postgres", |runtime| runtime.block_on(postgres::leasing())),
     ("soak", |runtime| runtime.block_on(soak::soak())),

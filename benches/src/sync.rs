@@ -108,7 +108,7 @@ fn publisher() -> &'static str {
     if std::env::var("LEASEWARD_FROM").is_ok_and(|from| from == CLIENT) { CLIENT } else { HOSTS[0] }
 }
 
-fn is_installed(program: &str) -> bool {
+pub(crate) fn is_installed(program: &str) -> bool {
     Command::new(program).arg("--version").stdout(Stdio::null()).status().is_ok()
 }
 

@@ -33,6 +33,9 @@ const USAGE: &str = "cargo xtask TASK
   fuzz         fuzz the decoders
   upgrade      upgrade a running cluster from the baseline release";
 
+/// Enables the comparison with etcd and ZooKeeper. It changes no other crate's features.
+const PEERS: &str = "--features=leaseward-benches/peers";
+
 fn main() -> ExitCode {
     let wanted = std::env::args().nth(1).unwrap_or_default();
     let done = match wanted.as_str() {
@@ -71,7 +74,7 @@ fn check() -> bool {
         && step("dependencies", || report("dependencies", &dependencies::problems(&root())))
         && step("features", || report("features", &sim::shipped()))
         && step("clippy", || {
-            cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"], &[])
+            cargo(&["clippy", "--workspace", "--all-targets", PEERS, "--locked", "--", "-D", "warnings"], &[])
         })
         && step("client-only", client_only::check)
         && step("advisories", advisories)
@@ -96,7 +99,7 @@ fn advisories() -> bool {
 /// list, so that neither recompiles the other's work with different features.
 fn build_binaries(profile: &str) -> bool {
     let mut build =
-        vec!["build", "--locked", "-p", "leaseward-cli", "-p", "leaseward-tests", "-p", "leaseward-benches"];
+        vec!["build", "--locked", "-p", "leaseward-cli", "-p", "leaseward-tests", "-p", "leaseward-benches", PEERS];
     if profile == "release" {
         build.push("--release");
     }
@@ -108,7 +111,7 @@ fn is_tidy() -> bool {
 }
 
 fn fix() -> bool {
-    cargo(&["clippy", "--workspace", "--all-targets", "--fix", "--allow-dirty", "--allow-staged"], &[])
+    cargo(&["clippy", "--workspace", "--all-targets", PEERS, "--fix", "--allow-dirty", "--allow-staged"], &[])
         && cargo(&["fmt", "--all"], &[])
 }
 

@@ -1,0 +1,193 @@
+//! The measurements of the comparison, which are the same for every system.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use leaseward_tests::PATIENCE;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::system::{Client, NODES, OUTSTANDING, System};
+use crate::figures::{micros, millis};
+use crate::holder::{Holder, Result, new_name, timed_acquire};
+
+/// The rows in the order in which they run. The last one restarts nodes, which undoes the warm-up.
+pub(super) const ROWS: [&str; 4] = ["acquire-rate", "acquire-latency", "renewal-rate", "leader-kill"];
+
+const CLIENTS: usize = 64;
+
+/// Leases that a client acquires before all are released. The total must stay below Leaseward's session limit.
+const HELD_MAX: usize = 1_500;
+
+/// The interval between attempts to write after the leader is killed.
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
+
+pub(super) struct Workload {
+    pub(super) rows: Vec<&'static str>,
+    /// The measured time of each row except `leader-kill`.
+    pub(super) span: Duration,
+    /// How long all clients acquire leases before the first row.
+    pub(super) warm_up: Duration,
+    /// The number of leader kills.
+    pub(super) trials: u32,
+}
+
+/// Starts a system and returns its figures by row.
+pub(super) async fn measure<S: System>(name: &str, workload: &Workload) -> Result<Value> {
+    if let Some(package) = S::missing() {
+        let why = format!("{name} needs the Debian package {package}");
+        eprintln!("left out: {why}");
+        return Ok(json!({ "left_out": why }));
+    }
+    let mut system = S::start().await?;
+    let limit = (workload.warm_up + workload.span) * 10 + PATIENCE * (1 + workload.trials);
+    let figures = timeout(limit, run(&mut system, name, workload)).await;
+    figures.unwrap_or_else(|_| Err(format!("timed out after {limit:?}").into())).inspect_err(|_| system.print_logs())
+}
+
+async fn run<S: System>(system: &mut S, name: &str, workload: &Workload) -> Result<Value> {
+    let leader = system.address(ready(system).await?);
+    let mut figures = json!({ "version": system.version().await? });
+    check_exclusion::<S::Client>(leader).await?;
+    acquires::<S::Client>(leader, CLIENTS, workload.warm_up).await?;
+    for &row in &workload.rows {
+        let leader = system.address(ready(system).await?);
+        let load = async |span| match row {
+            "acquire-rate" => acquires::<S::Client>(leader, CLIENTS, span).await,
+            "acquire-latency" => acquires::<S::Client>(leader, 1, span).await,
+            _ => renewals::<S::Client>(leader, span).await,
+        };
+        figures[row] = if row == "leader-kill" {
+            leader_kills(system, workload.trials).await?
+        } else {
+            // Each row has code paths of its own to warm up.
+            load(workload.warm_up / 20).await?;
+            load(workload.span).await?
+        };
+        eprintln!("{name}: {row}: {}", figures[row]);
+    }
+    Ok(figures)
+}
+
+/// Waits until a write succeeds through every node, and returns the leader.
+async fn ready<S: System>(system: &S) -> Result<usize> {
+    let probe = async || -> Result<usize> {
+        let mut leader = None;
+        for node in 0..NODES {
+            if system.is_leader(node).await? {
+                leader = Some(node);
+            }
+        }
+        try_join_all((0..NODES).map(|node| S::Client::write(system.address(node)))).await?;
+        Ok(leader.ok_or("no node is the leader")?)
+    };
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match timeout(Duration::from_secs(2), probe()).await.unwrap_or_else(|late| Err(late.into())) {
+            Ok(leader) => return Ok(leader),
+            Err(error) if Instant::now() > deadline => return Err(format!("the cluster is not ready: {error}").into()),
+            Err(_) => sleep(Duration::from_millis(50)).await,
+        }
+    }
+}
+
+/// Checks that the measured operation is a lock: a name is refused while it is held, and granted after its release.
+async fn check_exclusion<H: Holder>(address: SocketAddr) -> Result<()> {
+    let (mut first, mut second, name) = (H::connect(address).await?, H::connect(address).await?, new_name());
+    let (free, held) = (first.acquire(&name).await?, second.acquire(&name).await?);
+    first.close().await?;
+    let released = second.acquire(&name).await?;
+    if !free || held || !released {
+        return Err(format!("not a lock: granted when free: {free}, held: {held}, released: {released}").into());
+    }
+    second.close().await
+}
+
+/// Each client acquires one new name after another. Connecting and releasing are not timed.
+async fn acquires<H: Holder>(address: SocketAddr, clients: usize, span: Duration) -> Result<Value> {
+    let (mut took, mut elapsed) = (Vec::new(), Duration::ZERO);
+    while elapsed < span {
+        let holders = try_join_all((0..clients).map(|_| H::connect(address))).await?;
+        let began = Instant::now();
+        let tasks = holders.into_iter().map(|mut holder| async move {
+            let mut took = Vec::new();
+            while elapsed + began.elapsed() < span && took.len() < HELD_MAX {
+                took.push(timed_acquire(&mut holder).await?);
+            }
+            Ok((holder, took))
+        });
+        let (holders, samples): (Vec<_>, Vec<_>) = in_parallel(tasks).await?.into_iter().unzip();
+        elapsed += began.elapsed();
+        took.extend(samples.concat());
+        in_parallel(holders.into_iter().map(H::close)).await?;
+    }
+    let rate = per_second(took.len(), elapsed);
+    let mut figures = micros(took);
+    figures["per_second"] = json!(rate);
+    Ok(figures)
+}
+
+async fn renewals<C: Client>(address: SocketAddr, span: Duration) -> Result<Value> {
+    let renewers = try_join_all((0..CLIENTS).map(|_| C::renewer(address))).await?;
+    let began = Instant::now();
+    let tasks = renewers.into_iter().map(|mut renewer| async move {
+        let mut count = 0;
+        while began.elapsed() < span {
+            C::renew(&mut renewer).await?;
+            count += OUTSTANDING;
+        }
+        Ok(count)
+    });
+    let count: usize = in_parallel(tasks).await?.into_iter().sum();
+    Ok(json!({ "count": count, "per_second": per_second(count, began.elapsed()) }))
+}
+
+async fn leader_kills<S: System>(system: &mut S, trials: u32) -> Result<Value> {
+    let mut took = Vec::new();
+    for trial in 1..=trials {
+        let leader = ready(system).await?;
+        // Lets a restarted node settle, and spreads the kills over a heartbeat interval.
+        sleep(Duration::from_millis(300) + Duration::from_millis(100) * trial / trials).await;
+        let survivors: Vec<_> = (0..NODES).filter(|node| *node != leader).map(|node| system.address(node)).collect();
+        let began = Instant::now();
+        system.kill(leader);
+        let written = timeout(PATIENCE, first_write::<S::Client>(&survivors)).await;
+        written.map_err(|_| "no write succeeded after the leader was killed")?;
+        took.push(began.elapsed().as_secs_f64() * 1e3);
+        if trial < trials {
+            system.restart(leader).await?;
+        }
+    }
+    Ok(millis(&took))
+}
+
+/// Returns when a write succeeds. Attempts overlap, so one that went to the dead leader does not cost a timeout.
+async fn first_write<C: Client>(survivors: &[SocketAddr]) {
+    let mut attempts = JoinSet::new();
+    for &address in survivors.iter().cycle() {
+        attempts.spawn(C::write(address));
+        let success = async {
+            while let Some(result) = attempts.join_next().await {
+                if matches!(result, Ok(Ok(()))) {
+                    return;
+                }
+            }
+            std::future::pending::<()>().await;
+        };
+        if timeout(ATTEMPT_INTERVAL, success).await.is_ok() {
+            return;
+        }
+    }
+}
+
+async fn in_parallel<T: Send + 'static>(
+    tasks: impl Iterator<Item = impl Future<Output = Result<T>> + Send + 'static>,
+) -> Result<Vec<T>> {
+    tasks.collect::<JoinSet<_>>().join_all().await.into_iter().collect()
+}
+
+fn per_second(count: usize, elapsed: Duration) -> u64 {
+    (count as f64 / elapsed.as_secs_f64()).round() as u64
+}
