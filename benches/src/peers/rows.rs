@@ -147,9 +147,11 @@ async fn renewals<C: Client>(address: SocketAddr, span: Duration) -> Result<Valu
 async fn leader_kills<S: System>(system: &mut S, trials: u32) -> Result<Value> {
     let mut took = Vec::new();
     for trial in 1..=trials {
-        let leader = ready(system).await?;
+        ready(system).await?;
         // Lets a restarted node settle, and spreads the kills over a heartbeat interval.
         sleep(Duration::from_millis(300) + Duration::from_millis(100) * trial / trials).await;
+        // This also writes just before the kill. An idle cluster would favour Leaseward, which then elects sooner.
+        let leader = ready(system).await?;
         let survivors: Vec<_> = (0..NODES).filter(|node| *node != leader).map(|node| system.address(node)).collect();
         let began = Instant::now();
         system.kill(leader);
