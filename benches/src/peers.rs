@@ -82,7 +82,7 @@ fn settings() -> Result<(Vec<&'static str>, Workload)> {
     let workload = Workload {
         rows: selection("LEASEWARD_ROWS", &ROWS)?,
         span: Some(span).filter(|span| !span.is_zero()).ok_or("LEASEWARD_FOR must be longer than zero")?,
-        warm_up: duration("LEASEWARD_WARM_UP", Duration::from_secs(20))?,
+        warm_up: duration("LEASEWARD_WARM_UP", Duration::from_secs(15))?,
         trials: trials.filter(|trials| *trials > 0).ok_or("LEASEWARD_TRIALS must be a positive number")?,
     };
     Ok((selection("LEASEWARD_SYSTEMS", &[OURS, PEERS].concat())?, workload))

@@ -63,7 +63,7 @@ async fn run<S: System>(system: &mut S, name: &str, workload: &Workload) -> Resu
             leader_kills(system, workload.trials).await?
         } else {
             // Each row has code paths of its own to warm up.
-            load(workload.warm_up / 20).await?;
+            load(workload.warm_up / 15).await?;
             load(workload.span).await?
         };
         eprintln!("{name}: {row}: {}", figures[row]);
