@@ -30,11 +30,15 @@ pub const CLIENTS_LARGE_QUESTIONS_BYTES_MAX: usize = 64 << 20;
 /// A client that stalls this long within a request is disconnected, because it holds budget that others need.
 pub const QUESTION_STALLED_MAX: Duration = Duration::from_secs(10);
 
-/// Connections of clients that one node serves.
-pub const CLIENTS_MAX: usize = 4_096;
+/// Connections of clients that one node serves: half of 10,000 members, and a content connection from each of them.
+pub const CLIENTS_MAX: usize = 16_384;
 
 /// Connections that one node accepts: clients take none of the last ones, so that the nodes can always speak.
-pub const CONNECTIONS_MAX: usize = CLIENTS_MAX + 512;
+pub const CONNECTIONS_MAX: usize = CLIENTS_MAX + 2_048;
+
+/// Connections that wait to be accepted. The members of a lost voter all reconnect at once. The kernel lowers it to
+/// `net.core.somaxconn`.
+pub(crate) const ACCEPT_BACKLOG: i32 = 8_192;
 
 /// Frames that wait to be written on one connection.
 pub const FRAMES_WAITING_MAX: usize = 1_024;

@@ -74,6 +74,8 @@ struct Shared {
     waiting: Waiting,
     next: AtomicU64,
     closed: watch::Sender<bool>,
+    retired: watch::Sender<bool>,
+    address: String,
     heard: BytesReceived,
     tasks: Vec<AbortHandle>,
     kind: crate::codec::Kind,
@@ -109,7 +111,7 @@ impl Connection {
         hello: &'a Hello,
     ) -> BoxedFuture<'a, Result<Self, CallError>> {
         Box::pin(async move {
-            let connection = Self::greet(connector.connect(address).await?, hello).await?;
+            let connection = Self::greet(connector.connect(address).await?, address, hello).await?;
             if let Connector::Program(_, Some(token)) = connector
                 && let RpcResponse::Failed { code, why } =
                     connection.call(&RpcRequest::Authenticate(token.clone()), HELLO_TIMEOUT).await?
@@ -120,7 +122,7 @@ impl Connection {
         })
     }
 
-    async fn greet(mut stream: Box<dyn Duplex>, hello: &Hello) -> Result<Self, CallError> {
+    async fn greet(mut stream: Box<dyn Duplex>, address: &str, hello: &Hello) -> Result<Self, CallError> {
         let welcome = async {
             frame::write(&mut stream, frame::HELLO, hello).await?;
             frame::read::<Welcome>(&mut stream, frame::HELLO).await
@@ -139,30 +141,46 @@ impl Connection {
         let heard = BytesReceived::default();
         let read = CountingReader::to(read, heard.clone());
         let (pending, close_reader) = (Arc::clone(&waiting), close.clone());
+        // A larger response bypasses the buffer.
+        let capacity = if hello.node.is_some() { 64 << 10 } else { 8 << 10 };
         let reader = tokio::spawn(async move {
-            let mut read = BufReader::with_capacity(64 << 10, read);
+            let mut read = BufReader::with_capacity(capacity, read);
             while let Ok((id, answer)) = frame::read::<(u64, RpcResponse)>(&mut read, kind).await {
                 let waiter = pending.lock().expect("lock is not poisoned").as_mut().and_then(|map| map.remove(&id));
                 if let Some(waiter) = waiter {
                     waiter.send(answer).ok();
                 }
             }
+            close_reader.send_replace(true);
             // Everybody who still waits learns that no answer will come.
             pending.lock().expect("lock is not poisoned").take();
-            close_reader.send_replace(true);
         });
         let (pending, close_writer) = (Arc::clone(&waiting), close.clone());
         let writer = tokio::spawn(async move {
             queue.write_to(write).await;
-            pending.lock().expect("lock is not poisoned").take();
             close_writer.send_replace(true);
+            pending.lock().expect("lock is not poisoned").take();
         });
         let mut tasks = vec![reader.abort_handle(), writer.abort_handle()];
         if hello.node.is_some() {
             tasks.push(tokio::spawn(speak(frames.clone(), kind)).abort_handle());
         }
         let next = AtomicU64::new(1);
-        let shared = Shared { frames, waiting, next, closed: close, heard, tasks, kind, node, instance, cluster };
+        let (retired, address) = (watch::Sender::new(false), address.to_owned());
+        let shared = Shared {
+            frames,
+            waiting,
+            next,
+            closed: close,
+            retired,
+            address,
+            heard,
+            tasks,
+            kind,
+            node,
+            instance,
+            cluster,
+        };
         Ok(Self { shared: Arc::new(shared) })
     }
 
@@ -170,6 +188,28 @@ impl Connection {
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.shared.node
+    }
+
+    /// Returns the address that was dialled.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        &self.shared.address
+    }
+
+    /// Returns whether `other` is a clone of this connection.
+    #[must_use]
+    pub fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.shared, &other.shared)
+    }
+
+    /// Tells those who share the connection that its owner has left it. Requests in progress continue.
+    pub fn retire(&self) {
+        self.shared.retired.send_replace(true);
+    }
+
+    /// Waits until [`Connection::retire`] has been called. Cancel safe.
+    pub async fn retired(&self) {
+        self.shared.retired.subscribe().wait_for(|retired| *retired).await.ok();
     }
 
     /// Returns which run of its process it is.

@@ -112,7 +112,7 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
 
         let (serve, common) = (Arc::clone(&serve), common.clone());
         connections.spawn(async move {
-            if let Some(Err(error)) = slot.run(connection(stream, serve, common, &slot)).await {
+            if let Some(Err(error)) = slot.run(Box::pin(connection(stream, serve, common, &slot))).await {
                 match error {
                     FrameError::Io(error) => debug!(%peer, %error, "connection ended"),
                     FrameError::Codec(_) | FrameError::Http => {
@@ -134,7 +134,9 @@ async fn connection<S: Serve>(
         let (mut stream, caller) = caller::accept(accepted, slot, serve.tls()).await?;
         frame::read::<Hello>(&mut stream, frame::HELLO).await.map(|hello| (stream, caller, hello))
     };
-    let (mut stream, mut caller, hello) = timeout(HELLO_TIMEOUT, greeted).await.map_err(std::io::Error::from)??;
+    // Boxed, so that an open connection does not keep the memory of its handshake.
+    let (mut stream, mut caller, hello) =
+        timeout(HELLO_TIMEOUT, Box::pin(greeted)).await.map_err(std::io::Error::from)??;
     let seat = if hello.node.is_none() { client_seat(&common, slot).await } else { None };
     if hello.node.is_none() && seat.is_none() {
         return Ok(());
@@ -152,7 +154,7 @@ async fn connection<S: Serve>(
         return Ok(());
     }
     if matches!(caller.credential, Credential::Anonymous) {
-        let Some(known) = first_request(&mut stream, &serve, caller, &hello).await? else { return Ok(()) };
+        let Some(known) = Box::pin(first_request(&mut stream, &serve, caller, &hello)).await? else { return Ok(()) };
         caller = known;
     }
     let inbox = if hello.node.is_some() { Inbox::of_node() } else { Inbox::of_client(common) };
@@ -214,7 +216,7 @@ async fn exchange<S: Serve>(
     let kind = frame::message(hello.purpose);
     let (read, write) = split(stream);
     // There may be thousands of clients, who ask little; what is larger goes around the buffer.
-    let capacity = if hello.node.is_some() { 64 << 10 } else { 4 << 10 };
+    let capacity = if hello.node.is_some() { 64 << 10 } else { 2 << 10 };
     let mut read = BufReader::with_capacity(capacity, CountingReader::to(read, serve.counter(&hello)));
     let (answers, queue) = outbox();
     let mut tasks = JoinSet::new();

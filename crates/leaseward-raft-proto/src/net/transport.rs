@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::timeout;
 
-use crate::limits::{CONNECT_TIMEOUT, KEEPALIVE_EACH, KEEPALIVE_LOOKS, UNACKNOWLEDGED_MAX};
+use crate::limits::{ACCEPT_BACKLOG, CONNECT_TIMEOUT, KEEPALIVE_EACH, KEEPALIVE_LOOKS, UNACKNOWLEDGED_MAX};
 #[cfg(feature = "simulation")]
 use crate::runtime::simulation;
 
@@ -68,7 +68,7 @@ impl Transport {
             return host.listen(address).map(Listener::Simulated);
         }
         self.check(address)?;
-        TcpListener::bind(address).await.map(Listener::Plain)
+        TcpListener::bind(address).await.and_then(with_backlog)
     }
 
     /// As [`Transport::listen`], on a socket that is already bound.
@@ -76,7 +76,7 @@ impl Transport {
     pub fn adopt(self, bound: &std::net::TcpListener) -> io::Result<Listener> {
         self.check(bound.local_addr()?)?;
         bound.set_nonblocking(true)?;
-        TcpListener::from_std(bound.try_clone()?).map(Listener::Plain)
+        TcpListener::from_std(bound.try_clone()?).and_then(with_backlog)
     }
 
     fn check(self, address: SocketAddr) -> io::Result<()> {
@@ -91,6 +91,11 @@ impl Transport {
             ),
         ))
     }
+}
+
+fn with_backlog(listener: TcpListener) -> io::Result<Listener> {
+    rustix::net::listen(&listener, ACCEPT_BACKLOG)?;
+    Ok(Listener::Plain(listener))
 }
 
 /// Takes connections.

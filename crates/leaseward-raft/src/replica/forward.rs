@@ -6,6 +6,7 @@
 
 mod caps;
 mod remaining;
+mod renewals;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,6 +24,8 @@ use crate::replica::Replica;
 use crate::replica::shared::{Core, Shared};
 use crate::rules::{Rule, broken};
 use crate::types::{NodeId, NodeInfo};
+
+pub(crate) use renewals::RenewalQueue;
 
 /// One attempt with one leader; then the question is asked again, of whoever leads then.
 const ATTEMPT: Duration = Duration::from_millis(1_000);
@@ -407,6 +410,11 @@ impl Shared {
     }
 
     pub(crate) async fn read(&self, within: Duration) -> Result<Published, NotCommitted> {
+        // Boxed, so that a long poll needs this memory only while it reads.
+        Box::pin(self.read_with_retries(within)).await
+    }
+
+    async fn read_with_retries(&self, within: Duration) -> Result<Published, NotCommitted> {
         let deadline = Instant::now() + within;
         let mut pause = PAUSE_FIRST;
         loop {

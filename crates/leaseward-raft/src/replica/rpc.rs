@@ -33,7 +33,6 @@ use crate::net::origin::Origin;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
 use crate::replica::blobs::BlobSender;
 use crate::replica::shared::Shared;
-use crate::runtime::BoxedFuture;
 use crate::tls::{Tls, TlsError};
 
 /// A view is answered after this even if nothing changed, so that a lost client is noticed.
@@ -177,10 +176,5 @@ impl Shared {
             _ => return None,
         };
         self.state().access().is_on().then_some(refusal)
-    }
-
-    /// Handles a request that the caller is allowed to make. Boxed, so that only this crate compiles the handlers.
-    pub(crate) fn answer(self: Arc<Self>, from: &Hello, request: RpcRequest) -> BoxedFuture<'_, RpcResponse> {
-        Box::pin(async move { self.dispatch(from, request).await.unwrap_or_else(|(code, why)| failed(code, why)) })
     }
 }

@@ -3,12 +3,21 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures_util::TryFutureExt;
 use leaseward_state::Code;
 
 use crate::net::wire::{Hello, RpcRequest, RpcResponse};
 use crate::replica::rpc::consensus::{take_over, vote_answer};
 use crate::replica::rpc::content::ContentHandler;
+use crate::replica::rpc::failed;
 use crate::replica::shared::{Core, Shared};
+use crate::runtime::BoxedFuture;
+
+fn boxed<'a>(
+    handler: impl Future<Output = Result<RpcResponse, (Code, String)>> + Send + 'a,
+) -> BoxedFuture<'a, RpcResponse> {
+    Box::pin(handler.unwrap_or_else(|(code, why)| failed(code, why)))
+}
 
 impl Shared {
     /// Returns the consensus core, if this node may use it on behalf of the caller.
@@ -22,11 +31,39 @@ impl Shared {
         }
     }
 
-    pub(super) async fn dispatch(
-        self: &Arc<Self>,
-        from: &Hello,
-        request: RpcRequest,
-    ) -> Result<RpcResponse, (Code, String)> {
+    /// Handles a request that the caller is allowed to make. Boxed, so that only this crate compiles the handlers.
+    ///
+    /// The future of `dispatch` is as large as its largest handler. The requests that every agent keeps pending
+    /// therefore have futures of their own.
+    pub(crate) fn answer(self: Arc<Self>, from: &Hello, request: RpcRequest) -> BoxedFuture<'_, RpcResponse> {
+        match request {
+            RpcRequest::Renew(renewals) => boxed(async move {
+                let core = self.core_for(from)?;
+                Ok(RpcResponse::Renewed(match from.node {
+                    None => self.renew_for_client(core, renewals).await,
+                    Some(_) => self.renew(renewals, false).await,
+                }))
+            }),
+            RpcRequest::View { machine, known } => boxed(async move {
+                self.core_for(from)?;
+                Ok(self.view(&machine, known).await)
+            }),
+            RpcRequest::Drained { machine, known } => boxed(async move {
+                self.core_for(from)?;
+                Ok(self.drained(&machine, known).await)
+            }),
+            RpcRequest::Timers(query) => boxed(async move {
+                self.core_for(from)?;
+                self.answer_timers(query).await.map(RpcResponse::Timers)
+            }),
+            RpcRequest::Questions { machine } => {
+                Box::pin(async move { RpcResponse::Question(self.questions.next(&machine).await) })
+            }
+            other => boxed(async move { self.dispatch(from, other).await }),
+        }
+    }
+
+    async fn dispatch(self: &Arc<Self>, from: &Hello, request: RpcRequest) -> Result<RpcResponse, (Code, String)> {
         // Both fail on a node that is starting or quarantined. A request that uses neither is served in any state.
         let core = || self.core_for(from);
         let raft = || core()?.log.raft().ok_or((Code::BackendMismatch, "this node does not use Raft".to_owned()));
@@ -71,7 +108,6 @@ impl Shared {
             }
 
             RpcRequest::Propose(request) => active()?.handle_proposal(request, may_forward).await,
-            RpcRequest::Renew(renewals) => RpcResponse::Renewed(active()?.renew(renewals, may_forward).await),
             RpcRequest::Remaining(ids) => RpcResponse::Remaining(Vec::from_iter(core()?.sessions.remaining_of(&ids))),
             RpcRequest::ReadPoint => RpcResponse::ReadPoint(active()?.read_point(may_forward).await),
             RpcRequest::Set { set, known } => active()?.set_view(&set, known).await,
@@ -96,11 +132,12 @@ impl Shared {
             RpcRequest::PutFrames(frames) => content().store(|blobs, sender| blobs.put_frames(sender, frames)).await,
             RpcRequest::PutDelta(delta) => content().store(|blobs, sender| blobs.put_delta(sender, delta)).await,
 
-            RpcRequest::View { machine, known } => active()?.view(&machine, known).await,
-            RpcRequest::Drained { machine, known } => active()?.drained(&machine, known).await,
+            RpcRequest::Renew(_)
+            | RpcRequest::View { .. }
+            | RpcRequest::Drained { .. }
+            | RpcRequest::Timers(_)
+            | RpcRequest::Questions { .. } => unreachable!("`answer` handles these requests"),
             RpcRequest::ServiceOrder { machine, service } => active()?.service_order(&machine, &service).await,
-            RpcRequest::Questions { machine } => RpcResponse::Question(self.questions.next(&machine).await),
-            RpcRequest::Timers(query) => RpcResponse::Timers(active()?.answer_timers(query).await?),
             RpcRequest::Told { machine, about } => RpcResponse::Told(self.questions.ask(machine, about).await),
             RpcRequest::Answered { id, told } => {
                 self.questions.answered(id, told);

@@ -1,0 +1,200 @@
+//! Combines clients' renewals into batches, each of which costs one request to the leader and one confirmation round.
+//!
+//! Invariants:
+//! - A renewal is authorized before it is queued, and its caller gets only its own result.
+//! - A batch is complete before it is sent, so its round starts after all of its renewals arrived (rule R2).
+//! - Only a machine's scheduled renewal waits for others, and only at a node that serves many machines.
+//! - A renewal whose leases have changed in this node's state is sent alone and at once. It may confirm a grant, and
+//!   its response may be large.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use leaseward_state::SessionId;
+use leaseward_state::session::Owner;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
+
+use crate::limits::{RENEWALS_WAITING_MAX, RENEWED_NAMED_MAX};
+use crate::net::wire::{Renewal, Renewed};
+use crate::replica::shared::{Core, Shared};
+
+/// A scheduled renewal waits for the TTL divided by this, and at most for [`WAIT_MAX`].
+const WAIT_DIVISOR: u32 = 100;
+const WAIT_MAX: Duration = Duration::from_millis(50);
+
+/// With fewer machines at a node, a wait would gather fewer than two more renewals.
+const MACHINES_MIN: usize = 50;
+
+/// Renewals in one batch. A round can still name the sessions of several batches (rule R4).
+const BATCH_MAX: usize = RENEWED_NAMED_MAX / 4;
+
+/// How often the machines that have left this node are forgotten.
+const PRUNE_EACH: Duration = Duration::from_secs(5);
+
+/// The renewals that wait for a batch.
+pub(crate) struct RenewalQueue(mpsc::Sender<Queued>);
+
+struct Queued {
+    renewal: Renewal,
+    /// The session's TTL, if it belongs to a machine.
+    machine_ttl: Option<Duration>,
+    result: oneshot::Sender<Renewed>,
+}
+
+impl RenewalQueue {
+    async fn renew(&self, renewal: Renewal, machine_ttl: Option<Duration>) -> Option<Renewed> {
+        let (result, renewed) = oneshot::channel();
+        self.0.try_send(Queued { renewal, machine_ttl, result }).ok()?;
+        renewed.await.ok()
+    }
+}
+
+impl Shared {
+    pub(crate) fn start_renewal_batches(self: &Arc<Self>) -> RenewalQueue {
+        let ((sender, queue), node) = (mpsc::channel(RENEWALS_WAITING_MAX), Arc::downgrade(self));
+        self.spawn(run(queue, move |renewals| {
+            let node = node.upgrade();
+            async move { node?.renew(renewals, true).await }
+        }));
+        RenewalQueue(sender)
+    }
+
+    /// Handles a client's request, which the caller has authorized.
+    pub(crate) async fn renew_for_client(&self, core: &Core, renewals: Vec<Renewal>) -> Option<Vec<Renewed>> {
+        if let [renewal] = &renewals[..] {
+            let unchanged = self
+                .published
+                .borrow()
+                .state
+                .session(renewal.session)
+                .filter(|session| session.leases_revision == renewal.known)
+                .map(|session| (matches!(session.owner, Owner::Machine(_)), Duration::from_millis(session.ttl_ms)));
+            // On the leader, renewals that arrive together already share a round.
+            if let Some((is_machine, ttl)) = unchanged
+                && (is_machine || self.leading().is_none())
+            {
+                return Some(vec![core.renewals.renew(renewal.clone(), is_machine.then_some(ttl)).await?]);
+            }
+        }
+        self.renew(renewals, true).await
+    }
+}
+
+/// When each machine last renewed through this node, and its TTL.
+struct Arrivals {
+    last: BTreeMap<SessionId, (Instant, Duration)>,
+    pruned: Instant,
+}
+
+impl Arrivals {
+    /// Records a machine's renewal, and returns when it must be sent.
+    fn send_by(&mut self, session: SessionId, ttl: Duration, now: Instant) -> Instant {
+        if now - self.pruned >= PRUNE_EACH {
+            self.last.retain(|_, (at, ttl)| now - *at < *ttl);
+            self.pruned = now;
+        }
+        // Agents renew every quarter of the TTL. An early renewal is awaited, and a late one has no time to spare.
+        let is_scheduled =
+            self.last.insert(session, (now, ttl)).is_some_and(|(at, _)| (ttl / 5..ttl / 3).contains(&(now - at)));
+        if is_scheduled && self.last.len() >= MACHINES_MIN { now + (ttl / WAIT_DIVISOR).min(WAIT_MAX) } else { now }
+    }
+}
+
+/// Sends each batch through `send`, without waiting for the response to the one before.
+async fn run<F: Future<Output = Option<Vec<Renewed>>>>(
+    mut queue: mpsc::Receiver<Queued>,
+    send: impl Fn(Vec<Renewal>) -> F,
+) {
+    let mut arrivals = Arrivals { last: BTreeMap::new(), pruned: Instant::now() };
+    let (mut batch, mut in_flight) = (Vec::<Queued>::new(), FuturesUnordered::new());
+    let mut timer = std::pin::pin!(sleep_until(Instant::now()));
+    loop {
+        let waiting = batch.len();
+        tokio::select! {
+            biased;
+            Some(()) = in_flight.next() => continue,
+            () = &mut timer, if waiting > 0 => {}
+            _ = queue.recv_many(&mut batch, BATCH_MAX - waiting) => {
+                let now = Instant::now();
+                let send_by = |it: &Queued| it.machine_ttl.map_or(now, |ttl| arrivals.send_by(it.renewal.session, ttl, now));
+                // Only a closed queue yields nothing.
+                let Some(due) = batch[waiting..].iter().map(send_by).min() else { return };
+                if due > now && batch.len() < BATCH_MAX {
+                    if waiting == 0 || due < timer.deadline() {
+                        timer.as_mut().reset(due);
+                    }
+                    continue;
+                }
+            }
+        }
+        let callers = std::mem::take(&mut batch);
+        let response = send(callers.iter().map(|queued| queued.renewal.clone()).collect());
+        in_flight.push(async move {
+            let results = response.await.filter(|results| results.len() == callers.len());
+            for (caller, renewed) in callers.into_iter().zip(results.into_iter().flatten()) {
+                caller.result.send(renewed).ok();
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::future::join_all;
+    use leaseward_state::Revision;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const TTL: Duration = Duration::from_secs(3);
+    const ROUND: Duration = Duration::from_millis(5);
+
+    /// Renews each session twice, `gap` apart. Returns the longest added delay, and the batches of the second pass.
+    async fn renew_twice(sessions: u64, gap: Duration, machine_ttl: Option<Duration>) -> (Duration, usize) {
+        let ((sender, queue), batches) = (mpsc::channel(1_000), Arc::new(AtomicUsize::new(0)));
+        let result = |session: SessionId| Renewed::Alive { leases: None, orders: Revision(session.0) };
+        let sent = Arc::clone(&batches);
+        tokio::spawn(run(queue, move |renewals| {
+            sent.fetch_add(1, Ordering::Relaxed);
+            async move {
+                sleep(ROUND).await;
+                Some(renewals.iter().map(|renewal| result(renewal.session)).collect())
+            }
+        }));
+        let (queue, start) = (&RenewalQueue(sender), Instant::now());
+        let pass = |start: Instant| {
+            join_all((0..sessions).map(move |id| async move {
+                let (session, at) = (SessionId(id), start + Duration::from_millis(id));
+                sleep_until(at).await;
+                assert_eq!(
+                    queue.renew(Renewal { session, known: Revision(0) }, machine_ttl).await,
+                    Some(result(session))
+                );
+                at.elapsed().checked_sub(ROUND).expect("R2: the whole round follows the renewal's arrival")
+            }))
+        };
+        assert!(pass(start).await.iter().all(Duration::is_zero), "a first renewal does not wait");
+        batches.store(0, Ordering::Relaxed);
+        (pass(start + gap).await.into_iter().max().unwrap(), batches.load(Ordering::Relaxed))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn scheduled_renewals_of_many_machines_share_batches() {
+        assert_eq!(renew_twice(100, TTL / 4, Some(TTL)).await, (TTL / 100, 4));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn few_early_late_and_program_renewals_do_not_wait() {
+        for case in
+            [(3, TTL / 4, Some(TTL)), (100, TTL / 20, Some(TTL)), (100, TTL / 2, Some(TTL)), (100, TTL / 4, None)]
+        {
+            assert_eq!(renew_twice(case.0, case.1, case.2).await.0, Duration::ZERO, "{case:?}");
+        }
+    }
+}
