@@ -23,6 +23,7 @@ mod config_takeover;
 mod config_templates;
 mod config_turns;
 mod config_unattended;
+mod connections;
 mod console;
 mod crash;
 mod demo;

@@ -11,6 +11,7 @@ pub mod hosts;
 pub mod postgres;
 pub mod relay;
 pub mod site;
+pub mod sockets;
 pub mod stamps;
 
 // Compiles the Rust blocks of the embedding guide.

@@ -99,6 +99,12 @@ impl Site {
         assert!(self.agents.insert(name.to_owned(), agent.expect("it starts")).is_none(), "{name} already runs");
     }
 
+    /// Returns the process ID of a machine's agent.
+    #[must_use]
+    pub fn pid(&self, name: &str) -> u32 {
+        self.agents[name].id()
+    }
+
     /// Kills a machine's agent.
     pub fn kill(&mut self, name: &str) {
         end_child(&mut self.agents.remove(name).expect("it runs"));

@@ -22,6 +22,8 @@ pub(crate) mod reports;
 pub(crate) mod resume;
 mod services;
 pub(crate) mod session;
+#[doc(hidden)]
+pub mod simulated;
 mod timers;
 
 use std::collections::BTreeMap;
@@ -219,12 +221,12 @@ impl Agent {
             sync_config.targets = self.config.targets.clone();
             let (machine, log_dir) = (self.config.machine.clone(), self.config.log_dir.clone());
             let readiness = Arc::clone(&self.config.readiness);
-            let drained = tokio::spawn(Arc::clone(&readiness).follow(self.client.another(), machine.clone()));
+            let drained = tokio::spawn(Arc::clone(&readiness).follow(self.client.sharing(), machine.clone()));
             let gate = Arc::new(DrainSlots::new(self.client.another(), machine.clone(), readiness));
             let actions = actions::Actions::new(self.supervisor.clone(), self.requests.kills.clone());
             let answering =
-                tokio::spawn(queries::answer(self.client.another(), machine, log_dir, sync_config.clone(), actions));
-            let source = Arc::new(FromVoters::of(&self.client).beside(self.config.blobs.clone()));
+                tokio::spawn(queries::answer(self.client.sharing(), machine, log_dir, sync_config.clone(), actions));
+            let source = Arc::new(FromVoters::of(&self.client).spread().beside(self.config.blobs.clone()));
             sync_config.facts = Facts { machine: self.config.machine.to_string(), labels: self.config.labels.clone() };
             sync_config.keys = self.config.keys.clone();
             sync_config.filler = self.config.filler.clone();

@@ -8,6 +8,9 @@
 
 pub(crate) mod acquire;
 mod agent_polls;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod balance;
 pub mod clock;
 pub(crate) mod cluster_id;
 pub(crate) mod connect;
@@ -18,6 +21,7 @@ pub mod keepalive;
 pub mod lease;
 pub(crate) mod lifecycle;
 pub(crate) mod negotiate;
+mod sharing;
 
 use std::any::Any;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -54,6 +58,8 @@ struct Shared {
     addresses: Arc<Mutex<Vec<String>>>,
     next: AtomicUsize,
     connection: AsyncMutex<Option<Connection>>,
+    /// Set for a client from [`Client::sharing`].
+    sharing: OnceLock<sharing::Sharing>,
     instance: u128,
     sequence: AtomicU64,
     /// Bounds the long polls of waiters on this connection.
@@ -88,6 +94,7 @@ impl Client {
             addresses,
             next: AtomicUsize::new(0),
             connection: AsyncMutex::new(None),
+            sharing: OnceLock::new(),
             instance: random::unique(),
             sequence: AtomicU64::new(1),
             grant_polls: tokio::sync::Semaphore::new(crate::limits::GRANT_POLLS_MAX),
@@ -181,6 +188,14 @@ impl Client {
     }
 
     async fn connect(&self) -> Result<Connection, CallError> {
+        let owner = self.owner();
+        if owner.is_some() {
+            retire(&mut *self.shared.connection.lock().await);
+        }
+        owner.unwrap_or(self).own_connection().await
+    }
+
+    async fn own_connection(&self) -> Result<Connection, CallError> {
         let mut slot = self.shared.connection.lock().await;
         // Another client of the same program may have met a later life meanwhile.
         if let Some(connection) = slot.as_ref()
@@ -189,9 +204,10 @@ impl Client {
         {
             return Ok(connection.clone());
         }
-        *slot = None;
+        retire(&mut slot);
         let Shared { connector, known, instance, next, .. } = &*self.shared;
-        let (turn, connection) = connect::open(connector, known, *instance, &self.addresses(), self.turn()).await?;
+        let (turn, connection) =
+            connect::open(connector, known, *instance, &self.addresses(), next.load(Ordering::Relaxed)).await?;
         self.shared.lifecycle.connections.add(&connection);
         next.store(turn, Ordering::Relaxed);
         *slot = Some(connection.clone());
@@ -203,10 +219,13 @@ impl Client {
     /// `turn` is the value of [`Client::turn`] when the failed request was sent. The call does nothing if the client
     /// has switched since, so concurrent failures do not skip a healthy node.
     pub async fn rotate(&self, turn: usize) {
+        if let Some(owner) = self.owner() {
+            return self.leave(owner, turn).await;
+        }
         let mut connection = self.shared.connection.lock().await;
         let next = &self.shared.next;
         if next.compare_exchange(turn, turn.wrapping_add(1), Ordering::Relaxed, Ordering::Relaxed).is_ok() {
-            connection.take();
+            retire(&mut connection);
         }
     }
 
@@ -222,8 +241,24 @@ impl Client {
     /// As [`Client::ask_once`], and says whose turn it was.
     async fn ask_in_turn(&self, ask: &RpcRequest, within: Duration) -> Result<(RpcResponse, usize), CallError> {
         let connection = self.connection().await?;
+        self.ask_on(&connection, ask, within).await
+    }
+
+    /// As [`Client::ask_in_turn`], on the connection that [`Client::connection`] has just returned.
+    pub(crate) async fn ask_on(
+        &self,
+        connection: &Connection,
+        ask: &RpcRequest,
+        within: Duration,
+    ) -> Result<(RpcResponse, usize), CallError> {
         let turn = self.turn();
-        let answer = connection.call(ask, within).await;
+        let answer = tokio::select! {
+            biased;
+            answer = connection.call(ask, within) => answer,
+            () = connection.retired(), if self.shared.sharing.get().is_some() => {
+                return Err(CallError::Broken("the client switched to another node".into()));
+            }
+        };
         if answer.is_err() {
             self.rotate(turn).await;
         }
@@ -276,7 +311,7 @@ impl Client {
     /// Returns a counter that changes when the client switches nodes. See [`Client::rotate`].
     #[must_use]
     pub fn turn(&self) -> usize {
-        self.shared.next.load(Ordering::Relaxed)
+        self.owner().unwrap_or(self).shared.next.load(Ordering::Relaxed)
     }
 
     /// Sends a request, and retries on other nodes for up to `within`. Skips nodes that have no leader, or are
@@ -425,6 +460,13 @@ impl Client {
             }
         }
         Err(last)
+    }
+}
+
+/// Gives up a connection. It closes when its last request ends.
+fn retire(slot: &mut Option<Connection>) {
+    if let Some(connection) = slot.take() {
+        connection.retire();
     }
 }
 

@@ -58,6 +58,8 @@ pub(crate) struct FromVoters {
     voters: Mutex<BTreeMap<String, Arc<Voter>>>,
     /// [`BLOBS_WITHIN`], but in tests.
     blobs_within: Duration,
+    /// Added to every turn.
+    offset: usize,
 }
 
 /// One of them.
@@ -161,7 +163,12 @@ impl Voter {
 impl FromVoters {
     /// Returns the voters that `client` knows, now and later.
     pub(crate) fn of(client: &Client) -> Self {
-        Self { client: client.clone(), here: None, voters: Mutex::default(), blobs_within: BLOBS_WITHIN }
+        Self { client: client.clone(), here: None, voters: Mutex::default(), blobs_within: BLOBS_WITHIN, offset: 0 }
+    }
+
+    /// Starts the round-robin at a random voter, so that members do not all fetch from the same one.
+    pub(crate) fn spread(self) -> Self {
+        Self { offset: leaseward_raft_proto::runtime::random::unique() as usize, ..self }
     }
 
     /// Returns them, with what a voter of this process holds.
@@ -193,7 +200,7 @@ impl FromVoters {
         let (here, there): (Vec<_>, Vec<_>) = quick.into_iter().partition(|voter| voter.is_here);
         let in_turn = |mut some: Vec<Arc<Voter>>| {
             if !some.is_empty() {
-                let first = turn % some.len();
+                let first = turn.wrapping_add(self.offset) % some.len();
                 some.rotate_left(first);
             }
             some

@@ -36,6 +36,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::Cluster;
 use crate::agent::{Agent, AgentConfig, AgentHandle};
 use crate::background::Background;
+use crate::client::balance::Balancer;
 use crate::client::{Client, enrolment};
 use crate::error::{Error, Result};
 
@@ -115,11 +116,13 @@ impl Cluster {
             config.filler = Some(Filler { exe: config.shim_exe.clone(), ..Filler::this_program() });
         }
         config.blobs = config.blobs.or_else(|| self.voter().map(|voter| voter.content().arrivals().clone()));
+        let balancer = self.voter().is_none().then(|| Balancer::new(&client, config.machine.clone(), None));
         let (agent, adopted) = Agent::open(config, client.clone()).await?;
         let (handle, exit) = (agent.handle(), CancellationToken::new());
         let task = Background::spawn(self.client(), |stop| {
             let (handle, exit) = (handle.clone(), exit.clone());
             async move {
+                let _balancer = balancer.map(|balancer| AbortOnDropHandle::new(tokio::spawn(balancer.run())));
                 let _renewal =
                     tls.map(|tls| AbortOnDropHandle::new(tokio::spawn(enrolment::keep_current(client, tls))));
                 let hand_over = async {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use leaseward::agent::readiness::Readiness;
 use leaseward::agent::{Agent, AgentConfig};
+use leaseward::client::balance::{self, Balancer};
 use leaseward::client::{Client, enrolment};
 use leaseward::voter::Voter;
 use leaseward::{MachineName, SetName};
@@ -97,12 +98,16 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
         config.blobs = voter.as_ref().map(|voter| voter.content().arrivals().clone());
         answer_load_balancers(&settings, &config, &mut tasks).await?;
         let mut addresses = settings.cluster.join.clone();
-        if voter.is_some() {
-            addresses.insert(0, settings.peer_listen().to_string());
+        balance::rank(&config.machine, &mut addresses);
+        let own = voter.as_ref().map(|voter| (voter.replica().node(), settings.peer_listen().to_string()));
+        if let Some((_, address)) = &own {
+            addresses.insert(0, address.clone());
         }
         let book = AddressBook::open(&config.data, &settings.cluster.join);
-        let client =
-            Client::with_connector(book.after(&addresses), Connector::Migrating(settings.transport(), tls.clone()));
+        let mut known = book.after(&addresses);
+        balance::rank(&config.machine, &mut known[addresses.len()..]);
+        let client = Client::with_connector(known, Connector::Migrating(settings.transport(), tls.clone()));
+        let balancer = Balancer::new(&client, config.machine.clone(), own);
         // On a thread of its own: it may be held up by a directory that does not answer.
         let opening = tokio::spawn(Agent::open(config, client.clone()));
         // Who is told to stop meanwhile does not wait for what may never answer.
@@ -117,7 +122,7 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
                 if voter.is_none() {
                     tasks.spawn(enrolment::keep_current(client.clone(), tls.clone()));
                 }
-                tasks.spawn(book.keep(client));
+                tasks.spawn(book.keep(client, balancer));
                 handle = Some(agent.handle());
                 let stop = stop.clone();
                 machine = Some(tokio::spawn(async move { agent.run(adopted, stop).await }));

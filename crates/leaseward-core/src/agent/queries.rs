@@ -1,7 +1,7 @@
 //! Answers agent queries for this machine's server logs and config files, and passes on actions.
 //!
 //! Invariants:
-//! - Queries have their own connection, and never delay renewals, orders or content.
+//! - Large results have their own connection, and never delay renewals, orders or content.
 //! - Results are bounded in size.
 //! - A node that does not support queries costs only a retry.
 
@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_raft::limits::{ASKED_ABOUT_WITHIN, PRINTED_BYTES_MAX};
-use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
+use leaseward_raft::net::connection::Connection;
+use leaseward_raft::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult};
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::{Code, MachineName, ServerName, SetName};
@@ -32,6 +33,22 @@ const LATE: Duration = Duration::from_millis(500);
 /// After a node that could not be asked, the next one is asked after this: nobody's life hangs on it.
 const AGAIN: Duration = Duration::from_millis(250);
 
+/// Polls until there is a query. Returns it with the connection that delivered it.
+pub(super) async fn next(client: &Client, machine: &MachineName) -> (AgentQuery, Connection) {
+    loop {
+        // On the shared connection renewals detect a lost node, and a busy one must not get more connections.
+        let late = if client.owner().is_some() { ASKED_ABOUT_WITHIN } else { LATE };
+        match client.question(machine, ASKED_ABOUT_WITHIN + late).await {
+            Ok(Some(query)) => return query,
+            Ok(None) => {}
+            Err(error) => {
+                debug!(%error, "failed to poll for agent queries");
+                sleep(AGAIN).await;
+            }
+        }
+    }
+}
+
 /// Answers questions to a machine, one after the other, until it is dropped.
 pub(crate) async fn answer(
     client: Client,
@@ -43,19 +60,11 @@ pub(crate) async fn answer(
     let mut polls = JoinSet::new();
     let mut here = QueryHandler { agent: actions.agent().to_owned(), log_dir, sets, scanned: BTreeMap::new() };
     loop {
-        let question = match client.question(&machine, ASKED_ABOUT_WITHIN + LATE).await {
-            Ok(Some(question)) => question,
-            Ok(None) => continue,
-            Err(error) => {
-                debug!(%error, "failed to poll for agent queries");
-                sleep(AGAIN).await;
-                continue;
-            }
-        };
+        let (question, from) = next(&client, &machine).await;
         if let AgentQueryKind::Act(request) = &question.about {
             while polls.try_join_next().is_some() {}
             let (client, id, result) = (client.clone(), question.id, actions.poll(request));
-            polls.spawn(async move { client.answered(id, result.await).await });
+            polls.spawn(async move { client.answered(&from, id, result.await).await });
             continue;
         }
         let look = tokio::task::spawn_blocking(move || {
@@ -66,7 +75,7 @@ pub(crate) async fn answer(
         let Ok((back, told)) = look.await else { return };
         here = back;
         // A node that did not hear the answer asks again.
-        if let Err(error) = client.answered(question.id, told).await {
+        if let Err(error) = client.answered(&from, question.id, told).await {
             debug!(%error, "failed to send an agent query result");
             sleep(AGAIN).await;
         }

@@ -12,7 +12,7 @@ mod leaving;
 mod outcomes;
 mod prepare;
 mod sets;
-mod views;
+pub(super) mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -186,7 +186,13 @@ impl Serving<'_> {
         }
         let mut helpers = JoinSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
-        helpers.spawn(follow_views(self.client.another(), self.config.clone(), self.keeper.standing(), publish));
+        helpers.spawn(follow_views(
+            self.client.sharing(),
+            self.config.machine.clone(),
+            self.config.ttl,
+            self.keeper.standing(),
+            publish,
+        ));
         let mut looks = interval(CLIENTS_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         helpers.spawn(extend_deadlines(self.supervisor.clone(), self.keeper.standing()));

@@ -19,7 +19,7 @@ use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX};
 /// place, comes first at a leader with too much to do, and waits behind nothing that does not.
 pub(crate) async fn send(client: Client, mut queue: mpsc::Receiver<Command>) {
     let (others, mut waiting) = mpsc::channel(REPORTS_WAITING_MAX);
-    let mut beside = ReportSender::new(client.another());
+    let mut beside = ReportSender::new(client.sharing());
     let of_others = async {
         while let Some(command) = waiting.recv().await {
             beside.deliver(&command).await;

@@ -13,7 +13,7 @@ use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::limits::TIMER_OUTPUT_BYTES_MAX;
 use leaseward_state::server::{Exit, FenceLevel};
 use leaseward_state::timer::{AttemptResult, Outcome, TimerCommand};
-use leaseward_state::{Command, SessionId};
+use leaseward_state::{Command, MachineName, SessionId};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::{Receiver, pipe};
 use tokio::time::{Instant, sleep};
@@ -29,6 +29,21 @@ use crate::timer::worker::{self, Executor, POLL_WITHIN};
 /// The pause after a failed poll, and while the cluster runs an earlier release.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// Waits until a timer can run on this machine.
+pub(super) async fn until_needed(client: Client, machine: &MachineName) {
+    let request = RpcRequest::Timers(TimerQuery::Needed(machine.clone()));
+    let mut negotiator = Negotiator::default();
+    loop {
+        let poll =
+            async { client.ask_on(&negotiator.connection(&client).await.ok()?, &request, POLL_WITHIN).await.ok() };
+        match poll.await {
+            Some((RpcResponse::Timers(TimerResponse::Needed(true)), _)) => return,
+            Some((RpcResponse::Timers(_), _)) => {}
+            _ => sleep(RETRY_AFTER).await,
+        }
+    }
+}
+
 /// The timer worker for one session of the machine.
 #[derive(Clone)]
 pub(super) struct Commands {
@@ -40,21 +55,9 @@ pub(super) struct Commands {
 impl Commands {
     /// Runs until `stop` is cancelled and the commands have ended.
     pub(super) async fn run(self, client: Client, stop: CancellationToken) {
-        stop.run_until_cancelled(self.until_needed(&client)).await;
-        worker::run(&client.another(), &self, self.config.ttl, &stop).await;
-    }
-
-    async fn until_needed(&self, client: &Client) {
-        let request = RpcRequest::Timers(TimerQuery::Needed(self.config.machine.clone()));
-        let mut negotiator = Negotiator::default();
-        loop {
-            let poll = async { negotiator.connection(client).await.ok()?.call(&request, POLL_WITHIN).await.ok() };
-            match poll.await {
-                Some(RpcResponse::Timers(TimerResponse::Needed(true))) => return,
-                Some(RpcResponse::Timers(_)) => {}
-                _ => sleep(RETRY_AFTER).await,
-            }
-        }
+        stop.run_until_cancelled(until_needed(client.sharing(), &self.config.machine)).await;
+        // Its orders and results can be large.
+        worker::run(&client.another_at_same_node(), &self, self.config.ttl, &stop).await;
     }
 
     async fn start(&self, assignment: &Assignment) -> io::Result<(Guarded, Receiver)> {

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use leaseward_raft_proto::net::connection::CallError;
+use leaseward_raft_proto::codec::encoded_len;
+use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::wire::{AgentQuery, AgentQueryResult, MachineView, RpcRequest, RpcResponse};
 use leaseward_state::{MachineName, Revision};
 
 use crate::client::Client;
-use crate::limits::ATTEMPT;
+use crate::limits::{ATTEMPT, SHARED_BYTES_MAX};
 
 impl Client {
     /// Long-polls for a machine's orders and config sets. Returns when they change from revision `known`, or after 10
@@ -17,7 +18,14 @@ impl Client {
     /// [`CallError`] if the node is unreachable or rejects the request.
     pub async fn view(&self, machine: &MachineName, known: Revision) -> Result<MachineView, CallError> {
         let ask = RpcRequest::View { machine: machine.clone(), known };
-        match self.ask_in_turn(&ask, Duration::from_secs(12)).await? {
+        let connection = self.connection().await?;
+        let before = connection.bytes_heard();
+        let response = self.ask_on(&connection, &ask, Duration::from_secs(12)).await;
+        // Also after a failure: a view that made a renewal time out must not do so again.
+        if connection.bytes_heard() - before > SHARED_BYTES_MAX as u64 {
+            self.detour(self.turn());
+        }
+        match response? {
             (RpcResponse::View(view), _) => Ok(*view),
             (RpcResponse::Failed { code, why }, turn) => {
                 self.rotate(turn).await;
@@ -42,7 +50,7 @@ impl Client {
         }
     }
 
-    /// Returns a question to a machine that waits at the connected node, once there is one; `None` after a while.
+    /// Long-polls for a query to a machine. Returns it with the connection that delivered it; `None` after a while.
     ///
     /// # Errors
     /// [`CallError`].
@@ -50,9 +58,10 @@ impl Client {
         &self,
         machine: &MachineName,
         within: Duration,
-    ) -> Result<Option<AgentQuery>, CallError> {
-        match self.ask_in_turn(&RpcRequest::Questions { machine: machine.clone() }, within).await? {
-            (RpcResponse::Question(question), _) => Ok(question),
+    ) -> Result<Option<(AgentQuery, Connection)>, CallError> {
+        let connection = self.connection().await?;
+        match self.ask_on(&connection, &RpcRequest::Questions { machine: machine.clone() }, within).await? {
+            (RpcResponse::Question(question), _) => Ok(question.map(|question| (question, connection))),
             (other, turn) => {
                 self.rotate(turn).await;
                 Err(CallError::Broken(format!("unexpected response to a poll for agent queries: {other:?}")))
@@ -60,16 +69,28 @@ impl Client {
         }
     }
 
-    /// Answers a question of the connected node.
+    /// Sends a result to the node that delivered the query. A large one gets a connection of its own.
     ///
     /// # Errors
     /// [`CallError`].
-    pub(crate) async fn answered(&self, id: u128, told: AgentQueryResult) -> Result<(), CallError> {
-        self.ask_once(&RpcRequest::Answered { id, told }, ATTEMPT).await.map(drop)
+    pub(crate) async fn answered(&self, from: &Connection, id: u128, told: AgentQueryResult) -> Result<(), CallError> {
+        let request = RpcRequest::Answered { id, told };
+        if encoded_len(&request) <= SHARED_BYTES_MAX
+            || self.shared.connection.lock().await.as_ref().is_some_and(|own| own.is(from))
+        {
+            return from.call(&request, ATTEMPT).await.map(drop);
+        }
+        let own = self.of_one(from.address()).connection().await?;
+        if own.node() != from.node() {
+            // Every node has the query, so the next poll gets it again, on a connection that can carry the result.
+            self.detour(self.turn());
+            return Err(CallError::Broken(format!("{} leads to several nodes", from.address())));
+        }
+        own.call(&request, ATTEMPT).await.map(drop)
     }
 
     /// Returns whether the connected node answers within this. If not, the next question goes to another one.
     pub(crate) async fn is_heard(&self, within: Duration) -> bool {
-        self.ask_once(&RpcRequest::Status, within).await.is_ok()
+        self.ask_once(&RpcRequest::Ping, within).await.is_ok()
     }
 }

@@ -12,7 +12,7 @@ use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::random;
 use leaseward_raft::tls::tokens::Invitation;
 use leaseward_raft::tls::{ClientTls, Key, Tls, TlsFiles};
-use leaseward_state::tls::MachineRole;
+use leaseward_state::tls::{MachineRole, TlsMode};
 use leaseward_state::{Code, MachineName, UnixMillis};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -102,6 +102,14 @@ impl Applicant {
 /// Reloads a member's files, renews its certificate and follows the cluster's TLS policy, until it is dropped.
 /// `client` supplies the addresses. A node does this by itself.
 pub async fn keep_current(client: Client, tls: Tls) {
+    let sharing = client.sharing();
+    // The key that every TLS connection of `client` presents, for as long as it is the current one.
+    let mut shared_key = match client.connector() {
+        Connector::Machine(own) | Connector::Migrating(_, own) => {
+            own.credentials().map(|it| it.certificate.subject.key)
+        }
+        _ => None,
+    };
     let (addresses, pin) = (Arc::clone(&client.shared.addresses), client.known().clone());
     let client = Client::knowing(addresses, Connector::Machine(tls.clone()), pin, Arc::clone(&client.shared.lifecycle));
     let (mut failures, mut presented) = (0_u32, None);
@@ -113,6 +121,9 @@ pub async fn keep_current(client: Client, tls: Tls) {
                 client.rotate(client.turn()).await;
             }
             let request = RpcRequest::CheckIn { status: own.status(), known: own.trust.revision };
+            shared_key.take_if(|key| *key != own.certificate.subject.key);
+            let may_share = shared_key.is_some() && tls.mode() > Some(TlsMode::Prefer) && failures == 0;
+            let client = if may_share { &sharing } else { &client };
             match client.ask(&request, CHECK_IN_EACH).await? {
                 RpcResponse::Issued(issued) => save(&tls, *issued).await,
                 other => Err(unexpected(&other)),

@@ -3,14 +3,10 @@
 //! Invariants: configured addresses are tried first, and changing `cluster.join` discards the saved addresses.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use leaseward::client::Client;
-use tokio::time::sleep;
+use leaseward::client::balance::Balancer;
 use tracing::{debug, warn};
-
-/// The nodes are asked for so often.
-const LEARN_EACH: Duration = Duration::from_secs(5);
 
 /// A file in the agent's directory: `cluster.join` in its first line, then an address in each.
 pub(super) struct AddressBook {
@@ -37,10 +33,10 @@ impl AddressBook {
     }
 
     /// Keeps the client and the file up to date, until it is dropped.
-    pub(super) async fn keep(mut self, client: Client) {
+    pub(super) async fn keep(mut self, client: Client, mut balancer: Balancer) {
         let mut was_heard = true;
         loop {
-            let learned = client.learn().await;
+            let learned = balancer.learn().await;
             match &learned {
                 // One that has yet to join knows none.
                 Ok(nodes) if !nodes.is_empty() && *nodes != self.nodes => self.write(nodes).await,
@@ -50,7 +46,7 @@ impl AddressBook {
                 _ => {}
             }
             was_heard = learned.is_ok();
-            sleep(LEARN_EACH).await;
+            balancer.rebalance().await;
         }
     }
 

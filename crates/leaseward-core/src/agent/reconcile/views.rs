@@ -6,13 +6,12 @@
 use std::time::Duration;
 
 use leaseward_raft::net::wire::MachineView;
-use leaseward_state::Revision;
+use leaseward_state::{MachineName, Revision};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::debug;
 
 use super::AGAIN;
-use crate::agent::config::AgentConfig;
 use crate::client::Client;
 use crate::client::keepalive::SessionStatus;
 
@@ -20,22 +19,29 @@ use crate::client::keepalive::SessionStatus;
 const SILENT_MIN: Duration = Duration::from_millis(100);
 
 /// Asks for the machine's view again and again; each question waits at the voter until something changes.
-pub(super) async fn follow_views(
+pub(crate) async fn follow_views(
     client: Client,
-    config: AgentConfig,
+    machine: MachineName,
+    ttl: Duration,
     mut standing: watch::Receiver<SessionStatus>,
     publish: watch::Sender<MachineView>,
 ) {
+    let mut was_shared = true;
     loop {
         let (known, turn) = (publish.borrow().revision, client.turn());
+        let is_shared = client.owner().is_some();
+        // After a detour the voter may still be behind. It answers a poll from revision 0 only if it is current.
+        let from = if is_shared && !was_shared { Revision(0) } else { known };
+        was_shared = is_shared;
         let answer = tokio::select! {
-            answer = client.view(&config.machine, known) => answer,
+            answer = client.view(&machine, from) => answer,
             () = overdue(&mut standing, known) => {
                 debug!("voter has not delivered new orders; trying another");
                 client.rotate(turn).await;
                 continue;
             }
-            () = silent(&client, config.ttl) => {
+            // On the shared connection, renewals detect a silent voter.
+            () = silent(&client, ttl), if !is_shared => {
                 debug!("voter stopped responding to the poll for orders; trying another");
                 continue;
             }

@@ -1,0 +1,63 @@
+//! The network side of an agent, without servers or files, so that a benchmark can run thousands in one process.
+
+use std::time::Duration;
+
+use leaseward_raft::net::wire::{AgentQueryResult, MachineView};
+use leaseward_state::MachineName;
+use leaseward_sync::member::Source;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::agent::reconcile::views::follow_views;
+use crate::agent::{queries, timers};
+use crate::client::Client;
+use crate::client::balance::Balancer;
+use crate::client::keepalive::Keeper;
+use crate::fetch::FromVoters;
+
+/// An agent's long polls and its choice of voter, which run until this is dropped.
+pub struct Polls {
+    /// The machine's newest view.
+    pub views: watch::Receiver<MachineView>,
+    /// The client for config reports.
+    pub reports: Client,
+    _tasks: JoinSet<()>,
+}
+
+impl Polls {
+    /// Starts them on the client of `keeper`. Only a machine behind a load balancer polls for its drain status.
+    #[must_use]
+    pub fn start(client: &Client, machine: &MachineName, keeper: &Keeper, has_load_balancer: bool) -> Self {
+        let (mut tasks, (publish, views)) = (JoinSet::new(), watch::channel(MachineView::default()));
+        tasks.spawn(Balancer::new(client, machine.clone(), None).run());
+        tasks.spawn(follow_views(client.sharing(), machine.clone(), keeper.ttl(), keeper.standing(), publish));
+        let (polls, name) = (client.sharing(), machine.clone());
+        tasks.spawn(async move { timers::until_needed(polls, &name).await });
+        let (polls, name) = (client.sharing(), machine.clone());
+        tasks.spawn(async move {
+            loop {
+                let (query, from) = queries::next(&polls, &name).await;
+                polls.answered(&from, query.id, AgentQueryResult::NotHere).await.ok();
+            }
+        });
+        if has_load_balancer {
+            let (polls, name, mut known) = (client.sharing(), machine.clone(), false);
+            tasks.spawn(async move {
+                loop {
+                    match polls.is_drained(&name, known).await {
+                        Ok(drained) => known = drained,
+                        Err(_) => sleep(Duration::from_secs(1)).await,
+                    }
+                }
+            });
+        }
+        Self { views, reports: client.sharing(), _tasks: tasks }
+    }
+}
+
+/// Returns the source from which an agent fetches config content.
+#[must_use]
+pub fn content(client: &Client) -> Box<dyn Source> {
+    Box::new(FromVoters::of(client).spread())
+}

@@ -1,0 +1,151 @@
+//! Spreads agents over the voters, and keeps their lists of nodes current.
+//!
+//! Each machine ranks the addresses by a hash with its name. Machines thus divide evenly among the voters, and those of
+//! a lost voter divide evenly among the rest. An agent on a node ranks that node first.
+//!
+//! Invariant: an agent gives up a working connection only for an open one to a node that has just proved to be current.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use leaseward_raft_proto::net::connection::Connection;
+use leaseward_raft_proto::net::wire::{NodeStatus, RpcRequest, RpcResponse};
+use leaseward_raft_proto::runtime::random;
+use leaseward_raft_proto::types::VotingEligibility;
+use leaseward_state::MachineName;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use crate::client::{Client, retire};
+use crate::error::Result;
+
+/// The shortest time between two rounds.
+const ROUND_MIN: Duration = Duration::from_secs(5);
+
+/// The longest time between two rounds.
+const ROUND_MAX: Duration = Duration::from_secs(40);
+
+/// A node that takes longer to respond, or to apply what is committed, is too far away or too busy to move to.
+const PROBE_WITHIN: Duration = Duration::from_millis(200);
+
+/// Sorts addresses into a machine's order of preference.
+pub fn rank(machine: &MachineName, addresses: &mut [String]) {
+    addresses.sort_by_cached_key(|address| weight(machine, address));
+}
+
+fn weight(machine: &MachineName, address: &str) -> u64 {
+    use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((machine.as_str(), address))
+}
+
+/// Keeps an agent's client at its preferred node. Call [`Balancer::learn`] and [`Balancer::rebalance`] in turn.
+pub struct Balancer {
+    client: Client,
+    reader: Client,
+    machine: MachineName,
+    own: Option<(u64, String)>,
+    /// Node IDs and addresses, best first. Empty if the last request for them failed.
+    preferred: Vec<(u64, String)>,
+    voters: usize,
+}
+
+impl Balancer {
+    /// Creates a balancer for the client that an agent renews with. `own` is the ID and address of the agent's node.
+    #[must_use]
+    pub fn new(client: &Client, machine: MachineName, own: Option<(u64, String)>) -> Self {
+        Self { client: client.clone(), reader: client.sharing(), machine, own, preferred: Vec::new(), voters: 0 }
+    }
+
+    /// Runs rounds until it is dropped.
+    pub async fn run(mut self) {
+        loop {
+            self.learn().await.ok();
+            self.rebalance().await;
+        }
+    }
+
+    /// As [`Client::learn`].
+    ///
+    /// # Errors
+    /// As [`Client::status`].
+    pub async fn learn(&mut self) -> Result<Vec<String>> {
+        (self.preferred, self.voters) = (Vec::new(), 0);
+        let NodeStatus { membership, .. } = self.reader.status().await?;
+        let mut nodes: Vec<_> = membership.nodes.iter().collect();
+        nodes.sort_by_key(|(_, node)| weight(&self.machine, &node.peer_address));
+        self.client.add_addresses(nodes.iter().map(|(_, node)| &node.peer_address));
+        nodes.retain(|(id, _)| membership.voters.iter().any(|voters| voters.contains(id)));
+        self.voters = nodes.len();
+        let voters = nodes
+            .into_iter()
+            .filter(|(_, node)| node.standing != VotingEligibility::Witness)
+            .map(|(id, node)| (*id, node.peer_address.clone()));
+        self.preferred = self.own.clone().into_iter().chain(voters).collect();
+        Ok(membership.nodes.into_values().map(|node| node.peer_address).collect())
+    }
+
+    /// Moves the client to the best node that works, then waits until the next round is due.
+    pub async fn rebalance(&self) {
+        self.move_to_preferred().await;
+        let turn = self.client.turn();
+        sleep(ROUND_MIN).await;
+        // With three known voters, the agent can still learn of new nodes after it has lost one.
+        let connection = self.current().await.filter(|_| self.voters >= 3 && self.client.turn() == turn);
+        let Some(connection) = connection else { return };
+        let rest = ROUND_MAX.saturating_sub(ROUND_MIN);
+        if timeout(random::between(rest / 2, rest), connection.retired()).await.is_ok() {
+            drop(connection);
+            // Many agents may have lost that node, and their renewals come first.
+            sleep(random::between(ROUND_MIN / 5, ROUND_MIN)).await;
+        }
+    }
+
+    async fn current(&self) -> Option<Connection> {
+        self.client.shared.connection.lock().await.clone()
+    }
+
+    async fn move_to_preferred(&self) {
+        let Some(current) = self.current().await.map(|connection| connection.node()) else { return };
+        for (node, address) in self.preferred.iter().take_while(|(node, _)| *node != current) {
+            let Some(connection) = self.probe(*node, address).await else { continue };
+            let mut slot = self.client.shared.connection.lock().await;
+            let (addresses, turn) = (self.client.addresses(), self.client.turn());
+            let mut later = (1..=addresses.len()).map(|step| turn.wrapping_add(step));
+            let Some(turn) = later.find(|turn| addresses[turn % addresses.len()] == *address) else { continue };
+            self.client.shared.next.store(turn, Ordering::Relaxed);
+            retire(&mut slot);
+            *slot = Some(connection);
+            return debug!(address, "moved to a preferred node");
+        }
+    }
+
+    /// Returns a connection to the node, if it reaches the leader and applies the log.
+    async fn probe(&self, node: u64, address: &str) -> Option<Connection> {
+        let connection = self.client.of_one(address).connection().await.ok().filter(|it| it.node() == node)?;
+        let Ok(RpcResponse::ReadPoint(Some(point))) = connection.call(&RpcRequest::ReadPoint, PROBE_WITHIN).await
+        else {
+            return None;
+        };
+        sleep(PROBE_WITHIN).await;
+        let status = connection.call(&RpcRequest::Status, PROBE_WITHIN).await;
+        matches!(status, Ok(RpcResponse::Status(status)) if status.applied_index >= point).then_some(connection)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn every_order_of_voters_is_equally_common() {
+        let mut orders = BTreeMap::<_, u32>::new();
+        for machine in 0..6_000 {
+            let mut addresses = ["n1:7", "n2:7", "n3:7"].map(String::from);
+            rank(&MachineName::new(format!("m{machine}")).unwrap(), &mut addresses);
+            *orders.entry(addresses).or_default() += 1;
+        }
+        assert!(orders.values().all(|count| (850..1_150).contains(count)), "{orders:?}");
+    }
+}
