@@ -1,148 +1,41 @@
-//! Measures the time from `publish` until thousands of members of one config set have reported, on three voter
-//! processes.
+//! Thousands of simulated members on three voter processes: their cost at rest, the loss of a follower and of the leader,
+//! and the time from `publish` until all have reported. The run fails if any session expires.
 //!
-//! Each member follows the agent's wire protocol. It opens and renews a machine session, long-polls a voter for its
-//! view, checks that the voter is reachable, and fetches the delta on a separate connection. It reports fetching, on
-//! disk and applied, each after the previous report is committed. Only the disk and the long poll for agent queries are
-//! omitted. All members run in one process, on the voters' machine. `LEASEWARD_MEMBERS` sets their number.
+//! All members run in one process, on the voters' machine. `LEASEWARD_MEMBERS` sets their number, and
+//! `LEASEWARD_TTL_MS` the TTL of their sessions.
 
-use std::collections::BTreeMap;
+mod member;
+
 use std::fs;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use leaseward::client::Client;
-use leaseward::client::clock::Moment;
-use leaseward::client::keepalive::Keeper;
+use leaseward::client::{Client, balance};
 use leaseward_raft::net::transport::Transport;
-use leaseward_raft::net::wire::{RpcRequest, RpcResponse, VersionOrder};
-use leaseward_raft::runtime::random;
-use leaseward_state::command::OpenMachine;
-use leaseward_state::config::render_inputs::RenderInputs;
-use leaseward_state::config::{Digest, SyncState};
-use leaseward_state::machine::MachineProfile;
-use leaseward_state::session::Incarnation;
-use leaseward_state::{Command, MachineName, Reply, Revision, SetName};
-use leaseward_tests::{Lab, Plan};
+use leaseward_state::MachineName;
+use leaseward_tests::{Lab, PATIENCE, Plan, sockets};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
-use tokio::sync::watch;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::figures::millis;
+pub(crate) use member::{Member, Tally};
 
 pub(crate) const SET: &str = "app";
 const TTL: Duration = Duration::from_secs(3);
-const ROUNDS: u64 = 6;
+const ROUNDS: u64 = 4;
 
-/// How long nothing is published, to see what members at rest cost.
-const REST: Duration = Duration::from_secs(5);
+/// How long the cost at rest is measured: the period of the longest poll.
+const REST: Duration = Duration::from_secs(10);
 
-/// Whatever is waited for must come within this.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Members that join at the same time. A new member connects to every voter once.
+const JOINING_MAX: u64 = 200;
 
-/// What the members have done.
-#[derive(Default)]
-pub(crate) struct Tally {
-    opened: AtomicU64,
-    pub(crate) over: AtomicU64,
-    /// Members by the version that they have reported as applied.
-    applied: watch::Sender<BTreeMap<u64, u64>>,
-}
-
-pub(crate) struct Member {
-    pub(crate) name: MachineName,
-    pub(crate) speaks: Client,
-    pub(crate) looks: Client,
-    pub(crate) fetches: Client,
-    pub(crate) tally: Arc<Tally>,
-}
-
-impl Member {
-    pub(crate) async fn run(self) {
-        let sent = Moment::now();
-        let open = OpenMachine {
-            machine: self.name.clone(),
-            incarnation: Incarnation { boot_id: "bench".into(), instance: random::unique() },
-            profile: MachineProfile::default(),
-            swept: true,
-            ttl_ms: TTL.as_millis() as u64,
-        };
-        let session = loop {
-            match self.speaks.write(Command::OpenMachine(open.clone())).await {
-                Ok(Reply::Session(session)) => break session,
-                _ => sleep(Duration::from_millis(100)).await,
-            }
-        };
-        self.tally.opened.fetch_add(1, Ordering::Relaxed);
-        let keeper = Keeper::start(self.speaks.clone(), session, TTL, sent);
-        let mut standing = keeper.standing();
-        let over = async {
-            standing.wait_for(|standing| standing.over).await.ok();
-            self.tally.over.fetch_add(1, Ordering::Relaxed);
-        };
-        let heard = async {
-            loop {
-                sleep(TTL / 4).await;
-                self.looks.status().await.ok();
-            }
-        };
-        tokio::select! {
-            () = over => {}
-            () = heard => {}
-            () = self.follow() => {}
-        }
-    }
-
-    async fn follow(&self) {
-        let set = SetName::new(SET).expect("a name");
-        let mut known = Revision(0);
-        let mut live: Option<VersionOrder> = None;
-        loop {
-            let Ok(view) = self.looks.view(&self.name, known).await else {
-                sleep(Duration::from_millis(50)).await;
-                continue;
-            };
-            if view.revision <= known {
-                continue;
-            }
-            known = view.revision;
-            let Some(order) = view.sets.get(&set) else { continue };
-            let terms = RenderInputs::of(order.attempt, &order.spec, &BTreeMap::new());
-            let Some(wanted) = order.live.filter(|wanted| live.is_none_or(|live| live.number != wanted.number)) else {
-                continue;
-            };
-            let before = live.map_or(0, |live| live.number);
-            let number = wanted.number;
-            let fetching = SyncState::Fetching { version: number, done: 0, total: 0, elapsed_ms: 0 };
-            self.report(&set, before, fetching, &terms).await;
-            self.fetch(&set, live.map(|live| live.manifest), wanted.manifest).await;
-            self.report(&set, before, SyncState::OnDisk { version: number }, &terms).await;
-            self.report(&set, number, SyncState::Applied, &terms).await;
-            live = Some(wanted);
-            self.tally.applied.send_modify(|applied| *applied.entry(number).or_default() += 1);
-        }
-    }
-
-    async fn fetch(&self, set: &SetName, base: Option<Digest>, next: Digest) {
-        let within = Duration::from_secs(5);
-        if let Some(base) = base {
-            let ask = RpcRequest::Delta { set: set.clone(), base, next };
-            if matches!(self.fetches.ask(&ask, within).await, Ok(RpcResponse::Delta(Some(_)))) {
-                return;
-            }
-        }
-        self.fetches.ask(&RpcRequest::GetFrames(vec![next]), within).await.ok();
-    }
-
-    async fn report(&self, set: &SetName, applied: u64, state: SyncState, terms: &RenderInputs) {
-        let (machine, set, terms) = (self.name.clone(), set.clone(), Box::new(terms.clone()));
-        let command = Command::ReportSyncUnder { machine, set, applied, state, terms };
-        while self.speaks.write(command.clone()).await.is_err() {}
-    }
-}
+/// Members that fetch at the same time, if the file limit is too low for all.
+const FETCHING_MAX: usize = 500;
 
 /// Lets this process, and the voters that it starts, have as many connections as the machine allows.
 pub(crate) fn enough_files() {
@@ -150,50 +43,61 @@ pub(crate) fn enough_files() {
     setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit }).expect("files may be open");
 }
 
-/// Publishes to thousands of members, again and again.
+fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
+}
+
+/// Runs the benchmark.
 pub(crate) async fn members() -> Value {
-    let count: u64 =
-        std::env::var("LEASEWARD_MEMBERS").map_or(2_000, |text| text.parse().expect("LEASEWARD_MEMBERS is a number"));
+    let count = variable("LEASEWARD_MEMBERS").unwrap_or(2_000);
+    let ttl = variable("LEASEWARD_TTL_MS").map_or(TTL, Duration::from_millis);
     enough_files();
-    let lab = Lab::start(Plan { profile: "default", ttl: "3s", log: "warn", ..Plan::default() }).await;
-    let (applied, mut heard) = watch::channel(BTreeMap::new());
-    let tally = Arc::new(Tally { applied, ..Tally::default() });
-    let mut running = JoinSet::new();
-    let began = Instant::now();
-    for i in 0..count {
-        let addresses: Vec<String> = (0..3).map(|k| lab.peer((i as usize + k) % 3).to_string()).collect();
-        let speaks = Client::new(addresses, Transport::PlainLoopback);
-        let member = Member {
-            name: MachineName::new(format!("s{i:05}")).expect("a name"),
-            looks: speaks.another(),
-            fetches: speaks.another(),
-            speaks,
-            tally: Arc::clone(&tally),
-        };
-        running.spawn(member.run());
-    }
-    let opened = async {
-        while tally.opened.load(Ordering::Relaxed) < count {
-            sleep(Duration::from_millis(10)).await;
+    let lacks_files = getrlimit(Resource::Nofile).current.is_some_and(|files| files < count * 3);
+    let fetches = lacks_files.then(|| Arc::new(Semaphore::new(FETCHING_MAX)));
+    let mut lab = Lab::start(Plan { profile: "default", ttl: "3s", log: "warn", ..Plan::default() }).await;
+    let (tally, mut running, began) = (Arc::<Tally>::default(), JoinSet::new(), Instant::now());
+    let until_opened = async |members| {
+        while tally.opened.load(Ordering::Relaxed) < members {
+            sleep(Duration::from_millis(1)).await;
         }
     };
-    let opened = timeout(PATIENCE, opened).await.is_ok();
+    let join = async {
+        for i in 0..count {
+            // Real agents do not renew in step.
+            tokio::time::sleep_until(began + ttl.mul_f64(i as f64 / count as f64)).await;
+            until_opened(i.saturating_sub(JOINING_MAX)).await;
+            let name = MachineName::new(format!("s{i:05}")).expect("a name");
+            let mut addresses: Vec<_> = (0..3).map(|voter| lab.peer(voter).to_string()).collect();
+            balance::rank(&name, &mut addresses);
+            let member = Member::new(name, Client::new(addresses, Transport::PlainLoopback), Arc::clone(&tally));
+            running.spawn(Member { ttl, has_load_balancer: i % 10 == 0, fetches: fetches.clone(), ..member }.run());
+        }
+        until_opened(count).await;
+    };
+    let opened = timeout(PATIENCE + ttl, join).await.is_ok();
     let opening_ms = began.elapsed().as_millis() as u64;
 
-    let source = tempfile::tempdir().expect("a directory");
-    let (mut took, mut busy) = (Vec::new(), Vec::new());
-    let mut late = 0;
+    sleep(REST / 2).await;
+    let spent = cpu_ms(&lab);
+    sleep(REST).await;
+    let rest = (cpu_ms(&lab) - spent) as f64 / REST.as_millis() as f64;
+    let at_rest = sample(&lab, &tally, None);
+
+    let follower = (lab.leader().await + 1) % 3;
+    let without_follower = lose(&mut lab, &tally, follower, ttl).await;
+    let leader = lab.leader().await;
+    let without_leader = lose(&mut lab, &tally, leader, ttl).await;
+
+    let (source, mut heard) = (tempfile::tempdir().expect("a directory"), tally.applied.subscribe());
+    let (mut took, mut busy, mut late) = (Vec::new(), Vec::new(), 0);
     for round in 1..=ROUNDS {
         fs::write(source.path().join("limits.toml"), format!("limit = {round}\n")).expect("written");
-        let spent = cpu_ms(&lab);
-        let began = Instant::now();
-        let published =
-            lab.cli(&["config", "publish", SET, "--no-wait", "--from", &source.path().display().to_string()]);
-        assert!(published.status.success(), "{}", String::from_utf8_lossy(&published.stderr));
-        let all = heard.wait_for(|applied| applied.get(&round).is_some_and(|members| *members == count));
-        if timeout(PATIENCE, all).await.is_err() {
-            // Whose session is over says nothing any more.
-            late = count - heard.borrow().get(&round).copied().unwrap_or(0);
+        let (spent, began) = (cpu_ms(&lab), Instant::now());
+        lab.works(&["config", "publish", SET, "--no-wait", "--from", &source.path().display().to_string()]);
+        let alive = || count - tally.over.load(Ordering::Relaxed);
+        timeout(PATIENCE, heard.wait_for(|applied| applied.get(&round).copied().unwrap_or(0) >= alive())).await.ok();
+        late = count - heard.borrow().get(&round).copied().unwrap_or(0);
+        if late > 0 {
             break;
         }
         // The first one is fetched whole.
@@ -202,19 +106,47 @@ pub(crate) async fn members() -> Value {
             busy.push((cpu_ms(&lab) - spent) as f64);
         }
     }
-    let spent = cpu_ms(&lab);
-    sleep(REST).await;
-    let rest = (cpu_ms(&lab) - spent) as f64 / REST.as_millis() as f64;
+    let end = sample(&lab, &tally, None);
     json!({
         "members": count,
+        "ttl_ms": ttl.as_millis() as u64,
         "all_opened": opened,
         "opening_ms": opening_ms,
+        "voters_cpu_at_rest_cores": (rest * 1_000.0).round() / 1_000.0,
+        "at_rest": at_rest,
+        "without_follower": without_follower,
+        "without_leader": without_leader,
         "publish_to_all_reported": millis(&took),
         "voters_cpu_each_publish": millis(&busy),
-        "voters_cpu_at_rest_cores": (rest * 1_000.0).round() / 1_000.0,
-        "voters_rss_mb": (0..3).map(|voter| rss_mb(&lab, voter)).collect::<Vec<_>>(),
-        "sessions_over": tally.over.load(Ordering::Relaxed),
+        "fetches_limited": lacks_files,
+        "connections": end["connections"],
+        "voters_rss_mb": end["voters_rss_mb"],
+        "sessions_over": end["sessions_over"],
+        "sessions_lapsed": end["sessions_lapsed"],
         "never_reported": late,
+        "failed": !opened || late > 0 || end["sessions_over"] != 0 || end["sessions_lapsed"] != 0,
+    })
+}
+
+/// Kills a voter for longer than a session lives, takes a sample, and restarts the voter.
+async fn lose(lab: &mut Lab, tally: &Tally, voter: usize, ttl: Duration) -> Value {
+    lab.kill_voter(voter);
+    sleep(ttl + Duration::from_secs(2)).await;
+    let sample = sample(lab, tally, Some(voter));
+    lab.start_voter(voter);
+    let is_back = async |lab: &Lab| Some(lab.get_at(voter, "/v1/cluster").await?["leader"].is_string());
+    lab.until("the voter is back", is_back, true).await;
+    sleep(Duration::from_secs(3)).await;
+    sample
+}
+
+/// Returns each voter's member connections and memory, and the expiries so far.
+fn sample(lab: &Lab, tally: &Tally, dead: Option<usize>) -> Value {
+    json!({
+        "connections": sockets::to_ports(std::process::id(), [0, 1, 2].map(|voter| lab.peer(voter).port())),
+        "voters_rss_mb": (0..3).map(|voter| (dead != Some(voter)).then(|| rss_mb(lab, voter))).collect::<Vec<_>>(),
+        "sessions_over": tally.over.load(Ordering::Relaxed),
+        "sessions_lapsed": tally.lapsed.load(Ordering::Relaxed),
     })
 }
 

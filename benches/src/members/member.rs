@@ -1,0 +1,130 @@
+//! A simulated member. It runs the agent's code for renewals, long polls, the choice of voter and content requests, but
+//! has no servers and writes no files.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use leaseward::agent::simulated::{self, Polls};
+use leaseward::client::Client;
+use leaseward::client::clock::Moment;
+use leaseward::client::keepalive::Keeper;
+use leaseward_raft::net::wire::VersionOrder;
+use leaseward_raft::runtime::random;
+use leaseward_state::command::OpenMachine;
+use leaseward_state::config::SyncState;
+use leaseward_state::config::render_inputs::RenderInputs;
+use leaseward_state::machine::MachineProfile;
+use leaseward_state::session::Incarnation;
+use leaseward_state::{Command, MachineName, Reply, SetName};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, timeout};
+
+use super::{SET, TTL};
+
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// What the members have done.
+#[derive(Default)]
+pub(crate) struct Tally {
+    pub(super) opened: AtomicU64,
+    /// Sessions that the cluster ended.
+    pub(crate) over: AtomicU64,
+    /// Sessions that ran out on their member's clock, which would have killed its servers.
+    pub(super) lapsed: AtomicU64,
+    /// Members by the version that they have reported as applied.
+    pub(super) applied: watch::Sender<BTreeMap<u64, u64>>,
+}
+
+pub(crate) struct Member {
+    pub(super) name: MachineName,
+    pub(super) client: Client,
+    pub(super) tally: Arc<Tally>,
+    pub(super) ttl: Duration,
+    pub(super) has_load_balancer: bool,
+    /// Bounds the content connections of all members, if this process may not open one for each.
+    pub(super) fetches: Option<Arc<Semaphore>>,
+}
+
+impl Member {
+    pub(crate) fn new(name: MachineName, client: Client, tally: Arc<Tally>) -> Self {
+        Self { name, client, tally, ttl: TTL, has_load_balancer: false, fetches: None }
+    }
+
+    pub(crate) async fn run(self) {
+        let sent = Moment::now();
+        let open = OpenMachine {
+            machine: self.name.clone(),
+            incarnation: Incarnation { boot_id: "bench".into(), instance: random::unique() },
+            profile: MachineProfile::default(),
+            swept: true,
+            ttl_ms: self.ttl.as_millis() as u64,
+        };
+        let session = loop {
+            match self.client.write(Command::OpenMachine(open.clone())).await {
+                Ok(Reply::Session(session)) => break session,
+                _ => sleep(RETRY_AFTER).await,
+            }
+        };
+        self.tally.opened.fetch_add(1, Ordering::Relaxed);
+        let keeper = Keeper::start(self.client.clone(), session, self.ttl, sent);
+        tokio::select! {
+            () = self.count_expiry(&keeper) => {}
+            () = self.follow(Polls::start(&self.client, &self.name, &keeper, self.has_load_balancer)) => {}
+        }
+    }
+
+    /// Returns when the session has ended.
+    async fn count_expiry(&self, keeper: &Keeper) {
+        let mut status = keeper.standing();
+        status.wait_for(|status| status.over || status.renewals > 0).await.ok();
+        while !status.borrow().over {
+            let left = status.borrow_and_update().remaining();
+            if timeout(left, status.changed()).await.is_err() {
+                self.tally.lapsed.fetch_add(1, Ordering::Relaxed);
+                status.wait_for(|status| status.over).await.ok();
+            }
+        }
+        self.tally.over.fetch_add(1, Ordering::Relaxed);
+    }
+
+    async fn follow(&self, mut polls: Polls) {
+        let set = SetName::new(SET).expect("a name");
+        let (mut live, mut source) = (None::<VersionOrder>, simulated::content(&self.client));
+        while polls.views.changed().await.is_ok() {
+            let Some(order) = polls.views.borrow_and_update().sets.get(&set).cloned() else { continue };
+            let before = live.map_or(0, |live| live.number);
+            let Some(wanted) = order.live.filter(|wanted| wanted.number != before) else { continue };
+            let (version, client) = (wanted.number, &polls.reports);
+            let report = |applied, state| {
+                let terms = Box::new(RenderInputs::of(order.attempt, &order.spec, &BTreeMap::new()));
+                let command =
+                    Command::ReportSyncUnder { machine: self.name.clone(), set: set.clone(), applied, state, terms };
+                async move {
+                    while client.write(command.clone()).await.is_err() {
+                        sleep(RETRY_AFTER).await;
+                    }
+                }
+            };
+            report(before, SyncState::Fetching { version, done: 0, total: 0, elapsed_ms: 0 }).await;
+            let permit = match &self.fetches {
+                Some(fetches) => fetches.acquire().await.ok(),
+                None => None,
+            };
+            let base = live.map_or_else(leaseward_sync::empty_tree, |live| live.manifest);
+            while source.delta(&set, base, wanted.manifest).await.is_none()
+                && source.fetch(wanted.manifest).await.is_err()
+            {
+                sleep(RETRY_AFTER).await;
+            }
+            if let Some(_permit) = permit {
+                source = simulated::content(&self.client);
+            }
+            report(before, SyncState::OnDisk { version }).await;
+            report(version, SyncState::Applied).await;
+            live = Some(wanted);
+            self.tally.applied.send_modify(|applied| *applied.entry(version).or_default() += 1);
+        }
+    }
+}
