@@ -66,7 +66,7 @@ async fn reaches_everybody(lab: &Lab, silence: impl AsyncFnOnce(&Lab, usize)) {
         publish(lab, 0, set, &from);
         everywhere(lab, set, &from).await;
     }
-    // The one that members ask first for a delta.
+    // A third of the members ask it first for a delta.
     let first = (0..3).min_by_key(|voter| lab.peer(*voter).to_string()).expect("there are some");
     silence(lab, first).await;
     let through = (first + 1) % 3;
