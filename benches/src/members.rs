@@ -1,5 +1,5 @@
-//! Thousands of simulated members on three voter processes: their cost at rest, the loss of a follower and of the leader,
-//! and the time from `publish` until all have reported. The run fails if any session expires.
+//! Thousands of simulated members on three voter processes: their cost at rest, the loss of a follower and of the
+//! leader, and the time from `publish` until all have reported. The run fails if any session expires.
 //!
 //! All members run in one process, on the voters' machine. `LEASEWARD_MEMBERS` sets their number, and
 //! `LEASEWARD_TTL_MS` the TTL of their sessions.

@@ -131,7 +131,8 @@ pub const CONNECT_STAGGER: Duration = Duration::from_millis(100);
 /// After the first node responds, how long a new client waits to learn the cluster of its other addresses.
 pub const COMPARE_CLUSTERS_WITHIN: Duration = Duration::from_millis(250);
 
-/// How long a client that shares a connection uses its own after a failure or a large response. Longer than a long poll.
+/// How long a client that shares a connection uses its own after a failure or a large response. Longer than a
+/// long poll.
 pub(crate) const DETOUR_FOR: Duration = Duration::from_secs(15);
 
 /// Largest view or query result that shares a connection with renewals, in bytes: 130 ms at 1 Mbit/s.

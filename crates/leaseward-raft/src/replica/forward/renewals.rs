@@ -120,7 +120,8 @@ async fn run<F: Future<Output = Option<Vec<Renewed>>>>(
             () = &mut timer, if waiting > 0 => {}
             _ = queue.recv_many(&mut batch, BATCH_MAX - waiting) => {
                 let now = Instant::now();
-                let send_by = |it: &Queued| it.machine_ttl.map_or(now, |ttl| arrivals.send_by(it.renewal.session, ttl, now));
+                let send_by =
+                    |it: &Queued| it.machine_ttl.map_or(now, |ttl| arrivals.send_by(it.renewal.session, ttl, now));
                 // Only a closed queue yields nothing.
                 let Some(due) = batch[waiting..].iter().map(send_by).min() else { return };
                 if due > now && batch.len() < BATCH_MAX {
