@@ -382,14 +382,7 @@ pub(super) async fn join(world: World, mut random: SmallRng, number: usize) {
     let client = world.client();
     let name = MachineName::new(format!("soak{number}")).expect("a name");
     while world.tally.goes_on() {
-        let speaks = client.another();
-        let member = Member {
-            name: name.clone(),
-            looks: speaks.another(),
-            fetches: speaks.another(),
-            speaks,
-            tally: Arc::clone(&world.tally.members),
-        };
+        let member = Member::new(name.clone(), client.another(), Arc::clone(&world.tally.members));
         timeout(between(&mut random, 4_000, 20_000), member.run()).await.ok();
         // Once its session has expired.
         let until = Instant::now() + PATIENCE;

@@ -84,6 +84,7 @@ pub(crate) struct Core {
     pub(crate) confirmer: Confirmer,
     pub(crate) batcher: Batcher,
     pub(crate) sessions: Sessions,
+    pub(crate) renewals: crate::replica::forward::RenewalQueue,
     pub(crate) reign: watch::Receiver<Option<Term>>,
     pub(crate) changing: tokio::sync::Mutex<()>,
 }

@@ -241,7 +241,8 @@ impl Shared {
         self.spawn_until_halted(autopilot::run(Arc::downgrade(&self)));
         self.spawn_until_halted(removal::run(Arc::downgrade(&self)));
         self.spawn(divergence::run(Arc::downgrade(&self)));
-        let core = Core { log, confirmer, batcher, sessions, reign, changing: tokio::sync::Mutex::new(()) };
+        let renewals = self.start_renewal_batches();
+        let core = Core { log, confirmer, batcher, sessions, renewals, reign, changing: tokio::sync::Mutex::new(()) };
         if self.core.set(core).is_err() {
             return;
         }
