@@ -188,11 +188,11 @@ impl Client {
     }
 
     async fn connect(&self) -> Result<Connection, CallError> {
-        let owner = self.owner();
-        if owner.is_some() {
-            retire(&mut *self.shared.connection.lock().await);
-        }
-        owner.unwrap_or(self).own_connection().await
+        let Some(owner) = self.owner().cloned() else { return self.own_connection().await };
+        retire(&mut *self.shared.connection.lock().await);
+        // In a task, because a renewal may be waiting for the same handshake when this request is cancelled.
+        let connecting = tokio::spawn(async move { owner.closed().run_until_cancelled(owner.own_connection()).await });
+        connecting.await.ok().flatten().unwrap_or_else(|| Err(lifecycle::refusal()))
     }
 
     async fn own_connection(&self) -> Result<Connection, CallError> {

@@ -96,6 +96,7 @@ impl DatabaseLog {
     pub(crate) fn new(node: Node, machine: StateMachine) -> Self {
         let metrics = watch::Sender::new(Metrics::new_initial(node.identity.node));
         let mark = mark::read(&node.settings.data, node.identity.cluster);
+        machine.store.write_promptly();
         let applier = Applier::new(machine, node.published.clone(), metrics.clone(), mark);
         Self {
             wait: watch::Sender::new(node.database.recovery_wait()),

@@ -41,6 +41,9 @@ pub const PROPOSAL_WAITS_MAX: Duration = Duration::from_millis(500);
 /// Entries proposed and not yet applied. Two: one is written while the next one is gathered.
 pub const BATCHES_IN_FLIGHT_MAX: usize = 2;
 
+/// How long a batch keeps gathering while another one is in flight. Where commits take longer, the two overlap.
+pub(crate) const BATCH_LINGER: Duration = Duration::from_millis(2);
+
 /// How long a deposed leader waits for the results of its proposals. The core may never deliver them, because they
 /// depend on the new leader's entries.
 pub const DEPOSED_ANSWERS_WITHIN: Duration = Duration::from_secs(1);

@@ -200,7 +200,8 @@ impl LeaseRequest {
         // Rule R1 holds for the opening too: the clock is read before it is sent.
         let sent = Moment::now();
         let (session, mut granted) = claim.open(self.owner.clone(), acquire, within).await?;
-        let keeper = Keeper::start(self.client.clone(), session, timing.ttl, sent);
+        let start = if granted.is_some() { Keeper::start_on_schedule } else { Keeper::start };
+        let keeper = start(self.client.clone(), session, timing.ttl, sent);
         if granted.is_none() {
             granted = before(deadline, self.confirmed_grant(&keeper)).await?;
         }

@@ -73,6 +73,17 @@ impl Keeper {
     /// If called outside a Tokio runtime.
     #[must_use]
     pub fn start(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
+        Self::start_in(Duration::ZERO, client, session, ttl, sent)
+    }
+
+    /// As [`Keeper::start`], for a holder that already knows its leases. The request that opened the session counts as
+    /// its first renewal, so the next one is not sent before it is due.
+    pub(crate) fn start_on_schedule(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
+        let due_in = Validity::from_send(sent, ttl).remaining().saturating_sub(ttl - ttl / RENEWALS_PER_TTL);
+        Self::start_in(due_in, client, session, ttl, sent)
+    }
+
+    fn start_in(delay: Duration, client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
         let standing = SessionStatus {
             validity: Validity::from_send(sent, ttl),
             over: false,
@@ -83,7 +94,14 @@ impl Keeper {
         };
         let (publish, standing) = watch::channel(standing);
         let now = Arc::new(Notify::new());
-        let task = tokio::spawn(keep(client, session, ttl, publish, Arc::clone(&now)));
+        let (due, early) = (Instant::now() + delay, Arc::clone(&now));
+        let task = tokio::spawn(async move {
+            if !delay.is_zero() {
+                tokio::time::timeout_at(due, early.notified()).await.ok();
+            }
+            // Boxed, so that a lease that is released before its first renewal never needs this memory.
+            Box::pin(keep(client, session, ttl, publish, early)).await;
+        });
         Self { session, ttl, standing, now, task }
     }
 

@@ -16,14 +16,14 @@ use leaseward_state::{Command, Request, UnixMillis};
 use openraft::ServerState;
 use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use crate::codec;
 use crate::consensus::cluster_time::ClusterTime;
 use crate::limits::{
-    BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCHES_IN_FLIGHT_MAX, DEPOSED_ANSWERS_WITHIN, PROPOSAL_WAITS_MAX,
-    PROPOSALS_PATIENT_MAX, PROPOSALS_WAITING_MAX,
+    BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_LINGER, BATCHES_IN_FLIGHT_MAX, DEPOSED_ANSWERS_WITHIN,
+    PROPOSAL_WAITS_MAX, PROPOSALS_PATIENT_MAX, PROPOSALS_WAITING_MAX,
 };
 use crate::runtime::clock;
 use crate::timings::CommitTimes;
@@ -175,6 +175,8 @@ async fn run(log: impl Append, time: ClusterTime, mut queue: Queue, turns: Arc<S
         if !queue.wait().await {
             return;
         }
+        // Each entry has a fixed cost on every node, so the next one waits briefly for the one in flight.
+        drop(timeout(BATCH_LINGER, turns.acquire_many(BATCHES_IN_FLIGHT_MAX as u32)).await);
         // First the turn, then the batch: whoever comes while we wait is in it.
         let turn = Arc::clone(&turns).acquire_owned().await.expect("the semaphore is never closed");
         let batch = queue.gather();

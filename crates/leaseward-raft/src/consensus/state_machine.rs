@@ -56,7 +56,7 @@ pub struct StateMachine {
     waker: Waker,
     digest: StateDigest,
     digests: DigestHistory,
-    store: StoreWriter,
+    pub(crate) store: StoreWriter,
     snapshots: Snapshots,
     current: Option<(SnapshotMeta<NodeId, NodeInfo>, SnapshotFile)>,
 }

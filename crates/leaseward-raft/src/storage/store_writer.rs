@@ -21,7 +21,7 @@ use crate::limits::{STORE_BACKLOG_RECORDS_MAX, STORE_DELAY_MAX, STORE_DELAY_PER_
 use crate::runtime::background;
 use crate::storage::store::{AppliedTo, Change, StateStore};
 
-/// The handle of the writing thread. When it is dropped, the thread writes what is pending and ends.
+/// The handle of the writing thread. When it is dropped, the thread makes a last write and ends.
 pub(crate) struct StoreWriter(Arc<Shared>);
 
 #[derive(Default)]
@@ -34,6 +34,7 @@ struct Shared {
 struct Inbox {
     pending: Option<Pending>,
     is_closed: bool,
+    is_prompt: bool,
 }
 
 /// The newest state, and how it differs from the stored one.
@@ -77,7 +78,14 @@ impl StoreWriter {
         if inbox.pending.is_none() || touched.is_none() {
             self.0.filled.notify_one();
         }
-        inbox.pending = Some(Pending::merge(inbox.pending.take(), state, applied, touched));
+        let mut pending = Pending::merge(inbox.pending.take(), state, applied, touched);
+        pending.is_urgent |= inbox.is_prompt;
+        inbox.pending = Some(pending);
+    }
+
+    /// Makes every write urgent, for a node without a local log. Recovery from a lost database reads its store.
+    pub(crate) fn write_promptly(&self) {
+        self.0.lock().is_prompt = true;
     }
 }
 
@@ -106,7 +114,9 @@ impl Shared {
                 }
             };
         }
-        inbox.pending.take()
+        // A very large write would hold up a shutdown for longer than the replay holds up the next start.
+        let is_last = inbox.is_closed;
+        inbox.pending.take().filter(|pending| !is_last || pending.delay() < STORE_DELAY_MAX)
     }
 }
 
@@ -242,6 +252,7 @@ mod tests {
         for (session, is_tracked) in [(9, true), (1, false), (3, true)] {
             let store = Box::new(SledStore::open(dir.path()).unwrap());
             let (writer, thread) = StoreWriter::start(store, Arc::new(state.clone()));
+            writer.write_promptly();
             for command in [open(), Command::EndSession { session: SessionId(session) }] {
                 apply(&mut state, command);
                 let touched = Vec::from_iter(state.take_touched());

@@ -3,7 +3,7 @@
 //! Applying an entry blocks the node. A leader that needs longer than an election timeout loses its leadership, and
 //! its successor has to apply the same entry.
 
-use std::time::Duration;
+use std::time::Instant;
 
 use leaseward_state::command::{Acquire, Reply};
 use leaseward_state::{ClusterMillis, Command, Entry, LeaseName, SessionId, State, Term, UnixMillis};
@@ -14,8 +14,8 @@ const LEASES_EACH: u64 = 10;
 /// One in so many leases has somebody who waits for it.
 const WAITED_FOR: u64 = 100;
 
-/// Far more than it takes without optimisation, and far less than looking at each lease for each session does.
-const WITHIN: Duration = Duration::from_secs(5);
+/// Ending the leases may take this many times as long as granting them. A scan for each session takes far longer.
+const RATIO_MAX: u32 = 10;
 
 fn apply(state: &mut State, command: Command) -> Reply {
     let revision = state.revision().next();
@@ -43,8 +43,9 @@ fn acquire(number: u64, session: SessionId, wait: bool) -> Command {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "it compares the real time of two steps")]
 fn a_hundred_thousand_leases_that_expire_together_are_free_or_their_waiters_after_one_entry() {
-    let mut state = State::default();
+    let (mut state, began) = (State::default(), Instant::now());
     let sessions: Vec<SessionId> = (0..SESSIONS).map(|number| open(&mut state, &format!("holder {number}"))).collect();
     for number in 0..SESSIONS * LEASES_EACH {
         let session = sessions[(number % SESSIONS) as usize];
@@ -56,8 +57,7 @@ fn a_hundred_thousand_leases_that_expire_together_are_free_or_their_waiters_afte
         assert!(matches!(apply(&mut state, acquire(*number, heir, true)), Reply::Queued { ahead: 0 }));
     }
 
-    #[expect(clippy::disallowed_methods, reason = "it is about the time that a processor takes")]
-    let began = std::time::Instant::now();
+    let (granting, began) = (began.elapsed(), Instant::now());
     apply(&mut state, Command::CloseSessions { sessions, term: Term(1) });
     let took = began.elapsed();
     println!("{} leases ended in {took:?}", SESSIONS * LEASES_EACH);
@@ -67,5 +67,5 @@ fn a_hundred_thousand_leases_that_expire_together_are_free_or_their_waiters_afte
     assert_eq!(held.len(), waited_for.len(), "only those that somebody waited for are held");
     assert!(held.iter().all(|token| token.revision() == state.revision()), "each by a grant of that entry");
     assert_eq!(state.sessions().count(), 1);
-    assert!(took < WITHIN, "{took:?}");
+    assert!(took < granting * RATIO_MAX, "{took:?}, after {granting:?} for the grants");
 }

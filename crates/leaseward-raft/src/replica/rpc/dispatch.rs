@@ -33,10 +33,14 @@ impl Shared {
 
     /// Handles a request that the caller is allowed to make. Boxed, so that only this crate compiles the handlers.
     ///
-    /// The future of `dispatch` is as large as its largest handler. The requests that every agent keeps pending
+    /// The future of `dispatch` is as large as its largest handler. Proposals, and the requests that agents keep pending,
     /// therefore have futures of their own.
     pub(crate) fn answer(self: Arc<Self>, from: &Hello, request: RpcRequest) -> BoxedFuture<'_, RpcResponse> {
         match request {
+            RpcRequest::Propose(request) => boxed(async move {
+                self.core_for(from)?;
+                Ok(self.handle_proposal(request, from.node.is_none()).await)
+            }),
             RpcRequest::Renew(renewals) => boxed(async move {
                 let core = self.core_for(from)?;
                 Ok(RpcResponse::Renewed(match from.node {
@@ -107,7 +111,6 @@ impl Shared {
                 self.snapshot_end(raft()?, vote, &transfer, last, membership).await
             }
 
-            RpcRequest::Propose(request) => active()?.handle_proposal(request, may_forward).await,
             RpcRequest::Remaining(ids) => RpcResponse::Remaining(Vec::from_iter(core()?.sessions.remaining_of(&ids))),
             RpcRequest::ReadPoint => RpcResponse::ReadPoint(active()?.read_point(may_forward).await),
             RpcRequest::Set { set, known } => active()?.set_view(&set, known).await,
@@ -132,7 +135,8 @@ impl Shared {
             RpcRequest::PutFrames(frames) => content().store(|blobs, sender| blobs.put_frames(sender, frames)).await,
             RpcRequest::PutDelta(delta) => content().store(|blobs, sender| blobs.put_delta(sender, delta)).await,
 
-            RpcRequest::Renew(_)
+            RpcRequest::Propose(_)
+            | RpcRequest::Renew(_)
             | RpcRequest::View { .. }
             | RpcRequest::Drained { .. }
             | RpcRequest::Timers(_)
