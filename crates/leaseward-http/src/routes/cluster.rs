@@ -136,6 +136,12 @@ fn count<'a>(words: impl Iterator<Item = &'a str>) -> BTreeMap<String, u64> {
     counts
 }
 
+/// Returns the voters that respond but cannot vote yet. Until a node has replayed its log, it reports an empty one.
+fn starting(voters: &[Node]) -> impl Iterator<Item = &Node> {
+    let whole_log = voters.iter().find(|node| node.role == NodeRole::Leader).and_then(|leader| leader.applied);
+    voters.iter().filter(move |node| node.up && whole_log > Some(0) && node.lag >= whole_log)
+}
+
 fn health(voters: &[Node], leader: Option<&str>, warnings: &[String], leasing: &Leasing) -> (Health, String) {
     let (all, down) = (voters.len(), voters.iter().filter(|node| !node.up).count());
     let Some(leader) = leader else {
@@ -181,6 +187,9 @@ fn warnings(state: &ClusterState, voters: &[Node], others: &[Node], leasing: &Le
         if let Some(DatabaseProblem { code, detail }) = leasing.node_problems.get(&node.name) {
             warnings.push(format!("node {} cannot use the database, so it cannot lead: {detail} ({code})", node.name));
         }
+    }
+    for node in starting(voters).filter(|_| leasing.database.is_none()) {
+        warnings.push(format!("voter {} is still starting, and cannot vote yet", node.name));
     }
     for node in voters.iter().filter(|node| !node.up) {
         match (&node.quarantined, &node.instead) {
@@ -294,6 +303,14 @@ async fn openapi(Extension(document): Extension<Arc<Value>>, Params(NoParams {})
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_voter_that_still_replays_its_log_is_starting() {
+        let voters = [("n1", NodeRole::Leader, 0), ("n2", NodeRole::Voter, 899), ("n3", NodeRole::Voter, 900)]
+            .map(|(name, role, lag)| Node { lag: Some(lag), applied: Some(900), ..node(name, role, true) });
+        assert_eq!(starting(&voters).map(|node| &node.name).collect::<Vec<_>>(), ["n3"]);
+        assert_eq!(starting(&voters[1..]).count(), 0);
+    }
 
     fn node(name: &str, role: NodeRole, up: bool) -> Node {
         Node {
