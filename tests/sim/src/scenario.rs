@@ -3,6 +3,7 @@
 mod aimed;
 mod disks;
 mod divergence;
+mod elections;
 mod voters;
 
 use std::time::Duration;

@@ -13,8 +13,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use openraft::ServerState;
-use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
@@ -40,6 +40,14 @@ const LET_OTHERS_TRY: Duration = Duration::from_millis(150);
 
 /// So often in a row the next try comes after twice the time.
 const TRIES_LONGER_MAX: u32 = 5;
+
+/// The silence after which an unreachable leader is replaced, as a divisor of the heartbeat. In that time its last
+/// append completes, and the other voters also notice the broken connection.
+const SETTLE_SHARE: u32 = 5;
+
+/// The pause between checks of an unreachable leader doubles from the first value to the last.
+const RECHECK_FIRST: Duration = Duration::from_millis(5);
+const RECHECK_LAST: Duration = Duration::from_millis(50);
 
 /// Tracks this node's contact with its leader.
 #[derive(Debug, Default)]
@@ -204,9 +212,8 @@ impl Elections {
                 self.wait(left).await;
                 continue;
             }
-            // Not all at once, and not before the core's own lease on the old leader is over.
-            let lease = self.timing.heartbeat + Duration::from_millis(10);
-            let early = lease.saturating_sub(self.heard.silence(self.started));
+            // The jitter keeps the voters from campaigning together.
+            let early = (self.timing.heartbeat / SETTLE_SHARE).saturating_sub(self.heard.silence(self.started));
             sleep(early + random::between(Duration::ZERO, Duration::from_millis(15))).await;
             if self.heard.holds_back() || !self.has_lost_leader() {
                 self.wait(Duration::from_millis(20)).await;
@@ -286,40 +293,52 @@ impl Elections {
     async fn watch_connection(self) {
         let mut metrics = self.raft.metrics();
         loop {
-            let leader = {
-                let metrics = metrics.borrow_and_update();
-                let leader = metrics.current_leader.filter(|id| *id != self.node);
-                leader.and_then(|id| {
-                    Some((id, metrics.membership_config.membership().get_node(&id)?.peer_address.clone()))
-                })
-            };
-            let Some((leader, address)) = leader else {
-                if metrics.changed().await.is_err() {
-                    return;
-                }
-                continue;
-            };
-            let Ok(connection) = self.links.connection(leader, &address, Purpose::Control).await else {
-                // It answers nobody, or only us: the question of the pre-vote tells.
-                self.heard.lost_leader();
-                sleep(Duration::from_millis(50)).await;
-                continue;
-            };
+            let leader = self.leader(&metrics.borrow_and_update());
             tokio::select! {
-                () = connection.closed() => {
-                    // A living leader takes a new connection at once.
-                    if self.links.connection(leader, &address, Purpose::Control).await.is_err() {
-                        debug!(leader, "the connection to the leader broke");
-                        self.heard.lost_leader();
-                    }
-                }
-                changed = changed_leader(&mut metrics, leader) => if !changed { return },
+                biased;
+                changed = self.leader_changed(&mut metrics, leader.as_ref()) => if !changed { return },
+                () = self.watch(leader.as_ref()) => {}
             }
         }
     }
-}
 
-/// Waits until another node leads. Returns false if the core is gone. Cancel safe.
-async fn changed_leader(metrics: &mut tokio::sync::watch::Receiver<crate::types::Metrics>, leader: NodeId) -> bool {
-    metrics.wait_for(|metrics| metrics.current_leader != Some(leader)).await.is_ok()
+    /// Returns the ID and address of the leader, if that is another node. A restarted node may have confirmed a leader
+    /// from which openraft has had no append yet.
+    fn leader(&self, metrics: &Metrics) -> Option<(NodeId, String)> {
+        let id = self.heard.successor(metrics.current_term).or(metrics.current_leader).filter(|id| *id != self.node)?;
+        Some((id, metrics.membership_config.membership().get_node(&id)?.peer_address.clone()))
+    }
+
+    /// Waits until the leader or its address differs from `known`. Returns false if the core is gone.
+    async fn leader_changed(&self, metrics: &mut watch::Receiver<Metrics>, known: Option<&(NodeId, String)>) -> bool {
+        loop {
+            // Created before the check, so that no notification is missed.
+            let next = self.heard.next();
+            if self.leader(&metrics.borrow_and_update()).as_ref() != known {
+                return true;
+            }
+            tokio::select! {
+                changed = metrics.changed() => if changed.is_err() { return false },
+                () = next => {}
+            }
+        }
+    }
+
+    /// Marks the leader as lost whenever it accepts no connection. The pre-vote shows whether the other voters agree.
+    async fn watch(&self, leader: Option<&(NodeId, String)>) {
+        let Some((leader, address)) = leader else { return std::future::pending().await };
+        let mut pause = RECHECK_FIRST;
+        loop {
+            if let Ok(connection) = self.links.connection(*leader, address, Purpose::Control).await {
+                connection.closed().await;
+                debug!(leader, "the connection to the leader broke");
+                pause = RECHECK_FIRST;
+            } else {
+                // Repeated, because an append that was still in progress clears the mark.
+                self.heard.lost_leader();
+                sleep(pause).await;
+                pause = (pause * 2).min(RECHECK_LAST);
+            }
+        }
+    }
 }

@@ -97,6 +97,7 @@ impl Log {
     pub(crate) async fn take_over(&self, term: u64, heartbeat: Duration) -> Result<(), String> {
         match self {
             Self::Raft(log) => {
+                // Voters of earlier releases refuse votes for one heartbeat after an append.
                 tokio::time::sleep(heartbeat + Duration::from_millis(10)).await;
                 log.raft.trigger().elect().await.map_err(|error| error.to_string())
             }

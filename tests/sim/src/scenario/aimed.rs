@@ -8,6 +8,7 @@ use leaseward_state::Command;
 
 use super::disks::{behind, lights_out, members_die, old_disk, slow_disks};
 use super::divergence::{corrupt_entry, forked_log, voters_only, wrong_state};
+use super::elections::killed_leader;
 use super::voters::{dies_after_restart, dies_in_change};
 use super::{Cast, Scenario, broken_clocks, calm, chaos, everybody, machines, rivals, upgrade};
 use crate::clocks::{At, MS, SECOND};
@@ -88,6 +89,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario { name: "forked-log", cast: voters_only, play: forked_log, notices: &[Mutant::Lease(Rule::Committed)] },
     Scenario { name: "wrong-state", cast: voters_only, play: wrong_state, notices: &[Mutant::Lease(Rule::Digest)] },
+    Scenario { name: "killed-leader", cast: voters_only, play: killed_leader, notices: &[] },
     Scenario { name: "dies-in-change", cast: five, play: dies_in_change, notices: &[Mutant::Lease(Rule::HeldBack)] },
     Scenario {
         name: "dies-after-restart",

@@ -72,8 +72,6 @@ impl Shared {
         let config = Config {
             cluster_name: "leaseward".into(),
             heartbeat_interval: heartbeat,
-            // Our own elections decide when to campaign (election.rs). For the core these two only say how long a
-            // follower protects its leader: as long as a heartbeat takes.
             election_timeout_min: heartbeat + 1,
             election_timeout_max: heartbeat + 2,
             enable_elect: false,
@@ -86,7 +84,9 @@ impl Shared {
         };
         const { assert!(APPEND_BYTES_MAX < FRAME_BYTES_MAX, "an append fits a frame") };
         let config = match config.validate() {
-            Ok(config) => Arc::new(config),
+            // With its election timer off, openraft uses these only to refuse votes after an append, and pre-vote makes
+            // that unnecessary. Validation assumes that the timer is on, and would require more than a heartbeat.
+            Ok(config) => Arc::new(Config { election_timeout_min: 1, election_timeout_max: 2, ..config }),
             Err(error) => return Err(format!("invalid openraft configuration: {error}")),
         };
         let metrics = CoreMetrics::default();
