@@ -217,23 +217,24 @@ async fn a_member_does_not_go_back_to_the_old_cluster_when_that_answers_again() 
     publish(&lab, "app", "two");
     on_disk(&lab, 0, "two").await;
 
-    // The first voter is to be the new life. The two others, a majority of the old one, are back before it is there.
+    // Restore onto the voter that the member tries last. The others, a majority of the old cluster, return first.
+    let [old, other, new] = lab.preferred_voters(0);
     for voter in 0..3 {
         lab.kill_voter(voter);
     }
     lab.kill_agent(0);
-    fs::remove_dir_all(lab.voter_data(0)).expect("removed");
-    works(&lab, &["backup", "restore", text(&file), "--to", text(&lab.voter_data(0))]);
-    lab.start_voter(1);
-    lab.start_voter(2);
+    fs::remove_dir_all(lab.voter_data(new)).expect("removed");
+    works(&lab, &["backup", "restore", text(&file), "--to", text(&lab.voter_data(new))]);
+    lab.start_voter(old);
+    lab.start_voter(other);
     let leads = async |lab: &Lab| {
-        let status = lab.get_at(1, "/v1/cluster?consistency=stale").await?;
+        let status = lab.get_at(old, "/v1/cluster?consistency=stale").await?;
         status["leader"].as_str().map(|_| true)
     };
     lab.until("the old life has a leader", leads, true).await;
-    lab.start_voter(0);
+    lab.start_voter(new);
     let leads = async |lab: &Lab| {
-        let status = lab.get_at(0, "/v1/cluster?consistency=stale").await?;
+        let status = lab.get_at(new, "/v1/cluster?consistency=stale").await?;
         status["leader"].as_str().map(|_| true)
     };
     lab.until("the new life has a leader", &leads, true).await;
@@ -244,24 +245,24 @@ async fn a_member_does_not_go_back_to_the_old_cluster_when_that_answers_again() 
     };
     lab.start_machine(0);
     on_disk(&lab, 0, "one").await;
-    lab.kill_voter(0);
+    lab.kill_voter(new);
     lab.until("it is told who answers", async |lab| Some(said(lab, "LW0614") > 0), true).await;
     lab.kill_agent(0);
     let before = said(&lab, "LW0614");
     lab.start_machine(0);
     lab.until("it remembers who it was", async |lab| Some(said(lab, "LW0614") > before), true).await;
-    lab.start_voter(0);
+    lab.start_voter(new);
     lab.until("the new life has a leader again", &leads, true).await;
-    publish_at(&lab, "three").await;
+    publish_at(&lab, new, "three").await;
     on_disk(&lab, 0, "three").await;
     assert_eq!(said(&lab, "the cluster was restored from a backup"), 1, "it came and went");
 }
 
-/// Publishes to the first voter, whoever else answers.
-async fn publish_at(lab: &Lab, what: &str) {
+/// Publishes through this voter only.
+async fn publish_at(lab: &Lab, voter: usize, what: &str) {
     let dir = lab.dir().join("source").join("app");
     fs::write(dir.join("app.toml"), what).expect("written");
-    let address = lab.api(0).to_string();
+    let address = lab.api(voter).to_string();
     works(lab, &["config", "publish", "app", "--from", text(&dir), "--addr", &address]);
 }
 

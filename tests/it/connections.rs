@@ -2,8 +2,9 @@
 
 use leaseward::client::balance;
 use leaseward_state::MachineName;
+use leaseward_tests::relay::Who;
 use leaseward_tests::site::Site;
-use leaseward_tests::{Lab, Plan, eventually, is_slow_run, sockets};
+use leaseward_tests::{Lab, Plan, RELAYS, eventually, is_slow_run, sockets};
 use rustix::process::Signal;
 
 const MACHINES: usize = 6;
@@ -20,10 +21,13 @@ fn connections(pid: u32, peers: &[String; 3]) -> [usize; 3] {
 }
 
 async fn until_spread(lab: &Lab, lost: Option<usize>) {
-    let peers = [0, 1, 2].map(|voter| lab.peer(voter).to_string());
+    until_spread_over(lab, &[0, 1, 2].map(|voter| lab.peer(voter).to_string()), lost).await;
+}
+
+async fn until_spread_over(lab: &Lab, peers: &[String; 3], lost: Option<usize>) {
     for i in 0..MACHINES {
-        let found = async |lab: &Lab| Some(connections(lab.agent_pid(i), &peers));
-        lab.until("the member has one connection", found, expected(&format!("m{}", i + 1), &peers, lost)).await;
+        let found = async |lab: &Lab| Some(connections(lab.agent_pid(i), peers));
+        lab.until("the member has one connection", found, expected(&format!("m{}", i + 1), peers, lost)).await;
     }
 }
 
@@ -40,6 +44,17 @@ async fn members_hold_one_connection_each_and_spread_over_the_responsive_voters(
     } else {
         println!("left out: the return to a recovered voter takes up to 40 s; set LEASEWARD_SLOW=1");
     }
+}
+
+/// The voters advertise their relays, and only m1 is configured with those addresses.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_move_to_their_voter_through_the_configured_address() {
+    let plan = Plan { machines: MACHINES, relayed: true, ttl: "10s", profile: "default", ..Plan::default() };
+    let lab = Lab::start(plan).await;
+    let advertised = [0, 1, 2].map(|voter| format!("{RELAYS}:{}", lab.peer(voter).port()));
+    until_spread_over(&lab, &advertised, None).await;
+    let relayed = async |lab: &Lab| Some(lab.relays().iter().map(|relay| relay.open(Who::Client)).sum::<usize>());
+    lab.until("only m1 uses a relay", relayed, 1).await;
 }
 
 #[tokio::test]

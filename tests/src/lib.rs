@@ -39,7 +39,7 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 static LABS: Semaphore = Semaphore::const_new(2);
 
 /// Where relays listen, on the ports of the voters behind them. All of 127/8 is this machine.
-const RELAYS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 9));
+pub const RELAYS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 9));
 
 /// How a lab is set up.
 #[derive(Debug, Clone)]
@@ -236,6 +236,15 @@ impl Lab {
             lab.until("all machines are connected", connected, plan.machines as u64).await;
         }
         lab
+    }
+
+    /// Returns the first three voters in the order in which a machine prefers them, in a lab without relays.
+    #[must_use]
+    pub fn preferred_voters(&self, machine: usize) -> [usize; 3] {
+        let name = leaseward_state::MachineName::new(format!("m{}", machine + 1)).expect("a name");
+        let mut ranked = [0, 1, 2].map(|voter| self.peers[voter].to_string());
+        leaseward::client::balance::rank(&name, &mut ranked);
+        ranked.map(|address| self.peers.iter().position(|peer| peer.to_string() == address).expect("a voter"))
     }
 
     fn add_voter(&mut self, plan: &Plan, i: usize) {

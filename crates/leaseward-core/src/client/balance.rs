@@ -13,6 +13,7 @@ use leaseward_raft_proto::net::wire::{NodeStatus, RpcRequest, RpcResponse};
 use leaseward_raft_proto::runtime::random;
 use leaseward_raft_proto::types::VotingEligibility;
 use leaseward_state::MachineName;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
@@ -47,13 +48,16 @@ pub struct Balancer {
     /// Node IDs and addresses, best first. Empty if the last request for them failed.
     preferred: Vec<(u64, String)>,
     voters: usize,
+    /// Configured addresses that no node advertises. They may select another network, so they take precedence.
+    aliases: Vec<String>,
 }
 
 impl Balancer {
     /// Creates a balancer for the client that an agent renews with. `own` is the ID and address of the agent's node.
     #[must_use]
     pub fn new(client: &Client, machine: MachineName, own: Option<(u64, String)>) -> Self {
-        Self { client: client.clone(), reader: client.sharing(), machine, own, preferred: Vec::new(), voters: 0 }
+        let (reader, aliases) = (client.sharing(), client.addresses());
+        Self { client: client.clone(), reader, machine, own, preferred: Vec::new(), voters: 0, aliases }
     }
 
     /// Runs rounds until it is dropped.
@@ -74,6 +78,7 @@ impl Balancer {
         let mut nodes: Vec<_> = membership.nodes.iter().collect();
         nodes.sort_by_key(|(_, node)| weight(&self.machine, &node.peer_address));
         self.client.add_addresses(nodes.iter().map(|(_, node)| &node.peer_address));
+        self.aliases.retain(|alias| nodes.iter().all(|(_, node)| node.peer_address != *alias));
         nodes.retain(|(id, _)| membership.voters.iter().any(|voters| voters.contains(id)));
         self.voters = nodes.len();
         let voters = nodes
@@ -86,6 +91,9 @@ impl Balancer {
 
     /// Moves the client to the best node that works, then waits until the next round is due.
     pub async fn rebalance(&self) {
+        if self.client.known().take_remembered() {
+            self.find_latest_generation().await;
+        }
         self.move_to_preferred().await;
         let turn = self.client.turn();
         sleep(ROUND_MIN).await;
@@ -100,6 +108,14 @@ impl Balancer {
         }
     }
 
+    /// Connects to every address once, which moves the client's pin to the latest generation. The cluster may have been
+    /// restored while the agent was stopped, and its preferred node may still serve the old one. The agent's first
+    /// renewal does not wait for this, because a silent node would delay it.
+    async fn find_latest_generation(&self) {
+        let clients = self.client.addresses().into_iter().map(|address| self.client.of_one(&address));
+        clients.map(|client| async move { client.connection().await }).collect::<JoinSet<_>>().join_all().await;
+    }
+
     async fn current(&self) -> Option<Connection> {
         self.client.shared.connection.lock().await.clone()
     }
@@ -108,6 +124,7 @@ impl Balancer {
         let Some(current) = self.current().await.map(|connection| connection.node()) else { return };
         for (node, address) in self.preferred.iter().take_while(|(node, _)| *node != current) {
             let Some(connection) = self.probe(*node, address).await else { continue };
+            let (address, connection) = self.through_alias(*node).await.unwrap_or((address, connection));
             let mut slot = self.client.shared.connection.lock().await;
             let (addresses, turn) = (self.client.addresses(), self.client.turn());
             let mut later = (1..=addresses.len()).map(|step| turn.wrapping_add(step));
@@ -117,6 +134,19 @@ impl Balancer {
             *slot = Some(connection);
             return debug!(address, "moved to a preferred node");
         }
+    }
+
+    /// Connects to another machine's node through a configured address, if one leads to it.
+    async fn through_alias(&self, node: u64) -> Option<(&String, Connection)> {
+        if self.own.as_ref().is_some_and(|(own, _)| *own == node) {
+            return None;
+        }
+        for alias in &self.aliases {
+            if let Some(connection) = self.probe(node, alias).await {
+                return Some((alias, connection));
+            }
+        }
+        None
     }
 
     /// Returns a connection to the node, if it reaches the leader and applies the log.

@@ -28,6 +28,8 @@ struct Inner {
     cluster: Option<u128>,
     /// Where it is remembered, if anywhere.
     file: Option<PathBuf>,
+    /// The ID was read from the file, so the client connects without comparing its addresses.
+    is_remembered: bool,
     /// When it was told that somebody else answers.
     told: Option<Instant>,
 }
@@ -51,6 +53,7 @@ impl ClusterPin {
                 // Whoever wrote it may have died before its name was durable: the next start must not go back.
                 sync_names(&file)?;
                 inner.cluster = Some(cluster);
+                inner.is_remembered = true;
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -62,6 +65,12 @@ impl ClusterPin {
     /// Returns whether the client has not reached a cluster yet.
     pub(crate) fn is_unset(&self) -> bool {
         self.lock().cluster.is_none()
+    }
+
+    /// Returns true once after the ID was read from a file.
+    #[cfg(feature = "server")]
+    pub(crate) fn take_remembered(&self) -> bool {
+        std::mem::take(&mut self.lock().is_remembered)
     }
 
     /// Returns whether this is the cluster that it knows.
