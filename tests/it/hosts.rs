@@ -11,6 +11,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use leaseward_tests::hosts::outage::Timing;
 use leaseward_tests::hosts::probe::{Answer, Probe, greeting};
 use leaseward_tests::hosts::watch::Watch;
 use leaseward_tests::hosts::{CLIENT, HOSTS, Hosts};
@@ -58,14 +59,22 @@ struct Floating {
 
 impl Floating {
     async fn hosts() -> Option<Self> {
-        let hosts = Hosts::start().await?;
+        Self::timed(Timing::default()).await
+    }
+
+    async fn timed(timing: Timing) -> Option<Self> {
+        let hosts = Hosts::timed(timing).await?;
         let stamps = Stamps::at(&hosts.dir().join("stamps"));
         Some(Self { hosts, stamps, probes: Vec::new() })
     }
 
     /// Starts hosts with a server that runs on the first of them, and answers.
     async fn start(options: &[&str]) -> Option<Self> {
-        let mut story = Self::hosts().await?;
+        Self::start_timed(options, Timing::default()).await
+    }
+
+    async fn start_timed(options: &[&str], timing: Timing) -> Option<Self> {
+        let mut story = Self::timed(timing).await?;
         story.hosts.must(&["server", "apply", "-f", &story.file(options)]);
         let to = [story.hosts.floating(), story.hosts.floating_v6()].map(|ip| SocketAddr::new(ip, PORT));
         story.probes = to.into_iter().map(|to| story.hosts.probe(to)).collect();
@@ -290,27 +299,32 @@ async fn a_planned_move() {
     }
 }
 
-/// An agent is killed. Back in time it goes on with what is there; else all goes elsewhere, and the host's kernel takes
-/// the addresses away by itself.
-///
-/// The shim lives. Without a kernel timer its own loop would end the server in time, and this would still hold (it breaks
-/// where the timer is there and never fires); `fence.rs` stops the shim too, and there only the kernel's timer is left.
+/// The TTL is long enough for a busy machine to restart a voter and its agent.
 #[tokio::test]
-async fn a_host_without_its_agent() {
-    let Some(mut story) = Floating::start(&[]).await else { return };
+async fn restarted_agent_keeps_its_server_and_addresses() {
+    let timing = Timing { ttl: "4s".into(), ..Timing::default() };
+    let Some(mut story) = Floating::start_timed(&[], timing).await else { return };
     let before = story.hosts.phase(NAME, "running").await;
     story.hosts.lead(2).await;
     let killed = boot_ns();
     story.hosts.kill_agent(0);
     story.hosts.start_agent(0);
-    story.answered_since(killed + 3 * TTL.as_nanos() as u64).await;
+    story.answered_since(killed + Duration::from_secs(6).as_nanos() as u64).await;
     story.check_gaps("agent killed and restarted", killed, NO_GAP);
     let now = story.hosts.phase(NAME, "running").await;
     assert_eq!((&now["pid"], &now["token"], &now["machine"]), (&before["pid"], &before["token"], &before["machine"]));
     assert_eq!(story.stamps.exclusive().len(), 1, "it was started again");
     story.only_on(0);
+}
 
-    story.hosts.until_connected(3).await;
+/// The server moves, and the host's kernel removes the addresses by itself.
+///
+/// The shim survives, and would stop the server in time without a kernel timer. `fence.rs` also stops the shim.
+#[tokio::test]
+async fn a_host_without_its_agent() {
+    let Some(mut story) = Floating::start(&[]).await else { return };
+    let before = story.hosts.phase(NAME, "running").await;
+    story.hosts.lead(2).await;
     let watches = story.watch();
     let killed = boot_ns();
     story.hosts.kill_agent(0);

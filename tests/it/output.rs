@@ -49,8 +49,9 @@ async fn what_a_server_printed_is_asked_of_any_node() {
     assert!(nothing.is_empty() && why.contains("LW0404") && why.contains("machine/m9"), "{why}");
 
     // Whatever node its agent spoke with is gone: it speaks with another one.
-    let dead = (story.lab.leader().await + 1) % 3;
+    let dead = story.lab.preferred_voters(1)[0];
     story.lab.kill_voter(dead);
+    story.lab.leader().await;
     let asked = (dead + 1) % 3;
     assert_eq!(said(&logs(&story.lab, asked, &["--lines", "1"])).0, "line 4 of m2\n");
     story.lab.start_voter(dead);

@@ -108,18 +108,17 @@ async fn a_voter_whose_packets_are_lost_keeps_no_version_from_a_member_that_hear
 async fn a_member_that_was_told_of_one_voter_is_heard_by_the_others_when_that_one_is_stopped() {
     let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
     let settings = lab.dir().join("m1.toml");
-    let mut text = fs::read_to_string(&settings).expect("its settings");
-    for other in [1, 2] {
-        text = text.replace(&format!(", \"{}\"", lab.peer(other)), "");
-    }
-    assert!(text.contains(&format!("join = [\"{}\"]", lab.peer(0))), "{text}");
+    let [known, other, _] = lab.preferred_voters(0);
+    let text = fs::read_to_string(&settings).expect("its settings");
+    let join = text.lines().find(|line| line.starts_with("join = ")).expect("a join list");
+    let text = text.replace(join, &format!("join = [\"{}\"]", lab.peer(known)));
     fs::write(&settings, text).expect("written");
     lab.kill_agent(0);
     lab.start_machine(0);
     publish(&lab, 0, "little", &small(&lab, "one"));
-    lab.signal_voter(0, Signal::STOP);
+    lab.signal_voter(known, Signal::STOP);
     // It ends when the member said that it has it.
-    publish(&lab, 1, "little", &small(&lab, "two"));
+    publish(&lab, other, "little", &small(&lab, "two"));
 }
 
 /// Longer than a second, shorter than any patience of the command line.

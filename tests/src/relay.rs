@@ -335,8 +335,16 @@ impl Way<'_> {
         seen: impl Fn(&Self, &[u8]) -> Option<Vec<u8>>,
     ) -> io::Result<()> {
         let mut rules = self.shared.rules.subscribe();
+        // Delayed renewal responses, which later frames overtake.
+        let mut late = JoinSet::<Vec<u8>>::new();
         loop {
-            let frame = self.read(&mut from).await;
+            let mut next = std::pin::pin!(self.read(&mut from));
+            let frame = loop {
+                tokio::select! {
+                    frame = &mut next => break frame,
+                    Some(frame) = late.join_next() => to.write_all(&frame?).await?,
+                }
+            };
             drop(rules.wait_for(|rules| !held(rules)).await.map_err(io::Error::other)?);
             let Some(frame) = frame? else { return Ok(()) };
             let replaced = seen(self, &frame);
@@ -344,7 +352,11 @@ impl Way<'_> {
                 tokio::time::sleep(OLD_ORDERS_AFTER).await;
             }
             if rules.borrow().frames == Frames::LateGrants && self.is_renewed(&frame) {
-                tokio::time::sleep(GRANTS_AFTER).await;
+                late.spawn(async move {
+                    tokio::time::sleep(GRANTS_AFTER).await;
+                    frame
+                });
+                continue;
             }
             let frame = replaced.unwrap_or(frame);
             // Whoever is greeted twice takes the second time for something else.
