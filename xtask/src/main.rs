@@ -163,5 +163,12 @@ fn cargo_command(arguments: &[&str], environment: &[(&str, &str)]) -> Command {
     command.args(arguments).current_dir(root()).envs(environment.iter().copied());
     // A gate that rewrites what it compares with finds nothing.
     command.env_remove("UPDATE_GOLDENFILES").env_remove("UPDATE_EXPECT");
+    // `cargo run` sets these for xtask. ring's build script watches them, so a plain `cargo build` and a task would each
+    // rebuild what the other has built.
+    for (name, _) in std::env::vars_os() {
+        if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
+            command.env_remove(name);
+        }
+    }
     command
 }
