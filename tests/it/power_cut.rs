@@ -99,6 +99,8 @@ impl Drop for Disk {
 struct Acknowledged {
     tokens: Arc<Mutex<BTreeMap<String, FencingToken>>>,
     stop: Arc<AtomicBool>,
+    /// Locked to pause the writers. A check lists every lease, so writes during it would grow the state exponentially.
+    pause: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl Acknowledged {
@@ -125,6 +127,7 @@ async fn writer(client: Client, who: u64, noted: Acknowledged) {
         }
     };
     for i in 0_u64.. {
+        drop(noted.pause.read().await);
         if noted.stop.load(Ordering::Relaxed) {
             return;
         }
@@ -205,6 +208,7 @@ async fn a_power_cut_loses_no_acknowledged_write() {
         disk.copy(&image);
         lab.kill_voter(0);
         disk.boot_from(image);
+        let _paused = noted.pause.write().await;
         lab.start_voter(0);
         check(&lab, &acknowledged, &versions).await;
         println!("cut {cut}: {} acknowledged writes, 0 lost", acknowledged.len());

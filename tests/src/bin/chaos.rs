@@ -178,7 +178,9 @@ fn plan(words: &[String]) -> Result<Plan, String> {
                 _ => return Err(wrong("3 or 5, or 2 to 5 with --backend postgres")),
             },
             "--out" => plan.out = PathBuf::from(value),
-            "--previous" => plan.previous = Some(PathBuf::from(value)),
+            "--previous" => {
+                plan.previous = Some(std::fs::canonicalize(value).map_err(|_| wrong("the path of a binary"))?)
+            }
             _ => return Err(format!("`{word}` is not understood")),
         }
     }
