@@ -179,7 +179,7 @@ fn plan(words: &[String]) -> Result<Plan, String> {
             },
             "--out" => plan.out = PathBuf::from(value),
             "--previous" => {
-                plan.previous = Some(std::fs::canonicalize(value).map_err(|_| wrong("the path of a binary"))?)
+                plan.previous = Some(std::fs::canonicalize(value).map_err(|_| wrong("the path of a binary"))?);
             }
             _ => return Err(format!("`{word}` is not understood")),
         }
