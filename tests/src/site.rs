@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
@@ -19,6 +19,8 @@ use crate::{LABS, PATIENCE, binary, end_child, free_port, print_logs_of, signal}
 /// A directory with machines. Dropping it kills their processes.
 #[derive(Debug)]
 pub struct Site {
+    /// The TTL of the machines that are set up from now on.
+    pub lease_ttl: &'static str,
     dir: tempfile::TempDir,
     ports: BTreeMap<String, u16>,
     agents: BTreeMap<String, Child>,
@@ -31,7 +33,7 @@ impl Site {
         let turn = LABS.acquire().await.expect("it is never closed");
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");
         fs::create_dir(dir.path().join("log")).expect("a directory");
-        Self { dir, ports: BTreeMap::new(), agents: BTreeMap::new(), _turn: turn }
+        Self { lease_ttl: "5s", dir, ports: BTreeMap::new(), agents: BTreeMap::new(), _turn: turn }
     }
 
     /// Returns a path in the site.
@@ -62,7 +64,8 @@ impl Site {
     /// Returns the flags of `init` and `join` for a machine.
     pub fn flags(&mut self, name: &str) -> String {
         let listen = if self.ports.contains_key(name) { self.api(name) } else { self.renumber(name) };
-        format!("--name {name} --listen {listen} --data {name} --config {name}.toml --lease-ttl 5s --no-start")
+        let ttl = self.lease_ttl;
+        format!("--name {name} --listen {listen} --data {name} --config {name}.toml --lease-ttl {ttl} --no-start")
     }
 
     /// Creates a cluster on `n1`, and starts it. Returns the join line.
@@ -76,9 +79,14 @@ impl Site {
 
     /// Enrols a machine through `n1`, starts it, and waits until it uses its certificate.
     pub async fn join(&mut self, name: &str, role: &str) {
+        self.join_with(name, role, "").await;
+    }
+
+    /// As [`Site::join`], with more flags.
+    pub async fn join_with(&mut self, name: &str, role: &str, more: &str) {
         let (flags, peer) = (self.flags(name), self.peer("n1"));
         self.works(&format!(
-            "leaseward join {peer} {flags} --token $(leaseward token create {name} --join --role {role})"
+            "leaseward join {peer} {flags} {more} --token $(leaseward token create {name} --join --role {role})"
         ));
         self.start(name);
         self.until(&format!("leaseward cert ls | grep '^{name} .* valid'")).await;
@@ -110,6 +118,18 @@ impl Site {
         end_child(&mut self.agents.remove(name).expect("it runs"));
     }
 
+    /// Asks a machine's agent to stop, and waits until it has.
+    pub fn stop(&mut self, name: &str) {
+        let mut agent = self.agents.remove(name).expect("it runs");
+        signal(agent.id(), Signal::TERM);
+        assert!(agent.wait().expect("it was started here").success());
+    }
+
+    /// Sets the binary of the agents and commands that are started from now on.
+    pub fn set_binary(&self, binary: &Path) {
+        self.works(&format!("mkdir -p bin; ln -sf {} bin/leaseward", binary.display()));
+    }
+
     /// Connects to `n1` as a program, with a new token that is saved as `NAME.token`.
     pub async fn program(&self, name: &str, role: &str) -> Cluster {
         let token = self.works(&format!("leaseward token create {name} --role '{role}' | tee {name}.token"));
@@ -118,7 +138,8 @@ impl Site {
     }
 
     fn shell(&self, line: &str) -> Command {
-        let path = format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", binary().with_file_name("").display());
+        let (chosen, built) = (self.path("bin"), binary().with_file_name(""));
+        let path = format!("{}:{}:/usr/sbin:/usr/bin:/sbin:/bin", chosen.display(), built.display());
         let mut command = Command::new("sh");
         command.args(["-ec", line]).current_dir(self.dir.path()).stdin(Stdio::null()).env_clear();
         command

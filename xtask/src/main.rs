@@ -31,7 +31,7 @@ const USAGE: &str = "cargo xtask TASK
   sim          run simulations (docs/how-to/simulate.md)
   chaos        inject faults into a real cluster (docs/how-to/chaos.md)
   fuzz         fuzz the decoders
-  upgrade      upgrade a running cluster from the baseline release";
+  upgrade      upgrade a running cluster from each baseline release";
 
 /// Enables the comparison with etcd and ZooKeeper. It changes no other crate's features.
 const PEERS: &str = "--features=leaseward-benches/peers";

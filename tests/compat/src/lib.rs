@@ -1,10 +1,11 @@
-//! Names every public item of the baseline release, as listed by rustdoc's JSON output for that commit.
+//! Names every public item of the baseline releases, as listed by rustdoc's JSON output for those commits.
 //!
 //! If this crate does not compile, a released program breaks too: restore the item, and leave the lists alone.
 //! Generic methods and trait methods cannot be named without types, so `cargo doc` checks them as links:
 //!
-#![doc = include_str!("../baseline/rust-generic.md")]
-#![allow(unused_imports, deprecated, reason = "items are named, not used")]
+#![doc = include_str!("../6acb461/rust-generic.md")]
+#![doc = include_str!("../c21254e2/rust-generic.md")]
+#![allow(unused, deprecated, irrefutable_let_patterns, clippy::all, reason = "items are named, not used")]
 
 /// A struct has exactly these fields. One more would break the programs that construct it.
 macro_rules! fields {
@@ -34,4 +35,79 @@ macro_rules! members {
     };
 }
 
-include!("../baseline/rust.in");
+/// A module exports these names.
+macro_rules! paths {
+    ($($module:ident)::+: $($name:ident)+) => {
+        const _: () = {
+            use $($module)::+::{$($name),+};
+        };
+    };
+}
+
+/// A struct or variant has fields of these types. Without `..` it has no others.
+macro_rules! typed_fields {
+    ($name:path, $alias:ident $(:: $variant:ident)? { $($field:tt: $type:ty,)* } $($rest:tt)?) => {
+        const _: () = {
+            use $name as $alias;
+            let _ = |value: &$alias| matches!(value, $alias $(:: $variant)? { $($field: _,)* $($rest)? });
+            typed_fields!(@each $alias, ($alias $(:: $variant)?), $($field: $type,)*);
+        };
+    };
+    (@each $alias:ident, $path:tt, $($field:tt: $type:ty,)*) => {
+        $(typed_fields!(@one $alias, $path, $field: $type);)*
+    };
+    (@one $alias:ident, ($($path:tt)+), $field:tt: $type:ty) => {
+        let _ = |value: &$alias| {
+            if let $($path)+ { $field: field, .. } = value {
+                let _: &$type = field;
+            }
+        };
+    };
+}
+
+/// Stands for an argument.
+fn any<T>() -> T {
+    unreachable!("the checks are compiled, not run")
+}
+
+/// A function accepts these arguments, and returns this type.
+macro_rules! signature {
+    ($name:path, ($($input:ty),*) -> $output:ty) => {
+        const _: fn() = || {
+            let _: $output = $name($(any::<$input>()),*);
+        };
+    };
+}
+
+/// The same for an `async` function.
+macro_rules! async_signature {
+    ($name:path, ($($input:ty),*) -> $output:ty) => {
+        const _: fn() = || {
+            let _ = async {
+                let _: $output = $name($(any::<$input>()),*).await;
+            };
+        };
+    };
+}
+
+/// A constant has this type.
+macro_rules! constant {
+    ($name:path: $type:ty) => {
+        const _: fn() = || {
+            let _: $type = $name;
+        };
+    };
+}
+
+/// A type implements these traits.
+macro_rules! implements {
+    ($name:path: $($bounds:tt)+) => {
+        const _: fn() = || {
+            fn check<T: $($bounds)+>() {}
+            check::<$name>();
+        };
+    };
+}
+
+include!("../6acb461/rust.in");
+include!("../c21254e2/rust.in");
