@@ -33,6 +33,8 @@ TRAITS = {
     "Serialize": "serde::Serialize",
 }
 STANDARD = {"alloc", "core", "std"}
+# The workspace's tests enable the feature `simulation`, with which these types are not `Sync`.
+SIMULATED = {"leaseward_raft::net::transport::Accepted", "leaseward_raft::net::transport::Listener"}
 
 
 @dataclass(frozen=True)
@@ -95,7 +97,8 @@ class Api:
         """Returns a type as source code, with `_` for each part that cannot be written. `own` stands for `Self`."""
         if kind is None:
             return "()"
-        match next(iter(kind.items())) if isinstance(kind, dict) else (kind, None):
+        tag, inner = next(iter(kind.items())) if isinstance(kind, dict) else (kind, {})
+        match tag, inner:
             case "primitive", name if name != "never":
                 return str(name)
             case "generic", "Self":
@@ -112,8 +115,9 @@ class Api:
 
     def named_type(self, crate: str, named: Json, own: str) -> str:
         """Returns a struct, enum or alias with its type arguments."""
-        item, entry = self.resolve(crate, named["id"]), self.crates[crate]["paths"].get(str(named["id"]))
-        path = entry["path"] if entry else [""]
+        item = self.resolve(crate, named["id"])
+        entry = self.crates[crate]["paths"].get(str(named["id"]), {"path": [""]})
+        path = entry["path"]
         if item in self.paths:
             name = self.path(item)
         elif path[0] in STANDARD and path[-1] in FOREIGN and entry["kind"] != "type_alias":
@@ -207,6 +211,8 @@ class Writer:
                         self.member(member, name, path)
             elif not (generic or block["is_negative"] or block["blanket_impl"]):
                 traits.add(TRAITS.get(block["trait"]["path"].rsplit("::", 1)[-1]))
+        if path in SIMULATED:
+            traits.discard("Sync")
         if names := sorted(name for name in traits if name):
             self.code.append(f"implements!({path}: {' + '.join(names)});")
 
