@@ -54,6 +54,7 @@ async fn on_disk(lab: &Lab, machine: usize, what: &str) {
 }
 
 async fn held(lab: &Lab, owner: &str) -> Lease {
+    works(lab, &["lease", "resume"]);
     let request = Cluster::with_client(lab.client()).lease("job").expect("a name").ttl(TTL).owner(owner);
     timeout(PATIENCE, request.acquire()).await.expect("in time").expect("it is granted")
 }
@@ -130,6 +131,10 @@ async fn a_cluster_that_lost_every_disk_goes_on_from_its_backup() {
     println!("restored: {restored}");
     lab.start_machine(1);
     three_vote(&lab).await;
+
+    // The backup knows nothing of this lease, or of who may hold it.
+    fails(&lab, &["lease", "acquire", "unknown"], 5, "LW0205");
+    assert!(lab.status().await.expect("a status")["restore_wait"].is_string());
 
     // Members have what was in the backup, under a number above everything that they had.
     on_disk(&lab, 0, "two").await;

@@ -6,6 +6,7 @@ use std::process::{Command, Output};
 
 use leaseward_raft::net::frame::{self, HELLO};
 use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
+use leaseward_test_support::left_out;
 use leaseward_tests::stamps::boot_ns;
 use leaseward_tests::{Lab, PATIENCE, Plan, binary, eventually, is_root, signal};
 use reqwest::Method;
@@ -207,7 +208,7 @@ impl Small {
         match mount {
             Ok(output) if is_root() && output.status.success() => Some(Self { dir }),
             _ => {
-                println!("left out: only root may mount a small file system to fill");
+                left_out!("only root may mount a small file system to fill");
                 None
             }
         }

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use leaseward_test_support::left_out;
 use leaseward_tests::Lab;
 use serde_json::{Value, json};
 
@@ -34,7 +35,7 @@ impl Browser {
                       --remote-debugging-pipe --user-data-dir=\"$1\" 3<&0 4>&1 0</dev/null 1>/dev/null";
         let found = Command::new("sh").args(["-c", "command -v chromium"]).output().expect("a shell");
         if !found.status.success() {
-            eprintln!("left out: there is no chromium here to look at the console with");
+            left_out!("there is no chromium here to look at the console with");
             return None;
         }
         let mut child = Command::new("sh")

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use leaseward_test_support::left_out;
 use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, Fault, NEMESES, Nemesis, Target, schedule};
 use leaseward_tests::chaos::report::Report;
 use leaseward_tests::chaos::{Plan, WORKLOADS, Workload, left_out, missing, run};
@@ -201,7 +202,7 @@ async fn a_short_run_on_postgres_finds_nothing() {
 #[tokio::test]
 async fn a_leader_whose_disk_stands_still_is_replaced_while_it_does() {
     if let Some(missing) = missing() {
-        println!("left out: needs {missing}");
+        left_out!("needs {missing}");
         return;
     }
     let Some(mut hosts) = Hosts::set_up(Setup { disk_bytes: Some(512 << 20), ..Setup::default() }).await else {
@@ -233,7 +234,7 @@ async fn a_leader_whose_disk_stands_still_is_replaced_while_it_does() {
 #[tokio::test]
 async fn server_ends_at_its_deadline_while_the_disk_is_stalled() {
     if missing().is_some() || !owns_machine() {
-        return println!("left out: needs root of the machine, with loop devices");
+        return left_out!("needs root of the machine, with loop devices");
     }
     let mut setup = Setup { count: 1, disk_bytes: Some(512 << 20), ..Setup::default() };
     setup.timing.ttl = "3s".to_owned();
@@ -275,7 +276,7 @@ fn an_ordinary_user_breaks_what_needs_no_devices() {
     if is_root() {
         program.args(["--reuid", "65534", "--regid", "65534", "--clear-groups"]);
     }
-    program.arg(chaos).current_dir(dir.path()).env_remove("LEASEWARD_BIN");
+    program.arg(chaos).current_dir(dir.path()).env_remove("LEASEWARD_BIN").env("PATH", "/usr/bin:/bin");
     program.args(["--nemesis", "partition,power,disk-full,pause-host,wall-clock,latency,lost-fsync", "--overlap", "2"]);
     program.args(["--hosts", "3", "--for", "8s", "--seed", "3355", "--out"]).arg(out.path());
     let output = program.output().expect("it starts");
@@ -283,7 +284,7 @@ fn an_ordinary_user_breaks_what_needs_no_devices() {
     println!("{said}{}", String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "it was not well");
     if said.contains("left out: needs root") {
-        return;
+        return left_out!("needs root, or user namespaces");
     }
     for nemesis in ["latency", "lost-fsync"] {
         assert!(

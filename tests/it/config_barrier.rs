@@ -99,7 +99,7 @@ async fn a_request_to_put_things_right_outlasts_a_policy_that_comes_in_between()
 }
 
 #[tokio::test]
-async fn a_cluster_is_not_healthy_while_a_voter_lacks_content() {
+async fn lost_content_is_reported_until_it_is_published_again() {
     let mut lab = Lab::start(Plan { voters: 1, machines: 0, ..Plan::default() }).await;
     let (source, mut noise) = (lab.dir().join("noise"), vec![0; 1 << 20]);
     rand::thread_rng().fill_bytes(&mut noise);
@@ -109,10 +109,13 @@ async fn a_cluster_is_not_healthy_while_a_voter_lacks_content() {
     lab.kill_voter(0);
     fs::remove_dir_all(lab.voter_data(0).join("blobs")).expect("it was there");
     lab.start_voter(0);
-    let sentence =
-        async |lab: &Lab| Some(lab.status().await?["sentence"].as_str()?.contains("may be missing config content"));
+    let sentence = async |lab: &Lab| Some(lab.status().await?["sentence"].as_str()?.contains("config app v1 is lost"));
     lab.until("it says so", sentence, true).await;
     assert_eq!(lab.run(&["wait", "cluster=healthy", "--timeout", "300ms"]).0, Some(7));
+    let published = lab.get::<serde_json::Value>("/v1/configs/app").await.expect("a set");
+    let revision: u64 = published["modified"].as_str().and_then(|it| it.parse().ok()).expect("a revision");
+    let may_vote = async |lab: &Lab| Some(lab.client().status().await.ok()?.content_complete.0 >= revision);
+    lab.until("the lost version is no obstacle to a vote", may_vote, true).await;
     lab.works(&publish);
     lab.works(&["wait", "cluster=healthy", "--timeout", "25s"]);
 }

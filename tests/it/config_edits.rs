@@ -10,6 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use leaseward_raft::limits::PRINTED_WITHIN;
+use leaseward_test_support::left_out;
 use leaseward_tests::{Lab, Plan, eventually, is_root};
 use rustix::fs::XattrFlags;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -396,7 +397,7 @@ async fn extended_attributes_go_to_every_member_and_are_drift_when_changed() {
     fs::write(from.join("app.conf"), "same").expect("written");
     let set = |path: &Path, value: &[u8]| rustix::fs::setxattr(path, "user.origin", value, XattrFlags::empty());
     if let Err(error) = set(&from.join("app.conf"), b"one") {
-        eprintln!("left out: {} keeps no extended attributes: {error}", from.display());
+        left_out!("{} keeps no extended attributes: {error}", from.display());
         return;
     }
     lab.works(&["config", "policy", "app", "xattrs=true", "drift=repair", "scan_each=200ms"]);
@@ -498,7 +499,7 @@ async fn extended_attributes_survive_copies_and_tar_files_and_are_verified_there
         fs::write(from.join(path), path).expect("written");
         let set = rustix::fs::setxattr(from.join(path), "user.origin", value, XattrFlags::empty());
         if let Err(error) = set {
-            eprintln!("left out: {} keeps no extended attributes: {error}", from.display());
+            left_out!("{} keeps no extended attributes: {error}", from.display());
             return;
         }
         fs::set_permissions(from.join(path), fs::Permissions::from_mode(mode)).expect("permitted");
@@ -537,7 +538,7 @@ async fn extended_attributes_survive_copies_and_tar_files_and_are_verified_there
             lab.works(&["config", "publish", "app", "--tar", text(&theirs)]);
             assert_eq!(lab.run(&["config", "diff", "app", "1", "3"]).0, Some(0), "GNU tar keeps them too");
         }
-        other => eprintln!("left out: GNU tar does not set them here, or for this user: {other:?}"),
+        other => left_out!("GNU tar does not set them here, or for this user: {other:?}"),
     }
 
     let verified = |dir: &Path| lab.run(&["config", "verify", "app", "--dir", text(dir), "--version", "1"]);

@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 
+use leaseward_test_support::left_out;
+
 use crate::config::{all_at, lab, members};
 
 #[tokio::test]
@@ -58,7 +60,7 @@ async fn programs_accept_their_debian_trees_on_a_second_machine() {
             Command::new("sh").args(["-ec", script]).current_dir(dir).output().unwrap()
         };
         if !sh(source.path(), &format!("[ $(id -u) = 0 ]; ls /etc/{set} {needs}")).status.success() {
-            println!("left out: /etc/{set} needs root and {needs}");
+            left_out!("/etc/{set} needs root and {needs}");
             continue;
         }
         let copied = sh(source.path(), &format!("tar c -C /etc/{set} --exclude '*key*' . | tar xp; {prepare}"));

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use leaseward_test_support::left_out;
 use leaseward_tests::{Lab, PATIENCE, eventually, free_port, is_root};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -112,7 +113,7 @@ pub(crate) async fn checked(port: u16) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer() {
     let Some(haproxy) = haproxy() else {
-        println!("left out: haproxy is not installed");
+        left_out!("haproxy is not installed");
         return;
     };
     let ports: Vec<(u16, u16)> = (0..3).map(|_| (free_port(), free_port())).collect();
@@ -233,7 +234,7 @@ fn nginx() -> Option<PathBuf> {
 #[tokio::test]
 async fn a_config_that_nginx_refuses_never_reaches_it_and_a_good_one_is_reloaded() {
     let Some(nginx) = nginx().filter(|_| is_root()) else {
-        println!("left out: nginx is not installed, or this is not root");
+        left_out!("nginx is not installed, or this is not root");
         return;
     };
     let lab = lab(&[String::new()]).await;
@@ -338,7 +339,7 @@ impl Web {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nginx_and_haproxy_read_their_config_under_load_while_it_changes_and_no_request_fails() {
     let (Some(nginx), Some(haproxy)) = (nginx().filter(|_| is_root()), haproxy()) else {
-        println!("left out: nginx or haproxy is not installed, or this is not root");
+        left_out!("nginx or haproxy is not installed, or this is not root");
         return;
     };
     let lab = lab(&[String::new()]).await;

@@ -2,6 +2,7 @@
 //!
 //! Each test is a script with one real agent. It has private namespaces, so its mounts and processes end with it.
 
+use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;
 
 const UNSHARE: &str = "unshare -rmnpf --mount-proc --kill-child";
@@ -38,7 +39,7 @@ start
 async fn run(script: &str) {
     let site = Site::new().await;
     if site.run(&format!("{UNSHARE} ip link set lo up")).is_err() {
-        return println!("left out: it needs user namespaces and ip");
+        return left_out!("it needs user namespaces and ip");
     }
     std::fs::write(site.path("script"), [PRELUDE, script].concat()).expect("written");
     site.works(&format!("{UNSHARE} bash -eux script 2>&1"));

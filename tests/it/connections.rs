@@ -2,6 +2,7 @@
 
 use leaseward::client::balance;
 use leaseward_state::MachineName;
+use leaseward_test_support::left_out;
 use leaseward_tests::relay::Who;
 use leaseward_tests::site::Site;
 use leaseward_tests::{Lab, Plan, RELAYS, eventually, is_slow_run, sockets};
@@ -42,7 +43,7 @@ async fn members_hold_one_connection_each_and_spread_over_the_responsive_voters(
     if is_slow_run() {
         until_spread(&lab, None).await;
     } else {
-        println!("left out: the return to a recovered voter takes up to 40 s; set LEASEWARD_SLOW=1");
+        left_out!("the return to a recovered voter takes up to 40 s; set LEASEWARD_SLOW=1");
     }
 }
 

@@ -6,6 +6,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use leaseward_http::model;
+use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;
 use leaseward_tests::{Lab, Plan, eventually};
 use reqwest::Method;
@@ -25,7 +26,7 @@ const TTL: Duration = Duration::from_secs(6);
 fn installed(tools: &[&str]) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let missing = tools.iter().find(|tool| !std::env::split_paths(&path).any(|dir| dir.join(tool).exists()));
-    missing.inspect(|tool| println!("left out: {tool} is not installed (see docs/how-to/test.md)")).is_none()
+    missing.inspect(|tool| left_out!("{tool} is not installed (see docs/how-to/test.md)")).is_none()
 }
 
 fn save_programs(dir: &Path) {

@@ -1,11 +1,16 @@
 //! What other local users, and web pages, may request of a cluster without tokens.
 
+use leaseward_test_support::left_out;
+use std::os::unix::process::CommandExt;
+use std::process::Stdio;
+
 use leaseward::Cluster;
 use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest};
 use leaseward_state::server::ServerSpec;
 use leaseward_state::{Command, MachineName, ServerName, SessionId};
+use leaseward_tests::site::Site;
 use leaseward_tests::{Lab, PATIENCE, Plan, eventually, owns_machine};
 use reqwest::{Method, RequestBuilder};
 use serde_json::json;
@@ -13,7 +18,7 @@ use serde_json::json;
 /// Runs `work` on a thread whose sockets belong to an unprivileged user.
 fn as_other_user(work: impl AsyncFnOnce() + Send) {
     if !owns_machine() {
-        return println!("left out: acting as another user needs root");
+        return left_out!("acting as another user needs root");
     }
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -111,4 +116,33 @@ async fn tokenless_loopback_api_refuses_a_foreign_host() {
     }
     let token = lab.works(&["token", "create", "root", "--role", "admin"]);
     assert_eq!(status(get("proxy.example").bearer_auth(token.trim())).await, 200);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn locks_of_an_earlier_installation_do_not_block_the_agent() {
+    if !owns_machine() {
+        return left_out!("acting as another user needs root");
+    }
+    let mut site = Site::new().await;
+    site.init("").await;
+    site.works("echo 'command = [\"sleep\", \"600\"]' >s.toml; leaseward server apply -f s.toml");
+    site.works("mkdir app; touch app/a; leaseward config publish app --from app; leaseward server stop s");
+    site.stop("n1");
+    let find = "find n1 -type f -iname '*lock'";
+    site.works(&format!("chmod 755 . n1/agent/run n1/agent/sync n1/state; chmod 644 $({find})"));
+    let locks = site.works(find);
+    assert_eq!(locks.lines().count(), 4, "{locks}");
+    // Each ends with its standard input.
+    let hold = |lock| {
+        let mut holder = std::process::Command::new("flock");
+        holder.args([lock, "cat"]).current_dir(site.path(".")).uid(65_534).gid(65_534);
+        holder.stdin(Stdio::piped()).spawn().expect("flock starts")
+    };
+    let holders: Vec<_> = locks.lines().map(hold).collect();
+    site.until(&format!("for lock in $({find}); do if flock -n $lock true; then exit 1; fi; done")).await;
+    site.start("n1");
+    site.until("leaseward server start s").await;
+    site.works("touch app/b; leaseward config publish app --from app");
+    assert_eq!(site.works(&format!("{find} -perm /077; find n1/agent/run n1/state -prune -perm /077")), "");
+    holders.into_iter().for_each(|mut holder| drop(holder.wait()));
 }

@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
+use leaseward_test_support::left_out;
 use leaseward_tests::chaos::missing;
 use leaseward_tests::hosts::delay::Latency;
 use leaseward_tests::hosts::outage::Timing;
@@ -22,7 +23,7 @@ const LOST: u64 = 10;
 
 pub(crate) async fn hosts(setup: Setup) -> Option<Hosts> {
     if let Some(missing) = missing().or_else(|| (!owns_machine()).then_some("root of the machine")) {
-        println!("left out: needs {missing}");
+        left_out!("needs {missing}");
         return None;
     }
     Hosts::set_up(setup).await
@@ -152,7 +153,7 @@ async fn machines_of_different_ages_agree_on_whose_time_is_over() {
 #[tokio::test]
 async fn a_machine_whose_wall_clock_is_stepped_stops_what_it_may_not_believe_in_and_goes_on() {
     if let Some(missing) = missing() {
-        println!("left out: needs {missing}");
+        left_out!("needs {missing}");
         return;
     }
     let setup = Setup { boot_clocks: vec![90, 9_000_000, 4_000], wall_clocks: true, ..Setup::default() };

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Child, Command};
 
+use leaseward_test_support::left_out;
 use leaseward_tests::postgres::Postgres;
 use leaseward_tests::site::Site;
 use leaseward_tests::{Lab, Plan, eventually, free_port};
@@ -20,7 +21,7 @@ fn reference(name: &str) -> String {
 }
 
 fn is_installed(program: &str) -> bool {
-    Command::new(program).arg("--version").output().inspect_err(|_| println!("left out: needs {program}")).is_ok()
+    Command::new(program).arg("--version").output().inspect_err(|_| left_out!("needs {program}")).is_ok()
 }
 
 fn names(text: &str) -> BTreeSet<&str> {

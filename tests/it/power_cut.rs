@@ -18,6 +18,7 @@ use leaseward::client::Client;
 use leaseward::{Error, LeaseName};
 use leaseward_state::command::Acquire;
 use leaseward_state::{Command, FencingToken, Reply};
+use leaseward_test_support::{left_out, system_command};
 use leaseward_tests::{Lab, PATIENCE, Plan, eventually, is_root};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -45,7 +46,7 @@ fn number(variable: &str, otherwise: u64) -> u64 {
 }
 
 fn must(program: &str, arguments: &[&str]) {
-    let output = Program::new(program).args(arguments).output().expect("it starts");
+    let output = system_command(program).args(arguments).output().expect("it starts");
     assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -182,7 +183,7 @@ async fn check(lab: &Lab, acknowledged: &BTreeMap<String, FencingToken>, version
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_power_cut_loses_no_acknowledged_write() {
     if !is_root() {
-        return println!("LEFT OUT: a file system of its own needs root");
+        return left_out!("a file system of its own needs root");
     }
     let (cuts, seed) = (number("LEASEWARD_POWER_CUTS", CUTS), number("LEASEWARD_SEED", 4_711));
     println!("power cuts: seed {seed}, {cuts} cuts; LEASEWARD_POWER_CUTS=50 for the slow run");

@@ -3,8 +3,7 @@
 mod hooks;
 mod machines;
 
-use std::process::Command;
-
+use leaseward_test_support::system_command;
 use machines::{MACHINES, Machines};
 
 const INITDB: &str = "/usr/lib/postgresql/15/bin/initdb";
@@ -15,7 +14,7 @@ struct SharedDisk(String);
 impl SharedDisk {
     fn attach(site: &Machines) -> Self {
         site.works("truncate -s 256M disk");
-        let output = Command::new("losetup").args(["-f", "--show"]).arg(site.dir.path().join("disk")).output();
+        let output = system_command("losetup").args(["-f", "--show"]).arg(site.dir.path().join("disk")).output();
         let disk = Self(String::from_utf8_lossy(&output.expect("losetup").stdout).trim().to_owned());
         let name = disk.0.strip_prefix("/dev/").expect("a free loop device");
         let add = format!("mknod /dev/{name} b $(tr : ' ' </sys/block/{name}/dev); ln -s ../{name} /dev/mapper/db");
@@ -28,7 +27,7 @@ impl SharedDisk {
 
 impl Drop for SharedDisk {
     fn drop(&mut self) {
-        Command::new("losetup").args(["-d", &self.0]).status().ok();
+        system_command("losetup").args(["-d", &self.0]).status().ok();
     }
 }
 

@@ -79,8 +79,10 @@ async fn survivor_of_a_lost_majority_gives_a_backup_and_a_new_generation() {
     fs::rename(path("new"), path("n2")).expect("renamed");
     lab.start_voter(1);
     lab.leader().await;
-    assert!(acquire(&lab, "other") > token + (1 << 40));
     assert_eq!(lab.works(&["lease", "get", "job", "-o", "field=.state"]).trim(), "delayed");
+    assert!(lab.run(&["lease", "acquire", "other"]).2.contains("LW0205"));
+    lab.works(&["lease", "resume"]);
+    assert!(acquire(&lab, "job") > token + (1 << 40));
     lab.works(&["config", "rollback", "app", "--to", "1", "--no-wait"]);
     let live = lab.set_dir(0, "app").join("file");
     eventually("the member follows the new generation", async || fs::read(&live).is_ok_and(|text| text == b"one"))

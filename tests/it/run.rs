@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use leaseward_node::fence;
 use leaseward_state::server::FenceLevel;
+use leaseward_test_support::left_out;
 use leaseward_tests::stamps::{Stamps, boot_ns};
 use leaseward_tests::{Lab, Plan, eventually, signal};
 use rustix::process::Signal;
@@ -89,7 +90,7 @@ async fn waited_for(lab: &Lab) {
 fn ends_trees() -> bool {
     let ends = fence::level(true) > FenceLevel::F0;
     if !ends {
-        println!("left out: this system has no PID namespaces for us, so a daemon can escape");
+        left_out!("this system has no PID namespaces for us, so a daemon can escape");
     }
     ends
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;
 use leaseward_tests::{free_port, is_root};
 
@@ -54,7 +55,7 @@ async fn exec_and_reload_run_once_in_the_server_for_operators_only() {
     site.until("grep -h server/web $(find n1 -name 'audit*' -type f) >audit; grep exec audit; grep reload audit").await;
 
     if site.run("command -v curl").is_err() {
-        return println!("left out: repeating a request needs curl");
+        return left_out!("repeating a request needs curl");
     }
     site.works("leaseward token create op --role operator >op.token; leaseward cert ca >ca.pem");
     let repeated = format!(
@@ -111,7 +112,7 @@ async fn suspend_freezes_until_resume_also_in_maintenance() {
 async fn config_reaches_nginx_and_its_standby() {
     let mut site = site().await;
     if site.run("command -v nginx; command -v curl").is_err() {
-        return println!("left out: it needs nginx and curl");
+        return left_out!("it needs nginx and curl");
     }
     site.join("m2", "member").await;
     let port = free_port();

@@ -4,6 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use leaseward_test_support::left_out;
 use leaseward_tests::hosts::outage::Timing;
 use leaseward_tests::hosts::service::{FLOATING, FLOATING_V6};
 use leaseward_tests::hosts::{CLIENT, HOSTS, Hosts, Setup, is_installed};
@@ -88,7 +89,7 @@ async fn gateway_probe_notices_a_dead_path_behind_a_live_carrier() {
 #[tokio::test]
 async fn address_conflicts_and_a_flushed_fence_are_reported() {
     if !is_installed("nft") {
-        return println!("left out: needs nft");
+        return left_out!("needs nft");
     }
     let Some(hosts) = hosts(&[0, 1]).await else { return };
     let run = |host, script| {

@@ -7,6 +7,7 @@ mod stops;
 
 use std::path::Path;
 
+use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;
 
 /// Gives up at the first failure.
@@ -15,7 +16,7 @@ const ONE_TRY: &str = "restart = { in_place = 0, cluster = 1 }";
 /// Returns a cluster of one machine, or `None` if one of these programs is missing.
 async fn site_with(programs: &[&str]) -> Option<Site> {
     if let Some(missing) = programs.iter().find(|program| !Path::new(program).exists()) {
-        eprintln!("left out: {missing} is not installed");
+        left_out!("{missing} is not installed");
         return None;
     }
     Some(site().await)

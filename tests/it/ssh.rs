@@ -11,6 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use host::{Host, TTL_MS};
+use leaseward_test_support::left_out;
 use leaseward_tests::stamps::{Life, Stamps, boot_ns};
 use leaseward_tests::{Lab, Plan, eventually, signal};
 use rustix::process::Signal;
@@ -54,7 +55,7 @@ impl Story {
         story.host.manage(&story.lab, "");
         story.connected(2).await;
         if story.far().await["fence"] == "F0" {
-            println!("left out: this system has no PID namespaces for us, so no server can be fenced");
+            left_out!("this system has no PID namespaces for us, so no server can be fenced");
             return None;
         }
         Some(story)

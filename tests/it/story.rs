@@ -6,6 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use leaseward_test_support::left_out;
 use leaseward_tests::stamps::{Life, Stamps};
 use leaseward_tests::{Lab, Plan};
 use serde_json::Value;
@@ -48,7 +49,7 @@ impl Story {
         let machines: Value = lab.until_some("machines are listed", async |lab| lab.get("/v1/machines").await).await;
         let fence = machines["items"][0]["fence"].as_str().expect("a level").to_owned();
         if fence == "F0" {
-            println!("left out: this system has no PID namespaces for us, so no server can be fenced");
+            left_out!("this system has no PID namespaces for us, so no server can be fenced");
             return None;
         }
         let stamps = Stamps::at(&lab.dir().join("stamps"));

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;
 use serde_json::{Value, json};
 
@@ -184,7 +185,7 @@ fn check_round_trips(site: &Site, meta: &Value) {
     match site.run("python3 -c 'import yaml'") {
         Ok(_) => readers
             .push(("yaml", "python3 -c 'import json, sys, yaml; print(json.dumps(yaml.safe_load(sys.stdin.buffer)))'")),
-        Err(_) => println!("left out: the YAML round trip needs PyYAML"),
+        Err(_) => left_out!("the YAML round trip needs PyYAML"),
     }
     for (format, reader) in readers {
         for flag in ["", "--ascii"] {
@@ -214,7 +215,7 @@ fn check_messages_and_data(site: &Site) {
     }
     assert!(run(site, "leaseward config diff app 0 1").0.contains("\t\x1b[2J"));
     if site.run("command -v script").is_err() {
-        return println!("left out: terminal output needs script(1)");
+        return left_out!("terminal output needs script(1)");
     }
     for command in data.into_iter().chain(["config diff app 0 1"]) {
         let shown = on_terminal(site, &format!("leaseward {command}"));
@@ -276,7 +277,7 @@ async fn output_flags_and_their_variables_take_effect() {
         }
     }
     if site.run("command -v script").is_err() {
-        return println!("left out: terminal output needs script(1)");
+        return left_out!("terminal output needs script(1)");
     }
     for (variables, has_color) in [("TERM=xterm", true), ("TERM=dumb", false), ("TERM=xterm NO_COLOR=1", false)] {
         assert_eq!(on_terminal(&site, &format!("{variables} leaseward status")).contains('\x1b'), has_color);

@@ -26,6 +26,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use leaseward_test_support::left_out;
 use reqwest::StatusCode;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -137,7 +138,7 @@ impl Hosts {
     /// As [`Hosts::start`].
     pub async fn fenced(fenced: &'static [usize]) -> Option<Self> {
         if !is_installed("nft") {
-            println!("left out: needs nft");
+            left_out!("needs nft");
             return None;
         }
         Self::with(Timing::default(), fenced).await
@@ -161,7 +162,7 @@ impl Hosts {
     /// As [`Hosts::start`].
     pub async fn set_up(setup: Setup) -> Option<Self> {
         if !is_root() {
-            println!("left out: needs root");
+            left_out!("needs root");
             return None;
         }
         let turn = LABS.acquire().await.expect("it is never closed");

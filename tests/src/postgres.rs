@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use leaseward_test_support::left_out;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
@@ -34,7 +35,7 @@ impl Postgres {
         let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
         let bin = versions.map(|version| version.path().join("bin")).filter(|bin| bin.join("initdb").exists()).max();
         let Some(mut postgres) = bin.and_then(Self::empty) else {
-            eprintln!("left out: PostgreSQL is not installed, or has no ordinary user to run as");
+            left_out!("PostgreSQL is not installed, or has no ordinary user to run as");
             return None;
         };
         postgres.run("initdb", &["-D", "data", "-U", "postgres", "--no-sync", "--no-locale", "--wal-segsize=1"]);

@@ -9,10 +9,12 @@ mod link;
 mod one_cluster;
 pub(crate) mod route;
 pub(crate) mod target;
+mod token;
 
+use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Bytes;
@@ -49,6 +51,8 @@ impl Key {
 pub(crate) struct Api {
     http: Link,
     is_one_cluster: Arc<OnceCell<Result<(), Diagnostic>>>,
+    /// The addresses whose last response came from a Leaseward node that accepts plaintext. Clones share them.
+    plaintext_nodes: Arc<Mutex<BTreeSet<String>>>,
     target: Target,
     /// Whoever answered last is asked first. Clones share it.
     first: Arc<AtomicUsize>,
@@ -81,6 +85,7 @@ impl Api {
         Self {
             http,
             is_one_cluster: Arc::default(),
+            plaintext_nodes: Arc::default(),
             target: target.clone(),
             first: Arc::default(),
             consistency: "linearizable".into(),
@@ -284,7 +289,7 @@ impl Api {
         for address in &self.target.api {
             let timeout = self.target.timeout;
             let (http, host) = self.way_to(address);
-            let request = http.execute(self.signed(http.request(Method::GET, host, path)).build());
+            let request = self.send_to(address, http.request(Method::GET, host, path));
             let begun = tokio::select! {
                             begun = tokio::time::timeout(timeout, request) => begun.ok(),
                             () = silent(&http, host, share(timeout, all - 1)), if all > 1 => None,
@@ -294,6 +299,10 @@ impl Api {
                 _ if has_response => continue,
                 Some(Err(Failure::Unverified(error))) => {
                     (last, has_response) = (error.into(), true);
+                    continue;
+                }
+                Some(Err(Failure::Foreign)) => {
+                    last = foreign(address);
                     continue;
                 }
                 _ => {
@@ -327,14 +336,6 @@ impl Api {
             }
         }
         Err(last)
-    }
-
-    /// Says who asks.
-    fn signed(&self, request: reqwest::RequestBuilder) -> reqwest::RequestBuilder {
-        match &self.target.token {
-            Some(token) => request.bearer_auth(token),
-            None => request,
-        }
     }
 
     /// Returns what speaks with an address, and which host it asks for.
@@ -374,6 +375,14 @@ fn next_page(page: &mut Value) -> Option<String> {
 
 fn items(page: &mut Value) -> Option<&mut Vec<Value>> {
     page.get_mut("items")?.as_array_mut()
+}
+
+fn foreign(address: &str) -> Diagnostic {
+    Diagnostic::new(
+        Code::Unavailable,
+        format!("the server at {address} is not a Leaseward node, so the token was not sent"),
+    )
+    .hint("--addr HOST:PORT      name a node's API, on port 7420 by default")
 }
 
 fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {

@@ -433,6 +433,12 @@ pub(crate) enum LeaseCommand {
         /// Name of the lease.
         name: String,
     },
+    /// Grant leases again after a restore, without waiting for earlier holders.
+    ///
+    /// A restored or recovered cluster grants clients no leases until every earlier one must have expired. Stop all
+    /// programs that may hold one first, or a lease can have two holders.
+    #[command(after_help = "Examples:\n  leaseward lease resume\n  leaseward lease resume --yes")]
+    Resume,
 }
 
 #[derive(Debug, Subcommand)]

@@ -87,9 +87,12 @@ fn main() -> ExitCode {
 /// Returns what the command line says, and the environment where it says nothing: a context that is named here is not overruled by
 /// an address that is set there.
 fn arguments() -> Arguments {
-    let matches = output::style::for_help(Arguments::command())
-        .try_get_matches()
-        .unwrap_or_else(|error| output::escape::usage_error(output::password::hide(error)).exit());
+    let matches = output::style::for_help(Arguments::command()).try_get_matches().unwrap_or_else(|error| {
+        let error = output::escape::usage_error(output::password::hide(error));
+        // `exit` ignores a failure to print the help.
+        let has_failed = error.print().is_err_and(|error| error.kind() != std::io::ErrorKind::BrokenPipe);
+        std::process::exit(error.exit_code().max(has_failed.into()))
+    });
     let from = |name| matches.value_source(name);
     let is_overruled =
         from("context") == Some(ValueSource::CommandLine) && from("addr") == Some(ValueSource::EnvVariable);

@@ -16,6 +16,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use leaseward_test_support::left_out;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -99,7 +100,7 @@ fn as_each(story: impl Fn(&Stage, bool)) {
         story(&Stage::new(None), true);
         story(&Stage::new(Some(NOBODY)), false);
     } else {
-        println!("LEFT OUT: what root gets");
+        left_out!("what root gets");
         story(&Stage::new(None), false);
     }
 }
@@ -169,7 +170,7 @@ fn the_fence_holds_against_every_attack_and_leaves_no_process() {
         ];
         assert!(reasons.iter().any(|reason| why.contains(reason)), "{why}");
         if !has_namespaces(stage) {
-            println!("LEFT OUT: this user gets no namespaces here");
+            left_out!("this user gets no namespaces here");
             assert_eq!((said["level"].as_str(), output.status.code()), (Some("F0"), Some(1)));
             return;
         }
@@ -232,7 +233,7 @@ fn a_watchdog_is_looked_at_and_never_measured() {
 fn a_plan_is_told_and_a_budget_ends_it_with_a_result_of_each_attack() {
     as_each(|stage, _| {
         if !has_namespaces(stage) {
-            println!("LEFT OUT: this user gets no namespaces here");
+            left_out!("this user gets no namespaces here");
             return;
         }
         let output = stage.run("doctor --fence --trials 1000 --budget 12s -o json");
@@ -252,7 +253,7 @@ fn a_plan_is_told_and_a_budget_ends_it_with_a_result_of_each_attack() {
 fn interrupted_or_killed_it_leaves_no_process() {
     as_each(|stage, _| {
         if !has_namespaces(stage) {
-            println!("LEFT OUT: this user gets no namespaces here");
+            left_out!("this user gets no namespaces here");
             return;
         }
         for how in [Signal::INT, Signal::KILL] {

@@ -9,6 +9,7 @@
 mod actions;
 mod config;
 mod config_reload;
+mod directories;
 pub(crate) mod drain_slots;
 mod hand_over;
 mod handle;
@@ -27,12 +28,12 @@ pub mod simulated;
 mod timers;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use leaseward_node::{Adopted, NodeConfig, NodeEvent, Supervisor, Watchdog, boot_id, fence};
 use leaseward_raft::net::wire::Renewed;
@@ -141,10 +142,7 @@ impl Agent {
     /// a supervisor or network fence failure.
     pub fn open(config: AgentConfig, client: Client) -> BoxedFuture<'static, Result<(Self, Vec<Adopted>)>> {
         Box::pin(async move {
-            for dir in [&config.data, &config.run_dir, &config.log_dir, &config.config_dir] {
-                fs::create_dir_all(dir)
-                    .map_err(|error| failed(Code::Io, format!("cannot create {}: {error}", dir.display())))?;
-            }
+            directories::prepare(&config)?;
             client
                 .known()
                 .remember_in(config.data.join("cluster"))
@@ -277,7 +275,8 @@ impl Agent {
         let mut told = BTreeMap::new();
         let (publish, network) = watch::channel(None);
         let mut monitor = JoinSet::new();
-        monitor.spawn(network::monitor(self.supervisor.addresses().clone(), self.gateways.clone(), publish));
+        let (addresses, leftovers) = (self.supervisor.addresses().clone(), self.supervisor.leftovers());
+        monitor.spawn(network::monitor(addresses, leftovers, self.gateways.clone(), publish));
         let inherited = SavedSession::load(&self.memory_path(), &self.boot_id).map(|saved| saved.session());
         let (specs, session) = loop {
             let (keeper, incarnation) = tokio::select! {
@@ -342,6 +341,7 @@ impl Agent {
     async fn session(&self, adopted: &mut Vec<Adopted>, reports: &mpsc::Sender<Command>) -> (Keeper, Incarnation) {
         let memory = SavedSession::load(&self.memory_path(), &self.boot_id)
             .filter(|memory| memory.is_of(&self.config.run_dir, &self.run_mark));
+        let has_rebooted = SavedSession::read(&self.memory_path()).is_some_and(|saved| saved.boot_id != self.boot_id);
         if let Some(memory) = &memory
             && memory.ttl_ms == self.config.ttl.as_millis() as u64
             && let Some(incarnation) = memory.incarnation()
@@ -357,7 +357,9 @@ impl Agent {
         }
         let (certificates, all) = self.sweep(adopted).await;
         // Without a memory of this boot there may be servers that we cannot find: their proofs may be gone with it.
-        let swept = all && memory.as_ref().is_some_and(SavedSession::had_session);
+        let knows_all =
+            has_rebooted || memory.as_ref().is_some_and(|memory| memory.had_session() && !memory.lost_records);
+        let swept = all && knows_all && self.supervisor.leftovers().borrow().is_empty();
         let incarnation = self.incarnation(memory.as_ref());
         let refused = |is_refused| self.config.readiness.set_refused(is_refused);
         let (session, sent) = session::open(&self.client, self.opening(incarnation.clone(), swept), refused).await;
@@ -418,7 +420,10 @@ impl Agent {
     }
 
     fn remember(&self, session: SessionId, incarnation: &Incarnation, ttl_ms: u64) -> io::Result<()> {
+        let lost_records = SavedSession::load(&self.memory_path(), &self.boot_id)
+            .is_some_and(|saved| saved.lost_records || !saved.is_of(&self.config.run_dir, &self.run_mark));
         let memory = SavedSession {
+            lost_records,
             session: session.0,
             boot_id: incarnation.boot_id.clone(),
             instance: format!("{:032x}", incarnation.instance),

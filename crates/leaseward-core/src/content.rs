@@ -13,6 +13,7 @@ mod forward;
 mod gc_pins;
 mod home;
 mod in_flight;
+mod lost;
 mod publication;
 mod quorum;
 mod read_through;
@@ -227,6 +228,7 @@ pub struct QuorumContent {
     backups: Arc<Mutex<Vec<Weak<State>>>>,
     /// The manifests of which the log says that they are not complete here, each with the code of the reason.
     said_to_lack: Arc<Mutex<BTreeSet<(Digest, String)>>>,
+    lost: Arc<lost::LostVersions>,
 }
 
 impl QuorumContent {
@@ -252,6 +254,7 @@ impl QuorumContent {
             made_up_to: Arc::default(),
             backups: Arc::default(),
             said_to_lack: Arc::default(),
+            lost: Arc::default(),
         }
     }
 

@@ -55,3 +55,6 @@ pub const SERVICE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The longest such wait, which bounds the recovery once the cause is fixed.
 pub const SERVICE_BACKOFF_MAX: Duration = Duration::from_secs(60);
+
+/// How often the leader records the progress of the wait after a restore. A change of leader repeats at most this much.
+pub(crate) const RESTORE_WAIT_TICK: Duration = Duration::from_secs(10);

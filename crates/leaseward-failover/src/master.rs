@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
-use crate::limits::{PLAN_AGAIN, PROPOSALS_AT_ONCE, PUBLISHED_WITHIN};
+use crate::limits::{PLAN_AGAIN, PROPOSALS_AT_ONCE, PUBLISHED_WITHIN, RESTORE_WAIT_TICK};
 use crate::manager::NodeManager;
 use crate::plan::service::ServicePlanner;
 use crate::plan::{LeaderObservations, plan};
@@ -46,7 +46,7 @@ pub async fn run(
 ) {
     let mut observed = LeaderObservations::default();
     let mut services = ServicePlanner::default();
-    let mut reigned = None;
+    let (mut reigned, mut tick) = (None, None);
     loop {
         let term = *reign.borrow_and_update();
         let state = Arc::clone(&states.borrow_and_update());
@@ -62,6 +62,12 @@ pub async fn run(
             observed.look(&state, now, clock.wall());
             let mut planned = plan(&state, &observed, now, term);
             services.extend(&mut planned, &state, now, term);
+            // Cluster time advances only with entries, and an idle cluster has none.
+            tick = state.restore_wait().map(|left| tick.unwrap_or(now + left.min(RESTORE_WAIT_TICK)));
+            if tick.take_if(|due| *due <= now).is_some() {
+                planned.commands.push(Command::EndPauses { term });
+            }
+            tick.inspect(|due| planned.look_again(*due - now));
             again = planned.again;
             if !planned.commands.is_empty() && !carry_out(&propose, &managers, &states, planned.commands).await {
                 again = Some(PLAN_AGAIN);

@@ -68,7 +68,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    fn look_again(&mut self, after: Duration) {
+    pub(crate) fn look_again(&mut self, after: Duration) {
         self.again = Some(self.again.map_or(after, |again| again.min(after)));
     }
 

@@ -163,7 +163,7 @@ impl DryRun {
         for (name, _) in start.services() {
             while let Some(service) = self.state.service(name) {
                 let action = match &service.activation {
-                    None => next_step(&self.state, service, TERM).map(|(_, grant)| grant),
+                    None => next_step(&self.state, name, service, TERM).map(|(_, grant)| grant),
                     Some(at) => {
                         let report = match at.claim {
                             None => Some(ServiceReport::Claim),

@@ -2,26 +2,24 @@
 //!
 //! Invariants:
 //! - While any token exists, only health probes, the console's files and the OpenAPI document are served without one.
-//! - `Api::commit` authorizes each command again, whichever route produced it.
+//! - `Api::commit` authorizes each command again, whichever route produced it, and so does the state machine.
 //! - The recorded author of a change includes the name of the caller's token.
-//! - An event stream ends when its caller loses access.
+//! - A request, and the stream of its response, end when the caller loses access.
 //! - A cluster that requires TLS is never open: without tokens, it serves only root and the agent's user, locally.
 
 pub(crate) mod caller;
 mod hook_output;
 mod host;
 pub(crate) mod reader;
+mod revocation;
 pub(crate) mod source;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use futures_util::StreamExt;
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::tls::tokens::{self, Bearer};
 use leaseward_state::access::{AccessToken, Permission, Role};
@@ -30,6 +28,7 @@ use leaseward_state::{Code, SetName, State as ClusterState, TokenName, UnixMilli
 use tokio::time::timeout;
 
 use crate::access::caller::Caller;
+use crate::access::revocation::while_allowed;
 use crate::access::source::Source;
 use crate::api::Api;
 use crate::limits::HEAR_WITHIN;
@@ -83,11 +82,12 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
         Ok(state) => state,
         Err(fault) => return fault.into_response(),
     };
+    let since = state.revision();
     if !state.access().is_on() {
         if let Err(fault) = check_tokenless(&api, &mut request, &need) {
             return fault.into_response();
         }
-        return while_allowed(&api, None, next.run(request).await);
+        return while_allowed(&api, None, since, request, next).await;
     }
     let now = UnixMillis(leaseward_raft::runtime::clock::wall_millis());
     // Every role may read metrics.
@@ -99,16 +99,10 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
             let set = request.uri().path().strip_prefix("/v1/configs/").and_then(|rest| rest.split('/').next());
             let to_see = set.and_then(|set| set.parse().ok()).map_or(Permission::Operate, Permission::Publish);
             let hides = state.tls().trust.restricts_reads && request.method().is_safe() && !caller.token.may(&to_see);
-            let response = next.run(request).await;
-            while_allowed(&api, Some(caller), if hides { hook_output::hide(response) } else { response })
+            let response = while_allowed(&api, Some(&caller), since, request, next).await;
+            if hides { hook_output::hide(response) } else { response }
         }
-        Err(fault) => {
-            let mut response = fault.into_response();
-            if response.status() == axum::http::StatusCode::UNAUTHORIZED {
-                response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-            }
-            response
-        }
+        Err(fault) => challenge(fault),
     }
 }
 
@@ -144,37 +138,13 @@ fn check_tokenless(api: &Api, request: &mut Request, need: &Permission) -> Resul
     Ok(())
 }
 
-/// Ends an answer that goes on and on once who asked for it may no more: his token is gone or over, or whoever asks needs one now.
-fn while_allowed(api: &Api, caller: Option<Caller>, response: Response) -> Response {
-    let kind = response.headers().get(header::CONTENT_TYPE);
-    if !kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream")) {
-        return response;
+/// Returns the response for a caller that is refused.
+fn challenge(fault: Fault) -> Response {
+    let mut response = fault.into_response();
+    if response.status() == axum::http::StatusCode::UNAUTHORIZED {
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
-    let mut published = api.replica.published();
-    let allowed_no_more = async move {
-        let over = async {
-            match caller.as_ref().and_then(|caller| caller.token.until) {
-                Some(UnixMillis(until)) => {
-                    let left = until.saturating_sub(leaseward_raft::runtime::clock::wall_millis());
-                    tokio::time::sleep(Duration::from_millis(left)).await;
-                }
-                None => std::future::pending().await,
-            }
-        };
-        let gone = published.wait_for(|published| {
-            let access = published.state.access();
-            match &caller {
-                Some(caller) => !caller.is_known(access),
-                None => access.is_on(),
-            }
-        });
-        tokio::select! {
-            () = over => {}
-            _ = gone => {}
-        }
-    };
-    let (head, body) = response.into_parts();
-    Response::from_parts(head, Body::from_stream(body.into_data_stream().take_until(Box::pin(allowed_no_more))))
+    response
 }
 
 /// Refuses what a browser sends for a page that did not come from here. While there is no token, a browser inside the network would

@@ -13,17 +13,37 @@ use leaseward_state::policy::VOTERS_MIN_DEFAULT;
 use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
 use leaseward_state::tls::Enrolment;
 
+use crate::model::Duration;
+
 pub(crate) fn all(replica: &Replica, state: &State, nodes: usize) -> Vec<String> {
     let hooks = state.servers().filter_map(|(name, server)| fence_hook_warning(name.as_str(), &server.spec));
     let servers = || state.servers().map(|(name, server)| (name.as_str(), &server.spec));
     let reloads = state.sets().filter_map(|(name, set)| reload_warning(name.as_str(), &set.spec, servers()));
-    open_access_warning(replica)
+    restore_wait(state)
+        .filter(|_| !blocks_clients(state))
         .into_iter()
+        .chain(open_access_warning(replica))
         .chain(shrinking_warning(state, nodes).filter(|_| replica.voters_needed(nodes) > 1))
         .chain(hooks)
         .chain(reloads)
         .chain(tls_warnings(replica, state))
         .collect()
+}
+
+/// Describes the wait after a restore.
+pub(crate) fn restore_wait(state: &State) -> Option<String> {
+    let left = Duration::from_millis(state.restore_wait()?.as_secs().saturating_add(1) * 1_000);
+    Some(format!(
+        "clients get no leases for another {left}, because holders from before the restore may still use theirs; once \
+         they have all stopped, run `leaseward lease resume`"
+    ))
+}
+
+/// Returns whether a client or a program's timer is held up by that wait, which makes the cluster degraded.
+pub(crate) fn blocks_clients(state: &State) -> bool {
+    state.restore_wait().is_some()
+        && (state.leases().any(|(_, lease)| !lease.waiters.is_empty())
+            || state.timer_workers().any(|worker| state.session_machine(worker.id).is_none()))
 }
 
 fn tls_warnings(replica: &Replica, state: &State) -> Vec<String> {

@@ -40,6 +40,8 @@ pub(crate) struct Shared {
     /// Turns to work on a patch.
     pub(crate) patches: Arc<Semaphore>,
     pub(crate) metrics: Metrics,
+    /// When the last readiness check ended, and its result.
+    pub(crate) readiness: tokio::sync::Mutex<Option<(tokio::time::Instant, Result<(), &'static str>)>>,
     started: u64,
     requests: AtomicU64,
     /// Whether this node has heard, in this run, what everybody knew.
@@ -67,6 +69,7 @@ impl Api {
             lists: Mutex::default(),
             patches: Arc::new(Semaphore::new(crate::limits::PATCHES_AT_ONCE)),
             metrics: Metrics::start(&replica),
+            readiness: tokio::sync::Mutex::default(),
             started,
             requests: AtomicU64::new(0),
             caught_up: AtomicBool::new(false),
@@ -151,7 +154,7 @@ impl Api {
             return Err(self.foresee(command, wrapped).await);
         }
         let opens_session = command.opens_session();
-        let command = self.replica.attributed(command, || self.principal(write));
+        let command = self.replica.authorized(command, write.credential(), || self.principal(write));
         let request = Request { key: write.key(step, self.here().feature_level()), named: write.is_named(), command };
         let committed =
             self.replica.propose(request).await.map_err(|error| Fault::from(problem::of_not_committed(&error)))?;

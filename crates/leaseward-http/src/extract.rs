@@ -10,6 +10,7 @@ use axum::extract::rejection::BytesRejection;
 use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
+use leaseward_state::access::Credential;
 use leaseward_state::command::Condition;
 use leaseward_state::{Code, FencingToken, LeaseName, RequestKey, Revision, State as ClusterState};
 use serde::Deserialize;
@@ -386,6 +387,10 @@ impl Write {
             client(&[&named.to_string(), told.as_deref().unwrap_or_default(), caller.unwrap_or_default()])
         };
         Some(RequestKey { client, sequence: step })
+    }
+
+    pub(crate) fn credential(&self) -> Option<Credential> {
+        self.source.credential(self.caller.as_ref())
     }
 
     /// Returns whether the caller chose the key.

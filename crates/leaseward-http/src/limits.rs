@@ -116,3 +116,6 @@ pub const JOIN_TOKEN_TTL: Duration = leaseward_core::voter::security::JOIN_TOKEN
 
 /// How long a stopping server waits for requests in progress. Event streams never finish by themselves.
 pub(crate) const DRAIN_WITHIN: Duration = Duration::from_secs(1);
+
+/// For how long a successful readiness check serves further probes.
+pub(crate) const READY_FOR: Duration = Duration::from_secs(1);

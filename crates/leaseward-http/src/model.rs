@@ -56,7 +56,7 @@ pub use lease::{
 pub use leasing::{DatabaseProblem, Leasing, NodeStats, StatusReport};
 pub use machine::{ConfirmDead, Cordon, CordonShown, LabelMachine, LabelReport, Machine, MachineList};
 pub use operation::{Operation, OperationList, OperationPhase, OperationStep, OperationWait};
-pub use policy::{BeginPause, Pause, Policy};
+pub use policy::{BeginPause, LeasePolicy, Pause, Policy};
 pub use problem::Problem;
 pub use resources::{AnnounceFile, HookFile, LimitsFile, MountFile, VipFile};
 pub use server::{Heir, Server, ServerFailure, ServerHealth, ServerList, ServerOutput, ServerPhase, Wanted};

@@ -6,7 +6,7 @@
 //!   is not running.
 //! - The token in `<server>.token` never decreases.
 //!
-//! The files need not survive power loss: no process survives a reboot, corrupt records are deleted, and the lease
+//! Only `<server>.ocf` must survive power loss: no process survives a reboot, corrupt records are deleted, and the lease
 //! grant itself rejects old tokens.
 
 use std::fs;
@@ -27,9 +27,8 @@ use crate::os::clock::BootInstant;
 use crate::os::process::ProcessId;
 use crate::shim::protocol::Order;
 
-/// What the files are called after the dot that speak of servers and their addresses.
-pub(crate) const RECORDS: [&str; 9] =
-    ["live", "ocf", "unfenced", "exit", "around", "hook", "prepare", "token", "address"];
+/// The suffixes of the records that lose their meaning in a reboot.
+pub(crate) const RECORDS: [&str; 8] = ["live", "unfenced", "exit", "around", "hook", "prepare", "token", "address"];
 
 /// Written by a shim before the server runs; deleted after the exit is recorded.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -171,7 +170,7 @@ impl Files {
 
 /// Takes a server's lock, for as long as what is returned lives.
 pub(crate) fn lock(path: &Path) -> io::Result<OwnedFd> {
-    let file = fs::OpenOptions::new().create(true).append(true).open(path)?;
+    let file = fs::OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
     rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)?;
     Ok(file.into())
 }
@@ -193,6 +192,12 @@ pub(crate) fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     file.write_all(&text)?;
     fs::rename(&new, path)
+}
+
+/// As [`write`], but the file survives a power cut.
+pub(crate) fn write_durably<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
+    write(path, value)?;
+    [path].into_iter().chain(path.parent()).try_for_each(|path| fs::File::open(path)?.sync_all())
 }
 
 /// Reads a file that [`write`] wrote.

@@ -256,7 +256,7 @@ impl Program {
         let ended = match ended {
             Some(Ok(status)) if status.signal() == Some(libc::SIGKILL) => {
                 // It may have been its guard, which is about to end the rest.
-                if let Err(why) = tree.clone().kill().await {
+                if let Err(why) = tree.kill(&self.record).await {
                     return fail(HookOutcome::cut_short(self.step), why);
                 }
                 Some(Ok(status)).filter(|_| !time.is_over())
@@ -267,7 +267,7 @@ impl Program {
             Some(Ok(status)) => Ok(status),
             Some(Err(error)) => Err(error.to_string()),
             None => {
-                if let Err(why) = tree.clone().kill().await {
+                if let Err(why) = tree.kill(&self.record).await {
                     // It stays on record: nobody may say that it is over.
                     return fail(HookOutcome::cut_short(self.step), why);
                 }

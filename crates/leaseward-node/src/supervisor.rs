@@ -14,6 +14,7 @@ mod adopt;
 mod around;
 mod entry;
 pub(crate) mod health;
+mod leftovers;
 mod lifecycle;
 pub(crate) mod log_rotation;
 mod owner;
@@ -34,7 +35,7 @@ use std::time::Duration;
 use leaseward_state::name::{MachineName, ServerName};
 use leaseward_state::server::{Certificate, Connection, Exit, HookStep, ServerSpec};
 use leaseward_state::token::FencingToken;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::address::Addresses;
@@ -257,6 +258,7 @@ pub struct Supervisor {
     commands: mpsc::Sender<Command>,
     config: Arc<NodeConfig>,
     addresses: Addresses,
+    leftovers: watch::Receiver<BTreeMap<PathBuf, String>>,
 }
 
 impl Supervisor {
@@ -276,13 +278,20 @@ impl Supervisor {
         let (commands, ordered) = mpsc::channel(COMMANDS_WAITING_MAX);
         let kept = Arc::new(config.clone());
         let (owner, adopted) = Owner::open(config, events).await?;
-        let addresses = owner.addresses.clone();
+        let (addresses, leftovers) = (owner.addresses.clone(), owner.leftovers.subscribe());
         let room = tokio::spawn(log_rotation::keep(kept.log_dir.clone()));
         tokio::spawn(async move {
             owner.run(ordered).await;
             room.abort();
         });
-        Ok((Self { commands, config: kept, addresses }, adopted, happened))
+        Ok((Self { commands, config: kept, addresses, leftovers }, adopted, happened))
+    }
+
+    /// Watches the OCF resources that may have survived a reboot: a warning for each, by the path of its record.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn leftovers(&self) -> watch::Receiver<BTreeMap<PathBuf, String>> {
+        self.leftovers.clone()
     }
 
     /// Returns this machine's floating addresses.

@@ -19,6 +19,7 @@ use leaseward_node::address::Addresses;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Announce, FloatingAddress};
 use leaseward_state::token::FencingToken;
+use leaseward_test_support::left_out;
 use net::{LINK, Net, Player};
 use rustix::process::Signal;
 use support::{PATIENCE, is_root};
@@ -38,7 +39,7 @@ struct Stage {
 impl Stage {
     fn new() -> Option<Self> {
         if !is_root() {
-            eprintln!("left out: needs root");
+            left_out!("needs root");
             return None;
         }
         Some(Self { net: Net::new(), dir: tempfile::tempdir().unwrap() })

@@ -6,6 +6,8 @@
 pub mod background;
 pub mod clock;
 pub mod disk;
+#[doc(hidden)]
+pub mod private;
 pub mod random;
 #[cfg(feature = "simulation")]
 pub mod simulation;

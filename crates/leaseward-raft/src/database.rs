@@ -148,6 +148,11 @@ impl DatabaseLog {
         self.invited.send_replace(Some(term));
     }
 
+    /// Completes once no batch is being applied.
+    pub(crate) async fn applies(&self) {
+        self.applier.is_open().await;
+    }
+
     /// Releases the state machine, after [`DatabaseLog::run`] was cancelled.
     pub(crate) async fn close(&self) {
         // After an earlier call, the data directory may have another owner.

@@ -218,3 +218,6 @@ pub const SLED_CLOSE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Syncs from which `status` computes the 99th percentile. An idle node does not sync, so the window is not a time.
 pub(crate) const RECENT_SYNCS: usize = 256;
+
+/// How often a node verifies its newest snapshot, if no transfer has failed.
+pub(crate) const SNAPSHOT_VERIFY_EACH: Duration = Duration::from_secs(3_600);

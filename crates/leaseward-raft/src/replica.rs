@@ -180,6 +180,19 @@ impl Replica {
         self.shared.status()
     }
 
+    /// Completes once the log writer and the apply loop have each shown that they are idle or advancing. It needs no
+    /// leader, and never completes while one of them hangs. Cancel safe.
+    #[doc(hidden)]
+    pub async fn responsive(&self) {
+        let store = self.shared.log.clone();
+        if let Ok(reached) = crate::runtime::background::blocking(move || store.writer().ping()).await {
+            reached.await.ok();
+        }
+        if let Some(core) = self.shared.core.get() {
+            core.log.applies(self.published()).await;
+        }
+    }
+
     /// Returns whether this node's disk was too full for proposals when it looked last.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
@@ -262,5 +275,29 @@ impl Replica {
     #[must_use]
     pub fn divergence(&self) -> Option<String> {
         self.shared.divergence()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::storage::wal::{Record, RecordKind};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_whose_log_writer_hangs_is_not_responsive() {
+        let dir = tempfile::tempdir().unwrap();
+        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let settings = crate::Settings { free_bytes_min: 0, ..crate::Settings::new("n1", dir.path(), address) };
+        let node = Replica::start(settings, crate::Start::Bootstrap).await.unwrap();
+        let ((release, released), (hang, hangs)) = (std::sync::mpsc::channel::<()>(), tokio::sync::oneshot::channel());
+        let record = Record::new(RecordKind::Committed, crate::codec::encode(&None::<u64>));
+        node.shared.log.writer().write(vec![record], Box::new(move |_| _ = (hang.send(()), released.recv())));
+        hangs.await.unwrap();
+        timeout(Duration::from_millis(200), node.responsive()).await.unwrap_err();
+        drop(release);
+        timeout(Duration::from_secs(60), node.responsive()).await.unwrap();
+        node.stop().await;
     }
 }

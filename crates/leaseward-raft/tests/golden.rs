@@ -129,7 +129,8 @@ fn commands() {
         PutPolicy { .. }, Relocate { .. }, Quarantine { .. }, ProveDead { .. }, EndPauses { .. },
         NoteVoters { .. }, Suspect { .. }, Prepare { .. }, ReportPrepared { .. }, PutSet { .. }, PinSet { .. }, Resync { .. },
         SteerRollout { .. }, StepRollout { .. }, ReportProgram { .. }, ChangeToken { .. }, ReportSyncUnder { .. },
-        As { .. }, Tls(_), Note(_), ReportNetwork { .. }, Service(_), Timer(_), LabelMachine { .. });
+        As { .. }, Tls(_), Note(_), ReportNetwork { .. }, Service(_), Timer(_), LabelMachine { .. },
+        Authorized { .. }, SetMaxTtl { .. }, EndRestoreWait);
     check("request", &samples::requests());
 }
 
@@ -228,14 +229,16 @@ fn records_and_their_names() {
         RecordKey::Set(_), RecordKey::Version(..), RecordKey::Sync(..), RecordKey::Answer(_), RecordKey::Ledger(..),
         RecordKey::Policy, RecordKey::Program(_), RecordKey::Access, RecordKey::Forgotten(_), RecordKey::InitialLevel,
         RecordKey::Tls, RecordKey::Enrolment(_), RecordKey::Audit(_), RecordKey::Network(_), RecordKey::Service(_),
-        RecordKey::Timer(_), RecordKey::TimerEntry(..), RecordKey::TimerWorker(_), RecordKey::Labels(_));
+        RecordKey::Timer(_), RecordKey::TimerEntry(..), RecordKey::TimerWorker(_), RecordKey::Labels(_),
+        RecordKey::LeaseBounds, RecordKey::ServiceGuard(_));
     check_enum!("record", samples::tls::all_records(), Record:
         Record::Meta(_), Record::Machine(_), Record::Session(_), Record::Lease(_), Record::Server(_), Record::Set(_),
         Record::Version(_), Record::Sync(_), Record::Answer(_), Record::Ledger(_), Record::Policy(_),
         Record::Program(_), Record::Access(_), Record::SyncUnder(..), Record::Forgotten(_), Record::InitialLevel(_),
         Record::Tls(_), Record::Enrolment(_), Record::Audit(_), Record::SessionOf(..), Record::Network(..),
         Record::Service(_),
-        Record::Timer(_), Record::TimerEntry(_), Record::TimerWorker(_), Record::Labels(_));
+        Record::Timer(_), Record::TimerEntry(_), Record::TimerWorker(_), Record::Labels(_),
+        Record::LeaseBounds(_), Record::ServiceGuard(_));
     check_enum!("placement", samples::placements(), Placement:
         Placement::Unplaced { .. }, Placement::Assigned(_), Placement::Expired(_), Placement::Failed { .. });
     check_enum!("lease_state", samples::lease_states(), LeaseState: LeaseState::Held(_), LeaseState::Delayed { .. });
@@ -258,7 +261,7 @@ fn records_and_their_names() {
         Event::RolloutChanged { .. }, Event::Restored { .. }, Event::ProgramReported { .. },
         Event::TokenChanged { .. },
         Event::TlsChanged { .. }, Event::Requested(_), Event::NetworkChanged { .. }, Event::Service(_),
-        Event::Timer(..), Event::MachineLabelled { .. });
+        Event::Timer(..), Event::MachineLabelled { .. }, Event::MaxTtlChanged { .. }, Event::LeasesResumed { .. });
     check_enum!("readiness", samples::readinesses(), Readiness:
         Readiness::Preparing, Readiness::Ready, Readiness::Lacking(_));
 }
@@ -426,7 +429,8 @@ fn tls_and_principals() {
     use leaseward_state::tls::TlsChange::{self, *};
     use leaseward_state::tls::TlsMode::{self, Accept, Prefer, Require};
     check_enum!("principal", samples::tls::principals(), P:
-        P::Node(_), P::Member(_), P::Program(_), P::Token(_), P::JoinToken(_), P::Local { .. }, P::Anonymous(_));
+        P::Node(_), P::Member(_), P::Program(_), P::Token(_), P::JoinToken(_), P::Local { .. }, P::Anonymous(_),
+        P::RevokedToken(_));
     check_enum!("tls_change", samples::tls::changes(), TlsChange:
         Init { .. }, Raise { .. }, JoinToken(..), Enrol(_), Report(..), Renew(_), Revoke(_), Rotate(_), AdvanceRotation);
     check_enum!("tls_mode", vec![Accept, Prefer, Require], TlsMode: Accept, Prefer, Require);

@@ -6,7 +6,7 @@
 //! - While any token exists, at least one is an admin token that never expires. With no tokens, access control is
 //!   off.
 //!
-//! `leaseward-http` decides which permission a request needs, and checks expiry by the serving node's wall clock.
+//! The receiving node checks a request when it arrives. The state machine checks each command again when it applies it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -72,6 +72,19 @@ pub struct AccessToken {
     pub by: String,
     /// When, by the wall clock of the leader.
     pub made: UnixMillis,
+}
+
+/// What a caller presented to the receiving node. Stored by position, so new variants go at the end.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Credential {
+    /// Nothing, which is enough only while the cluster has no tokens.
+    Absent,
+    /// An access token, by the hash of its secret. A later token of the same name has another.
+    Token(Digest),
+    /// A machine's certificate, by the hash of its key.
+    Key(Digest),
 }
 
 /// All tokens.

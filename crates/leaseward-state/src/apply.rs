@@ -15,6 +15,7 @@ mod network;
 mod policy;
 mod program;
 mod restore;
+mod restore_wait;
 mod rollout;
 mod server;
 mod service;
@@ -24,7 +25,7 @@ mod tls;
 
 use std::collections::BTreeSet;
 
-use crate::command::{Command, Condition, Reply};
+use crate::command::{Command, Condition, Entry, Reply};
 use crate::event::Event;
 use crate::limits::ATOMIC_COMMANDS_MAX;
 use crate::refusal::Refusal;
@@ -36,8 +37,17 @@ use crate::token::{Revision, SessionId, Term};
 type Outcome = Result<Reply, Refusal>;
 
 impl State {
-    pub(crate) fn execute(&mut self, command: &Command, term: Term, events: &mut Vec<Event>) -> Reply {
-        let reply = self.dispatch(command, term, events).unwrap_or_else(Reply::Refused);
+    pub(crate) fn execute(&mut self, entry: &Entry, events: &mut Vec<Event>) -> Reply {
+        let command = &entry.request.command;
+        let outcome = match command {
+            // The entry's own time: the state's stays ahead after one fast clock, and would expire tokens for good.
+            Command::Authorized { principal, credential, command: inner } => self
+                .check_feature_level(command)
+                .and_then(|()| self.check_caller(principal, credential, inner, entry.at))
+                .and_then(|()| self.apply_as(principal, inner, entry.term, events)),
+            _ => self.dispatch(command, entry.term, events),
+        };
+        let reply = outcome.unwrap_or_else(Reply::Refused);
         self.follow_hosts(events);
         debug_assert!(
             command.opens_session() || !self.sessions.contains_key(&SessionId(self.revision.0)),
@@ -139,6 +149,9 @@ impl State {
             Command::ReportProgram { session, step, report } => self.report_program(*session, *step, report, events),
             Command::ChangeToken { name, token, by } => self.change_token(name, token.as_deref(), by, events),
             Command::As { principal, command } => self.apply_as(principal, command, term, events),
+            Command::Authorized { .. } => Err(Refusal::Denied("a command has one principal".into())),
+            Command::SetMaxTtl { ttl_ms } => self.set_max_ttl(*ttl_ms, events),
+            Command::EndRestoreWait => Ok(self.end_restore_wait(events)),
             Command::ReportNetwork { machine, session, sequence, report } => {
                 self.report_network(machine, *session, *sequence, report, events)
             }
@@ -216,6 +229,7 @@ impl State {
                 Err(Refusal::StaleToken { lease: lease.to_string(), given: *token, current })
             }
             Condition::LeaseFree(lease) => match self.lease(lease) {
+                None if self.is_withheld(lease) => Err(restore_wait::withheld(lease)),
                 None => Ok(()),
                 Some(found) => Err(self.taken(lease, found)),
             },

@@ -6,6 +6,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::access::Credential;
 use crate::command::Command;
 use crate::name::{MachineName, TokenName};
 use crate::server::Wanted;
@@ -21,7 +22,7 @@ pub enum Principal {
     Member(MachineName),
     /// A program on the peer port, by its access token. The state machine authorizes its commands.
     Program(TokenName),
-    /// A client of the HTTP API, by its access token. The API authorizes its commands.
+    /// A client of the HTTP API, by its access token.
     Token(TokenName),
     /// A joining machine, by its join token.
     JoinToken(TokenName),
@@ -34,6 +35,19 @@ pub enum Principal {
     },
     /// An unauthenticated client, with its address.
     Anonymous(String),
+    /// The owner of a session whose access token was revoked. It is never a caller.
+    #[doc(hidden)]
+    RevokedToken(TokenName),
+}
+
+impl Principal {
+    /// Returns the name of the access token with which it calls.
+    pub(crate) fn token(&self) -> Option<&TokenName> {
+        match self {
+            Self::Program(name) | Self::Token(name) => Some(name),
+            _ => None,
+        }
+    }
 }
 
 impl fmt::Display for Principal {
@@ -42,6 +56,7 @@ impl fmt::Display for Principal {
             Self::Node(name) => write!(f, "node:{name}"),
             Self::Member(name) => write!(f, "member:{name}"),
             Self::Program(name) | Self::Token(name) => write!(f, "token:{name}"),
+            Self::RevokedToken(name) => write!(f, "revoked-token:{name}"),
             Self::JoinToken(name) => write!(f, "join-token:{name}"),
             Self::Local { user, node } => write!(f, "uid:{user}@{node}"),
             Self::Anonymous(address) => write!(f, "anonymous:{address}"),
@@ -78,6 +93,13 @@ impl Command {
     #[must_use]
     pub fn by(self, principal: Principal) -> Self {
         Self::As { principal, command: Box::new(self) }
+    }
+
+    /// Returns the command as proposed by `principal`, to be applied only if `credential` then permits it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn authorized(self, principal: Principal, credential: Credential) -> Self {
+        Self::Authorized { principal, credential, command: Box::new(self) }
     }
 
     /// Returns what the audit log says about the command. Sessions, leases and reports are not audited.

@@ -2,10 +2,11 @@
 //!
 //! Invariants:
 //! - A member acts only for its own machine, and a program only within its token's roles.
-//! - Session IDs and fencing tokens are guessable, so they prove nothing. On the peer port, a session belongs to the
-//!   principal that opened it.
+//! - Session IDs and fencing tokens are guessable, so they prove nothing. A session belongs to the token or the member
+//!   that opened it. Only an operator may act on another's.
+//! - A command takes effect only if its caller's credential is valid when the command is applied.
 
-use crate::access::Permission;
+use crate::access::{Credential, Permission};
 use crate::audit::Principal;
 use crate::command::Command;
 use crate::lease::Lease;
@@ -13,16 +14,124 @@ use crate::name::{LeaseName, MachineName, ServerName};
 use crate::refusal::Refusal;
 use crate::server::Placement;
 use crate::state::State;
-use crate::token::{FencingToken, SessionId};
+use crate::timer::TimerCommand;
+use crate::token::{FencingToken, SessionId, UnixMillis};
 
 impl State {
+    /// Checks that a credential is valid at `now`, and that an API client's token permits the command.
+    /// [`State::authorize`] has the rules for members and programs.
+    pub(crate) fn check_caller(
+        &self,
+        principal: &Principal,
+        credential: &Credential,
+        command: &Command,
+        now: UnixMillis,
+    ) -> Result<(), Refusal> {
+        let denied = |why: &str| Err(Refusal::Denied(format!("{principal} may not request {}: {why}", command.name())));
+        let hash = match credential {
+            Credential::Absent if self.access.is_on() => return denied("the cluster now requires an access token"),
+            Credential::Key(key) if self.enrolment(key).is_some_and(|known| known.revoked) => {
+                return denied("its certificate was revoked");
+            }
+            Credential::Absent | Credential::Key(_) => return Ok(()),
+            Credential::Token(hash) => hash,
+        };
+        match principal.token().and_then(|name| self.access.tokens.get(name)).filter(|token| token.hash == *hash) {
+            None => denied("the token was revoked"),
+            Some(token) if token.is_over(now) => denied("the token has expired"),
+            Some(_) if matches!(principal, Principal::Program(_)) => Ok(()),
+            Some(token) if self.needs(command).iter().all(|need| token.may(need)) => {
+                self.check_owner(principal, command)
+            }
+            Some(_) => denied("the token's roles do not permit it"),
+        }
+    }
+
+    /// Checks that a command acts on no session of another caller, unless `who` has an operator's token. A caller without
+    /// a token is kept only from the sessions of tokens: over plaintext, it may be the member that opened the others.
+    ///
+    /// # Errors
+    /// [`Refusal::Denied`].
+    #[doc(hidden)]
+    pub fn check_owner(&self, who: &Principal, command: &Command) -> Result<(), Refusal> {
+        if let Command::Atomic { commands, .. } = command {
+            return commands.iter().try_for_each(|part| self.check_owner(who, part));
+        }
+        let Some((id, owner)) = self.session_of(command).and_then(|id| Some((id, self.opener(id)?))) else {
+            return Ok(());
+        };
+        let is_allowed = match who.token() {
+            None => matches!(owner, Principal::Member(_)),
+            Some(name) => {
+                owner.token() == Some(name)
+                    || self.access.tokens.get(name).is_some_and(|it| it.may(&Permission::Operate))
+            }
+        };
+        if is_allowed {
+            return Ok(());
+        }
+        Err(Refusal::Denied(format!("session {id} belongs to {owner}: use that token, or one with the operator role")))
+    }
+
+    /// Returns whether a command acts on a lease that agents need, or on a session that has one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn disturbs_agents(&self, command: &Command) -> bool {
+        let leases_of = |id| self.session(id).map(|session| &session.leases).into_iter().chain(self.waits.get(&id));
+        match command {
+            Command::Atomic { commands, .. } => commands.iter().any(|part| self.disturbs_agents(part)),
+            Command::Acquire(acquire) | Command::AcquireOpening { acquire, .. }
+                if self.is_agent_lease(&acquire.lease) =>
+            {
+                true
+            }
+            _ => self
+                .session_of(command)
+                .into_iter()
+                .flat_map(leases_of)
+                .flatten()
+                .any(|lease| self.is_agent_lease(lease)),
+        }
+    }
+
+    /// Returns whether a lease is a drain slot, or the right to manage a machine through its control script.
+    pub(crate) fn is_agent_lease(&self, lease: &LeaseName) -> bool {
+        match lease.as_str().split_once('/') {
+            Some(("config-drain", slot)) => slot.parse::<u32>().is_ok(),
+            Some(("remote", machine)) => MachineName::new(machine).is_ok_and(|name| self.machine(&name).is_some()),
+            _ => false,
+        }
+    }
+
+    /// Returns the existing session on which a client's command acts.
+    fn session_of(&self, command: &Command) -> Option<SessionId> {
+        match command {
+            Command::Acquire(acquire) => Some(acquire.session),
+            Command::EndSession { session }
+            | Command::Withdraw { session, .. }
+            | Command::ReportProgram { session, .. } => Some(*session),
+            Command::Release { lease, token } => self
+                .lease(lease)
+                .and_then(Lease::grant)
+                .filter(|grant| grant.token == *token)
+                .map(|grant| grant.session),
+            Command::Timer(command) => match **command {
+                TimerCommand::Offer { session, .. }
+                | TimerCommand::Withdraw(session)
+                | TimerCommand::Finish(session, _) => Some(session),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
     /// Checks that a member or a program may propose a command. Other principals are checked by the receiving node.
     ///
     /// # Errors
     /// [`Refusal::Denied`].
     pub fn authorize(&self, principal: &Principal, command: &Command) -> Result<(), Refusal> {
         let rule = match principal {
-            _ if matches!(command, Command::As { .. }) => "a command has one principal",
+            _ if matches!(command, Command::As { .. } | Command::Authorized { .. }) => "a command has one principal",
             Principal::Member(_) if !self.allows(principal, command) => "a member acts only for its own machine",
             Principal::Program(_) if !self.allows(principal, command) => {
                 "a program acts only within its token's roles, and on its own sessions"
@@ -83,6 +192,8 @@ impl State {
             | Command::Pause { .. }
             | Command::ConfirmDead { .. }
             | Command::PutPolicy { .. }
+            | Command::SetMaxTtl { .. }
+            | Command::EndRestoreWait
             | Command::Publish { .. }
             | Command::RemoveSet { .. }
             | Command::PutSet { .. }
@@ -108,6 +219,7 @@ impl State {
             | Command::Prepare { .. }
             | Command::StepRollout { .. }
             | Command::As { .. }
+            | Command::Authorized { .. }
             | Command::Tls(_)
             | Command::Note(_) => false,
         }
@@ -126,8 +238,12 @@ impl State {
         match (self.session(id).map(|_| self.session_machine(id)), self.session_principals.get(&id)) {
             (None, _) => matches!(who, Principal::Member(_)) || self.grants(who, &Permission::Look),
             (Some(Some(machine)), _) => matches!(who, Principal::Member(own) if own == machine),
-            (Some(_), Some(opener)) => **opener == *who,
-            // It was opened through the HTTP API, or before the move to TLS.
+            (Some(_), Some(opener)) => match &**opener {
+                Principal::Token(name) if who.token() == Some(name) => true,
+                Principal::Token(_) | Principal::RevokedToken(_) => self.grants(who, &Permission::Operate),
+                opener => opener == who,
+            },
+            // It was opened without a token, or through the HTTP API below feature level 22.
             (Some(_), None) => self.needs_to_use(id).iter().all(|need| match need {
                 Permission::Hold(lease) => self.may_hold(who, lease),
                 need => self.grants(who, need),
@@ -168,7 +284,9 @@ impl State {
             Command::EndSession { session } => self.needs_to_use(*session),
             Command::Publish { sets, .. } => sets.iter().map(|it| Permission::Publish(it.set.clone())).collect(),
             Command::SteerRollout { set, .. } | Command::Resync { set, .. } => vec![Permission::Publish(set.clone())],
-            Command::ChangeToken { .. } | Command::Tls(_) | Command::As { .. } => vec![Permission::Administer],
+            Command::ChangeToken { .. } | Command::Tls(_) | Command::As { .. } | Command::Authorized { .. } => {
+                vec![Permission::Administer]
+            }
             Command::Atomic { commands, .. } => commands.iter().flat_map(|part| self.needs(part)).collect(),
             _ => vec![Permission::Operate],
         }

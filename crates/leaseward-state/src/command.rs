@@ -11,7 +11,7 @@ mod parts;
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::AccessToken;
+use crate::access::{AccessToken, Credential};
 use crate::audit::{Action, Principal};
 use crate::config::SyncState;
 use crate::config::program::ProgramReport;
@@ -302,7 +302,8 @@ pub enum Command {
         /// The term of the leader that has it.
         term: Term,
     },
-    /// Ends every cordon, pause and maintenance whose time is over by the leader's wall clock.
+    /// Ends every cordon, pause and maintenance whose time is over by the leader's wall clock, and the wait after a
+    /// restore if it is over by cluster time.
     EndPauses {
         /// The term of the leader that saw it.
         term: Term,
@@ -462,6 +463,25 @@ pub enum Command {
         /// The change.
         change: Box<LabelChange>,
     },
+    /// Like [`Command::As`], but only if the caller's credential is still valid and permits the command. Only nodes may
+    /// propose it.
+    #[doc(hidden)]
+    Authorized {
+        /// The caller.
+        principal: Principal,
+        /// What the caller presented.
+        credential: Credential,
+        /// The caller's command.
+        #[serde(deserialize_with = "crate::nested::bounded")]
+        command: Box<Self>,
+    },
+    /// Limits the TTL and the lock delay of clients' leases, which shortens the wait after a restore.
+    SetMaxTtl {
+        /// The limit, in milliseconds.
+        ttl_ms: u64,
+    },
+    /// Ends the wait after a restore, on an operator's word that every earlier lease holder has stopped.
+    EndRestoreWait,
 }
 
 /// The result of applying a command.

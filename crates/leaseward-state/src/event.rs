@@ -335,6 +335,16 @@ pub enum Event {
         /// The change.
         change: Box<LabelChange>,
     },
+    /// An operator changed the limit on the TTL of clients' leases.
+    MaxTtlChanged {
+        /// The limit, in milliseconds.
+        ttl_ms: u64,
+    },
+    /// The wait after a restore has ended.
+    LeasesResumed {
+        /// Whether an operator ended it early.
+        by_operator: bool,
+    },
 }
 
 /// What became of a rollout.
@@ -395,6 +405,8 @@ impl Event {
             | Self::VotersChanged { .. }
             | Self::TlsChanged { .. }
             | Self::Requested(_)
+            | Self::MaxTtlChanged { .. }
+            | Self::LeasesResumed { .. }
             | Self::Restored { .. } => "cluster",
         }
     }
@@ -440,6 +452,8 @@ impl Event {
             | Self::VotersChanged { .. }
             | Self::TlsChanged { .. }
             | Self::Requested(_)
+            | Self::MaxTtlChanged { .. }
+            | Self::LeasesResumed { .. }
             | Self::Restored { .. } => "cluster".to_owned(),
         }
     }

@@ -6,7 +6,7 @@
 //! - The level only rises, through an entry that the leader proposes after checking every node.
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 21;
+pub const FEATURE_LEVEL: u32 = 22;
 
 /// From this level on an agent's session is superseded, and its sweep believed, by those that come after the last one only
 /// ([`crate::session::Incarnation::follows`]). Earlier releases drew their instances by lot.
@@ -134,3 +134,8 @@ pub const ANY_LINKS: u32 = 20;
 
 /// From this level on, operators may override the labels of a machine.
 pub const LABEL_OVERRIDES: u32 = 21;
+
+/// From this level on, every credential is checked when its command is applied, sessions belong to their tokens, a
+/// restored cluster waits for earlier lease holders, and a service that kills its hosts is halted.
+#[doc(hidden)]
+pub const SAFEGUARDS: u32 = 22;

@@ -7,7 +7,7 @@ use crate::name::LeaseName;
 use crate::server::Placement;
 use crate::session::Owner;
 use crate::state::{ConfigSet, State};
-use crate::token::SessionId;
+use crate::token::{FencingToken, SessionId};
 
 impl State {
     /// Returns the first invariant that does not hold, in words.
@@ -41,6 +41,9 @@ impl State {
                     }
                 }
                 LeaseState::Delayed { token, .. } => {
+                    if *token == FencingToken::UNKNOWN && self.restore_wait().is_none() {
+                        return Err(format!("lease/{name} waits for the end of a wait that is over"));
+                    }
                     if token.revision() > self.revision {
                         return Err(format!("token {token} of lease/{name} is newer than the state"));
                     }
@@ -52,6 +55,9 @@ impl State {
                 if !ordered {
                     return Err(format!("the waiters of lease/{name} are out of order"));
                 }
+            }
+            if let Some(waiter) = lease.waiters.iter().find(|waiter| self.is_session_revoked(waiter.session)) {
+                return Err(format!("session {} is queued for lease/{name}, but its token is revoked", waiter.session));
             }
             if let Some(waiter) = lease.waiters.iter().find(|w| !self.sessions.contains_key(&w.session)) {
                 return Err(format!("session {} is queued for lease/{name}, but has ended", waiter.session));
@@ -137,7 +143,8 @@ impl State {
                 return Err(format!("service/{name}, its host and its lease contradict each other"));
             }
         }
-        Ok(())
+        let orphan = self.service_guards.keys().find(|name| !self.services.contains_key(*name));
+        orphan.map_or(Ok(()), |name| Err(format!("service/{name} has a guard, but does not exist")))
     }
 
     fn check_machines(&self) -> Result<(), String> {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::token::{FencingToken, Revision, SessionId, UnixMillis};
+use crate::token::{ClusterMillis, FencingToken, Revision, SessionId, UnixMillis};
 
 /// A lease that is held, delayed or waited for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ pub enum LeaseState {
     Held(Grant),
     /// Its holder expired and nobody may have it yet: the lock-delay runs, or a server's fence is not proven.
     Delayed {
-        /// The token that is over.
+        /// The token that is over. 0 during the wait after a restore, when the last grant is unknown.
         token: FencingToken,
         /// How long the leader waits before it ends the delay, in milliseconds; 0 for a server's lease, which the
         /// master ends.
@@ -71,6 +71,16 @@ pub struct Waiter {
     pub meta: BTreeMap<String, String>,
     /// The lock-delay of the grant it will get, in milliseconds.
     pub lock_delay_ms: u64,
+}
+
+/// What bounds the grants that a restore may have lost. See `apply/restore_wait.rs`.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseBounds {
+    /// The operator's limit on TTLs and lock delays, in milliseconds.
+    pub(crate) max_ttl_ms: Option<u64>,
+    /// When the wait after a restore ends.
+    pub(crate) wait_until: Option<ClusterMillis>,
 }
 
 /// Why a grant is over.

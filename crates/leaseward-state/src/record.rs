@@ -21,14 +21,14 @@ use crate::config::{Digest, MemberSync, Version};
 use crate::event::RecordedEvent;
 use crate::feature::{OLDEST_ANSWERS_GO, REFUSALS_PASS};
 use crate::label::LabelSources;
-use crate::lease::Lease;
+use crate::lease::{Lease, LeaseBounds};
 use crate::limits::{ANSWER_KEPT_MS, ANSWERS_KEPT_MAX, NAMED_ANSWER_KEPT_MS};
 use crate::machine::Machine;
 use crate::name::{LeaseName, MachineName, ServerName, ServiceName, SetName, TimerName};
 use crate::network::NetworkReport;
 use crate::policy::Policy;
 use crate::server::Server;
-use crate::service::Service;
+use crate::service::{Service, ServiceGuard};
 use crate::session::{Owner, Session};
 use crate::state::{ConfigSet, ForgottenSet, MemberReport, State};
 use crate::timer::{HistoryEntry, Timer, Worker};
@@ -89,6 +89,12 @@ pub enum RecordKey {
     TimerWorker(SessionId),
     /// The label sources of a machine with overrides.
     Labels(MachineName),
+    /// The limit on TTLs, and the wait after a restore.
+    #[doc(hidden)]
+    LeaseBounds,
+    /// What a service's spec has cost.
+    #[doc(hidden)]
+    ServiceGuard(ServiceName),
 }
 
 /// A record. Grows at the end only: it is stored by position.
@@ -146,6 +152,12 @@ pub enum Record {
     TimerWorker(Arc<Worker>),
     /// The label sources of a machine with overrides.
     Labels(Arc<LabelSources>),
+    /// The limit on TTLs, and the wait after a restore.
+    #[doc(hidden)]
+    LeaseBounds(LeaseBounds),
+    /// What a service's spec has cost.
+    #[doc(hidden)]
+    ServiceGuard(Arc<ServiceGuard>),
 }
 
 /// The numbers of the whole state.
@@ -232,6 +244,8 @@ impl State {
             }),
             RecordKey::Machine(name) => Record::Machine(self.machines.get(name)?.clone()),
             RecordKey::Labels(name) => Record::Labels(self.labels.get(name)?.clone()),
+            RecordKey::LeaseBounds => self.stores_lease_bounds().then_some(Record::LeaseBounds(self.lease_bounds))?,
+            RecordKey::ServiceGuard(name) => Record::ServiceGuard(self.service_guards.get(name)?.clone()),
             RecordKey::Session(id) => {
                 let session = self.sessions.get(id)?;
                 let record = SessionRecord {
@@ -319,6 +333,12 @@ impl State {
             .chain(self.timers.history.keys().map(|(name, number)| RecordKey::TimerEntry(name.clone(), *number)))
             .chain(self.timers.workers.keys().copied().map(RecordKey::TimerWorker))
             .chain(self.labels.keys().cloned().map(RecordKey::Labels))
+            .chain(self.stores_lease_bounds().then_some(RecordKey::LeaseBounds))
+            .chain(self.service_guards.keys().cloned().map(RecordKey::ServiceGuard))
+    }
+
+    fn stores_lease_bounds(&self) -> bool {
+        self.lease_bounds != LeaseBounds::default()
     }
 
     fn stores_tls(&self) -> bool {
@@ -444,6 +464,10 @@ impl State {
                 }
                 (RecordKey::Labels(name), Record::Labels(sources)) => {
                     state.labels.insert(name, sources);
+                }
+                (RecordKey::LeaseBounds, Record::LeaseBounds(bounds)) => state.lease_bounds = bounds,
+                (RecordKey::ServiceGuard(name), Record::ServiceGuard(guard)) => {
+                    state.service_guards.insert(name, guard);
                 }
                 (key, _) => return Err(InconsistentState(format!("{key:?} holds a record of another kind"))),
             }

@@ -58,11 +58,11 @@ pub enum Refusal {
         token: FencingToken,
     },
     /// The last holder of the lease expired and its delay is not over.
-    #[error("lease/{lease} is still in its lock-delay after the grant with token {token} ended")]
+    #[error("lease/{lease} {}", delayed(*.token))]
     Delayed {
         /// The lease.
         lease: String,
-        /// The token that is over.
+        /// The token that is over. 0 if it is unknown, because the cluster was restored.
         token: FencingToken,
     },
     /// The token is not the present one.
@@ -157,6 +157,14 @@ pub enum Refusal {
         /// What is wrong with it.
         why: String,
     },
+}
+
+fn delayed(token: FencingToken) -> String {
+    if token == FencingToken::UNKNOWN {
+        let fix = "wait, or stop all earlier holders and run `leaseward lease resume`";
+        return format!("may still have a holder from before the cluster was restored: {fix}");
+    }
+    format!("is still in its lock-delay after the grant with token {token} ended")
 }
 
 fn present(current: &Option<FencingToken>) -> String {

@@ -8,6 +8,7 @@
 //! - A service is granted only while it has no activation.
 
 mod command;
+mod guard;
 mod spec;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use self::command::{ServiceAction, ServiceChange, ServiceCommand, ServiceEvent, ServiceReport};
+#[doc(hidden)]
+pub use self::guard::ServiceGuard;
 pub use self::spec::{MigrationPolicy, ServiceCheck, ServiceSpec};
 use crate::name::{LeaseName, MachineName, ServerName, ServiceName};
 use crate::server::{Assignment, Expired, Placement, Server, ServerStatus};
@@ -117,6 +120,13 @@ impl State {
 
     pub(crate) fn activation(&self, name: &ServiceName) -> Option<&Activation> {
         self.service(name)?.activation.as_ref()
+    }
+
+    /// Returns the hosts that a service has killed, if it is halted for that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn service_halt(&self, name: &ServiceName) -> Option<&[ServerName]> {
+        self.service_guards.get(name).filter(|guard| guard.is_halted).map(|guard| guard.lost.as_slice())
     }
 
     /// Returns the order for a service, if it is granted on this machine.

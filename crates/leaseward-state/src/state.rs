@@ -22,7 +22,7 @@ use crate::config::{Digest, MemberSync, Version};
 use crate::event::{Event, RecordedEvent};
 use crate::group::Relations;
 use crate::label::LabelSources;
-use crate::lease::Lease;
+use crate::lease::{Lease, LeaseBounds};
 use crate::limits::LEDGER_MAX;
 use crate::machine::Machine;
 use crate::name::{LeaseName, MachineName, ServerName, ServiceName, SetName};
@@ -30,7 +30,7 @@ use crate::network::NetworkReport;
 use crate::policy::{Pause, Policy};
 use crate::record::{RecordKey, StoredReply};
 use crate::server::Server;
-use crate::service::Service;
+use crate::service::{Service, ServiceGuard};
 use crate::session::Session;
 use crate::timer::Timers;
 use crate::tls::{Enrolment, TlsState};
@@ -153,12 +153,15 @@ pub struct State {
     pub(crate) labels: OrdMap<MachineName, Arc<LabelSources>>,
     pub(crate) sessions: OrdMap<SessionId, Arc<Session>>,
     pub(crate) leases: OrdMap<LeaseName, Arc<Lease>>,
+    pub(crate) lease_bounds: LeaseBounds,
     /// What each session waits for. Not stored: it follows from the waiters.
     pub(crate) waits: OrdMap<SessionId, OrdSet<LeaseName>>,
     pub(crate) servers: OrdMap<ServerName, Arc<Server>>,
     /// Not stored: it follows from the specs.
     pub(crate) relations: Relations,
     pub(crate) services: OrdMap<ServiceName, Arc<Service>>,
+    /// Only those that differ from the default.
+    pub(crate) service_guards: OrdMap<ServiceName, Arc<ServiceGuard>>,
     /// The latest report of each machine's session, with its sequence number.
     pub(crate) networks: OrdMap<MachineName, (u64, Arc<NetworkReport>)>,
     pub(crate) sets: OrdMap<SetName, ConfigSet>,
@@ -177,7 +180,7 @@ pub struct State {
     pub(crate) tls: Arc<TlsState>,
     /// By the hash of the public key.
     pub(crate) enrolments: OrdMap<Digest, Arc<Enrolment>>,
-    /// The members and programs that opened client sessions on the peer port.
+    /// The members and tokens that opened client sessions.
     pub(crate) session_principals: OrdMap<SessionId, Arc<Principal>>,
     pub(crate) audit: OrdMap<Revision, Arc<AuditRecord>>,
     pub(crate) touched: BTreeSet<RecordKey>,
@@ -208,7 +211,7 @@ impl State {
             return Applied { revision: answer.revision, reply: answer.reply.clone(), events: Vec::new() };
         }
         let mut events = Vec::new();
-        let reply = self.execute(&entry.request.command, entry.term, &mut events);
+        let reply = self.execute(entry, &mut events);
         if let Some(key) = entry.request.key {
             self.remember_answer(key, entry.request.named, &reply);
         }

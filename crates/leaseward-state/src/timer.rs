@@ -270,7 +270,7 @@ impl State {
     pub(crate) fn worker_grace_ms(&self, id: SessionId, name: &TimerName, spec: &TimerSpec) -> Option<u64> {
         match &self.timers.workers.get(&id).filter(|worker| !worker.withdrawn)?.kind {
             WorkerKind::Program { timers, .. } => {
-                let accepts = spec.command.is_empty() && timers.contains(name);
+                let accepts = spec.command.is_empty() && timers.contains(name) && self.restore_wait().is_none();
                 (accepts && spec.is_candidate(self.session(id)?.owner.name())).then(|| spec.grace_ms.unwrap_or(0))
             }
             WorkerKind::Agent { machine, parent } => {

@@ -82,6 +82,9 @@ pub struct Generation(pub u16);
 pub struct FencingToken(pub u64);
 
 impl FencingToken {
+    /// Stands for a grant that a restore may have lost. No real grant has it.
+    pub(crate) const UNKNOWN: Self = Self(0);
+
     /// Returns the token of a grant at `revision` in `generation`.
     #[must_use]
     pub fn new(generation: Generation, revision: Revision) -> Self {

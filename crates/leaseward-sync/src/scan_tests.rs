@@ -14,7 +14,7 @@ fn it_is_counted_how_many_users_the_files_belong_to() {
     let another = rustix::process::geteuid().as_raw() ^ 1;
     match std::os::unix::fs::chown(dir.path().join("b"), Some(another), None) {
         Ok(()) => assert_eq!(scan(dir.path()).unwrap().owners(), 2),
-        Err(error) => println!("left out: needs root to give a file away: {error}"),
+        Err(error) => leaseward_test_support::left_out!("needs root to give a file away: {error}"),
     }
 }
 

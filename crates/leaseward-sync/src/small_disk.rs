@@ -21,7 +21,7 @@ impl SmallDisk {
         if mounted.is_ok_and(|output| output.status.success()) {
             return Some(Self { at });
         }
-        eprintln!("LEFT OUT: only root can mount the small file system that this test fills");
+        leaseward_test_support::left_out!("only root can mount the small file system that this test fills");
         None
     }
 

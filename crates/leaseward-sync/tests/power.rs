@@ -15,6 +15,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use leaseward_sync::{Applier, BlobStore, InPlace, Scanned, SetDirs, scan};
+use leaseward_test_support::{left_out, system_command};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
@@ -92,7 +93,7 @@ fn child_that_applies() {
 }
 
 fn must(program: &str, arguments: &[&str]) {
-    let output = Command::new(program).args(arguments).output().unwrap();
+    let output = system_command(program).args(arguments).output().unwrap();
     assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -160,10 +161,10 @@ fn booted(world: &Path, layout: &str, versions: &[Scanned; 4]) -> u64 {
 
 fn cut(layout: &str) {
     if !rustix::process::geteuid().is_root() {
-        return println!("LEFT OUT: a file system of its own needs root");
+        return left_out!("a file system of its own needs root");
     }
     if !Path::new("/dev/loop-control").exists() {
-        return println!("LEFT OUT: this machine has no loop devices");
+        return left_out!("this machine has no loop devices");
     }
     let cuts = std::env::var("LEASEWARD_POWER_CUTS").map_or(CUTS, |cuts| cuts.parse().expect("a number"));
     let shm = Path::new("/dev/shm");

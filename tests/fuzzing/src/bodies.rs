@@ -37,6 +37,7 @@ pub const BODIES: &[Body] = bodies! {
     ConfirmDead: r#"{"confirm":"alfa","by":"me"}"#;
     Cordon: r#"{"reason":"disk","for":"10m","quarantine":true}"#;
     LabelMachine: r#"{"set":{"zone":"a"},"remove":["disk"],"reset":["rack"]}"#;
+    LeasePolicy: r#"{"max_ttl":"10m"}"#;
     CreateToken: r#"{"secret_hash":"00","roles":["admin","config:app"],"ttl":"30d","by":"me"}"#;
     CreateJoinToken: r#"{"secret_hash":"00","role":"member","machine":"alfa","replace":true,"ttl":"1h"}"#;
     ExecCommand: r#"{"command":["id","-u"],"timeout":"5s"}"#;

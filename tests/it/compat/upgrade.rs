@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use leaseward::Cluster;
+use leaseward_test_support::left_out;
 use leaseward_tests::postgres::Postgres;
 use leaseward_tests::site::Site;
 use leaseward_tests::{Lab, PATIENCE, Plan, binary};
@@ -14,7 +15,7 @@ use super::{field, output};
 fn released() -> Option<PathBuf> {
     let binary = std::env::var_os("LEASEWARD_BASELINE_BIN").map(PathBuf::from);
     if binary.is_none() {
-        println!("left out: it needs the baseline's binary: cargo xtask upgrade");
+        left_out!("it needs the baseline's binary: cargo xtask upgrade");
     }
     binary
 }

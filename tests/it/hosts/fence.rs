@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::Child;
 use std::time::Duration;
 
+use leaseward_test_support::left_out;
 use leaseward_tests::eventually;
 use leaseward_tests::hosts::probe::Probe;
 use leaseward_tests::hosts::{HOSTS, Hosts};
@@ -54,7 +55,7 @@ impl Drop for Bystander {
 async fn a_host_on_which_nobody_acts() {
     let Some(hosts) = Hosts::fenced(&[0, 1]).await else { return };
     if hosts.get("/v1/machines/h1").expect("it is shown")["fence"] != "F3" {
-        println!("left out: no machine earns F3 here");
+        left_out!("no machine earns F3 here");
         return;
     }
     let stamps = Stamps::at(&hosts.dir().join("stamps"));
@@ -116,7 +117,7 @@ async fn hosts_without_a_fence() {
     let has =
         |hosts: &Hosts, host: &str| hosts.get(&format!("/v1/machines/{host}")).expect("it is shown")["fence"].clone();
     if has(&hosts, HOSTS[2]) != "F3" {
-        println!("left out: no machine earns F3 here");
+        left_out!("no machine earns F3 here");
         return;
     }
     assert_eq!([has(&hosts, HOSTS[0]), has(&hosts, HOSTS[1])], ["F2", "F2"]);

@@ -5,11 +5,12 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use leaseward_test_support::{left_out, system_command};
 use leaseward_tests::hosts::network::is_mounted;
 use leaseward_tests::hosts::{HOSTS, Hosts};
 use leaseward_tests::stamps::{Stamps, boot_ns};
@@ -32,7 +33,7 @@ const INSERTS: &str = "n=0; while :; do n=$((n+1)); \
 fn needed(what: &str, files: impl IntoIterator<Item = PathBuf>) -> Option<PathBuf> {
     let found = files.into_iter().find(|file| file.is_file());
     if found.is_none() {
-        println!("left out: needs {what}");
+        left_out!("needs {what}");
     }
     found
 }
@@ -45,7 +46,7 @@ fn apply(hosts: &Hosts, name: &str, text: &str) {
 
 #[track_caller]
 fn run(program: &str, arguments: &[&str]) -> String {
-    let output = Command::new(program).args(arguments).output().expect("it starts");
+    let output = system_command(program).args(arguments).output().expect("it starts");
     assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
@@ -195,7 +196,7 @@ impl Disk {
     fn new(file: &Path) -> Option<Self> {
         needed("e2fsprogs", ["/sbin/mkfs.ext4".into()])?;
         if !Path::new("/dev/loop-control").exists() {
-            println!("left out: needs loop devices");
+            left_out!("needs loop devices");
             return None;
         }
         let path = file.to_str().expect("text");
@@ -212,7 +213,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        Command::new("losetup").arg("--detach").arg(&self.device).status().ok();
+        system_command("losetup").arg("--detach").arg(&self.device).status().ok();
     }
 }
 
@@ -255,7 +256,7 @@ fn watch_mounts(hosts: &Hosts, at: &Path, [old, new]: [usize; 2]) -> Mounts {
 #[tokio::test]
 async fn a_file_system() {
     if !is_root() {
-        println!("left out: needs root");
+        left_out!("needs root");
         return;
     }
     // Made before the hosts, so that it goes after them.

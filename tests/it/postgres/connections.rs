@@ -7,6 +7,7 @@ use std::path::Path;
 use leaseward_raft::Database;
 use leaseward_raft::postgres::Tables;
 use leaseward_state::Code;
+use leaseward_test_support::left_out;
 use leaseward_tests::postgres::{PASSWORD, Postgres};
 use leaseward_tests::{PATIENCE, free_port};
 
@@ -61,7 +62,7 @@ async fn passwords_come_from_files() {
 #[tokio::test]
 async fn each_sslmode_verifies_what_it_promises() {
     if !Path::new("/usr/bin/openssl").exists() {
-        return println!("left out: openssl is not installed");
+        return left_out!("openssl is not installed");
     }
     let Some(mut postgres) = Postgres::new().await else { return };
     let script = r#"

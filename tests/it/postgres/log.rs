@@ -9,6 +9,7 @@ use leaseward::{Cluster, LeaseRequest};
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_raft::{Database, Replica, Settings, Start, StartOptions};
 use leaseward_state::Command;
+use leaseward_test_support::left_out;
 use leaseward_tests::postgres::{PASSWORD, Postgres};
 use leaseward_tests::{Lab, PATIENCE, Plan, eventually, free_port};
 use tokio::time::Instant;
@@ -53,7 +54,7 @@ async fn leadership_is_transferred_or_taken_over() {
 async fn a_cluster_works_through_pgbouncer_in_transaction_mode() {
     let program = Path::new("/usr/sbin/pgbouncer");
     if !program.exists() {
-        return println!("left out: pgbouncer is not installed");
+        return left_out!("pgbouncer is not installed");
     }
     let Some(postgres) = Postgres::new().await else { return };
     let (port, behind) = (free_port(), postgres.port);
@@ -95,6 +96,13 @@ async fn tables_stay_bounded_and_a_node_that_was_away_leads_from_the_snapshot() 
     eventually("old rows are deleted", async || {
         number(&postgres, "sum(length(entry)) FROM leaseward.log").await < 2 << 20
             && number(&postgres, "count(*) FROM leaseward.snapshot").await == 1
+    })
+    .await;
+    postgres
+        .sql("UPDATE leaseward.snapshot SET bytes = set_byte(bytes, 99, get_byte(bytes, 99) # 1) || 'damage'")
+        .await;
+    eventually("the leader replaces a damaged snapshot", async || {
+        number(&postgres, "count(*) FROM leaseward.snapshot WHERE position('damage' IN bytes) > 0").await == 0
     })
     .await;
     lab.kill_voter(0);

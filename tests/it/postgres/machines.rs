@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use leaseward_test_support::left_out;
 use leaseward_tests::hosts::database::DATABASE;
 use leaseward_tests::hosts::filter::Filter;
 use leaseward_tests::hosts::outage::Timing;
@@ -21,7 +22,7 @@ struct Pair {
 impl Pair {
     async fn start(ttl: Duration) -> Option<Self> {
         if !is_installed("nft") {
-            println!("left out: needs nft");
+            left_out!("needs nft");
             return None;
         }
         let timing = Timing { ttl: format!("{ttl:?}"), ..Timing::default() };

@@ -7,6 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use leaseward_test_support::left_out;
 use leaseward_tests::hosts::{is_installed, network::Network};
 use leaseward_tests::{PATIENCE, binary, owns_machine, print_logs_of};
 use tokio::time::{Instant, sleep};
@@ -30,7 +31,7 @@ impl Machines {
     /// Returns only the host `client`, or `None` without root or one of `programs`.
     pub(super) fn client(programs: &[&str]) -> Option<Self> {
         if !owns_machine() || !programs.iter().all(|program| is_installed(program)) {
-            println!("left out: needs root and {programs:?}");
+            left_out!("needs root and {programs:?}");
             return None;
         }
         let mut machines = Self { network: Network::new(), dir: tempfile::tempdir().expect("a directory") };

@@ -1,5 +1,6 @@
 //! OCF resources, with the agents of Debian's `resource-agents` package.
 
+use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;
 use leaseward_tests::{free_port, is_root};
 
@@ -8,7 +9,7 @@ use super::{ONE_TRY, apply, apply_until, event, site, site_with, write};
 /// Returns a site for an agent that needs root and these programs.
 async fn site_for(agent: &str, programs: &[&str]) -> Option<Site> {
     if !is_root() {
-        eprintln!("left out: heartbeat:{agent} needs root");
+        left_out!("heartbeat:{agent} needs root");
         return None;
     }
     site_with(&[&[format!("/usr/lib/ocf/resource.d/heartbeat/{agent}").as_str()], programs].concat()).await
@@ -117,7 +118,7 @@ async fn an_agent_restart_leaves_a_paused_resource_alone() {
 }
 
 #[tokio::test]
-async fn a_resource_that_survives_a_reboot_is_stopped() {
+async fn a_resource_that_survives_a_reboot_stays_on_record_until_it_is_stopped() {
     let mut site = scripted_agent().await;
     apply(&site, "s", SCRIPTED);
     // The records and the resource, as a crash leaves them.
@@ -126,6 +127,20 @@ async fn a_resource_that_survives_a_reboot_is_stopped() {
     site.works(
         "sed -i s/$(cat /proc/sys/kernel/random/boot_id)/earlier/ saved/*; cp saved/* n1/agent/run; touch active",
     );
+    site.works("echo 'exit 1' >monitor; mv stop working-stop; echo 'exit 1' >stop; : >calls");
     site.start("n1");
+    site.until("leaseward status | grep 'OCF resource of s may still be active'").await;
+    site.works("leaseward server start s --no-wait");
+    site.until("leaseward events --for server/s | grep 'may still be active'").await;
+    site.works("test -e n1/agent/run/s.ocf && ! grep ^start calls; leaseward server stop s; mv working-stop stop");
+    site.until("test ! -e active && leaseward status >status && ! grep OCF status").await;
+}
+
+#[tokio::test]
+async fn a_start_that_fails_halfway_is_stopped_whatever_its_exit_code() {
+    let site = scripted_agent().await;
+    site.works("echo 'touch active; exit 6' >start; mv stop working-stop; echo 'exit 6' >stop");
+    apply_until(&site, "s", &format!("{ONE_TRY}\n{SCRIPTED}"), "OCF stop failed").await;
+    site.works("leaseward wait server/s=stuck; mv working-stop stop");
     site.until("test ! -e active").await;
 }

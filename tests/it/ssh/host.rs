@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use leaseward_test_support::left_out;
 use leaseward_tests::hosts::network::Network;
 use leaseward_tests::{Lab, binary, eventually, free_port, is_root, signal};
 use rustix::process::Signal;
@@ -55,7 +56,7 @@ impl Host {
     /// Starts sshd on a host of its own, with a cable that can be cut. Says so without root.
     pub(super) async fn with_a_cable() -> Option<Self> {
         if !is_root() {
-            println!("left out: needs root");
+            left_out!("needs root");
             return None;
         }
         Self::on(Some(Network::new())).await
@@ -64,11 +65,11 @@ impl Host {
     async fn on(mut network: Option<Network>) -> Option<Self> {
         let places = ["/usr/sbin/sshd", "/usr/local/sbin/sshd", "/usr/bin/sshd"];
         let Some(sshd) = places.into_iter().find(|path| Path::new(path).is_file()) else {
-            println!("left out: needs sshd");
+            left_out!("needs sshd");
             return None;
         };
         if !may_log_in() {
-            println!("left out: needs a user who may log in");
+            left_out!("needs a user who may log in");
             return None;
         }
         let dir = tempfile::Builder::new().prefix("lwh").tempdir().expect("a directory");

@@ -1,6 +1,7 @@
 //! Timers' commands on a cluster with TLS, through the CLI.
 
 use leaseward::timer::{Schedule, TimerSpec};
+use leaseward_test_support::left_out;
 use leaseward_tests::is_root;
 use leaseward_tests::site::Site;
 
@@ -72,7 +73,7 @@ async fn command_has_a_clean_environment_and_leaves_no_process() {
     site.until("! flock -n lock true").await;
     site.works("leaseward timer rm a; flock -w 30 lock true");
     if !is_root() {
-        return eprintln!("left out: `user` needs root");
+        return left_out!("`user` needs root");
     }
     define(&site, "b", "user = 'nobody'\ncommand = ['sh', '-c', 'id -un >/dev/stderr']");
     assert_eq!(site.works("leaseward timer run b"), "nobody");

@@ -6,6 +6,7 @@ use std::time::Duration;
 use leaseward::Cluster;
 use leaseward::timer::{HistoryEntry, Occurrence, Outcome};
 use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_test_support::left_out;
 use leaseward_tests::chaos::missing;
 use leaseward_tests::hosts::{Hosts, Setup};
 use leaseward_tests::stamps::Stamps;
@@ -101,7 +102,7 @@ async fn leader_change_at_the_due_time_and_an_outage_lose_no_run(base: Plan) {
 #[tokio::test]
 async fn leader_with_a_wrong_clock_starts_no_run() {
     if let Some(missing) = missing() {
-        return println!("left out: needs {missing}");
+        return left_out!("needs {missing}");
     }
     let Some(mut hosts) = Hosts::set_up(Setup { wall_clocks: true, ..Setup::default() }).await else { return };
     hosts.lead(0).await;

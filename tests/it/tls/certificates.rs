@@ -7,6 +7,7 @@ use std::time::Duration;
 use leaseward::Cluster;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::tls::{Tls, TlsFiles};
+use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;
 
 use super::start_server;
@@ -16,7 +17,7 @@ const REQUEST: &str = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P
 /// Makes `root.pem` with OpenSSL, if it and curl are installed.
 fn make_root(site: &Site) -> bool {
     if site.run("openssl version | grep -v 'SSL [01]'; curl --version").is_err() {
-        println!("left out: it needs OpenSSL 3 and curl");
+        left_out!("it needs OpenSSL 3 and curl");
         return false;
     }
     site.works(&format!("{REQUEST} -subj /C=DE/O=Example/CN=Root -keyout root.key -out root.pem"));

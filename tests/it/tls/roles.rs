@@ -1,6 +1,7 @@
 //! What low roles can read in a cluster made by `init`, and the audit log.
 
 use leaseward_state::Command;
+use leaseward_test_support::left_out;
 use leaseward_tests::site::Site;
 use serde_json::Value;
 
@@ -44,7 +45,7 @@ async fn low_roles_read_no_environment_log_or_private_file() {
     site.works("leaseward token create scraper --role metrics --to scraper");
     site.fails("leaseward --token-file scraper lease ls", "LW0403");
     if site.run("curl --version").is_err() {
-        return println!("left out: reading metrics needs curl");
+        return left_out!("reading metrics needs curl");
     }
     let curl = format!("curl -sSf --cacert v.pem https://{}/metrics", site.api("n1"));
     site.fails(&curl, "401");

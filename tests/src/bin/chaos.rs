@@ -6,9 +6,10 @@
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::time::Duration;
 
+use leaseward_test_support::system_command;
 use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, NEMESES, Nemesis};
 use leaseward_tests::chaos::peer::{compare, no_difference, table};
 use leaseward_tests::chaos::{Plan, WORKLOADS, left_out, run};
@@ -62,7 +63,7 @@ fn main() -> ExitCode {
 /// Becomes root of a user namespace, with a network and mounts that nobody else sees, and starts again there.
 fn inside(words: &[String]) -> ExitCode {
     let unshare = || {
-        let mut unshare = Command::new("unshare");
+        let mut unshare = system_command("unshare");
         unshare.args(["--user", "--map-root-user", "--net", "--mount", "--"]);
         unshare
     };

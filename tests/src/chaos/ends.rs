@@ -86,7 +86,10 @@ impl Ends {
 
     /// Looks how an agent ended that was told to. One that was not up yet ends by the very signal that told it.
     pub(super) fn hear_out(&mut self, hosts: &mut Hosts, host: usize) {
-        let is_wrong = |status: &ExitStatus| !status.success() && status.signal() != Some(Signal::TERM.as_raw());
+        // 7 is a stop that timed out, as it may on a stalled disk.
+        let is_wrong = |status: &ExitStatus| {
+            !matches!(status.code(), Some(0 | 7)) && status.signal() != Some(Signal::TERM.as_raw())
+        };
         if let Some(status) = hosts.end_of_agent(host).filter(is_wrong) {
             let name = hosts.names()[host];
             let said = self.since(&hosts.dir().join("log").join(format!("{name}.log")));

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use leaseward_test_support::system_command;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, statvfs};
@@ -58,7 +59,7 @@ impl Disk {
             File::create(image).and_then(|file| file.set_len(bytes)).expect("room for a disk");
             // Whole at once: the kernel would go on with it while somebody measures, or freezes it.
             let now = ["-E", "lazy_itable_init=0,lazy_journal_init=0"];
-            run(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).args(now).arg(image));
+            run(system_command("mkfs.ext4").args(["-q", "-F", "-m", "0"]).args(now).arg(image));
             disk.image = Some(image.to_owned());
             disk.mount_image();
         } else {
@@ -78,10 +79,10 @@ impl Disk {
     /// # Panics
     /// If it cannot.
     pub fn freeze(&mut self) {
-        let mut guard = Command::new("sh");
+        let mut guard = system_command("sh");
         guard.args(["-c", GUARD]).arg(&self.at).stdin(Stdio::piped()).stdout(Stdio::null());
         self.guard = Some(guard.spawn().expect("a guard"));
-        run(Command::new("fsfreeze").arg("-f").arg(&self.at));
+        run(system_command("fsfreeze").arg("-f").arg(&self.at));
     }
 
     /// Lets it go on, if it stands still.
@@ -224,7 +225,7 @@ mod tests {
     #[test]
     fn what_was_synced_survives_the_power_and_of_what_was_not_some_pages_do() {
         if !owns_machine() || !Path::new("/dev/loop-control").exists() {
-            println!("left out: needs root of the machine, and loop devices");
+            leaseward_test_support::left_out!("needs root of the machine, and loop devices");
             return;
         }
         let dir = tempfile::tempdir().unwrap();

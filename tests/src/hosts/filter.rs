@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::net::IpAddr;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
+
+use leaseward_test_support::system_command;
 
 use super::network::{LINK, Network, SWITCH};
 
@@ -42,7 +44,7 @@ impl Network {
     /// # Panics
     /// If `nft` is not there.
     pub fn set_filter(&self, host: &str, filter: &Filter) {
-        let mut nft = Command::new("ip");
+        let mut nft = system_command("ip");
         nft.args(["netns", "exec", &self.space(host), "nft", "-f", "-"]).stdin(Stdio::piped());
         let mut nft = nft.spawn().expect("iproute2 is installed");
         nft.stdin.take().expect("a pipe").write_all(filter.rules().as_bytes()).expect("it reads");
@@ -64,7 +66,7 @@ impl Network {
 }
 
 fn shape(space: &str, link: &str, kilobits: Option<u32>) {
-    let mut tc = Command::new("tc");
+    let mut tc = system_command("tc");
     tc.args(["-n", space, "qdisc"]);
     match kilobits {
         Some(rate) => {

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use leaseward_test_support::system_command;
 use rustix::process::Signal;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::time::Instant;
@@ -107,7 +108,7 @@ impl Network {
     /// Returns a command that runs a program on a host, not started yet.
     #[must_use]
     pub fn command(&self, host: &str, program: &Path) -> Command {
-        let mut command = Command::new("nsenter");
+        let mut command = system_command("nsenter");
         let Host { keeper, clock_ahead, .. } = self.host(host);
         command.args(["--target", &keeper.id().to_string(), "--net", "--mount", "--"]);
         command.args(clock_ahead.map(ahead).unwrap_or_default()).arg(program).stdin(Stdio::null());
@@ -116,7 +117,7 @@ impl Network {
 
     /// Returns a command that changes what a host has mounted.
     pub(super) fn mounts(&self, host: &str, program: &str) -> Command {
-        let mut command = Command::new("nsenter");
+        let mut command = system_command("nsenter");
         let keeper = self.host(host).keeper.id().to_string();
         command.args(["--target", &keeper, "--mount", "--", program]).stdin(Stdio::null());
         command

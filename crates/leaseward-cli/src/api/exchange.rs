@@ -18,7 +18,7 @@ use reqwest::Method;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::link::{Failure, Link};
-use super::{Api, problem};
+use super::{Api, foreign, problem};
 use crate::output::diagnostic::Diagnostic;
 
 /// Fills in a request: once for each node that is asked.
@@ -129,10 +129,10 @@ impl Api {
                 .hint("leaseward context ls      list the configured clusters")
                 .hint("--addr host:port          connect to a specific node")
         };
-        let Ok(request) = self.signed(fill(http.request(method.clone(), host, path))).build() else {
+        let (client, Ok(request)) = fill(http.request(method.clone(), host, path)).build_split() else {
             return Outcome::Absent(unanswered("cannot connect to a node"));
         };
-        let sent = body_bytes(&request);
+        let (sent, request) = (body_bytes(&request), reqwest::RequestBuilder::from_parts(client, request));
         let is_late = async {
             if sent >= LARGE_BYTES {
                 let on_its_way = left + Duration::from_secs(sent as u64 / SENT_AT_LEAST);
@@ -142,10 +142,11 @@ impl Api {
         };
         let mut response = tokio::select! {
             biased;
-            response = http.execute(Ok(request)) => match response {
+            response = self.send_to(address, request) => match response {
                 Ok(response) => response,
                 Err(Failure::Unreachable) => return Outcome::Absent(unanswered("cannot connect to a node")),
                 Err(Failure::Unverified(error)) => return Outcome::Declined(error.into()),
+                Err(Failure::Foreign) => return Outcome::Absent(foreign(address)),
                 Err(Failure::Broken) => return Outcome::Silent(unanswered("no response from the node")),
             },
             () = is_late => return Outcome::Silent(unanswered("timed out waiting for the node")),

@@ -40,6 +40,8 @@ pub(super) enum Failure {
     Unreachable,
     /// The request was not sent, because the server could not be verified.
     Unverified(TlsError),
+    /// The request was not sent, because it has a token and the server is not a Leaseward node.
+    Foreign,
     /// The request may have been received.
     Broken,
 }
@@ -52,6 +54,10 @@ impl Link {
 
     pub(super) fn unix(socket: &Path) -> Self {
         Self { plain: plain(reqwest::Client::builder().unix_socket(socket)), tls: None }
+    }
+
+    pub(super) fn is_encrypted(&self) -> bool {
+        self.tls.is_some()
     }
 
     /// Starts a request for [`Link::execute`].

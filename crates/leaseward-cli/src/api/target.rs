@@ -31,6 +31,8 @@ pub(crate) const SOCKET: &str = "/run/leaseward/agent.sock";
 pub(crate) struct Target {
     /// Addresses of APIs, `host:port` or `unix:/path`, nearest first.
     pub(crate) api: Vec<String>,
+    /// Those that the user wrote with `http://`, and so allows the token to reach in clear.
+    pub(crate) written_as_http: Vec<String>,
     /// What says who asks.
     pub(crate) token: Option<String>,
     /// How long an answer may take.
@@ -146,7 +148,17 @@ impl Target {
         }
         let token = context.token_file.map(|file| token(&file)).transpose()?;
         let api = endpoints(&context.api)?;
-        Ok(Self { api, token, timeout: global.timeout, ca, is_listed: is_listed && context.api.len() > 1 })
+        let is_http = |address: &&String| address.trim().to_ascii_lowercase().starts_with("http://");
+        let written_as_http =
+            context.api.iter().filter(is_http).map(|it| value::without_scheme(it).to_owned()).collect();
+        Ok(Self {
+            api,
+            written_as_http,
+            token,
+            timeout: global.timeout,
+            ca,
+            is_listed: is_listed && context.api.len() > 1,
+        })
     }
 
     /// Returns how to connect to the peer port. Without a token, a user who can read this node's key acts as the node.

@@ -25,9 +25,11 @@ use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, Keys};
 use leaseward_sync::member::template::Filler;
+use rustix::fs::Mode;
+use rustix::process::umask;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -74,9 +76,12 @@ pub(crate) async fn main(arguments: AgentArguments) -> Result<(), Diagnostic> {
 pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<&Path>) -> Result<(), Diagnostic> {
     telemetry::init(&settings.log);
     leaseward_node::os::file_limit::raise();
+    // Whatever the caller's umask, other users write nothing of the agent's.
+    let no_writes = Mode::WGRP | Mode::WOTH;
+    umask(umask(no_writes) | no_writes);
     let stop = CancellationToken::new();
     let mut tasks = JoinSet::new();
-    let (mut machine, mut handle) = (None, None);
+    let (mut machine, mut handle, mut outcome) = (None, None, Ok(()));
     let tls = credentials::load(&settings)?;
     let service = Service::begin(&settings.node.data, control_socket)?;
     tasks.spawn(reload(settings.clone(), file.to_owned()));
@@ -127,7 +132,7 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
                 let stop = stop.clone();
                 machine = Some(tokio::spawn(async move { agent.run(adopted, stop).await }));
             }
-            () = late => warn!("shutdown requested before the agent finished starting"),
+            () = late => outcome = Err(not_stopped()),
         }
     }
     if tls.credentials().is_some()
@@ -140,16 +145,25 @@ pub(crate) async fn run(settings: Settings, file: &Path, control_socket: Option<
     service.stop().await;
     info!("shutting down; servers keep running until their lease deadlines");
     stop.cancel();
-    if let Some(machine) = machine
-        && timeout(AGENT_STOPS_WITHIN, machine).await.is_err()
-    {
-        warn!("timed out waiting for the agent to stop; continuing shutdown");
+    if let Some(machine) = machine {
+        outcome = joined(AGENT_STOPS_WITHIN, machine).await;
     }
     if let Some(voter) = voter {
         voter.stop().await;
     }
     tasks.abort_all();
-    Ok(())
+    outcome
+}
+
+/// Waits for an agent that was told to stop.
+pub(crate) async fn joined(within: Duration, agent: JoinHandle<()>) -> Result<(), Diagnostic> {
+    let ended = timeout(within, agent).await.map_err(|_| not_stopped())?;
+    ended.map_err(|error| Diagnostic::new(Code::Internal, format!("the agent failed: {error}")))
+}
+
+pub(crate) fn not_stopped() -> Diagnostic {
+    Diagnostic::new(Code::TimedOut, "timed out waiting for the agent to stop; exiting without it")
+        .hint("check for a hung disk, hook or reload; the next agent takes over what is left")
 }
 
 async fn start_voter(settings: &Settings, tls: &Tls, tasks: &mut JoinSet<()>) -> Result<Arc<Voter>, Diagnostic> {

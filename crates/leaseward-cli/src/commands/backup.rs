@@ -21,6 +21,9 @@ use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, note};
 use crate::unfinished::TempPath;
 
+const LEASES_WAIT: &str = "then: clients get no leases while an earlier holder may still use one, by default for a day; \
+    `leaseward status` shows the wait, and `leaseward lease resume` ends it once all holders have stopped";
+
 /// Writes a backup of the cluster.
 pub(crate) async fn create(api: &Api, output: &Output, file: &Path, force: bool) -> Result<(), Diagnostic> {
     let io = |error: std::io::Error| of_disk(&error, file);
@@ -51,14 +54,19 @@ pub(crate) async fn create(api: &Api, output: &Output, file: &Path, force: bool)
 
     shown["file"] = json!(file);
     shown["file_bytes"] = json!(bytes);
-    show(output, &shown)
+    show(output, &shown)?;
+    check_complete(&shown)
 }
 
 /// Runs what needs no cluster.
 pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(), Diagnostic> {
     match command {
         BackupCommand::Create { .. } => Ok(()),
-        BackupCommand::Verify { file } => show(output, &check(file).await?),
+        BackupCommand::Verify { file } => {
+            let shown = check(file).await?;
+            show(output, &shown)?;
+            check_complete(&shown)
+        }
         BackupCommand::Restore { file, to, wait, generation } => {
             note!(
                 "reading {}, then waiting until the old cluster's servers are certain to have stopped",
@@ -88,6 +96,7 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
                 "next: start the agent whose `node.data` is {}; the other voters join it with empty directories",
                 to.display()
             );
+            note!("{LEASES_WAIT}");
             Ok(())
         }
     }
@@ -130,12 +139,13 @@ pub(crate) async fn recover(
         note!("never start these nodes with their old data, or two clusters may run: {}", recovered.others.join(", "));
     }
     note!("next: set `node.data` to {} and start the agent; other voters join it with empty directories", to.display());
+    note!("{LEASES_WAIT}");
     if to.join("tls").exists() {
         for name in &recovered.others {
             note!("then, before that node joins again: leaseward cert revoke {name}");
         }
     }
-    Ok(())
+    check_complete(&shown)
 }
 
 fn shown_restored(restored: &Restored, to: &Path) -> Value {
@@ -150,9 +160,15 @@ fn shown_restored(restored: &Restored, to: &Path) -> Value {
 fn report_omitted(shown: &mut Value, omitted: &[(SetName, u64)]) {
     let versions: Vec<String> = omitted.iter().map(|(set, number)| format!("{set} v{number}")).collect();
     if !versions.is_empty() {
-        note!("warning LW0801: config versions omitted because their content is missing: {}", versions.join(", "));
         shown["omitted"] = json!(versions);
     }
+}
+
+fn check_complete(shown: &Value) -> Result<(), Diagnostic> {
+    let Some(omitted) = shown["omitted"].as_array() else { return Ok(()) };
+    let versions = omitted.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", ");
+    let what = format!("config versions were omitted because their content is missing: {versions}");
+    Err(Diagnostic::new(Code::ContentMissing, what).hint("everything else is complete and usable; publish those again"))
 }
 
 /// Verifies a backup, and returns what to show of it.

@@ -123,11 +123,14 @@ async fn wait(
     pending: impl AsyncFn() -> Result<Option<String>, Diagnostic>,
 ) -> Result<(), Diagnostic> {
     let (deadline, mut trouble) = (Instant::now() + FOLLOWED_WITHIN + session.global.timeout, RetryState::default());
-    while let Some(what) = trouble.pass(pending().await).await?.unwrap_or_else(|| Some("the cluster".to_owned())) {
-        if session.global.no_wait {
-            note!("not waiting for {what}; {hint}");
-            return Ok(());
+    if session.global.no_wait {
+        match pending().await? {
+            Some(what) => note!("not waiting for {what}; {hint}"),
+            None => note!("✓ {done}"),
         }
+        return Ok(());
+    }
+    while let Some(what) = trouble.pass(pending().await).await?.unwrap_or_else(|| Some("the cluster".to_owned())) {
         if Instant::now() >= deadline {
             return Err(Diagnostic::new(Code::TimedOut, format!("timed out waiting for {what}")).hint(hint));
         }

@@ -5,7 +5,8 @@ mod local;
 mod watch;
 
 use leaseward_http::model::{
-    AcquireLease, Duration, KeepAlive, Lease, LeaseList, Renew, RenewOne, Renewed, RenewedOne, Revoke, Wide,
+    AcquireLease, Duration, KeepAlive, Lease, LeaseList, Renew, RenewOne, Renewed, RenewedOne, Revoke, StatusReport,
+    Wide,
 };
 use leaseward_state::Code;
 use reqwest::Method;
@@ -122,6 +123,18 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
         LeaseCommand::Release { name, token } => {
             let _: Value = api.call(Method::DELETE, Route::lease(&name)?.with("token", token), None::<&()>).await?;
             note!("✓ {name} released");
+            Ok(())
+        }
+        LeaseCommand::Resume => {
+            let status: StatusReport = api.get("/v1/cluster").await?;
+            if status.restore_wait.is_none() && status.status.leader.is_some() {
+                note!("✓ leases are granted already: no restore is being waited out");
+                return Ok(());
+            }
+            session
+                .confirm("If a program still holds a lease from before the restore, this gives it a second holder.")?;
+            let _: Value = api.call(Method::POST, "/v1/leases:resume", None::<&()>).await?;
+            note!("✓ leases are granted again");
             Ok(())
         }
         LeaseCommand::Revoke { name } => {

@@ -141,10 +141,11 @@ async fn replace(session: &Session, node: &str, with: &str) -> Result<(), Diagno
         Err(_) if session.global.no_wait => {
             note!("✓ {with} will replace {node} once it has caught up; see `leaseward node ls`");
         }
-        Err(_) => note!(
-            "warning: timed out after {within:?} waiting for {with} to replace {node}; the replacement stays \
-             pending until {with} has caught up; see `leaseward node ls`"
-        ),
+        Err(_) => {
+            let what = format!("timed out after {within:?} waiting for {with} to replace {node}");
+            let hint = format!("leaseward node ls      the replacement stays pending until {with} has caught up");
+            return Err(Diagnostic::new(Code::TimedOut, what).hint(hint));
+        }
     }
     Ok(())
 }

@@ -1,40 +1,68 @@
 //! `leaseward policy` and `leaseward maintenance`: cluster-wide failover settings.
 
-use leaseward_http::model::{BeginPause, Policy};
+use leaseward_http::model::{BeginPause, Duration, LeasePolicy, Policy};
 use leaseward_state::Code;
+use leaseward_state::limits::{TTL_MS_MAX, TTL_MS_MIN};
 use reqwest::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::args::{MaintenanceCommand, PolicyCommand};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note};
 use crate::session::Session;
 
+const LEASE_POLICY: &str = "/v1/policy/leases";
+
 pub(crate) async fn run(session: &Session, command: PolicyCommand) -> Result<(), Diagnostic> {
     match command {
         PolicyCommand::Get => {
             session
                 .show(|| async {
-                    let policy: Value = session.api.get("/v1/policy").await?;
+                    let mut policy: Value = session.api.get("/v1/policy").await?;
+                    match session.api.get::<LeasePolicy>(LEASE_POLICY).await {
+                        Ok(leases) => policy["max_ttl"] = json!(leases.max_ttl),
+                        // The node runs an earlier release.
+                        Err(error) if error.code == Code::NoSuchRoute => {}
+                        Err(error) => return Err(error),
+                    }
                     show(session, &policy)
                 })
                 .await
         }
         PolicyCommand::Set { values } => {
             let mut policy: Value = session.api.get("/v1/policy").await?;
-            let version = policy["version"].as_u64().unwrap_or(0);
+            let mut max_ttl = None;
             for pair in &values {
-                set(&mut policy, pair)?;
+                match pair.strip_prefix("max_ttl=") {
+                    Some(text) => max_ttl = Some(parse_max_ttl(text)?),
+                    None => set(&mut policy, pair)?,
+                }
             }
-            let condition = match version {
-                0 => ("If-None-Match", "*".to_owned()),
-                version => ("If-Match", format!("\"v{version}\"")),
-            };
-            let policy: Policy = session.api.send(Method::PUT, "/v1/policy", Some(&policy), &[condition]).await?;
-            note!("✓ policy version {}", policy.version);
+            if values.iter().any(|pair| !pair.starts_with("max_ttl=")) {
+                let condition = match policy["version"].as_u64().unwrap_or(0) {
+                    0 => ("If-None-Match", "*".to_owned()),
+                    version => ("If-Match", format!("\"v{version}\"")),
+                };
+                let policy: Policy = session.api.send(Method::PUT, "/v1/policy", Some(&policy), &[condition]).await?;
+                note!("✓ policy version {}", policy.version);
+            }
+            if let Some(max_ttl) = max_ttl {
+                let _: Value =
+                    session.api.call(Method::PUT, LEASE_POLICY, Some(&json!({ "max_ttl": max_ttl }))).await?;
+                note!("✓ max_ttl is {max_ttl}; earlier backups keep their own limit");
+            }
             Ok(())
         }
     }
+}
+
+/// Checks the range too, so that a bad value leaves the other keys unchanged.
+fn parse_max_ttl(text: &str) -> Result<Duration, Diagnostic> {
+    let ttl: Duration = text.parse().map_err(|error| Diagnostic::new(Code::BadValue, format!("`max_ttl`: {error}")))?;
+    if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl.millis()) {
+        return Err(Diagnostic::new(Code::TtlOutOfRange, format!("`max_ttl` must be between 200ms and 1d, not {ttl}")));
+    }
+    Ok(ttl)
 }
 
 fn show(session: &Session, policy: &Value) -> Result<(), Diagnostic> {

@@ -158,7 +158,9 @@ async fn apply(session: &Session, paths: &[PathBuf]) -> Result<(), Diagnostic> {
                 timer = get(session, &name).await?;
                 Ok(timer.workers > 0)
             };
-            session.until_within(WORKER_WITHIN, "a worker", has_worker).await.ok();
+            // A timer may be defined before its machines join, and its status says so.
+            let waited = session.until_within(WORKER_WITHIN, "a worker", has_worker).await;
+            waited.or_else(|error| if error.code == Code::TimedOut { Ok(()) } else { Err(error) })?;
         }
         show(session, &timer)?;
     }

@@ -1,6 +1,7 @@
 //! Tests that every command's help ends with two examples, and that each example works.
 
 use clap::{Command, CommandFactory};
+use leaseward_test_support::left_out;
 
 use crate::stage::Stage;
 
@@ -210,7 +211,7 @@ fn every_setup_example_works_on_a_private_host() {
         shell.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", bin.display())).output()
     };
     if !isolated("ip link add type veth; openssl version").is_ok_and(|probe| probe.status.success()) {
-        return println!("left out: it needs user namespaces, ip and openssl");
+        return left_out!("it needs user namespaces, ip and openssl");
     }
     let output = isolated(script).unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

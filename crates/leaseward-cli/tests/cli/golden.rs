@@ -158,7 +158,9 @@ fn every_command_prints_what_it_printed() {
         write!(golden, "$ {line}\n{}", table(&String::from_utf8_lossy(&output.stdout))).expect("a text grows");
         // The steps of an operation come as they happen: two may be told in one.
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        let told: Vec<_> = said.lines().filter(|line| !is_step(line)).collect();
+        // The hint about owners appears unless root runs the test.
+        let is_of_owners = |line: &str| line.contains("the files' owners are not kept");
+        let told: Vec<_> = said.lines().filter(|line| !is_step(line) && !is_of_owners(line)).collect();
         for line in prose(&told.join("\n")).lines() {
             writeln!(golden, "2> {line}").expect("a text grows");
         }

@@ -172,7 +172,7 @@ fn a_timeout_does_not_read_like_success() {
         ("config put app a --text x", 7, "LW0504: timed out after 3s waiting for members to apply app v4"),
         ("lease acquire x --wait 1s", 5, "LW0202: timed out waiting for lease x: x is held by ops"),
         ("lease acquire x", 5, "LW0202: x is held by ops"),
-        ("node replace n1 --with n2", 0, "warning: timed out after 3s waiting for n2 to replace n1"),
+        ("node replace n1 --with n2", 7, "LW0504: timed out after 3s waiting for n2 to replace n1"),
     ];
     std::thread::scope(|scope| {
         for (line, code, expected) in cases {
@@ -297,4 +297,14 @@ fn who_watches_goes_on_while_there_is_no_quorum_and_says_so_once() {
     for said in [events, leases] {
         assert_eq!(said.matches("error LW0501").count(), 1, "{said}");
     }
+}
+
+#[test]
+fn token_is_not_sent_to_a_server_that_is_not_leaseward() {
+    let fake = Fake::start(|_, _| ok(&json!({ "items": [] })));
+    std::fs::write(fake.home.path().join("token"), "lwt1.secret.name").expect("written");
+    let output = fake.run(&["lease", "ls", "--timeout=1s", "--token-file=token"]);
+    assert!(!output.status.success(), "{}", stderr(&output));
+    let is_probe = |request: &String| ["GET /livez", "GET /v1/"].contains(&request.as_str());
+    assert!(!fake.asked().is_empty() && fake.asked().iter().all(is_probe), "{:?}", fake.asked());
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{Read, Write};
 
+use leaseward_test_support::left_out;
 use rustix::io::Errno;
 use serde_json::Value;
 
@@ -132,7 +133,7 @@ fn refused_system_calls_are_named() {
 #[test]
 fn config_sync_names_the_missing_kernel_feature() {
     if !cfg!(target_arch = "x86_64") {
-        return println!("left out: needs a rename call other than renameat2");
+        return left_out!("needs a rename call other than renameat2");
     }
     let mut sandbox = Sandbox::new("");
     fs::create_dir(sandbox.path("app")).unwrap();

@@ -9,6 +9,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::{MutexGuard, PoisonError};
 use std::{fs, io};
 
+use leaseward_test_support::left_out;
 use rustix::io::Errno;
 
 use crate::{STORY, text, wait_for};
@@ -50,7 +51,7 @@ impl Sandbox {
         self.wrapper = wrapper.to_vec();
         let works = self.command("version").output().is_ok_and(|output| output.status.success());
         if !works {
-            println!("left out: needs `{}`", wrapper.join(" "));
+            left_out!("needs `{}`", wrapper.join(" "));
         }
         works
     }

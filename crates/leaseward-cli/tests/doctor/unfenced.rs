@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Stdio;
 
+use leaseward_test_support::left_out;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -158,7 +159,7 @@ fn container_restart_proves_death() {
 fn adopted_server_that_requires_fencing_never_restarts_unfenced() {
     let mut sandbox = container();
     if leaseward_node::fence::namespaces_forbidden().is_some() {
-        return println!("left out: needs namespaces");
+        return left_out!("needs namespaces");
     }
     let refused = sandbox.refused.take();
     sandbox

@@ -1,4 +1,4 @@
-//! Keeps the cluster informed of this machine's network problems.
+//! Keeps the cluster informed of this machine's network problems and alerts.
 //!
 //! Invariants:
 //! - Only the newest report is sent, and only if the cluster may have a different one.
@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use leaseward_node::BootInstant;
 use leaseward_node::address::Addresses;
 use leaseward_state::feature::SERVER_OPTIONS;
+use leaseward_state::limits::{NETWORK_ENTRIES_MAX, NETWORK_TEXT_BYTES_MAX};
 use leaseward_state::network::NetworkReport;
 use leaseward_state::{Code, Command, MachineName, Refusal, SessionId};
 use tokio::sync::watch;
@@ -24,16 +26,35 @@ use crate::limits::REPORTED_AGAIN_AFTER;
 /// Interval at which a report is retried while the cluster's upgrade is unfinished.
 const UPGRADE_POLL: Duration = Duration::from_secs(5);
 
-/// Watches the machine's links until cancelled.
+/// Watches the machine's links, and its leftover OCF resources, until cancelled.
 pub(super) async fn monitor(
     addresses: Addresses,
+    mut leftovers: watch::Receiver<BTreeMap<PathBuf, String>>,
     gateways: BTreeMap<String, IpAddr>,
     publish: watch::Sender<Option<NetworkReport>>,
 ) {
-    if let Err(error) = addresses.monitor(&gateways, &publish).await {
-        warn!(%error, "cannot watch the network links; this machine counts as connected to all networks");
-        publish.send_replace(Some(NetworkReport::default()));
-    }
+    let (of_links, mut links) = watch::channel(None);
+    let watch_links = async {
+        if let Err(error) = addresses.monitor(&gateways, &of_links).await {
+            warn!(%error, "cannot watch the network links; this machine counts as connected to all networks");
+            of_links.send_replace(Some(NetworkReport::default()));
+        }
+    };
+    let merge = async {
+        loop {
+            tokio::select! {
+                Ok(()) = links.changed() => {}
+                Ok(()) = leftovers.changed() => {}
+                else => return,
+            }
+            let Some(mut report) = links.borrow().clone() else { continue };
+            let cut = |text: &String| text[..text.floor_char_boundary(NETWORK_TEXT_BYTES_MAX)].to_owned();
+            report.alerts.splice(..0, leftovers.borrow().values().map(cut));
+            report.alerts.truncate(NETWORK_ENTRIES_MAX);
+            publish.send_replace(Some(report));
+        }
+    };
+    tokio::join!(watch_links, merge);
 }
 
 /// Sends the reports of one session.

@@ -25,6 +25,9 @@ pub(crate) struct SavedSession {
     /// Which of the directories that stood there; releases before this one did not remember it.
     #[serde(default)]
     pub(crate) run_mark: Option<String>,
+    /// Whether the run directory was wiped or replaced in this boot, so that servers may be unaccounted for.
+    #[serde(default)]
+    pub(crate) lost_records: bool,
 }
 
 impl SavedSession {
@@ -56,8 +59,12 @@ impl SavedSession {
 
     /// Returns what was remembered in this boot, if anything readable.
     pub(crate) fn load(path: &Path, boot_id: &str) -> Option<Self> {
-        let memory: Self = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
-        (memory.boot_id == boot_id).then_some(memory)
+        Self::read(path).filter(|memory| memory.boot_id == boot_id)
+    }
+
+    /// As [`SavedSession::load`], for any boot.
+    pub(crate) fn read(path: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(path).ok()?).ok()
     }
 
     pub(crate) fn save(&self, path: &Path) -> io::Result<()> {

@@ -53,8 +53,14 @@ impl Services {
             workers.retain(|(name, token), _| held.get(&name.lease()) == Some(token));
             for (name, token) in held.iter().filter_map(|(lease, token)| Some((lease.service()?, *token))) {
                 workers.entry((name.clone(), token)).or_insert_with(|| {
-                    let worker =
-                        Worker { shared: Arc::clone(&shared), name, token, checked: Instant::now(), misses: 0 };
+                    let worker = Worker {
+                        shared: Arc::clone(&shared),
+                        name,
+                        token,
+                        checked: Instant::now(),
+                        misses: 0,
+                        passed: None,
+                    };
                     JoinSet::from_iter([worker.run()])
                 });
             }
@@ -83,6 +89,8 @@ struct Worker {
     token: FencingToken,
     checked: Instant,
     misses: u32,
+    /// The check command that has passed since `activate`. A spec whose check never passes has never worked.
+    passed: Option<Vec<String>>,
 }
 
 impl Worker {
@@ -171,7 +179,7 @@ impl Worker {
         }
         info!(service = %self.name, server = %at.server, token = %self.token, "activating the service");
         let result = self.execute(at, attempt, command(&at.spec.activate, at.spec.activate_timeout_ms)).await?;
-        (self.checked, self.misses) = (Instant::now(), 0);
+        (self.checked, self.misses, self.passed) = (Instant::now(), 0, None);
         Some(match result {
             Ok(()) => ServiceReport::Activated,
             Err(ExecFailure::NotStarted(why)) => ServiceReport::NotStarted(format!("cannot run activate: {why}")),
@@ -194,8 +202,14 @@ impl Worker {
         }
         let result = self.execute(at, attempt, command(&check.command, check.timeout_ms).health_check()).await?;
         (self.checked, self.misses) = (Instant::now(), if result.is_ok() { 0 } else { self.misses.saturating_add(1) });
+        if result.is_ok() {
+            self.passed = Some(check.command.clone());
+        }
         let why = result.err().filter(|_| self.misses >= check.misses)?;
-        Some(ServiceReport::Unhealthy(format!("health check failed: {why}")))
+        Some(match self.passed.as_ref() == Some(&check.command) {
+            true => ServiceReport::Unhealthy(format!("health check failed: {why}")),
+            false => ServiceReport::ActivateFailed(format!("health check failed: {why}")),
+        })
     }
 
     /// Runs a command in the host. Returns `None` if it failed because the host is exiting.

@@ -59,7 +59,7 @@ impl LeaseRequest {
     }
 
     /// Sets the time to live: how long other clients wait after this holder crashes. Default: 3 s. The cluster accepts
-    /// 200 ms to 24 h.
+    /// 200 ms to 24 h, unless its policy has a lower `max_ttl`.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
@@ -114,7 +114,8 @@ impl LeaseRequest {
     ///
     /// # Errors
     /// - [`Error::Unavailable`] or [`Error::Unknown`] if the cluster does not respond to the first request.
-    /// - [`Error::Refused`] or [`Error::Failed`] if the request is rejected, for example for a TTL out of range.
+    /// - [`Error::Refused`] or [`Error::Failed`] if the request is rejected, for example for a TTL out of range, or
+    ///   if the access token is revoked during the wait.
     /// - [`Error::NotGranted`] if the token given to [`LeaseRequest::until_cancelled`] is cancelled.
     /// - [`Error::Failed`] with `LW0630` once the cluster handle shuts down.
     ///
@@ -203,7 +204,7 @@ impl LeaseRequest {
         let start = if granted.is_some() { Keeper::start_on_schedule } else { Keeper::start };
         let keeper = start(self.client.clone(), session, timing.ttl, sent);
         if granted.is_none() {
-            granted = before(deadline, self.confirmed_grant(&keeper)).await?;
+            granted = before(deadline, self.confirmed_grant(&keeper)).await??;
         }
         let Some(token) = granted else { return Ok(None) };
 
@@ -216,11 +217,13 @@ impl LeaseRequest {
     }
 
     /// Waits until a renewal lists the lease. Returns `None` if the session ends first.
-    async fn confirmed_grant(&self, keeper: &Keeper) -> Option<FencingToken> {
+    async fn confirmed_grant(&self, keeper: &Keeper) -> Result<Option<FencingToken>> {
         tokio::select! {
             biased;
-            now = status(keeper, |now| now.held.contains_key(&self.lease)) => now?.held.get(&self.lease).copied(),
-            never = notify::renew_when_granted(&self.client, keeper) => match never {},
+            now = status(keeper, |now| now.held.contains_key(&self.lease)) => {
+                Ok(now.and_then(|now| now.held.get(&self.lease).copied()))
+            }
+            error = notify::renew_when_granted(&self.client, keeper) => Err(error),
         }
     }
 }

@@ -71,7 +71,7 @@ pub(crate) fn is_temporary(error: &Error) -> bool {
     error.is_retryable() || is_of_one_node(error.code()) || error.code() == Code::Unsupported
 }
 
-fn accepted(response: RpcResponse) -> Result<RpcResponse> {
+pub(crate) fn accepted(response: RpcResponse) -> Result<RpcResponse> {
     match response {
         RpcResponse::Failed { code, why } if code == Code::Unavailable => Err(Error::Unavailable(why)),
         RpcResponse::Failed { code, why } => Err(Error::Failed { code, why }),

@@ -1,7 +1,8 @@
 //! Builds committed versions from deltas or fetches them from other voters, and garbage-collects unreferenced blobs.
 //!
 //! Invariants:
-//! - A lagging voter serves only what it has. It reports its content complete only once that content is durable.
+//! - A lagging voter serves only what it has. It reports its content complete only once that content is durable,
+//!   or lost (`lost.rs`).
 //! - A blob is removed only after a linearizable read of the state and a read of every retained manifest, and only if
 //!   it is neither referenced nor pinned.
 
@@ -24,12 +25,12 @@ use tracing::{debug, info, warn};
 
 use super::QuorumContent;
 use super::gc_pins::GcPins;
+use super::lost::VersionKey;
 use super::ready::make;
 use crate::error::Result;
 use crate::limits::{COLLECT_EACH, DELTA_WITHIN, MAKE_AFTER, MAKE_AFTER_MEMBERS, SETTLE_AFTER};
 
-/// Versions, each identified by set, number and manifest digest.
-type VersionKeys = BTreeSet<(SetName, u64, Digest)>;
+type VersionKeys = BTreeSet<VersionKey>;
 
 impl QuorumContent {
     /// Makes and fetches what committed versions name, and removes what none does, until it is dropped.
@@ -70,9 +71,10 @@ impl QuorumContent {
             } else {
                 self.replica.has_content_of(state.revision());
             }
+            let due = unsettled.unwrap_or(collect_at);
             tokio::select! {
                 changed = objects.changed() => if !changed { return },
-                () = sleep_until(unsettled.unwrap_or(collect_at)) => {}
+                () = sleep_until(self.lost.next_retry().map_or(due, |retry| retry.min(due))) => {}
             }
             if unsettled.is_some_and(|at| at <= Instant::now()) {
                 match self.with(|store| store.settle().map(|()| store.losses())).await {
@@ -127,15 +129,21 @@ impl QuorumContent {
         }
     }
 
-    /// Makes or fetches what kept versions name. Returns whether everything is here; it may not be durable yet.
+    /// Makes or fetches what kept versions name. Returns whether everything that is not lost is here; it may not be
+    /// durable yet.
     async fn complete(&self, state: &State, seen: &mut VersionKeys) -> bool {
         let mut complete = true;
         let (mut kept, mut givers) = (VersionKeys::new(), self.durable_peers());
+        let mut lost = VersionKeys::new();
         for (name, set) in state.sets() {
             // Ascending, so that what a delta builds on is here before it.
             for version in set.versions.values() {
                 let key = (name.clone(), version.number, version.manifest);
                 if !seen.contains(&key) {
+                    if self.lost.is_resting(&key) {
+                        lost.insert(key);
+                        continue;
+                    }
                     if self.waits_for_room(version.manifest).await {
                         complete = false;
                         continue;
@@ -152,7 +160,12 @@ impl QuorumContent {
                             debug!(set = %name, version = version.number, blobs, "config version content is complete");
                         }
                         Err(error) => {
-                            complete = false;
+                            if error.code() == Code::ContentMissing && self.is_lost(version).await {
+                                self.lost.insert(key.clone());
+                                lost.insert(key);
+                            } else {
+                                complete = false;
+                            }
                             if error.code() == Code::DiskFull
                                 && let Ok(spare) = self.with(BlobStore::spare).await
                             {
@@ -172,7 +185,8 @@ impl QuorumContent {
             }
         }
         *seen = kept;
-        if complete && !std::mem::take(&mut *self.said_to_lack()).is_empty() {
+        self.lost.retain(|key| lost.contains(key));
+        if complete && lost.is_empty() && !std::mem::take(&mut *self.said_to_lack()).is_empty() {
             info!("all config content is present again");
         }
         self.made_up_to.fetch_max(state.revision().0, Ordering::Release);
@@ -280,7 +294,9 @@ impl QuorumContent {
         let mut needed = HashSet::new();
         for digest in self.lacking(&all).await {
             // What it names may be here all the same.
-            needed.extend(self.manifest_elsewhere(digest).await?.chunk_names());
+            if !self.lost.has_manifest(digest) {
+                needed.extend(self.manifest_elsewhere(digest).await?.chunk_names());
+            }
             named.remove(&digest);
         }
         for state in self.states_of_backups() {

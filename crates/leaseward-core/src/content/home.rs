@@ -61,6 +61,8 @@ impl QuorumContent {
     /// Returns whether every version up to `revision` is durable without its base.
     pub(super) async fn is_held(&self, revision: Revision) -> bool {
         match &self.home {
+            // Voters report their content as complete although they lack the lost versions.
+            Home::Voters if revision > Revision(0) && self.lost.next_retry().is_some() => false,
             Home::Voters => self.quorum_holds(revision).await,
             Home::Table(_) => true,
         }

@@ -93,12 +93,15 @@ async fn a_delta_upon_what_is_not_complete_here_makes_nothing_complete() {
     // This voter was away: it has the first version but for one blob, and of the others what the log says.
     world.forget(&[two[0], two[2], three[0], three[2], shared]);
     let mut seen = VersionKeys::new();
-    assert!(!content.complete(&state, &mut seen).await);
+    assert!(content.complete(&state, &mut seen).await, "no voter has the blob, so it blocks none");
+    assert_eq!(content.lost_versions(), [1, 2, 3].map(|number| (set(), number)));
+    assert!(!content.is_held(state.revision()).await);
     assert_eq!(seen, VersionKeys::new(), "what builds upon it lacks the same blob");
     assert!(content.store.get(three[2]).is_ok(), "though what is new was made");
     content.store.put_many(&[(shared, b"shared".to_vec())]).unwrap();
+    tokio::time::sleep_until(content.lost.next_retry().unwrap() + Duration::from_secs(1)).await;
     assert!(content.complete(&state, &mut seen).await);
-    assert_eq!(seen, all);
+    assert_eq!((&seen, content.lost_versions()), (&all, Vec::new()));
 
     // What is known but was lost is made again: to have read a manifest is not to have it.
     world.forget(&[three[0], three[2]]);
@@ -107,7 +110,8 @@ async fn a_delta_upon_what_is_not_complete_here_makes_nothing_complete() {
     assert!([three[0], three[2], first].iter().all(|digest| content.store.get(*digest).is_ok()));
     content.manifest(one).await.unwrap();
     world.forget(&[one]);
-    assert!(!content.complete(&state, &mut VersionKeys::new()).await, "nobody can make this one");
+    content.complete(&state, &mut VersionKeys::new()).await;
+    assert_eq!(content.lost_versions(), [(set(), 1)]);
     world.stop().await;
 }
 

@@ -1,15 +1,16 @@
 //! The remote end of an SSH tunnel: connects an agent to the voters over standard input and output.
 //!
 //! Invariants:
-//! - The agent connects to loopback listeners in this process, which accept only the same user. Each connection is
+//! - The agent connects to loopback listeners in this process, which accept only root and the same user. Each connection is
 //!   tunnelled to a voter.
 //! - When the stream closes or times out, the remote agent's process exits. The shims stop the servers exactly at their
 //!   deadlines, unless another agent adopts them first.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use leaseward_raft::net::origin::Origin;
 use leaseward_raft::net::transport::{Duplex, Transport};
 use leaseward_state::{Code, MachineName};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -114,7 +115,7 @@ where
 async fn listen(listener: TcpListener, voter: u8, accept: mpsc::Sender<Accepted<TcpStream>>) {
     loop {
         match listener.accept().await {
-            Ok((connection, from)) if is_ours(from, listener.local_addr().ok()) => {
+            Ok((connection, _)) if Origin::of(&connection).is_privileged() => {
                 connection.set_nodelay(true).ok();
                 if accept.send(Accepted { voter, connection }).await.is_err() {
                     return;
@@ -126,52 +127,5 @@ async fn listen(listener: TcpListener, voter: u8, accept: mpsc::Sender<Accepted<
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
-    }
-}
-
-/// Returns whether a connection to us was made by a process of our own user: loopback belongs to everybody here.
-fn is_ours(from: SocketAddr, to: Option<SocketAddr>) -> bool {
-    let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap_or_default();
-    let own = rustix::process::geteuid().as_raw();
-    to.is_some_and(|to| owner(&table, from, to) == Some(own))
-}
-
-/// Returns the user of the socket from `from` to `to`, by the kernel's table of TCP sockets.
-fn owner(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u32> {
-    let (from, to) = (hexadecimal(from)?, hexadecimal(to)?);
-    table.lines().find_map(|line| {
-        let mut fields = line.split_ascii_whitespace().skip(1);
-        let found = fields.next()? == from && fields.next()? == to;
-        // Between them and the user: state, queues, timer, retransmissions.
-        if found { fields.nth(4)?.parse().ok() } else { None }
-    })
-}
-
-/// Returns an address as that table writes it: the four bytes as the machine's own number.
-fn hexadecimal(address: SocketAddr) -> Option<String> {
-    let IpAddr::V4(ip) = address.ip() else { return None };
-    Some(format!("{:08X}:{:04X}", u32::from_ne_bytes(ip.octets()), address.port()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn whose_connection_it_is_says_the_kernel() {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
-        let to = listener.local_addr().expect("an address");
-        let ours = TcpStream::connect(to).await.expect("connected");
-        let (_theirs, from) = listener.accept().await.expect("accepted");
-        assert!(is_ours(from, Some(to)));
-        drop(ours);
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
-             0: 0100007F:1F90 0100007F:1F91 01 00000000:00000000 00:00000000 00000000  1000        0 1 1\n";
-        let (from, to): (SocketAddr, SocketAddr) =
-            ("127.0.0.1:8080".parse().expect("good"), "127.0.0.1:8081".parse().expect("good"));
-        if cfg!(target_endian = "little") {
-            assert_eq!(owner(table, from, to), Some(1_000));
-        }
-        assert_eq!(owner(table, to, from), None);
     }
 }

@@ -75,7 +75,7 @@ mod tests {
         std::fs::write(&config, "ControlPath /shared\nForwardAgent yes\nRemoteCommand tmux\n").unwrap();
         // -G prints the effective settings instead of connecting.
         let ssh = Ssh { options: vec!["-G".into(), format!("-F{}", config.path().display())], ..Ssh::new("127.0.0.1") };
-        let Ok(output) = ssh.try_login().await else { return println!("left out: needs ssh") };
+        let Ok(output) = ssh.try_login().await else { return leaseward_test_support::left_out!("needs ssh") };
         let settings = String::from_utf8_lossy(&output.stdout);
         assert!(settings.contains("forwardagent no"), "{output:?}");
         assert!(!settings.contains("/shared") && !settings.contains("tmux"), "{settings}");

@@ -22,7 +22,7 @@ impl ServicePlanner {
     pub fn extend(&mut self, plan: &mut Plan, state: &State, now: Duration, term: Term) {
         self.0.retain(|name, (seen, _)| state.service(name).is_some_and(|service| service.modified == *seen));
         for (name, service) in state.services() {
-            let Some((wait, action)) = next_step(state, service, term) else { continue };
+            let Some((wait, action)) = next_step(state, name, service, term) else { continue };
             let (_, since) = *self.0.entry(name.clone()).or_insert((service.modified, now));
             match (since + wait).saturating_sub(now) {
                 Duration::ZERO => plan.commands.push(action.on(name)),
@@ -33,10 +33,15 @@ impl ServicePlanner {
 }
 
 /// Returns the leader's next action, and how long the service must remain unchanged before it.
-pub(crate) fn next_step(state: &State, service: &Service, term: Term) -> Option<(Duration, ServiceAction)> {
+pub(crate) fn next_step(
+    state: &State,
+    name: &ServiceName,
+    service: &Service,
+    term: Term,
+) -> Option<(Duration, ServiceAction)> {
     let seen = service.modified;
     let Some(at) = &service.activation else {
-        let to = choose_host(state, service).ok()?.clone();
+        let to = next_host(state, name, service).ok()?.clone();
         let failures = service.failures.get(&to).filter(|_| service.recovering).map_or(0, |failure| failure.count);
         let backoff = failures.checked_sub(1).map_or(Duration::ZERO, |n| SERVICE_BACKOFF * 2_u32.saturating_pow(n));
         return Some((backoff.min(SERVICE_BACKOFF_MAX), ServiceAction::Grant { to, seen, term }));
@@ -52,7 +57,21 @@ pub(crate) fn next_step(state: &State, service: &Service, term: Term) -> Option<
     Some((wait, ServiceAction::TimeOut { seen, term }))
 }
 
-/// Returns the next host of an inactive service.
+/// Returns the next host of an inactive service, unless it is halted.
+///
+/// # Errors
+/// Why it has to wait.
+#[doc(hidden)]
+pub fn next_host<'a>(state: &State, name: &ServiceName, service: &'a Service) -> Result<&'a ServerName, String> {
+    let Some(hosts) = state.service_halt(name) else { return choose_host(state, service) };
+    let hosts = hosts.iter().map(ServerName::as_str).collect::<Vec<_>>().join(" and ");
+    Err(format!(
+        "halted, because it brought down {hosts}: apply a corrected spec, or retry with `leaseward service move {name} \
+         --to SERVER`"
+    ))
+}
+
+/// Returns the best host for an inactive service.
 ///
 /// # Errors
 /// Why it has to wait.

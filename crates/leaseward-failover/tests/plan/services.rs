@@ -149,18 +149,40 @@ fn overdue_deactivation_kills_the_host_before_the_next_grant() {
 }
 
 #[test]
-fn broken_spec_kills_each_candidate_only_once() {
-    let mut scene = Scene::defined(ExactlyOnce);
-    for host in ["a", "b"] {
-        assert_eq!(scene.host_after(0), host);
-        assert!(
-            [Claim, ActivateFailed("x".into()), DeactivateFailed("y".into())].into_iter().all(|it| scene.report(it))
-        );
+fn spec_that_never_worked_costs_one_host_until_an_operator_acts() {
+    let killed = [Claim, ActivateFailed("x".into()), DeactivateFailed("y".into())];
+    let never_healthy = [Claim, Activated, ActivateFailed("x".into()), DeactivateFailed("y".into())];
+    let resumes = [ServiceAction::Move { to: server("b") }, put(FailureRecovery, &["b"])];
+    for (reports, resume) in [&killed[..], &never_healthy].into_iter().zip(resumes) {
+        let mut scene = Scene::defined(ExactlyOnce);
+        assert_eq!(scene.host_after(0), "a");
+        assert!(reports.iter().all(|report| scene.report(report.clone())));
         scene.world.converge();
+        assert_eq!(scene.host_after(3_600_000), "");
+        assert!(!scene.grant("b"));
+        assert_eq!(scene.world.state.service_halt(&queue()), Some(&[server("a")][..]));
+        assert!(scene.act(resume));
+        assert_eq!(scene.host_after(0), "b");
     }
-    assert_eq!(scene.host_after(3_600_000), "");
-    assert!(scene.act(ServiceAction::Move { to: server("a") }));
+}
+
+#[test]
+fn spec_that_has_worked_survives_the_loss_of_one_host() {
+    let mut scene = Scene::active(ExactlyOnce);
+    assert!(scene.report(Unhealthy("x".into())) && scene.report(DeactivateFailed("y".into())));
+    scene.world.converge();
+    assert_eq!(scene.host_after(0), "b");
+    assert!([Claim, ActivateFailed("x".into()), DeactivateFailed("y".into())].into_iter().all(|it| scene.report(it)));
+    assert!(scene.world.state.service_halt(&queue()).is_some());
+}
+
+#[test]
+fn spec_whose_activation_crashes_its_host_does_not_reach_the_next() {
+    let mut scene = Scene::defined(ExactlyOnce);
     assert_eq!(scene.host_after(0), "a");
+    assert!([Claim, HostExited, Claim, HostExited].into_iter().all(|it| scene.report(it)));
+    assert_eq!(scene.world.state.service_halt(&queue()), Some(&[server("a")][..]));
+    assert_eq!(scene.host_after(3_600_000), "");
 }
 
 #[test]

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use leaseward_raft::net::origin::Origin;
-use leaseward_state::access::{Access, AccessToken, Permission, Role};
+use leaseward_state::access::{AccessToken, Permission, Role};
+use leaseward_state::audit::Principal;
 use leaseward_state::config::rollout::Pin;
-use leaseward_state::{Code, Command, SessionId, State as ClusterState};
+use leaseward_state::{Code, Command, SessionId, State as ClusterState, TokenName};
 
 use crate::problem;
 use crate::response::Fault;
@@ -28,9 +29,9 @@ impl Caller {
         &self.token.roles
     }
 
-    /// Returns whether the token is as it was when its bearer asked.
-    pub(super) fn is_known(&self, access: &Access) -> bool {
-        access.tokens.iter().any(|(name, token)| name.as_str() == self.name && *token == *self.token)
+    /// Returns its token, unless it is a local user without one.
+    pub(super) fn token(&self) -> Option<(TokenName, &AccessToken)> {
+        TokenName::new(self.name.as_str()).ok().map(|name| (name, &*self.token))
     }
 
     pub(super) fn may(&self, need: &Permission) -> Result<(), Fault> {
@@ -56,7 +57,14 @@ impl Caller {
 
     /// Refuses a command that the caller may not ask for.
     pub(crate) fn may_all(&self, state: &ClusterState, command: &Command) -> Result<(), Fault> {
-        state.needs(command).iter().try_for_each(|need| self.may(need))
+        state.needs(command).iter().try_for_each(|need| self.may(need))?;
+        match self.token() {
+            Some((name, _)) => state
+                .check_owner(&Principal::Token(name), command)
+                .map_err(|refusal| problem::of_refusal(&refusal, state).into()),
+            None if state.disturbs_agents(command) => self.may(&Permission::Operate),
+            None => Ok(()),
+        }
     }
 
     /// Refuses to renew a session that the caller could not end: whoever keeps a dead holder's alive keeps its leases from everybody.

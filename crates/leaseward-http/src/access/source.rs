@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::http::Extensions;
 use leaseward_raft::Replica;
 use leaseward_raft::net::origin::Origin;
+use leaseward_state::access::Credential;
 use leaseward_state::audit::Principal;
 use leaseward_state::{SessionId, TokenName};
 
@@ -40,6 +41,12 @@ impl Source {
             (None, Self::Socket(user)) => Principal::Local { user: *user, node: node.to_owned() },
             (None, _) => self.origin().cloned().unwrap_or_default().principal(node),
         }
+    }
+
+    /// Returns what must still be valid when a request takes effect. The local socket needs nothing.
+    pub(crate) fn credential(&self, caller: Option<&Caller>) -> Option<Credential> {
+        let token = caller.and_then(Caller::token).map(|(_, token)| Credential::Token(token.hash));
+        (!matches!(self, Self::Socket(_))).then(|| token.unwrap_or(Credential::Absent))
     }
 
     /// Records whether a session would be lost once TLS is required.

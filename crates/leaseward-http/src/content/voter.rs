@@ -36,6 +36,10 @@ impl Content for QuorumContent {
         Box::pin(async move { Ok(Self::lacking(self, &digests).await) })
     }
 
+    fn lost_versions(&self) -> Vec<(SetName, u64)> {
+        Self::lost_versions(self)
+    }
+
     fn get(&self, digest: Digest) -> BoxedFuture<'_, Result<Option<Vec<u8>>, ContentError>> {
         Box::pin(async move { found(Self::get(self, digest).await) })
     }

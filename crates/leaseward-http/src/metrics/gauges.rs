@@ -117,7 +117,7 @@ fn servers(page: &mut Page, state: &ClusterState) {
     });
     page.gauges("server_state", "Whether the server is in this phase", ["server", "state"], servers);
     let services = state.services().flat_map(|(name, service)| {
-        let (current, _) = view::service::status(state, service);
+        let (current, _) = view::service::status(state, name, service);
         SERVICE_PHASES.map(|(phase, label)| ([name.as_str(), label], f64::from(phase == current)))
     });
     page.gauges("service_state", "Whether the service is in this phase", ["service", "state"], services);

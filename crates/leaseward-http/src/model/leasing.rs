@@ -20,6 +20,9 @@ pub struct StatusReport {
     /// Measurements by node name. A node that is unreachable or runs an older release has no entry.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub node_stats: BTreeMap<String, NodeStats>,
+    /// After a restore: the time until clients get leases again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_wait: Option<super::Duration>,
 }
 
 /// A node's clock offset and disk sync time.

@@ -74,3 +74,13 @@ impl Default for Policy {
         crate::view::policy(&leaseward_state::policy::Policy::default())
     }
 }
+
+/// The cluster's limits on leases.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct LeasePolicy {
+    /// The longest TTL and lock delay with which a client may acquire a lease. A restored cluster grants no lease for
+    /// this long, plus the longest lock delay. Default and maximum: 1d.
+    pub max_ttl: Duration,
+}

@@ -60,7 +60,7 @@ async fn status(
     let leader = api.leader_name().filter(|_| answers);
     let cluster = format!("{:032x}", api.replica.cluster());
     let leasing = Leasing { node_problems, ..leasing::local(&api.replica, &state) };
-    let mut said = summary(cluster, &state, nodes, leader, status.term, &leasing);
+    let mut said = summary(cluster, &state, nodes, leader, status.term, &leasing, &api.content.lost_versions());
     said.warnings.extend_from_slice(&leasing.warnings);
     said.warnings.extend(crate::advice::all(&api.replica, &state, status.membership.nodes.len()));
     said.warnings.extend(samples.clock_warning());
@@ -74,7 +74,8 @@ async fn status(
         );
         said.warnings.insert(0, warning);
     }
-    Ok(At(state.revision(), Json(StatusReport { status: said, leasing: Some(leasing), node_stats })))
+    let restore_wait = state.restore_wait().map(Duration::from);
+    Ok(At(state.revision(), Json(StatusReport { status: said, leasing: Some(leasing), node_stats, restore_wait })))
 }
 
 /// Refuses to speak of a cluster that this node knows as it was, unless that is asked for: others know better.
@@ -93,10 +94,17 @@ pub(crate) fn summary(
     leader: Option<String>,
     term: u64,
     leasing: &Leasing,
+    lost: &[(SetName, u64)],
 ) -> ClusterStatus {
     let (voters, learners): (Vec<_>, Vec<_>) =
         nodes.into_iter().partition(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
     let mut warnings = warnings(state, &voters, &learners, leasing);
+    warnings.extend(crate::advice::restore_wait(state).filter(|_| crate::advice::blocks_clients(state)));
+    warnings.extend(lost.chunk_by(|a, b| a.0 == b.0).map(|versions| {
+        let numbers: Vec<_> = versions.iter().map(|(_, number)| format!("v{number}")).collect();
+        let fix = "publish the same files again, or lower keep_versions to drop old versions (LW0801)";
+        format!("the content of config {} {} is lost: {fix}", versions[0].0, numbers.join(", "))
+    }));
     warnings.extend(view::service::warnings(state));
     warnings.extend(view::timer::warning(state));
     let (health, sentence) = health(&voters, leader.as_deref(), &warnings, leasing);
@@ -246,7 +254,7 @@ fn warnings(state: &ClusterState, voters: &[Node], others: &[Node], leasing: &Le
     for (name, server) in state.servers() {
         if let Some(at) = server.assignment().filter(|at| at.fence.level == FenceLevel::F0) {
             warnings.push(format!(
-                "server {name} is on {}, which cannot guarantee to stop it in time (fence level F0)",
+                "server {name} runs unfenced on {}, which cannot guarantee to stop it in time (fence level F0)",
                 at.machine
             ));
         }
@@ -355,6 +363,7 @@ mod tests {
             Some("n1".into()),
             1,
             leasing,
+            &[],
         );
         format!("{:?}: {}", status.health, status.sentence)
     }

@@ -1,4 +1,4 @@
-//! Serves health probes and Prometheus metrics. None of them needs a leader.
+//! Serves health probes and Prometheus metrics. Each responds even without a leader.
 
 use std::time::Duration;
 
@@ -8,12 +8,14 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use leaseward_state::{Code, ServerName};
 use serde::Deserialize;
+use tokio::time::{Instant, timeout_at};
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params, name, not_found};
+use crate::limits::{READY_FOR, STATUS_READ_WITHIN};
 use crate::metrics::Peers;
 use crate::model::{self, ServerHealth, ServerPhase};
 use crate::node_stats::Samples;
@@ -32,15 +34,41 @@ async fn livez() -> &'static str {
     "ok\n"
 }
 
-/// Readiness probe: returns 200 if this node is in contact with a leader and is not quarantined.
+/// Readiness probe: returns 200 if this node can serve reads and writes.
+///
+/// The node must have completed a linearizable read within the last second, and must have free disk space and a log
+/// writer that makes progress.
 #[utoipa::path(get, path = "/readyz", responses((status = 200, body = String, content_type = "text/plain")))]
 async fn readyz(State(api): State<Api>) -> Result<String, Fault> {
+    let unavailable = |why| Fault::from(problem::of(Code::Unavailable, why));
     if let Some(why) = api.replica.status().quarantined {
         return Err(problem::of(Code::Quarantined, why).into());
     }
-    match api.leader_heard() {
-        Some(leader) => Ok(format!("ok, {leader} leads\n")),
-        None => Err(problem::of(Code::Unavailable, "this node has no contact with a leader").into()),
+    let leader = api.leader_heard().ok_or_else(|| unavailable("this node has no contact with a leader"))?;
+    if api.replica.is_disk_full() {
+        return Err(problem::of(Code::DiskFull, "this node's disk is nearly full").into());
+    }
+    // Anyone may probe, so one check at a time serves all callers.
+    let began = Instant::now();
+    let mut last = api.shared.readiness.lock().await;
+    let outcome = match *last {
+        Some((at, outcome)) if at + READY_FOR > began && (outcome.is_ok() || at > began) => outcome,
+        _ => {
+            let outcome = check_serving(&api).await;
+            *last = Some((Instant::now(), outcome));
+            outcome
+        }
+    };
+    outcome.map(|()| format!("ok, {leader} leads\n")).map_err(unavailable)
+}
+
+async fn check_serving(api: &Api) -> Result<(), &'static str> {
+    let deadline = Instant::now() + STATUS_READ_WITHIN;
+    let responsive = timeout_at(deadline, api.replica.responsive()).await;
+    responsive.map_err(|_| "this node's log writer or apply loop makes no progress")?;
+    match timeout_at(deadline, api.replica.read()).await {
+        Ok(Ok(_)) => Ok(()),
+        _ => Err("this node cannot complete a linearizable read through the leader"),
     }
 }
 

@@ -31,7 +31,11 @@ use crate::routes::{ListParams, sessions};
 use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new().routes(routes!(list)).routes(routes!(get, acquire, release)).routes(routes!(revoke))
+    OpenApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(get, acquire, release))
+        .routes(routes!(revoke))
+        .routes(routes!(resume))
 }
 
 /// Lists leases.
@@ -348,7 +352,8 @@ impl Claim {
                 token: grant.token,
             }),
             None => {
-                let detail = format!("lease/{} was not granted in time", self.lease);
+                let wait = crate::advice::restore_wait(&state).map_or_else(String::new, |wait| format!(": {wait}"));
+                let detail = format!("lease/{} was not granted in time{wait}", self.lease);
                 problem::of(Code::LeaseHeld, detail).into()
             }
         }
@@ -441,5 +446,19 @@ async fn revoke(
     write.without_condition()?;
     let command = Command::Revoke { lease: name(&body.name)?, token: body.token.map(Into::into) };
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    Ok(At(revision, StatusCode::NO_CONTENT))
+}
+
+/// Ends the wait after a restore, during which clients get no leases.
+///
+/// Stop every program that may hold a lease of the old cluster first, or a lease can have two holders.
+#[utoipa::path(post, path = "/v1/leases:resume", responses((status = 204)))]
+async fn resume(
+    State(api): State<Api>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+) -> Result<At<StatusCode>, Fault> {
+    write.without_condition()?;
+    let (revision, _) = api.commit(&write, 0, Vec::new(), Command::EndRestoreWait).await?;
     Ok(At(revision, StatusCode::NO_CONTENT))
 }

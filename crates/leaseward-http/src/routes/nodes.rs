@@ -210,7 +210,7 @@ async fn finish_upgrade(
 /// Membership is not part of the state, so neither a fence nor a version can guard it.
 async fn change(api: &Api, write: &Write, change: MemberChange) -> Result<StatusCode, Fault> {
     write.without_condition()?;
-    match api.replica.change_members_as(change, api.principal(write)).await {
+    match api.replica.change_members_with(change, api.principal(write), write.credential()).await {
         RpcResponse::Done => Ok(StatusCode::NO_CONTENT),
         RpcResponse::Failed { code, why } => Err(problem::with_code(&code, why).into()),
         other => {

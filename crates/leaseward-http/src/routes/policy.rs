@@ -1,5 +1,6 @@
 //! Routes for the cluster policy and maintenance mode.
 
+use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -10,12 +11,12 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write, name};
-use crate::model::{BeginPause, Duration, Policy};
+use crate::model::{BeginPause, Duration, LeasePolicy, Policy};
 use crate::response::{At, Fault, tagged};
 use crate::{problem, view};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new().routes(routes!(get, put)).routes(routes!(begin, end))
+    OpenApiRouter::new().routes(routes!(get, put)).routes(routes!(get_leases, put_leases)).routes(routes!(begin, end))
 }
 
 /// Returns the policy of the cluster.
@@ -82,6 +83,32 @@ async fn replace(
     let command = Command::PutPolicy { policy: Box::new(policy), if_version };
     let (revision, _) = api.commit(write, 0, Vec::new(), command).await?;
     Ok(shown(&*api.after(revision, "the policy")?))
+}
+
+/// Returns the cluster's limits on leases.
+#[utoipa::path(get, path = "/v1/policy/leases", responses((status = 200, body = LeasePolicy)))]
+async fn get_leases(
+    State(api): State<Api>,
+    fresh: Freshness,
+    Params(NoParams {}): Params<NoParams>,
+) -> Result<At<Json<LeasePolicy>>, Fault> {
+    let state = api.read(&fresh).await?;
+    Ok(At(state.revision(), Json(LeasePolicy { max_ttl: Duration::from_millis(state.max_ttl_ms()) })))
+}
+
+/// Replaces the cluster's limits on leases.
+///
+/// Leases that are already held keep their TTL.
+#[utoipa::path(put, path = "/v1/policy/leases", request_body = LeasePolicy, responses((status = 200, body = LeasePolicy)))]
+async fn put_leases(
+    State(api): State<Api>,
+    Params(NoParams {}): Params<NoParams>,
+    write: Write,
+    Body(body): Body<LeasePolicy>,
+) -> Result<At<Json<LeasePolicy>>, Fault> {
+    write.without_condition()?;
+    let (revision, _) = api.commit(&write, 0, Vec::new(), Command::SetMaxTtl { ttl_ms: body.max_ttl.millis() }).await?;
+    Ok(At(revision, Json(body)))
 }
 
 /// Starts maintenance.

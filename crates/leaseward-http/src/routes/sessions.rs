@@ -125,7 +125,11 @@ async fn renew(
         return Err(problem::of(Code::Invalid, format!("a request may renew at most {RENEWALS_MAX} sessions")).into());
     }
     if let Some(caller) = &write.caller {
-        let state = api.here();
+        let mut state = api.here();
+        // This node cannot tell who owns a session that it has not applied yet.
+        if body.sessions.iter().any(|one| one.session.0 > state.revision().0) {
+            state = api.read_now().await?;
+        }
         body.sessions.iter().try_for_each(|one| caller.may_renew(&state, one.session.into()))?;
     }
     body.sessions.iter().for_each(|one| write.source.note_use(&api.replica, one.session.into()));

@@ -109,9 +109,8 @@ async fn init(
 ) -> Status {
     write.without_condition()?;
     let lifetime_ms = body.cert_ttl.unwrap_or(CERTIFICATE_LIFETIME.into()).millis();
-    api.replica
-        .init_ca(signer(body.ca)?, Trust { lifetime_ms, ..Trust::default() }, false, api.principal(&write))
-        .await?;
+    let trust = Trust { lifetime_ms, ..Trust::default() };
+    api.replica.init_ca_with(signer(body.ca)?, trust, false, api.principal(&write), write.credential()).await?;
     status(&api, &api.here()).await
 }
 

@@ -33,6 +33,14 @@ pub fn describe(recorded: &RecordedEvent) -> EventRecord {
         Event::PolicyChanged { version } => {
             (format!("cluster policy updated to v{version}"), json!({ "event": "policy_changed", "version": version }))
         }
+        Event::MaxTtlChanged { ttl_ms } => (
+            format!("max_ttl set to {}", crate::model::Duration::from_millis(*ttl_ms)),
+            json!({ "event": "max_ttl_changed", "ttl_ms": ttl_ms }),
+        ),
+        Event::LeasesResumed { by_operator } => (
+            format!("leases resumed: {}", if *by_operator { "an operator ended the wait" } else { "the wait is over" }),
+            json!({ "event": "leases_resumed", "by_operator": by_operator }),
+        ),
         Event::VotersChanged { voters, why } => (
             format!("{why}; voters: {}", voters.join(", ")),
             json!({ "event": "voters_changed", "voters": voters, "why": why }),

@@ -109,11 +109,24 @@ fn find(state: &State, id: Revision) -> Option<Operation> {
         Action::Restart(..) | Action::Drain(_) => false,
     };
     story.end = was_so.then(|| (OperationPhase::Done, String::new()));
+    if let Action::Move(server, _) = asked {
+        let own_entry = state.events_after(before)?.take_while(|recorded| recorded.revision == id);
+        story.pending = own_entry
+            .filter_map(|recorded| match &recorded.event {
+                Event::ServerMoving { server: other, cause: Cause::Grouped, .. } if other != server => {
+                    Some(other.clone())
+                }
+                _ => None,
+            })
+            .collect();
+    }
     for recorded in state.events_after(id)? {
-        if story.end.is_some() {
+        if story.end.as_ref().is_some_and(|(phase, _)| *phase != OperationPhase::Done || story.pending.is_empty()) {
             break;
         }
+        story.of_pending(recorded);
         match asked.server() {
+            _ if story.end.is_some() => {}
             Some(server) => story.of_server(asked, server, id, recorded),
             None => story.of_drain(asked, recorded),
         }
@@ -121,6 +134,10 @@ fn find(state: &State, id: Revision) -> Option<Operation> {
     // It may have been so all the time, or have become so without a word of its own.
     if story.end.is_none() && is_so(state, asked) {
         story.end = Some((OperationPhase::Done, String::new()));
+    }
+    if story.pending.iter().any(|server| is_awaited(state, server)) {
+        story.end.take_if(|(phase, _)| *phase == OperationPhase::Done);
+        story.end_at = story.end_at.filter(|_| story.end.is_some());
     }
     let (phase, why) = story.end.unwrap_or((OperationPhase::Running, String::new()));
     let ended = story.end_at.or((phase != OperationPhase::Running).then_some(request.at));
@@ -175,11 +192,25 @@ struct Progress {
     break_began: Option<UnixMillis>,
     worked_at: Option<UnixMillis>,
     leaving: Vec<ServerName>,
+    /// The other servers that the operation has moved, and that do not run again yet.
+    pending: Vec<ServerName>,
 }
 
 impl Progress {
     fn ends(&mut self, recorded: &RecordedEvent, end: Completion) {
         (self.end, self.end_at) = (Some(end), Some(recorded.at));
+    }
+
+    fn of_pending(&mut self, recorded: &RecordedEvent) {
+        let event = &recorded.event;
+        let is_subject = |server: &ServerName| event.kind() == "server" && event.subject() == server.as_str();
+        let Some(place) = self.pending.iter().position(is_subject) else { return };
+        if let Event::ServerFailed { server, why } = event {
+            self.ends(recorded, (OperationPhase::Failed, format!("{server} failed: {why}")));
+        } else if works(event).is_some() || Action::of(event).is_some() || matches!(event, Event::ServerRemoved { .. })
+        {
+            self.pending.remove(place);
+        }
     }
 
     fn of_server(&mut self, asked: Action<'_>, server: &ServerName, id: Revision, recorded: &RecordedEvent) {
@@ -217,6 +248,8 @@ impl Progress {
             }
             Event::ServerMoving { server, cause: Cause::Drained, .. } => {
                 self.leaving.push(server.clone());
+                self.pending.retain(|other| other != server);
+                self.pending.push(server.clone());
                 self.steps.push(step(recorded));
             }
             event
@@ -269,6 +302,17 @@ fn begins_break(event: &Event) -> bool {
     )
 }
 
+/// Returns whether a server is expected to start without an operator.
+fn is_awaited(state: &State, name: &ServerName) -> bool {
+    let is_running = |server: &Server| server.assignment().is_some_and(|at| at.ready);
+    state.server(name).is_some_and(|server| !is_off(server) && !is_running(server))
+        && !state.prerequisites(name).iter().any(|(_, other)| is_off(other))
+}
+
+fn is_off(server: &Server) -> bool {
+    server.wanted == Wanted::Stopped || matches!(server.placement, Placement::Failed { .. })
+}
+
 fn is_so(state: &State, asked: Action<'_>) -> bool {
     let placement = |server: &ServerName| state.server(server).map(|found| &found.placement);
     let runs = |server: &ServerName| match placement(server) {
@@ -296,9 +340,6 @@ fn is_so(state: &State, asked: Action<'_>) -> bool {
             Placement::Expired(expired) => expired.machine == *machine,
             Placement::Unplaced { next } => {
                 // A server whose prerequisite needs an operator will not start as part of the drain.
-                let is_off = |other: &Server| {
-                    other.wanted == Wanted::Stopped || matches!(other.placement, Placement::Failed { .. })
-                };
                 server.wanted == Wanted::Running
                     && next.as_ref().is_some_and(|next| next.cause == Cause::Drained)
                     && !state.prerequisites(name).iter().any(|(_, other)| is_off(other))

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use leaseward_failover::plan::service::choose_host;
+use leaseward_failover::plan::service::next_host;
 use leaseward_failover::predict::settled_state;
 use leaseward_state::service::{Service, ServiceChange, ServiceEvent};
 use leaseward_state::{Command, ServiceName, State};
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::model::{self, Prediction, ServiceFailure, ServiceFile, ServicePhase};
 
 pub(crate) fn service(state: &State, name: &ServiceName, service: &Service) -> model::Service {
-    let (at, (phase, status)) = (service.activation.as_ref(), status(state, service));
+    let (at, (phase, status)) = (service.activation.as_ref(), status(state, name, service));
     let mut failures: Vec<_> = service.failures.iter().collect();
     failures.sort_by_key(|(_, failure)| failure.token);
     let failures = failures.into_iter().map(|(server, failure)| ServiceFailure {
@@ -41,19 +41,19 @@ pub(crate) fn service(state: &State, name: &ServiceName, service: &Service) -> m
 /// Returns a warning for each service that is down because of a failure.
 pub(crate) fn warnings(state: &State) -> impl Iterator<Item = String> {
     state.services().filter_map(|(name, service)| {
-        let (phase, why) = status(state, service);
+        let (phase, why) = status(state, name, service);
         let has_failed = service.recovering || service.failures.contains_key(&service.home);
         (phase == ServicePhase::Fencing || phase != ServicePhase::Active && has_failed)
             .then(|| format!("service {name} is not active: {why}"))
     })
 }
 
-pub(crate) fn status(state: &State, service: &Service) -> (ServicePhase, String) {
+pub(crate) fn status(state: &State, name: &ServiceName, service: &Service) -> (ServicePhase, String) {
     if let Some((server, ..)) = state.unfenced_hosts(service).next() {
         return (ServicePhase::Fencing, format!("waiting until {server} is fenced"));
     }
     let Some(at) = &service.activation else {
-        return match choose_host(state, service) {
+        return match next_host(state, name, service) {
             Ok(server) => (ServicePhase::Pending, format!("the next attempt is on {server}")),
             Err(why) => (ServicePhase::Inactive, why),
         };
@@ -101,14 +101,14 @@ pub(crate) fn predict(mut prediction: Prediction, before: &State, command: &Comm
     let names: BTreeSet<_> = before.services().chain(after.services()).map(|(name, _)| name).collect();
     for name in names {
         let [old, new] = [before, &after].map(|state| state.service(name)?.activation.as_ref());
-        let effect = match (after.service(name).map(|service| status(&after, service)), old, new) {
+        let effect = match (after.service(name).map(|service| status(&after, name, service)), old, new) {
             (None, ..) => "be removed".to_owned(),
             (Some((ServicePhase::Active, _)), Some(old), Some(new)) if old.token == new.token => continue,
             (Some((ServicePhase::Active, _)), Some(old), Some(new)) if old.server != new.server => {
                 format!("move from {} to {}", old.server, new.server)
             }
             (Some((ServicePhase::Active, _)), _, Some(new)) => format!("be activated on {}", new.server),
-            (now, ..) if now == before.service(name).map(|service| status(before, service)) => continue,
+            (now, ..) if now == before.service(name).map(|service| status(before, name, service)) => continue,
             (Some((_, why)), ..) => format!("not be active ({why})"),
         };
         prediction.sentence.extend(["; service ", name.as_str(), " would ", &effect]);

@@ -6,6 +6,8 @@ use leaseward_http::access::{hash, spell};
 use leaseward_state::TokenName;
 use reqwest::RequestBuilder;
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::configs;
@@ -195,4 +197,48 @@ async fn no_page_but_our_own_has_a_browser_change_anything() {
 async fn to_end(stream: &mut reqwest::Response) {
     let end = async { while stream.chunk().await.expect("it ends in order").is_some() {} };
     timeout(PATIENCE, end).await.expect("it ends");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revocation_ends_a_wait_an_upload_and_the_renewals_of_a_token() {
+    let cluster = Cluster::of(1).await;
+    for (name, role) in [("root", "admin"), ("old", "admin"), ("ann", "holder:job"), ("bob", "holder:job")] {
+        put_token(&cluster, "root", name, &[role], None).await.ok(201);
+    }
+    let open = async |by| post(&cluster, by, "/v1/sessions", json!({ "name": by, "ttl": "1h" })).await.ok(201);
+    let (ann, bob) = (open("ann").await["id"].clone(), open("bob").await["id"].clone());
+    let take = |by, path, session| {
+        ask(bearer(cluster.request("PUT", path), by).json(&json!({ "session": session, "holder": by, "wait": "1m" })))
+    };
+    let renew = |session| json!({ "sessions": [{ "session": session }] });
+    let revoke =
+        async |name| ask(bearer(cluster.request("DELETE", &format!("/v1/tokens/{name}")), "root")).await.ok(204);
+    take("ann", "/v1/leases/job", &ann).await.ok(200);
+    take("bob", "/v1/leases/job2", &ann).await.problem(403, "LW0403");
+    post(&cluster, "bob", "/v1/leases:renew", renew(&ann)).await.problem(403, "LW0403");
+
+    let waiters = || cluster.nodes[0].published().borrow().state.lease(&"job".parse().unwrap()).unwrap().waiters.len();
+    let (waited, _) = tokio::join!(take("bob", "/v1/leases/job", &bob), async {
+        eventually("bob waits", || waiters() == 1).await;
+        revoke("bob").await
+    });
+    waited.problem(401, "LW0401");
+    assert_eq!(waiters(), 0);
+    assert_eq!(post(&cluster, "root", "/v1/leases:renew", renew(&bob)).await.ok(200)["sessions"][0]["alive"], false);
+
+    let body = json!({ "secret_hash": hash("x").to_string(), "roles": ["admin"], "by": "x" }).to_string();
+    let token = spell(&TokenName::new("old").unwrap(), &secret("old"));
+    let head = format!(
+        "PUT /v1/tokens/backdoor HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\
+         Content-Type: application/json\r\nExpect: 100-continue\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
+    let mut upload = BufReader::new(TcpStream::connect(cluster.address(0)).await.unwrap()).lines();
+    upload.get_mut().write_all(head.as_bytes()).await.unwrap();
+    assert_eq!(upload.next_line().await.unwrap().unwrap(), "HTTP/1.1 100 Continue");
+    revoke("old").await;
+    upload.get_mut().write_all(body.as_bytes()).await.ok();
+    while upload.next_line().await.is_ok_and(|line| line.is_some_and(|line| !line.starts_with("HTTP/"))) {}
+    let tokens = ask(bearer(cluster.request("GET", "/v1/tokens"), "root")).await.ok(200);
+    assert!(!tokens.to_string().contains("backdoor"), "{tokens}");
 }

@@ -94,3 +94,13 @@ async fn every_node_answers_and_members_change() {
     late.problem(503, "LW0501");
     ask(at("GET", "/v1/leases?consistency=stale")).await.ok(200);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_knows_a_leader_but_cannot_read_is_not_ready() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    for other in (0..3).filter(|node| *node != leader) {
+        cluster.nodes[other].stop().await;
+    }
+    assert_eq!(ask(cluster.request_at(leader, "GET", "/readyz")).await.status, 503);
+}

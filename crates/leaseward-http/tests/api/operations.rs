@@ -2,7 +2,7 @@
 
 use leaseward_state::command::{Assign, ServerReport};
 use leaseward_state::propose::Propose;
-use leaseward_state::server::{Cause, Certificate, Exit, FenceProof, ServerStatus};
+use leaseward_state::server::{Cause, Certificate, Destination, Exit, FenceProof, ServerStatus};
 use leaseward_state::{Command, FencingToken, MachineName, Reply, ServerName, SessionId};
 use serde_json::{Value, json};
 
@@ -167,4 +167,21 @@ async fn a_retry_is_the_same_operation() {
     let (first, second) = (once().await.ok(202), once().await.ok(202));
     assert_eq!(first["id"], second["id"]);
     assert_eq!(play.cluster.get("/v1/operations").await.ok(200)["items"].as_array().unwrap().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drain_fails_if_a_server_does_not_survive_it() {
+    let play = Play::new().await;
+    let (node, server) = (&play.cluster.nodes[0], play.server.clone());
+    let (m1, _) = (play.cluster.machine("m1").await, play.cluster.machine("m2").await);
+    let token = play.assign("m1", m1, None).await;
+    play.runs(token).await;
+    let drain = play.cluster.post("/v1/machines/m1/drain", json!({ "reason": "r" })).await.ok(202);
+    let to = Destination { machine: "m2".parse().unwrap(), cause: Cause::Drained, back_to: None };
+    let term = node.leading().expect("it leads");
+    node.propose_internal(Command::Relocate { server: server.clone(), token, to, term }.into()).await.unwrap();
+    play.dies(token).await;
+    assert_eq!(play.phase(&drain).await, "running");
+    node.propose_internal(Command::GiveUp { server, why: "it crashes".into(), term }.into()).await.unwrap();
+    assert_eq!(play.phase(&drain).await, "failed");
 }

@@ -27,12 +27,15 @@ pub(crate) struct Tree {
     pub(crate) leader: Option<ProcessId>,
     cgroup: Option<PathBuf>,
     mark: String,
+    /// Whether a kill has failed, so that the leader's end says nothing of the rest.
+    #[serde(default)]
+    survived_kill: bool,
 }
 
 impl Tree {
     /// Returns the tree of a program that does not run yet.
     pub(crate) fn plant(mark: &str) -> Self {
-        Self { leader: None, cgroup: cgroup::make_for_hook().ok(), mark: mark.to_owned() }
+        Self { leader: None, cgroup: cgroup::make_for_hook().ok(), mark: mark.to_owned(), survived_kill: false }
     }
 
     /// Returns where its leader enters its cgroup.
@@ -46,12 +49,16 @@ impl Tree {
         self.cgroup.iter().for_each(|path| drop(fs::remove_dir(path)));
     }
 
-    /// Kills all of it.
+    /// Kills all of it. After a failure, `record` makes the next caller try again.
     ///
     /// # Errors
     /// Who still lives after a while: uninterruptible, or not ours to kill.
-    pub(super) async fn kill(self) -> Result<(), String> {
-        tokio::task::spawn_blocking(move || self.kill_now()).await.unwrap_or_else(|error| Err(error.to_string()))
+    pub(super) async fn kill(&self, record: &Path) -> Result<(), String> {
+        let tree = self.clone();
+        let killed = tokio::task::spawn_blocking(move || tree.kill_now()).await;
+        killed.unwrap_or_else(|error| Err(error.to_string())).inspect_err(|_| {
+            let _ = files::write(record, &Self { survived_kill: true, ..self.clone() });
+        })
     }
 
     /// Kills all of it, and waits for that.
@@ -84,7 +91,10 @@ impl Tree {
     /// Returns whether its program may run: one that has ended may have left a daemon on purpose, and of one whose leader is not on
     /// record nobody knows.
     pub(super) fn may_run(&self) -> bool {
-        self.leader.is_none_or(|leader| leader.open().map_or(true, |found| found.is_some_and(|fd| !fd.is_over())))
+        self.survived_kill
+            || self
+                .leader
+                .is_none_or(|leader| leader.open().map_or(true, |found| found.is_some_and(|fd| !fd.is_over())))
     }
 
     /// Returns the processes that remain after the leader has exited, as far as they can be found.
@@ -136,7 +146,7 @@ pub(crate) async fn end_left_over(record: PathBuf) -> Result<(), String> {
         Err(error) => return Err(format!("may still run: cannot read {}: {error}", record.display())),
     };
     if tree.may_run() {
-        tree.clone().kill().await?;
+        tree.kill(&record).await?;
     }
     tree.fell();
     for _ in 0..50 {
@@ -205,7 +215,9 @@ mod tests {
         command.args(["-c", r"printf 'caf\351' >/proc/self/comm; echo; read line"]).env("TREE_TEST", &value);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
-        Tree { leader: None, cgroup: None, mark: format!("TREE_TEST={value}") }.kill_now().unwrap();
+        Tree { leader: None, cgroup: None, mark: format!("TREE_TEST={value}"), survived_kill: false }
+            .kill_now()
+            .unwrap();
         assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGKILL));
     }
 

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read};
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::str::Chars;
 
 use crate::limits::ENV_FILE_BYTES_MAX;
@@ -14,13 +15,19 @@ pub(crate) fn read(setting: Option<&str>) -> Result<BTreeMap<String, String>, St
     let Some(setting) = setting else { return Ok(BTreeMap::new()) };
     let path = setting.strip_prefix('-').unwrap_or(setting);
     let mut bytes = Vec::new();
-    match File::open(path).and_then(|file| file.take(ENV_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)) {
+    match open(path).and_then(|file| file.take(ENV_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)) {
         Err(error) if error.kind() == ErrorKind::NotFound && path != setting => Ok(BTreeMap::new()),
         Err(error) => Err(error.to_string()),
         Ok(length) if length > ENV_FILE_BYTES_MAX => Err(format!("larger than {ENV_FILE_BYTES_MAX} bytes")),
         Ok(_) => parse(&String::from_utf8_lossy(&bytes)),
     }
     .map_err(|why| format!("read env_file {path}: {why}"))
+}
+
+/// Refuses a FIFO, with which the owner of the directory could block the caller.
+fn open(path: &str) -> std::io::Result<File> {
+    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
+    if file.metadata()?.file_type().is_fifo() { Err(std::io::Error::other("it is a FIFO")) } else { Ok(file) }
 }
 
 fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {

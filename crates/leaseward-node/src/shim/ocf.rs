@@ -37,11 +37,14 @@ const PROBE_FIRST: &str = "--probe-first";
 pub(crate) enum Cleanup {
     /// Its processes were killed, or its `stop` action failed.
     AfterKill,
-    /// The machine crashed. Most resources are gone, so `stop` runs only if `monitor` finds this one active.
+    /// The machine crashed. Most resources are gone, so `stop` is skipped if `monitor` reports this one as not running.
     AfterReboot,
 }
 
 const NOT_INSTALLED: Exit = Exit::Code(5);
+
+/// The only result of `monitor` that proves a resource stopped.
+const NOT_RUNNING: Exit = Exit::Code(7);
 
 fn root(spec: &ServerSpec) -> &str {
     spec.environment.get("OCF_ROOT").map_or("/usr/lib/ocf", String::as_str)
@@ -119,30 +122,39 @@ fn spawn(order: &Order, job: &Job, name: &str) -> Result<Pid, String> {
 pub(super) fn supervise(reaper: &mut Reaper<'_>) -> Result<Exit, Killed> {
     let record = reaper.server.files.ok_or(Killed)?.ocf();
 
-    if let Err(error) = files::write(&record, reaper.server.order) {
+    // A resource can survive a power cut, so its record must too.
+    if let Err(error) = files::write_durably(&record, reaper.server.order) {
         reaper.explain(format!("write {}: {error}", record.display()), false);
         return Ok(Exit::Code(1));
     }
-    let started = run(reaper, "start")?;
+    let forget = || in_child(|| _ = std::fs::remove_file(&record));
+    let Some(started) = run(reaper, "start")? else {
+        forget();
+        return Ok(NOT_INSTALLED);
+    };
     if is_running(started) {
         reaper.serve_until_stopped()?;
     }
     // A failed start may have done part of its work.
     let stopped = run(reaper, "stop")?;
-    // An agent that rejects its parameters in both actions has done nothing, and could never succeed in stopping.
-    if is_stopped(stopped) || is_permanent(started) && is_permanent(stopped) {
-        in_child(|| _ = std::fs::remove_file(record));
+    // An agent that rejects its parameters in every action has done nothing, and could never succeed in stopping.
+    let is_rejected = is_permanent(started)
+        && stopped.is_some_and(is_permanent)
+        && run(reaper, "monitor")?.is_some_and(|found| found == NOT_RUNNING || found == started);
+    if stopped.is_some_and(is_stopped) || is_rejected {
+        forget();
     }
-    Ok(if is_running(started) { stopped } else { started })
+    Ok(if is_running(started) { stopped.unwrap_or(NOT_INSTALLED) } else { started })
 }
 
-fn run(reaper: &mut Reaper<'_>, name: &str) -> Result<Exit, Killed> {
+/// Runs an action. Returns `None` if the agent cannot be executed.
+fn run(reaper: &mut Reaper<'_>, name: &str) -> Result<Option<Exit>, Killed> {
     let is_start = name == "start";
     let action = match spawn(reaper.server.order, reaper.server.job, name) {
         Ok(pid) => pid,
         Err(why) => {
             reaper.explain(format!("cannot run the OCF agent: {why}"), true);
-            return Ok(NOT_INSTALLED);
+            return Ok(None);
         }
     };
     loop {
@@ -151,7 +163,7 @@ fn run(reaper: &mut Reaper<'_>, name: &str) -> Result<Exit, Killed> {
                 if is_start && !is_running(exit) {
                     reaper.explain(describe(name, exit), is_permanent(exit));
                 }
-                return Ok(exit);
+                return Ok(Some(exit));
             }
             Event::Stop if is_start => drop(killpg(action, Signal::SIGKILL)),
             _ => {}
@@ -186,7 +198,7 @@ pub(super) fn clean_up(record: &Path, options: &[OsString]) -> Result<(), String
             // Keeps the action's own processes away from the low ID in the stale PID file.
             let _ = std::fs::write("/proc/sys/kernel/ns_last_pid", "30000");
         }
-        if probe_first && !spawn(&order, &job, "monitor").map(reap_until).is_ok_and(is_running) {
+        if probe_first && spawn(&order, &job, "monitor").map(reap_until) == Ok(NOT_RUNNING) {
             return 0;
         }
         match spawn(&order, &job, "stop").map(reap_until) {

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +29,6 @@ use crate::limits::{ADOPT_WAIT, DYING_AGENT_WAIT};
 use crate::os::cgroup;
 use crate::os::clock::{BootInstant, boot_id};
 use crate::os::process::Pidfd;
-use crate::resources::ServerResources;
-use crate::shim::ocf::Cleanup;
 use crate::shim::protocol::{Order, Work};
 use crate::shim::{launch, unfenced};
 use crate::{fence, resources};
@@ -89,25 +87,8 @@ impl Owner {
         }
     }
 
-    /// Stops an OCF resource that has survived a reboot. Its server may already run elsewhere.
-    async fn stop_ocf_resource_of_earlier_boot(&self, files: &Files) {
-        let Some(order) = files::read::<Order>(&files.ocf()).ok().filter(|order| order.boot_id != self.boot_id) else {
-            return;
-        };
-        // Its process IDs are those of the earlier boot.
-        let _ = fs::remove_file(files.hook());
-        let server = order.server.clone();
-        if let Some(resources) =
-            ServerResources::of(order, Arc::default(), self.addresses.clone(), self.spares.program.clone())
-            && let Err(failure) = resources.stop_ocf_resource(Cleanup::AfterReboot).await
-        {
-            error!(server, why = failure.why, "an OCF resource may have survived the reboot; stop it by hand");
-        }
-        let _ = fs::remove_file(files.ocf());
-    }
-
     async fn take_over(&mut self, files: &Files, server: &str) -> Result<Option<Adopted>> {
-        self.stop_ocf_resource_of_earlier_boot(files).await;
+        self.stop_leftover(files, server).await;
         let running = launch::find(files, &self.boot_id).await;
         // After the shim has answered, or is known not to: it writes this before it answers.
         let read = files::read::<LiveRecord>(&files.live());
@@ -155,6 +136,11 @@ impl Owner {
         let Ok(name) = ServerName::new(live.order.server.clone()) else {
             return Ok(None);
         };
+        let is_invisible = [live.init, live.shim].iter().all(|process| matches!(process.open(), Ok(None)));
+        if is_invisible && files.prove_unlocked().is_err() {
+            let fix = "start the agent there, or after the server's deadline";
+            return Err(unknown(files.live(), &format!("{server} runs in another PID namespace: {fix}")));
+        }
         match running {
             Ok(running) if running.status.init == live.init && running.status.token == live.order.token => {
                 let status = &running.status;
@@ -302,7 +288,7 @@ async fn lock_soon(run_dir: &Path) -> Result<File> {
 
 fn lock(run_dir: &Path) -> Result<File> {
     let path = run_dir.join("agent-lock");
-    let file = File::options().create(true).append(true).open(&path).map_err(io_error("open", &path))?;
+    let file = File::options().create(true).append(true).mode(0o600).open(&path).map_err(io_error("open", &path))?;
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Busy { path: run_dir.to_owned() }),
@@ -316,7 +302,7 @@ fn servers(run_dir: &Path) -> Result<BTreeSet<String>> {
     for file in fs::read_dir(run_dir).map_err(io_error("list", run_dir))? {
         let path = file.map_err(io_error("list", run_dir))?.path();
         let known =
-            path.extension().is_some_and(|e| ["sock", "live", "exit", "around"].iter().any(|known| e == *known));
+            path.extension().is_some_and(|e| ["sock", "live", "exit", "around", "ocf"].iter().any(|known| e == *known));
         if let (true, Some(stem)) = (known, path.file_stem().and_then(|stem| stem.to_str())) {
             found.insert(stem.to_owned());
         }

@@ -19,6 +19,7 @@ use tracing::{error, info, warn};
 use super::actions::Action;
 use super::around::launch_in;
 use super::entry::{Conclusion, Entry, Notice, State, check, order};
+use super::leftovers::Leftovers;
 use super::{NodeConfig, NodeEvent, NodeEventKind, ServerReport, StartOrder, Started, StopMode};
 use crate::Result;
 use crate::address::Addresses;
@@ -118,6 +119,7 @@ pub(super) struct Owner {
     noticed: mpsc::Receiver<(ServerName, u64, Notice)>,
     pub(super) tasks: JoinSet<()>,
     pub(super) state_files: BTreeMap<ServerName, StateFile>,
+    pub(super) leftovers: Leftovers,
     /// Held as long as we own the run directory.
     _lock: File,
 }
@@ -149,6 +151,7 @@ impl Owner {
             noticed,
             tasks: JoinSet::new(),
             state_files: BTreeMap::new(),
+            leftovers: Leftovers::default(),
             _lock: lock,
         }
     }
@@ -306,6 +309,9 @@ impl Owner {
             }
         } else if seen.is_some_and(|seen| seen.token == *token && seen.retired) {
             return Err(Error::Retired { server: name(), token: *token });
+        }
+        if let Some(why) = self.leftovers.borrow().get(&Files::of(&self.config.run_dir, server.as_str()).ocf()) {
+            return Err(Error::Launch { server: name(), why: why.clone() });
         }
         if seen.is_none_or(|seen| seen.token < *token) {
             self.note(server, TokenRecord { token: *token, retired: false })?;

@@ -111,7 +111,9 @@ fn write(path: &Path, mounts: &[PathBuf], line: Line) -> io::Result<()> {
         }
     }
     let new = path.with_added_extension("new");
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&new)?;
+    // The server's user may own the directory, and have put a symbolic link or a FIFO there.
+    let _ = fs::remove_file(&new);
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(&new)?;
     file.write_all(line.to_string().as_bytes())?;
     fs::rename(&new, path)
 }

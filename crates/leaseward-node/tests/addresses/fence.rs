@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use leaseward_node::BootInstant;
+use leaseward_test_support::left_out;
 use rustix::process::Signal;
 
 use super::net::LINK;
@@ -16,7 +17,7 @@ use super::{IN_VAIN, Stage, V4, V6, is_empty, ms};
 fn a_network_fence_closes_by_itself() {
     let Some(stage) = Stage::new() else { return };
     if !["/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft"].iter().any(|path| Path::new(path).exists()) {
-        eprintln!("left out: needs nft");
+        left_out!("needs nft");
         assert!(stage.agent("a").ask(&format!("claim pay-1 {V4} fence 60000 0")).starts_with("LW0354 "));
         assert!(stage.net.shown("a", V4).is_none() && is_empty(&stage.records("a")));
         return;

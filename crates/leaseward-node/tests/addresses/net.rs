@@ -3,13 +3,14 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{Child, ChildStdin, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_node::BootInstant;
+use leaseward_test_support::system_command;
 use nix::sched::{CloneFlags, setns};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -91,7 +92,7 @@ impl Net {
     /// Starts something of the lab's on a machine.
     pub(crate) fn play(&self, machine: &str, arguments: &[&str]) -> Player {
         let lab = env!("CARGO_BIN_EXE_leaseward-node-lab");
-        let mut command = Command::new("ip");
+        let mut command = system_command("ip");
         command.args(["netns", "exec", &self.space(machine), lab]).args(arguments);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (said, lines) = channel();
@@ -129,13 +130,13 @@ impl Net {
 impl Drop for Net {
     fn drop(&mut self) {
         for space in &self.spaces {
-            let _ = Command::new("ip").args(["netns", "del", space]).status();
+            let _ = system_command("ip").args(["netns", "del", space]).status();
         }
     }
 }
 
 fn ip(arguments: &[&str]) -> String {
-    let output = Command::new("ip").args(arguments).output().unwrap();
+    let output = system_command("ip").args(arguments).output().unwrap();
     let words = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "ip {}: {words}", arguments.join(" "));
     String::from_utf8(output.stdout).unwrap()

@@ -11,6 +11,7 @@ use std::time::Duration;
 use leaseward_node::BootInstant;
 use leaseward_node::doctor::attack::{Arena, Cell, Fault, MATRIX, PACKETS, PACKETS_UNFENCED, verdict};
 use leaseward_state::server::FenceLevel;
+use leaseward_test_support::left_out;
 use rustix::process::Signal;
 
 use crate::support::{NOBODY, PATIENCE, Stage, alone, is_root, open, signal, wait_for_end};
@@ -31,7 +32,7 @@ fn matrix(level: &str, user: Option<u32>, epsilon_max: Duration) {
         let trials = match arena.cell(attack, trials_per_attack(), &AtomicBool::new(false)) {
             Ok(trials) => trials,
             Err(Fault::LeftOut(why)) => {
-                println!("LEFT OUT: {level}, {}: {why}", attack.name);
+                left_out!("{level}, {}: {why}", attack.name);
                 continue;
             }
             Err(fault) => panic!("{level}, {}: {fault}", attack.name),
@@ -51,7 +52,7 @@ fn matrix(level: &str, user: Option<u32>, epsilon_max: Duration) {
 fn as_root_nothing_survives_its_deadline_by_a_tenth_of_a_second() {
     let _alone = alone();
     if !is_root() {
-        println!("LEFT OUT: level F2 needs root");
+        left_out!("level F2 needs root");
         return;
     }
     matrix("F2", None, Duration::from_millis(100));
@@ -63,7 +64,7 @@ fn as_an_ordinary_user_nothing_survives_its_deadline_by_two_seconds() {
     let user = is_root().then_some(NOBODY);
     let level = Stage::new(user).play(&["level"]).line();
     if level == "F0" {
-        println!("LEFT OUT: level F1 needs user namespaces for ordinary users; this machine grants none");
+        left_out!("level F1 needs user namespaces for ordinary users; this machine grants none");
         return;
     }
     matrix("F1", user, Duration::from_secs(2));
@@ -73,7 +74,7 @@ fn as_an_ordinary_user_nothing_survives_its_deadline_by_two_seconds() {
 fn a_shim_without_the_kernels_timer_lets_its_server_survive() {
     let _alone = alone();
     if !cfg!(debug_assertions) {
-        println!("LEFT OUT: the mutant exists in debug builds only");
+        left_out!("the mutant exists in debug builds only");
         return;
     }
     // The same attacks as above must notice: a stopped guard guards nothing.
@@ -120,7 +121,7 @@ fn no_packet_of_a_fenced_address_crosses_after_its_deadline() {
     let trials = match attack(&PACKETS, trials_per_attack()) {
         Ok(trials) => trials,
         Err(Fault::LeftOut(why)) => {
-            println!("LEFT OUT: level F3: {why}");
+            left_out!("level F3: {why}");
             assert!(!is_root() || why.contains("nft") || why.contains("ip"), "{why}");
             return;
         }

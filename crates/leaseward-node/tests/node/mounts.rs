@@ -7,6 +7,7 @@ use std::time::Duration;
 use leaseward_node::{BootInstant, Error, HookOutcome, NodeEvent, NodeEventKind, StartOrder, StopMode};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Exit, HookStep, Mount, ServerSpec};
+use leaseward_test_support::{left_out, system_command};
 use rustix::process::Signal;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
@@ -41,9 +42,9 @@ impl Loop {
         std::fs::File::create(&image).unwrap().set_len(4 << 20).unwrap();
         let image = image.to_str().unwrap();
         run("mkfs.ext4", &["-q", "-F", image]);
-        let attached = Command::new("losetup").args(["-f", "--show", image]).output();
+        let attached = system_command("losetup").args(["-f", "--show", image]).output();
         let Some(attached) = attached.ok().filter(|attached| attached.status.success()) else {
-            println!("LEFT OUT: this machine has no loop devices");
+            left_out!("this machine has no loop devices");
             return None;
         };
         Some(Self(String::from_utf8(attached.stdout).unwrap().trim().to_owned()))
@@ -52,13 +53,13 @@ impl Loop {
 
 impl Drop for Loop {
     fn drop(&mut self) {
-        let _ = Command::new("losetup").args(["-d", &self.0]).output();
+        let _ = system_command("losetup").args(["-d", &self.0]).output();
     }
 }
 
 fn needs_root() -> bool {
     if !is_root() {
-        println!("LEFT OUT: mounts need root");
+        left_out!("mounts need root");
     }
     !is_root()
 }
@@ -138,8 +139,8 @@ async fn a_disk_goes_with_its_server_although_later_servers_copied_its_mount() {
     let image = image.to_str().unwrap();
     std::fs::File::create(image).unwrap().set_len(4 << 20).unwrap();
     run("mkfs.ext4", &["-q", "-F", image]);
-    if !Command::new("losetup").args(["-f"]).output().is_ok_and(|found| found.status.success()) {
-        println!("LEFT OUT: this machine has no loop devices");
+    if !system_command("losetup").args(["-f"]).output().is_ok_and(|found| found.status.success()) {
+        left_out!("this machine has no loop devices");
         return;
     }
     let disk = Mount { device: image.into(), at: at.clone(), fs_type: "ext4".into(), options: vec!["loop".into()] };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use leaseward_node::{BootInstant, Error, HookOutcome, NodeEventKind, StartOrder, StopMode};
 use leaseward_state::server::{Announce, Exit, FloatingAddress, HookStep, RestartPolicy};
+use leaseward_test_support::left_out;
 use tokio::time::timeout;
 
 use crate::support::around::{Ground, at_steps, hook, lines, mounted, tmpfs};
@@ -17,7 +18,7 @@ const GRACEFUL: StopMode = StopMode::Graceful { grace: PATIENCE };
 async fn every_step_comes_in_its_place_and_a_restart_keeps_what_stands() {
     let _alone = alone_async().await;
     if !is_root() {
-        println!("LEFT OUT: mounts need root");
+        left_out!("mounts need root");
         return;
     }
     let stage = Stage::new(None);
@@ -151,7 +152,7 @@ async fn a_hook_is_told_everything_in_its_contract() {
 async fn a_start_that_fails_half_way_is_undone_and_says_why() {
     let _alone = alone_async().await;
     if !is_root() {
-        println!("LEFT OUT: mounts need root");
+        left_out!("mounts need root");
         return;
     }
     let stage = Stage::new(None);
@@ -199,7 +200,7 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
     let pids = stage.path().join("pids");
     // A stubborn leader, a stubborn child, and a daemon that shed session, parent and environment.
     if !is_root() {
-        println!("LEFT OUT: a daemon that sheds everything is held by a cgroup only, which needs root");
+        left_out!("a daemon that sheds everything is held by a cgroup only, which needs root");
     }
     let script = format!(
         "trap '' TERM; echo $$ >> {pids}
@@ -331,7 +332,7 @@ async fn limits_are_enforced_or_the_server_is_not_started() {
     };
     if let Some(why) = refused {
         assert!(why.contains("cannot enforce resource limits") && why.contains("Delegate=yes"), "{why}");
-        println!("LEFT OUT: limits in force: {why}");
+        left_out!("limits in force: {why}");
         return;
     }
     let fork =

@@ -11,6 +11,7 @@ use leaseward_node::{BootInstant, Error, NodeEventKind, StartOrder, StopMode, Su
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Exit, HealthCheck, HookStep, Probe, ServerSpec};
 use leaseward_state::token::FencingToken;
+use leaseward_test_support::left_out;
 use rustix::fs::Mode;
 use rustix::process::{Resource, Signal, getrlimit, umask};
 use tokio::time::timeout;
@@ -372,7 +373,7 @@ async fn a_new_agent_adopts_what_lives_and_proves_what_does_not() {
 async fn a_server_runs_as_the_user_it_names() {
     let _alone = alone_async().await;
     if !is_root() {
-        println!("LEFT OUT: running a server as another user needs root");
+        left_out!("running a server as another user needs root");
         return;
     }
     let stage = Stage::new(None);
@@ -397,7 +398,7 @@ fn an_ordinary_user_gets_the_same_from_a_user_namespace() {
     let stage = Stage::new(is_root().then_some(NOBODY));
     let level = stage.play(&["level"]).line();
     if level == "F0" {
-        println!("LEFT OUT: this machine grants ordinary users no user namespaces");
+        left_out!("this machine grants ordinary users no user namespaces");
         return;
     }
     let mut story = stage.play(&["story", stage.path().to_str().unwrap()]);
@@ -407,7 +408,7 @@ fn an_ordinary_user_gets_the_same_from_a_user_namespace() {
     if is_root() {
         assert_eq!(Stage::new(None).play(&["level"]).line(), "F2");
     } else {
-        println!("LEFT OUT: level F2 needs root");
+        left_out!("level F2 needs root");
     }
 }
 

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use leaseward_state::server::{Hook, HookStep, Mount, ServerSpec};
+use leaseward_test_support::system_command;
 
 /// A file system of this test's own, so that nothing of the machine's is touched; gone when dropped, whatever is
 /// mounted on it.
@@ -30,7 +31,7 @@ impl Drop for Ground {
 }
 
 pub(crate) fn run(program: &str, arguments: &[&str]) -> String {
-    let output = Command::new(program).args(arguments).output().unwrap();
+    let output = system_command(program).args(arguments).output().unwrap();
     assert!(output.status.success(), "{program} {arguments:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }

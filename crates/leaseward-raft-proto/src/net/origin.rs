@@ -156,7 +156,7 @@ mod tests {
     async fn open_socket_has_its_owner_and_a_closed_one_has_none() {
         for host in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
             let Ok(listener) = TcpListener::bind((host, 0)).await else {
-                println!("left out: this machine has no {host}");
+                leaseward_test_support::left_out!("this machine has no {host}");
                 continue;
             };
             let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -167,7 +167,7 @@ mod tests {
             assert_eq!((0..10).find_map(|_| owner_by_proc(client, server)), me, "{host}");
             match owner_by_netlink(client, server) {
                 Ok(owner) => assert_eq!(owner, me, "{host}"),
-                Err(error) => println!("left out: this kernel has no sock_diag: {error}"),
+                Err(error) => leaseward_test_support::left_out!("this kernel has no sock_diag: {error}"),
             }
             drop(stream);
             assert_eq!(owner_by_proc(client, server), None, "{host}");

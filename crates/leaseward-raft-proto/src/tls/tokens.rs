@@ -5,7 +5,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use leaseward_state::access::{Access, AccessToken};
+use leaseward_state::access::{Access, AccessToken, Credential};
 use leaseward_state::config::Digest;
 use leaseward_state::{Code, TokenName, UnixMillis};
 use serde::{Deserialize, Serialize};
@@ -60,6 +60,13 @@ impl Bearer {
     pub fn parse(token: &str) -> Option<Self> {
         let (secret, name) = token.strip_prefix(ACCESS_PREFIX)?.strip_prefix('.')?.split_once('.')?;
         Some(Self { name: TokenName::new(name).ok()?, hash: hash(secret).0.into() })
+    }
+
+    /// Returns the token as the state machine checks it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn credential(&self) -> Credential {
+        Credential::Token(Digest(*self.hash.as_bytes()))
     }
 
     /// Returns the stored token.

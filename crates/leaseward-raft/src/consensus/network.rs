@@ -345,8 +345,12 @@ impl Peer {
         let call = async |ask: &RpcRequest| {
             self.links.call(self.node, &self.address, Purpose::Bulk, ask, piece_within).await.map_err(|e| later(&e))
         };
-        let file = File::open(&snapshot.snapshot.path).map_err(|e| later(&e))?;
-        let size = file.metadata().map_err(|e| later(&e))?.len();
+        let unreadable = |error: std::io::Error| {
+            self.outgoing.suspect_damage();
+            later(&error)
+        };
+        let file = File::open(&snapshot.snapshot.path).map_err(unreadable)?;
+        let size = file.metadata().map_err(unreadable)?.len();
         let transfer = format!("{}-{size}", snapshot.meta.snapshot_id);
         let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
         self.outgoing.goes_on(self.node, last_index);
@@ -357,7 +361,7 @@ impl Peer {
         };
         while at < size {
             let mut bytes = vec![0; SNAPSHOT_PIECE_BYTES.min((size - at) as usize)];
-            file.read_exact_at(&mut bytes, at).map_err(|e| later(&e))?;
+            file.read_exact_at(&mut bytes, at).map_err(unreadable)?;
             let length = bytes.len() as u64;
             match call(&RpcRequest::SnapshotPiece { transfer: transfer.clone(), offset: at, bytes }).await? {
                 RpcResponse::Done => {
@@ -371,7 +375,10 @@ impl Peer {
         let membership = StoredMembership::from(&snapshot.meta.last_membership);
         match call(&RpcRequest::SnapshotEnd { vote, transfer, last, membership }).await? {
             RpcResponse::SnapshotInstalled { vote } => Ok(SnapshotResponse::new(vote.into())),
-            other => Err(later(&UnexpectedResponse(format!("{other:?}")))),
+            other => {
+                self.outgoing.suspect_damage();
+                Err(later(&UnexpectedResponse(format!("{other:?}"))))
+            }
         }
     }
 }

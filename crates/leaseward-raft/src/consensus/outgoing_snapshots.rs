@@ -4,6 +4,7 @@
 //! a large snapshot would be outdated each time it arrived, and would be resent forever.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -16,7 +17,10 @@ const TAKES_WITHIN: Duration = Duration::from_secs(60);
 
 /// To whom snapshots are sent: up to which entry, and when the last piece arrived.
 #[derive(Clone, Default)]
-pub(crate) struct Outgoing(Arc<Mutex<BTreeMap<NodeId, (u64, Instant)>>>);
+pub(crate) struct Outgoing {
+    sent: Arc<Mutex<BTreeMap<NodeId, (u64, Instant)>>>,
+    is_suspect: Arc<AtomicBool>,
+}
 
 impl Outgoing {
     /// Notes that a node was sent some of a snapshot that covers the log up to `index`.
@@ -39,8 +43,18 @@ impl Outgoing {
         sent.iter().map(|(to, (index, _))| positions.get(to).copied().unwrap_or(0).max(*index)).min()
     }
 
+    /// Notes that the snapshot could not be read, or that its receiver found it damaged.
+    pub(crate) fn suspect_damage(&self) {
+        self.is_suspect.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether damage was suspected since the last call.
+    pub(crate) fn take_suspicion(&self) -> bool {
+        self.is_suspect.swap(false, Ordering::Relaxed)
+    }
+
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, (u64, Instant)>> {
-        self.0.lock().expect("lock is not poisoned")
+        self.sent.lock().expect("lock is not poisoned")
     }
 }
 

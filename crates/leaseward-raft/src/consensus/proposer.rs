@@ -91,7 +91,7 @@ impl Batcher {
 
 fn acquires(command: &Command) -> bool {
     match command {
-        Command::As { command, .. } => acquires(command),
+        Command::As { command, .. } | Command::Authorized { command, .. } => acquires(command),
         Command::Atomic { commands, .. } => commands.iter().any(acquires),
         _ => matches!(command, Command::Acquire { .. } | Command::AcquireOpening { .. }),
     }
@@ -101,7 +101,7 @@ fn acquires(command: &Command) -> bool {
 /// placements), and what became of servers, which frees their places.
 fn comes_first(command: &Command) -> bool {
     match command {
-        Command::As { command, .. } => comes_first(command),
+        Command::As { command, .. } | Command::Authorized { command, .. } => comes_first(command),
         Command::Service(service) if service.is_report() => true,
         _ => command.is_internal() || matches!(command, Command::ReportServer { .. }),
     }

@@ -204,7 +204,10 @@ impl Sessions {
 
 fn renew_one(table: &mut Table, state: &State, now: Reading, renewal: &Renewal, times: &RenewalTimes) -> Renewed {
     let id = renewal.session;
-    let Some(session) = state.session(id).filter(|_| !table.closing.contains(&id)) else { return Renewed::Over };
+    let Some(session) = state.session(id).filter(|_| !table.closing.contains(&id) && !state.is_session_revoked(id))
+    else {
+        return Renewed::Over;
+    };
     if !broken(Rule::R3)
         && let Some(previous) = table.set_session(id, now, Duration::from_millis(session.ttl_ms))
     {

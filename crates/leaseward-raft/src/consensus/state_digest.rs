@@ -61,6 +61,8 @@ fn of_record(state: &State, key: &RecordKey) -> u64 {
         | Record::TimerEntry(_)
         | Record::TimerWorker(_)
         | Record::Labels(_)
+        | Record::LeaseBounds(_)
+        | Record::ServiceGuard(_)
         | Record::SessionOf(..)
         | Record::Tls(_)
         | Record::Network(..)

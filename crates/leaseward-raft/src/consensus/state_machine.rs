@@ -5,7 +5,7 @@
 //! - The state is published only at the end of an apply call, so readers never see part of a batch.
 //! - Commits take priority, so the state store may lag. Replaying the log brings it up to date.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -35,6 +35,24 @@ pub use StateMachine as Machine;
 type Failure = StorageError<NodeId>;
 type RaftEntry = openraft::Entry<TypeConfig>;
 
+/// The newest snapshot that this process has loaded, written or installed. Shared with the builder.
+#[derive(Clone, Default)]
+struct Current(Arc<Mutex<Option<(AppliedTo, SnapshotFile)>>>);
+
+impl Current {
+    fn get(&self) -> Option<(AppliedTo, SnapshotFile)> {
+        self.0.lock().expect("lock is not poisoned").clone()
+    }
+
+    /// Never goes back: the log may not continue from an older snapshot.
+    fn advance(&self, applied: AppliedTo, file: SnapshotFile) {
+        let mut current = self.0.lock().expect("lock is not poisoned");
+        if current.as_ref().is_none_or(|(known, _)| known.position <= applied.position) {
+            *current = Some((applied, file));
+        }
+    }
+}
+
 /// The state as of an entry.
 #[derive(Debug, Clone, Default)]
 pub struct Published {
@@ -58,7 +76,7 @@ pub struct StateMachine {
     digests: DigestHistory,
     pub(crate) store: StoreWriter,
     snapshots: Snapshots,
-    current: Option<(SnapshotMeta<NodeId, NodeInfo>, SnapshotFile)>,
+    current: Current,
 }
 
 impl StateMachine {
@@ -74,7 +92,7 @@ impl StateMachine {
         let (publish, published) =
             watch::channel(Published { state: Arc::new(state.clone()), applied: applied.clone(), began: None });
         let (store, keeper) = StoreWriter::start(store, Arc::clone(&published.borrow().state));
-        let current = current.map(|(applied, file)| (meta(&applied), file));
+        let current = Current(Arc::new(Mutex::new(current)));
         let (digest, digests) = (StateDigest::of(&state), DigestHistory::default());
         let machine = Self {
             state,
@@ -209,7 +227,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder { state: self.state.clone(), applied: self.applied.clone(), snapshots: self.snapshots.clone() }
+        Builder {
+            state: self.state.clone(),
+            applied: self.applied.clone(),
+            snapshots: self.snapshots.clone(),
+            current: self.current.clone(),
+        }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, Failure> {
@@ -218,7 +241,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(
         &mut self,
-        meta: &SnapshotMeta<NodeId, NodeInfo>,
+        _: &SnapshotMeta<NodeId, NodeInfo>,
         snapshot: Box<SnapshotFile>,
     ) -> Result<(), Failure> {
         let (snapshots, path) = (self.snapshots.clone(), snapshot.path.clone());
@@ -232,18 +255,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             "a snapshot must not be older than the applied state"
         );
         info!(revision = %state.revision(), "installed a snapshot");
-        self.current = Some((meta.clone(), file));
+        self.current.advance(head.applied.clone(), file);
         self.replace(state, head.applied);
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, Failure> {
-        // The builder may have made a newer one meanwhile.
-        if let Ok(Some((file, head))) = self.snapshots.newest_head() {
-            let meta = meta(&head.applied);
-            self.current = Some((meta, file));
+        // Snapshots that were received but not installed may have displaced the file.
+        if let (Some(_), Ok(Some((file, head)))) = (self.current.get(), self.snapshots.newest_head()) {
+            self.current.advance(head.applied, file);
         }
-        Ok(self.current.as_ref().map(|(meta, file)| Snapshot { meta: meta.clone(), snapshot: Box::new(file.clone()) }))
+        Ok(self.current.get().map(|(applied, file)| Snapshot { meta: meta(&applied), snapshot: Box::new(file) }))
     }
 }
 
@@ -255,6 +277,7 @@ pub struct Builder {
     state: State,
     applied: AppliedTo,
     snapshots: Snapshots,
+    current: Current,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
@@ -276,6 +299,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             }
         };
         info!(revision = %self.state.revision(), bytes = file.size, "wrote a snapshot");
+        self.current.advance(self.applied.clone(), file.clone());
         Ok(Snapshot { meta: meta(&self.applied), snapshot: Box::new(file) })
     }
 }
@@ -288,7 +312,12 @@ mod tests {
     async fn a_snapshot_that_finds_no_room_waits_for_it() {
         let dir = tempfile::tempdir().expect("a directory");
         let snapshots = Snapshots::open(dir.path(), 5).expect("opened").without_room_once();
-        let mut builder = Builder { state: State::default(), applied: at(3), snapshots: snapshots.clone() };
+        let mut builder = Builder {
+            state: State::default(),
+            applied: at(3),
+            snapshots: snapshots.clone(),
+            current: Current::default(),
+        };
         let built = builder.build_snapshot().await.expect("built once there is room");
         assert_eq!(built.meta.last_log_id.map(|at| at.index), Some(3));
         assert_eq!(snapshots.newest().expect("readable").expect("there").1.applied, at(3));

@@ -23,6 +23,7 @@ pub(crate) enum Topic {
     Lease(LeaseName),
     Sets,
     Timers,
+    Tokens,
     /// Everything that an acquire or a release leaves unchanged.
     Objects,
 }
@@ -36,6 +37,7 @@ fn topics_of(key: &RecordKey) -> [Option<Topic>; 2] {
         RecordKey::Machine(name) => [Some(Topic::Machine(name.clone())), object],
         RecordKey::Set(_) => [Some(Topic::Sets), object],
         RecordKey::Timer(_) => [Some(Topic::Timers), object],
+        RecordKey::Access => [Some(Topic::Tokens), object],
         _ => [None, object],
     }
 }

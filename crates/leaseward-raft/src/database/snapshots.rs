@@ -6,20 +6,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_postgres::{BULK_WITHIN, DatabaseError, Head, PIECE_BYTES, Reign, Tables};
-use leaseward_state::State;
+use leaseward_state::{Code, State};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use super::DatabaseLog;
 use super::leader::Job;
 use crate::consensus::state_machine::Published;
+use crate::limits::SNAPSHOT_VERIFY_EACH;
 use crate::runtime::background;
-use crate::storage::snapshot::Snapshots;
+use crate::storage::snapshot::{SnapshotError, Snapshots};
 use crate::storage::store::AppliedTo;
 
 /// How often the leader checks the size of the log, and that the tables are complete.
 const CHECK_EACH: Duration = Duration::from_secs(1);
+
+/// How often, per piece, the leader verifies the stored snapshot while some node may need it.
+const VERIFY_PIECE_EACH: Duration = Duration::from_secs(5);
 
 fn file_error(error: impl Display) -> DatabaseError {
     DatabaseError::Setup(format!("cannot copy a snapshot between the database and the data directory: {error}"))
@@ -51,6 +55,15 @@ pub(super) async fn download(
     snapshots: &Snapshots,
     head: &Head,
 ) -> Result<Option<(State, AppliedTo)>, DatabaseError> {
+    fetch(tables, snapshots, head).await?.transpose().map_err(file_error)
+}
+
+/// As [`download`], but tells a damaged snapshot from a failed transfer.
+async fn fetch(
+    tables: &mut Tables,
+    snapshots: &Snapshots,
+    head: &Head,
+) -> Result<Option<Result<(State, AppliedTo), SnapshotError>>, DatabaseError> {
     let (snapshots, path) = (snapshots.clone(), snapshots.incoming("database"));
     let mut file = tokio::fs::File::create(&path).await.map_err(file_error)?;
     for piece in 0..head.snapshot_pieces {
@@ -59,8 +72,10 @@ pub(super) async fn download(
     }
     file.flush().await.map_err(file_error)?;
     let read = background::blocking(move || (snapshots.read(&path), std::fs::remove_file(path)).0).await;
-    let (read, state) = read.map_err(file_error)?.map_err(file_error)?;
-    Ok(Some((state, read.applied)))
+    match read.map_err(file_error)? {
+        Err(SnapshotError::Io(error)) => Err(file_error(error)),
+        read => Ok(Some(read.map(|(head, state)| (state, head.applied)))),
+    }
 }
 
 /// Gives a node the state of the snapshot, unless a newer snapshot has replaced it meanwhile.
@@ -79,6 +94,7 @@ pub(super) async fn compact(log: Arc<DatabaseLog>, reign: Reign, began: u64) {
     let (mut purged, mut has_failed) = (None, false);
     // A retry stores the same snapshot, so failed uploads do not pile up.
     let mut pending = None;
+    let mut verified = Instant::now();
     loop {
         sleep(CHECK_EACH).await;
         let round = async {
@@ -93,6 +109,16 @@ pub(super) async fn compact(log: Arc<DatabaseLog>, reign: Reign, began: u64) {
             if purged != Some(head.snapshot_index) {
                 tables.purge(reign, began).await?;
                 (purged, pending) = (Some(head.snapshot_index), None);
+            }
+            let each = VERIFY_PIECE_EACH * u32::try_from(head.snapshot_pieces).unwrap_or(u32::MAX);
+            if verified.elapsed() > if is_needed(&log, &head) { each } else { SNAPSHOT_VERIFY_EACH } {
+                verified = Instant::now();
+                if let Some(Err(error)) = fetch(&mut tables, &log.node.snapshots, &head).await? {
+                    warn!(%error, "{}: replacing the snapshot in the database from memory", Code::CorruptData);
+                    let now = log.node.published.borrow().clone();
+                    pending = None;
+                    return snapshot(&log, &mut tables, head, now).await;
+                }
             }
             // Writing a large state must not cost more than the log does.
             let half = head.snapshot_pieces.saturating_sub(1) * PIECE_BYTES as u64 / 2;
@@ -110,6 +136,14 @@ pub(super) async fn compact(log: Arc<DatabaseLog>, reign: Reign, began: u64) {
             Err(error) => warn!(why = error.to_string(), "cannot compact the log in the database; retrying"),
         }
     }
+}
+
+/// Returns whether some node is not known to have what precedes the log.
+fn is_needed(log: &DatabaseLog, head: &Head) -> bool {
+    let metrics = log.metrics.borrow();
+    let applied = |node| metrics.replication.as_ref()?.get(node).copied().flatten().map(|at| at.index);
+    let mut others = metrics.membership_config.nodes().filter(|(id, _)| **id != metrics.id);
+    others.any(|(id, _)| applied(id) < Some(head.first_index))
 }
 
 async fn snapshot(log: &DatabaseLog, tables: &mut Tables, head: Head, now: Published) -> Result<(), DatabaseError> {

@@ -1,16 +1,19 @@
-//! Attaches principals to administrative writes.
+//! Attaches callers to their commands, for the audit log and for the check when a command is applied.
 
 use std::time::Duration;
 
+use leaseward_state::access::Credential;
 use leaseward_state::audit::{Action, Principal};
-use leaseward_state::feature::PRINCIPALS;
-use leaseward_state::{Command, Revision};
+use leaseward_state::feature::{PRINCIPALS, SAFEGUARDS};
+use leaseward_state::propose::Committed;
+use leaseward_state::{Command, Refusal, Reply, Revision};
 use tokio::time::timeout;
 use tracing::warn;
 
 use crate::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use crate::replica::Replica;
 use crate::replica::shared::Shared;
+use crate::tls::TlsError;
 
 /// A membership change may be what repairs a cluster that cannot commit, so it waits only this long for its record.
 const RECORDED_WITHIN: Duration = Duration::from_secs(1);
@@ -22,34 +25,82 @@ impl Replica {
         self.shared.attributed(command, who)
     }
 
+    /// Returns the command so that it takes effect only while `credential` permits it. Without a credential, or below
+    /// feature level 22, this is [`Replica::attributed`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn authorized(
+        &self,
+        command: Command,
+        credential: Option<Credential>,
+        who: impl FnOnce() -> Principal,
+    ) -> Command {
+        self.shared.authorized(command, credential, who)
+    }
+
     /// Records the request for a membership change, and makes the change.
     pub async fn change_members_as(&self, change: MemberChange, who: Principal) -> RpcResponse {
-        let was_recorded = self.shared.records_principals();
-        self.shared.audit_member_change(&change, who.clone()).await;
+        self.change_members_with(change, who, None).await
+    }
+
+    /// Like [`Replica::change_members_as`], unless the credential is no longer valid when the request is recorded.
+    #[doc(hidden)]
+    pub async fn change_members_with(
+        &self,
+        change: MemberChange,
+        who: Principal,
+        credential: Option<Credential>,
+    ) -> RpcResponse {
+        let was_recorded = self.shared.level() >= PRINCIPALS;
+        if let Err(refusal) = self.shared.audit_member_change(&change, who.clone(), credential).await {
+            return refusal.into();
+        }
         let response = self.ask_self(RpcRequest::Members(change.clone())).await;
         // This change may be the one that turns recording on.
         if !was_recorded && change == MemberChange::FinishUpgrade && self.read().await.is_ok() {
-            self.shared.audit_member_change(&change, who).await;
+            self.shared.audit_member_change(&change, who, None).await.ok();
         }
         response
     }
 }
 
 impl Shared {
-    fn records_principals(&self) -> bool {
+    fn level(&self) -> u32 {
         let state = self.state();
         // The first command of a cluster gives it the leader's level.
         let is_new = state.revision() == Revision(0) && self.leading().is_some();
-        (if is_new { self.settings.feature_level } else { state.feature_level() }) >= PRINCIPALS
+        if is_new { self.settings.feature_level } else { state.feature_level() }
     }
 
     pub(crate) fn attributed(&self, command: Command, who: impl FnOnce() -> Principal) -> Command {
-        if command.is_of_programs() || !self.records_principals() { command } else { command.by(who()) }
+        if command.is_of_programs() || self.level() < PRINCIPALS { command } else { command.by(who()) }
     }
 
-    pub(crate) async fn audit_member_change(&self, change: &MemberChange, who: Principal) {
-        if !self.records_principals() {
-            return;
+    pub(crate) fn authorized(
+        &self,
+        command: Command,
+        credential: Option<Credential>,
+        who: impl FnOnce() -> Principal,
+    ) -> Command {
+        match credential.filter(|_| self.level() >= SAFEGUARDS) {
+            // Nothing records this caller, and finding its user costs a system call.
+            Some(Credential::Absent) if command.is_of_programs() => {
+                command.authorized(Principal::Anonymous(String::new()), Credential::Absent)
+            }
+            Some(credential) => command.authorized(who(), credential),
+            None => self.attributed(command, who),
+        }
+    }
+
+    /// Fails if the cluster refuses the record.
+    pub(crate) async fn audit_member_change(
+        &self,
+        change: &MemberChange,
+        who: Principal,
+        credential: Option<Credential>,
+    ) -> Result<(), TlsError> {
+        if self.level() < PRINCIPALS {
+            return Ok(());
         }
         let (action, node) = match *change {
             MemberChange::Promote(id) => ("promote_node", Some(id)),
@@ -61,9 +112,13 @@ impl Shared {
         };
         let name = |id| self.status().membership.nodes.remove(&id).map_or_else(|| format!("{id}"), |node| node.name);
         let object = node.map_or_else(|| "cluster".to_owned(), |id| format!("node/{}", name(id)));
-        let note = Command::Note(Action { action: action.to_owned(), object: object.clone() }).by(who.clone());
-        if !matches!(timeout(RECORDED_WITHIN, self.propose(note.into(), true)).await, Ok(Ok(_))) {
-            warn!(principal = %who, action, object, "the audit log may lack this membership request");
+        let note = Command::Note(Action { action: action.to_owned(), object: object.clone() });
+        let note = self.authorized(note, credential, || who.clone());
+        match timeout(RECORDED_WITHIN, self.propose(note.into(), true)).await {
+            Ok(Ok(Committed { reply: Reply::Refused(refusal @ Refusal::Denied(_)), .. })) => return Err(refusal.into()),
+            Ok(Ok(_)) => {}
+            _ => warn!(principal = %who, action, object, "the audit log may lack this membership request"),
         }
+        Ok(())
     }
 }

@@ -11,6 +11,7 @@ pub(super) mod upkeep;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use leaseward_state::access::Credential;
 use leaseward_state::audit::Principal;
 use leaseward_state::config::Digest;
 use leaseward_state::tls::{Authority, CertificateStatus, Enrol, MachineRole, Subject, TlsChange, Trust};
@@ -51,6 +52,19 @@ impl Replica {
         replace: bool,
         who: Principal,
     ) -> BoxedFuture<'_, Result<(), TlsError>> {
+        self.init_ca_with(ca, trust, replace, who, None)
+    }
+
+    /// Like [`Replica::init_ca`], unless the credential is no longer valid when the CA is committed.
+    #[doc(hidden)]
+    pub fn init_ca_with(
+        &self,
+        ca: Signer,
+        trust: Trust,
+        replace: bool,
+        who: Principal,
+        credential: Option<Credential>,
+    ) -> BoxedFuture<'_, Result<(), TlsError>> {
         Box::pin(async move {
             let (shared, tls) = (&self.shared, self.shared.tls()?);
             let state = self.read().await?.state;
@@ -69,7 +83,8 @@ impl Replica {
                 let trust =
                     Box::new(Trust { cluster: self.cluster_name(), current: Some(ca.authority().clone()), ..trust });
                 tls.with_files(move |files| files.save_signer(&ca)).await?;
-                shared.change_tls(TlsChange::Init { trust, founder: founder.clone(), replace }, Some(who)).await?;
+                let init = Command::Tls(Box::new(TlsChange::Init { trust, founder: founder.clone(), replace }));
+                shared.commit_tls(shared.authorized(init, credential, || who)).await?;
             }
             let trust = Arc::clone(&self.read().await?.state.tls().trust);
             let certificate = shared.issue(&trust, &founder, &public, &shared.hosts()).await?;
@@ -93,7 +108,10 @@ impl Shared {
     }
 
     async fn change_tls(&self, change: TlsChange, who: Option<Principal>) -> Result<(), TlsError> {
-        let command = who.into_iter().fold(Command::Tls(Box::new(change)), Command::by);
+        self.commit_tls(who.into_iter().fold(Command::Tls(Box::new(change)), Command::by)).await
+    }
+
+    async fn commit_tls(&self, command: Command) -> Result<(), TlsError> {
         match Box::pin(self.propose(command.into(), true)).await?.reply {
             Reply::Refused(refusal) => Err(refusal.into()),
             _ => Ok(()),

@@ -1,4 +1,4 @@
-//! Periodic maintenance: watches the consensus core, takes snapshots, purges the log and checks free disk space.
+//! Periodic maintenance: watches the consensus core, takes and verifies snapshots, purges the log and checks free disk space.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -10,7 +10,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval};
 use tracing::{error, info, warn};
 
-use crate::limits::{ENTRIES_KEPT, FREE_INODES_MIN, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, STEPS_ASIDE_EACH};
+use crate::limits::{
+    ENTRIES_KEPT, FREE_INODES_MIN, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, SNAPSHOT_VERIFY_EACH, STEPS_ASIDE_EACH,
+};
 use crate::replica::log::RaftLog;
 use crate::replica::shared::{Core, Shared};
 use crate::runtime::background;
@@ -43,6 +45,7 @@ pub(crate) async fn run(weak: Weak<Shared>) {
     let (mut superfluous, mut purged) = (0, 0);
     let mut remember = PeerAckPersister::default();
     let mut stepped_aside = None;
+    let mut verified = Instant::now();
     loop {
         ticks.tick().await;
         let Some(shared) = weak.upgrade() else { return };
@@ -85,7 +88,24 @@ pub(crate) async fn run(weak: Weak<Shared>) {
             behind = 0;
             raft.trigger().snapshot().await.ok();
         }
+        if verified.elapsed() > SNAPSHOT_VERIFY_EACH
+            || verified.elapsed() > Duration::from_secs(1) && shared.outgoing.take_suspicion()
+        {
+            rebuild_if_damaged(&shared, raft, snapshot).await;
+            verified = Instant::now();
+        }
         remember.now_and_then(&shared, core, raft).await;
+    }
+}
+
+/// Writes a new snapshot from memory if the one at `index` is unusable. New nodes need it, and so may the next start.
+async fn rebuild_if_damaged(shared: &Shared, raft: &Raft, index: u64) {
+    let snapshots = shared.snapshots.clone();
+    if index > 0
+        && let Ok(Err(error)) = background::blocking(move || snapshots.verify_newest(index)).await
+    {
+        warn!(%error, "{}: writing a new snapshot from memory; check this node's disk", Code::CorruptData);
+        raft.trigger().snapshot().await.ok();
     }
 }
 

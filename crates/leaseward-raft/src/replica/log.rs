@@ -18,6 +18,7 @@ use crate::consensus::confirm::is_quorum;
 use crate::consensus::election::Elections;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::proposer::{Append, append_to};
+use crate::consensus::state_machine::Published;
 use crate::database::{DatabaseLog, Health, Write};
 use crate::stored::Membership;
 use crate::types::{Batch, BatchReplies, Metrics, NodeId, NodeInfo, Raft};
@@ -71,6 +72,18 @@ impl Log {
                 committed.await.ok()
             }
             Self::Database(log) => log.metrics.borrow().last_log_index,
+        }
+    }
+
+    /// Completes once the apply loop is idle, has advanced or has ended.
+    pub(crate) async fn applies(&self, mut published: watch::Receiver<Published>) {
+        match self {
+            Self::Raft(_) => {
+                let before = published.borrow().applied.position.map_or(0, |at| at.index);
+                let next = self.read_point().await.unwrap_or(0).min(before + 1);
+                published.wait_for(|now| now.applied.position.map_or(0, |at| at.index) >= next).await.ok();
+            }
+            Self::Database(log) => log.applies().await,
         }
     }
 

@@ -19,8 +19,8 @@ use crate::consensus::log_store::LogStore;
 use crate::consensus::state_machine::{Published, StateMachine};
 use crate::replica::error::StartError;
 use crate::rules::{Rule, broken};
-use crate::runtime::background;
 use crate::runtime::disk::{Disk, RealDisk};
+use crate::runtime::{background, private};
 use crate::settings::Settings;
 use crate::storage::identity::{DataDir, Identity};
 use crate::storage::sled_store::SledStore;
@@ -49,6 +49,8 @@ pub(crate) async fn stores(
     word: LastLeaderAck,
 ) -> Result<(Opened, watch::Receiver<Published>, Option<JoinHandle<()>>), StartError> {
     let (wal_dir, state_dir) = (data.join("wal"), data.join("state"));
+    // Other users could otherwise hold sled's lock, and read tokens' hashes and servers' environments.
+    let private_dirs = ["wal", "state", "snapshots"].map(|part| data.join(part));
     let (identity, snapshots) = (identity.clone(), snapshots.clone());
     let (segment_bytes, feature_level, fatal) =
         (settings.segment_bytes, settings.feature_level, settings.fatal.clone());
@@ -58,6 +60,9 @@ pub(crate) async fn stores(
             let what = what.to_owned();
             move |error| StartError::Io { what, error }
         };
+        for dir in &private_dirs {
+            private::restrict_dir(dir, 0o700).map_err(io("cannot protect the data directory"))?;
+        }
         let disk = log_disk(&wal_dir).map_err(io("cannot open the log"))?;
         let whose = WalIdentity { cluster: identity.cluster, node: identity.node };
         let (wal, recovered) = Wal::open(Arc::clone(&disk), whose, segment_bytes)?;

@@ -6,7 +6,7 @@
 //! - An identity is used only once its file name is durable, whichever process wrote it.
 //! - An interrupted bootstrap resumes at the next start, and a cluster is never bootstrapped twice.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError, Kind};
 use crate::runtime::disk::sync_names;
+use crate::runtime::private;
 use crate::types::NodeId;
 
 /// The newest format of data directories that this build reads.
@@ -173,14 +174,9 @@ impl DataDir {
             let path = path.to_owned();
             move |error| IdentityError::Io { path, error }
         };
-        fs::create_dir_all(path).map_err(io_error(path))?;
+        private::restrict_dir(path, 0o755).map_err(io_error(path))?;
         let lock_path = path.join("LOCK");
-        let lock = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(&lock_path)
-            .map_err(io_error(&lock_path))?;
+        let lock = private::open_lock(&lock_path).map_err(io_error(&lock_path))?;
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Err(IdentityError::Locked(path.to_owned()));
         }

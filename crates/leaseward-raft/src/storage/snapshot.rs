@@ -219,21 +219,48 @@ impl Snapshots {
     /// # Errors
     /// [`SnapshotError`], with what is wrong with it.
     pub fn read(&self, path: &Path) -> Result<(SnapshotHead, State), SnapshotError> {
+        let mut records: Vec<(RecordKey, Record)> = Vec::new();
+        let head = self.scan(path, |bytes| codec::decode(RECORD.name, bytes).map(|record| records.push(record)))?;
+        let state = State::restore(records).map_err(|error| SnapshotError::Unfit(error.to_string()))?;
+        Ok((head, state))
+    }
+
+    /// Verifies the checksums of the newest snapshot, which must cover the log up to `index`. A damaged file is linked
+    /// as `damaged` for inspection, and keeps its own name until a newer snapshot replaces it.
+    pub(crate) fn verify_newest(&self, index: u64) -> Result<(), SnapshotError> {
+        let missing = || SnapshotError::Unfit(format!("the file that covers log entry {index} is missing"));
+        let path = self.dir.join(self.names()?.pop().ok_or_else(missing)?);
+        match self.scan(&path, |_| Ok(())) {
+            Ok(head) if head.applied.position.map_or(0, |at| at.index) < index => Err(missing()),
+            Ok(_) => Ok(()),
+            Err(error) => {
+                let aside = self.dir.join("damaged");
+                fs::remove_file(&aside).ok();
+                fs::hard_link(&path, aside).ok();
+                Err(error)
+            }
+        }
+    }
+
+    /// Checks a file from end to end, and passes each encoded record to `visit`.
+    fn scan(
+        &self,
+        path: &Path,
+        mut visit: impl FnMut(&[u8]) -> Result<(), CodecError>,
+    ) -> Result<SnapshotHead, SnapshotError> {
         let mut from = BufReader::with_capacity(1 << 20, File::open(path)?);
         let head: SnapshotHead = codec::decode(HEAD.name, &read_envelope(&mut from, HEAD)?)?;
         if head.cluster != self.cluster {
             return Err(SnapshotError::Unfit(format!("it belongs to cluster {:032x}", head.cluster)));
         }
-        let mut records: Vec<(RecordKey, Record)> = Vec::new();
         for _ in 0..head.records {
-            records.push(codec::decode(RECORD.name, &read_envelope(&mut from, RECORD)?)?);
+            visit(&read_envelope(&mut from, RECORD)?)?;
         }
         let ended: u64 = codec::decode(END.name, &read_envelope(&mut from, END)?)?;
         if ended != head.records || from.read(&mut [0])? != 0 {
             return Err(SnapshotError::Codec(CodecError::Damaged(END.name)));
         }
-        let state = State::restore(records).map_err(|error| SnapshotError::Unfit(error.to_string()))?;
-        Ok((head, state))
+        Ok(head)
     }
 
     fn names(&self) -> io::Result<Vec<String>> {

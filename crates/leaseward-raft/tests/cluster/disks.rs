@@ -114,6 +114,34 @@ async fn a_log_is_purged_however_often_its_node_is_started_again() {
     assert_eq!(cluster.node(leader).read().await.expect("readable").state.servers().count(), servers);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_or_deleted_snapshot_is_rebuilt_for_a_new_node() {
+    let mut cluster = Cluster::with(1, purged_early).await;
+    let (leader, mut servers) = (cluster.leader().await, 0);
+    let dir = cluster.settings(leader).data.join("snapshots");
+    for damage in ["record", "head", "deleted"] {
+        let before = cluster.node(leader).status().last_index;
+        while cluster.node(leader).status().snapshot_index <= before + 16 {
+            servers = fill(cluster.node(leader), servers, 128 << 10).await;
+        }
+        let files = std::fs::read_dir(&dir).expect("readable").map(|file| file.expect("readable").path());
+        let newest = files.filter(|path| path.extension().is_some_and(|it| it == "lws")).max().expect("a snapshot");
+        let mut bytes = std::fs::read(&newest).expect("readable");
+        let at = if damage == "head" { 20 } else { bytes.len() / 2 };
+        bytes[at] ^= 1;
+        if damage == "deleted" { std::fs::remove_file(&newest) } else { std::fs::write(&newest, bytes) }.expect("done");
+        cluster.addresses.push(free_address());
+        cluster.nodes.push(None);
+        let new = cluster.nodes.len() - 1;
+        cluster.start(new).await;
+        eventually(damage, || cluster.node(new).published().borrow().state.servers().count() == servers).await;
+        let id = cluster.node(new).node();
+        cluster.node(leader).ask_self(RpcRequest::Members(MemberChange::Remove(id))).await;
+        cluster.stop(new).await;
+    }
+    assert!(dir.join("damaged").exists());
+}
+
 /// Leaves a node that is stopped with the snapshots of another one, as if it had just been sent them.
 fn give_snapshots(cluster: &Cluster, from: usize, to: usize) {
     let snapshots = |i: usize| cluster.settings(i).data.join("snapshots");

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use leaseward_raft::codec;
 use leaseward_raft::net::wire::{EnrolRequest, Issued, LeaseView, RpcRequest, RpcResponse};
 use leaseward_raft::tls::tokens::Secret;
+use leaseward_state::access::Credential;
 use leaseward_state::audit::{Action, AuditRecord, Principal};
 use leaseward_state::config::Digest;
 use leaseward_state::label::{LabelChange, LabelSources};
@@ -69,6 +71,7 @@ pub(crate) fn principals() -> Vec<Principal> {
         JoinToken(token_name()),
         Local { user: 1, node: "n".into() },
         Anonymous("a".into()),
+        RevokedToken(token_name()),
     ]
 }
 
@@ -114,6 +117,10 @@ pub(crate) fn all_commands() -> Vec<Command> {
         services::actions().into_iter().map(|action| action.on(&services::name())).collect(),
         timers::commands().into_iter().map(Into::into).collect(),
         vec![Command::LabelMachine { machine: machine(), change: label_change() }],
+        [Credential::Absent, Credential::Token(Digest([1; 32])), Credential::Key(Digest([2; 32]))]
+            .map(|credential| Command::EndRestoreWait.authorized(Principal::Token(token_name()), credential))
+            .into(),
+        vec![Command::SetMaxTtl { ttl_ms: 5 }, Command::EndRestoreWait],
     ]
     .concat()
 }
@@ -137,6 +144,8 @@ pub(crate) fn all_record_keys() -> Vec<RecordKey> {
             RecordKey::TimerEntry(timers::name(), 2),
             RecordKey::TimerWorker(SessionId(1)),
             RecordKey::Labels(machine()),
+            RecordKey::LeaseBounds,
+            RecordKey::ServiceGuard(services::name()),
         ],
     ]
     .concat()
@@ -169,6 +178,11 @@ pub(crate) fn all_records() -> Vec<Record> {
         declared: [("b".into(), "2".into())].into(),
         overrides: [("a".into(), Some("1".into())), ("b".into(), None)].into(),
     })));
+    // Their fields are private.
+    let bounds = codec::encode(&(Some(1_u64), Some(2_u64)));
+    all.push(Record::LeaseBounds(codec::decode("sample", &bounds).expect("lease bounds")));
+    let guard = codec::encode(&(true, vec!["a"], false));
+    all.push(Record::ServiceGuard(codec::decode("sample", &guard).expect("a service guard")));
     all
 }
 
@@ -182,6 +196,8 @@ pub(crate) fn all_events() -> Vec<Event> {
             Event::Service(services::event().into()),
             Event::Timer(timers::name(), leaseward_state::timer::TimerEvent::Paused),
             Event::MachineLabelled { machine: machine(), change: label_change() },
+            Event::MaxTtlChanged { ttl_ms: 5 },
+            Event::LeasesResumed { by_operator: true },
         ],
     ]
     .concat()

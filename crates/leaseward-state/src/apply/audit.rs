@@ -20,7 +20,7 @@ impl State {
         self.audit.get(&revision).map(|record| &record.principal)
     }
 
-    /// Returns the member or program that opened a session over TLS on the peer port.
+    /// Returns the member or the bearer of a token that opened a session.
     #[must_use]
     pub fn opener(&self, session: SessionId) -> Option<&Principal> {
         self.session_principals.get(&session).map(Arc::as_ref)
@@ -39,7 +39,8 @@ impl State {
         events: &mut Vec<Event>,
     ) -> Outcome {
         self.authorize(principal, command)?;
-        if matches!(command, Command::OpenSession { .. } | Command::AcquireOpening { .. }) {
+        let opens_session = matches!(command, Command::OpenSession { .. } | Command::AcquireOpening { .. });
+        if opens_session && matches!(principal, Principal::Member(_) | Principal::Program(_)) {
             // Holders leave sessions for machines, and everyone else leaves some for holders.
             let max = SESSIONS_MAX - MACHINES_MAX * if self.grants(principal, &Permission::HoldSome) { 1 } else { 2 };
             if self.sessions.len() >= max {
@@ -48,7 +49,9 @@ impl State {
         }
         let reply = self.dispatch(command, term, events)?;
         match command {
-            Command::OpenSession { .. } | Command::AcquireOpening { .. } => {
+            _ if opens_session
+                && matches!(principal, Principal::Member(_) | Principal::Program(_) | Principal::Token(_)) =>
+            {
                 self.session_principals.insert(SessionId(self.revision.0), Arc::new(principal.clone()));
             }
             // It has no event of its own in which the principal could be shown.

@@ -8,7 +8,9 @@ use crate::command::{Command, Reply};
 use crate::config::links::Links;
 use crate::config::spec::SetHook;
 use crate::event::Event;
-use crate::feature::{ANY_LINKS, HOOK_SUCCESS_CODES, LABEL_OVERRIDES, PRINCIPALS, SERVER_OPTIONS, TIMERS_AND_SERVICES};
+use crate::feature::{
+    ANY_LINKS, HOOK_SUCCESS_CODES, LABEL_OVERRIDES, PRINCIPALS, SAFEGUARDS, SERVER_OPTIONS, TIMERS_AND_SERVICES,
+};
 use crate::policy::VOTERS_MIN_DEFAULT;
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
@@ -26,6 +28,8 @@ impl Command {
     pub fn feature_level(&self) -> u32 {
         match self {
             Self::As { command, .. } => command.feature_level().max(PRINCIPALS),
+            Self::Authorized { command, .. } => command.feature_level().max(SAFEGUARDS),
+            Self::SetMaxTtl { .. } | Self::EndRestoreWait => SAFEGUARDS,
             Self::Tls(_) | Self::Note(_) => PRINCIPALS,
             Self::Timer(_) => TIMERS_AND_SERVICES,
             Self::LabelMachine { .. } => LABEL_OVERRIDES,

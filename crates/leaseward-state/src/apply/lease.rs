@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Outcome;
+use super::restore_wait::{WITHHELD, withheld};
 use crate::command::{Acquire, Reply};
 use crate::event::Event;
 use crate::lease::{Grant, GrantEnd, Lease, LeaseState, Waiter};
@@ -23,15 +24,23 @@ impl State {
             let why = format!("it belongs to a timer: use `leaseward timer run {timer}`, or another name");
             return Err(Refusal::InUse { kind: "lease".into(), name: acquire.lease.to_string(), why });
         }
-        if !self.sessions.contains_key(&acquire.session) {
-            return Err(Refusal::NoSession { session: acquire.session });
+        let session = self.session(acquire.session).filter(|_| !self.is_session_revoked(acquire.session));
+        let session = session.ok_or(Refusal::NoSession { session: acquire.session })?;
+        if !self.is_own_lease(&acquire.lease) {
+            self.check_max_ttl(session.ttl_ms, acquire.lock_delay_ms)?;
         }
-        let Some(lease) = self.leases.get(&acquire.lease) else {
-            if self.leases.len() >= LEASES_MAX {
+        let unknown;
+        let lease = match self.lease(&acquire.lease) {
+            Some(lease) => lease,
+            None if self.leases.len() >= LEASES_MAX => {
                 return Err(Refusal::TooMany { what: "leases".into(), max: LEASES_MAX as u64 });
             }
-            let waiter = waiter(acquire, self.revision);
-            return Ok(self.grant(&acquire.lease, waiter, Vec::new(), events));
+            None if self.is_withheld(&acquire.lease) => {
+                unknown =
+                    Lease { created: self.revision, modified: self.revision, state: WITHHELD, waiters: Vec::new() };
+                &unknown
+            }
+            None => return Ok(self.grant(&acquire.lease, waiter(acquire, self.revision), Vec::new(), events)),
         };
         // The same holder asks again: its first answer was lost. It has what it asks for.
         if let Some(grant) = lease.grant()
@@ -163,12 +172,14 @@ impl State {
     }
 
     /// Gives a lease that nobody holds to its next waiter, or forgets it.
-    fn pass_on(&mut self, name: &LeaseName, events: &mut Vec<Event>) {
+    pub(super) fn pass_on(&mut self, name: &LeaseName, events: &mut Vec<Event>) {
         let Some(lease) = self.leases.get(name) else { return };
         let mut waiters = lease.waiters.clone();
         if waiters.is_empty() {
             self.leases.remove(name);
             self.touched.insert(RecordKey::Lease(name.clone()));
+        } else if self.is_withheld(name) {
+            self.put_lease(name, Lease { state: WITHHELD, ..Lease::clone(lease) });
         } else {
             let next = waiters.remove(0);
             self.waits_no_more(name, next.session, &waiters);
@@ -236,11 +247,12 @@ impl State {
         }
     }
 
+    /// Takes these sessions out of every queue.
     pub(super) fn forget_waiters(&mut self, gone: &[SessionId]) {
         let waited: BTreeSet<LeaseName> = gone.iter().filter_map(|id| self.waits.remove(id)).flatten().collect();
         for name in waited {
             let mut lease = Lease::clone(self.leases.get(&name).expect("a lease in the waiter index exists"));
-            lease.waiters.retain(|waiter| self.sessions.contains_key(&waiter.session));
+            lease.waiters.retain(|waiter| self.waits.contains_key(&waiter.session));
             self.put_lease(&name, lease);
         }
     }
@@ -260,6 +272,7 @@ impl State {
                 let holder = if grant.holder.is_empty() { owner.to_owned() } else { grant.holder.clone() };
                 Refusal::Held { lease: name.to_string(), holder, token: grant.token }
             }
+            LeaseState::Delayed { .. } if self.is_withheld(name) => withheld(name),
             LeaseState::Delayed { token, .. } => Refusal::Delayed { lease: name.to_string(), token: *token },
         }
     }

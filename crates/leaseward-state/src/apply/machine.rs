@@ -6,13 +6,13 @@ use super::Outcome;
 use super::session::check_ttl;
 use crate::command::{OpenMachine, Reply};
 use crate::event::Event;
-use crate::feature::{INCARNATIONS_COUNTED, PINS_GO_WITH_MACHINES, PROFILES_FOLLOW, REBOOTS_NEED_BOOT_IDS};
+use crate::feature::{INCARNATIONS_COUNTED, PINS_GO_WITH_MACHINES, PROFILES_FOLLOW, REBOOTS_NEED_BOOT_IDS, SAFEGUARDS};
 use crate::limits::{LOSSES_KEPT_MAX, MACHINES_MAX, META_BYTES_MAX, SESSIONS_MAX, TEXT_BYTES_MAX};
 use crate::machine::{Cordon, Machine};
 use crate::name::MachineName;
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
-use crate::server::{FenceEarned, FenceProof, Placement, Server};
+use crate::server::{FenceEarned, FenceProof, Placement, Server, ServerKind};
 use crate::session::{Owner, SessionEnd};
 use crate::state::State;
 use crate::token::SessionId;
@@ -50,6 +50,8 @@ impl State {
         let rebooted = known.as_ref().is_some_and(|machine| machine.incarnation.boot_id != open.incarnation.boot_id);
         let are_boot_ids_known =
             open.incarnation.knows_boot() && known.as_ref().is_some_and(|machine| machine.incarnation.knows_boot());
+        // An agent knows nothing of the servers that a control script started.
+        let is_first_agent = rebooted && open.incarnation.knows_boot() && !are_boot_ids_known;
         if rebooted && old.is_some() {
             return Err(Refusal::InUse {
                 kind: "machine".into(),
@@ -91,9 +93,11 @@ impl State {
         self.machines.insert(open.machine.clone(), Arc::new(machine));
         self.touched.insert(RecordKey::Machine(open.machine.clone()));
         if rebooted && (are_boot_ids_known || self.feature_level < REBOOTS_NEED_BOOT_IDS) {
-            self.prove_all_dead(&open.machine, &FenceProof::Rebooted, events);
-        } else if open.swept && follows {
-            self.prove_all_dead(&open.machine, &FenceProof::Swept, events);
+            // An OCF resource can survive a reboot. The agent has checked, and says whether it found none.
+            let covers_ocf = open.swept || self.feature_level < SAFEGUARDS;
+            self.prove_dead_on(&open.machine, &FenceProof::Rebooted, covers_ocf, events);
+        } else if open.swept && follows && !(is_first_agent && self.feature_level >= SAFEGUARDS) {
+            self.prove_dead_on(&open.machine, &FenceProof::Swept, true, events);
         }
         Ok(Reply::Session(id))
     }
@@ -123,10 +127,11 @@ impl State {
     }
 
     /// Records that no copy of any expired server of this machine is alive.
-    fn prove_all_dead(&mut self, machine: &MachineName, proof: &FenceProof, events: &mut Vec<Event>) {
+    fn prove_dead_on(&mut self, machine: &MachineName, proof: &FenceProof, covers_ocf: bool, events: &mut Vec<Event>) {
         let expired: Vec<_> = self
             .servers
             .iter()
+            .filter(|(_, server)| covers_ocf || !matches!(server.spec.options().kind, ServerKind::Ocf(_)))
             .filter_map(|(name, server)| match &server.placement {
                 Placement::Expired(expired) if expired.machine == *machine && expired.fence.is_none() => {
                     Some((name.clone(), expired.clone()))
@@ -247,7 +252,7 @@ impl State {
             self.touched.insert(RecordKey::Machine(name.clone()));
         }
         events.push(Event::MachineConfirmedDead { machine: name.clone(), by: by.to_owned() });
-        self.prove_all_dead(name, &FenceProof::Operator(by.to_owned()), events);
+        self.prove_dead_on(name, &FenceProof::Operator(by.to_owned()), true, events);
         Ok(Reply::Done)
     }
 

@@ -98,6 +98,7 @@ impl State {
             let policy = Policy { maintenance: None, ..Policy::clone(&self.policy) };
             self.put_policy(&policy, None, events)?;
         }
+        self.follow_restore_wait(events);
         Ok(Reply::Done)
     }
 

@@ -8,7 +8,7 @@
 //! - The data in the backup is otherwise preserved.
 //!
 //! Server instances that were started after the backup are unknown here. The caller of the restore must wait until
-//! their leases have expired.
+//! their leases have expired. For clients' leases, the new generation waits (`restore_wait.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -9,13 +9,16 @@ use self::activation::Edit;
 use super::{Outcome, own_term};
 use crate::command::Reply;
 use crate::event::Event;
+use crate::feature::SAFEGUARDS;
 use crate::lease::{GrantEnd, LeaseState, Waiter};
 use crate::limits::SERVICES_MAX;
 use crate::name::{LeaseName, ServerName, ServiceName};
 use crate::record::RecordKey;
 use crate::refusal::Refusal;
 use crate::server::{Cause, Placement, Wanted};
-use crate::service::{Activation, Service, ServiceAction, ServiceChange, ServiceCommand, ServiceReport, ServiceSpec};
+use crate::service::{
+    Activation, Service, ServiceAction, ServiceChange, ServiceCommand, ServiceGuard, ServiceReport, ServiceSpec,
+};
 use crate::state::State;
 use crate::token::{FencingToken, Revision, Term};
 
@@ -47,7 +50,12 @@ impl State {
                 let mut edit = self.edit_service(name)?;
                 self.present_token(&name.lease(), *token)?;
                 let is_paused = self.activation(name).is_some_and(|at| self.is_paused(&at.server));
-                if is_paused && matches!(report, ServiceReport::Unhealthy(_)) {
+                let is_active = self.activation(name).is_some_and(|at| at.active_since.is_some());
+                let is_of_check = matches!(report, ServiceReport::Unhealthy(_))
+                    || is_active
+                        && self.feature_level >= SAFEGUARDS
+                        && matches!(report, ServiceReport::ActivateFailed(_));
+                if is_paused && is_of_check {
                     return Err(edit.outdated());
                 }
                 edit.report(*attempt, report)?;
@@ -61,7 +69,8 @@ impl State {
 
     fn edit_service(&self, name: &ServiceName) -> Result<Edit, Refusal> {
         let missing = || Refusal::NotFound { kind: "service".into(), name: name.to_string() };
-        Ok(Edit::new(name, self.service(name).ok_or_else(missing)?.clone(), self.elapsed))
+        let guard = self.service_guards.get(name).map(|guard| ServiceGuard::clone(guard)).unwrap_or_default();
+        Ok(Edit::new(name, self.service(name).ok_or_else(missing)?.clone(), guard, self.elapsed))
     }
 
     fn edit_unchanged(&self, name: &ServiceName, seen: Revision) -> Result<Edit, Refusal> {
@@ -118,7 +127,7 @@ impl State {
             activation: None,
             failures: BTreeMap::new(),
         };
-        let mut edit = Edit::new(name, service, self.elapsed);
+        let mut edit = Edit::new(name, service, ServiceGuard::of_new_spec(), self.elapsed);
         edit.emit(ServiceChange::Defined(1));
         Ok(edit)
     }
@@ -133,6 +142,7 @@ impl State {
         }
         (edit.service.home, edit.service.recovering) = (to.clone(), false);
         edit.service.failures.remove(to);
+        edit.guard.resume();
         edit.emit(ServiceChange::Moving(to.clone()));
         if self.activation(name).is_some_and(|at| at.server != *to) {
             edit.deactivate(&format!("moving to {to}"));
@@ -142,7 +152,9 @@ impl State {
 
     fn grant_service(&mut self, mut edit: Edit, to: &ServerName, events: &mut Vec<Event>) -> Result<Edit, Refusal> {
         let is_inactive = edit.service.activation.is_none() && self.unfenced_hosts(&edit.service).next().is_none();
-        let host = self.ready_host(to).filter(|_| is_inactive && edit.service.spec.candidates.contains(to));
+        let host = self
+            .ready_host(to)
+            .filter(|_| is_inactive && !edit.guard.is_halted && edit.service.spec.candidates.contains(to));
         let host = host.ok_or_else(|| edit.outdated())?.clone();
         let holder = Waiter {
             session: host.session,
@@ -175,12 +187,26 @@ impl State {
         if edit.events.is_empty() {
             return;
         }
+        if self.feature_level < SAFEGUARDS {
+            edit.guard = ServiceGuard::default();
+        }
+        if edit.guard.is_halted {
+            edit.service.recovering = true;
+            edit.deactivate("it is halted, because its hosts crash");
+        }
         let is_removed = edit.service.removing && edit.service.activation.is_none();
         if is_removed {
             edit.emit(ServiceChange::Removed);
         }
         events.append(&mut edit.events);
-        let Edit { name, service, .. } = edit;
+        let Edit { name, service, guard, .. } = edit;
+        let stored = if is_removed || guard == ServiceGuard::default() {
+            self.service_guards.remove(&name).is_some()
+        } else {
+            self.service_guards.insert(name.clone(), Arc::new(guard));
+            true
+        };
+        self.touched.extend(stored.then(|| RecordKey::ServiceGuard(name.clone())));
         if let Some(machine) = service.activation.as_ref().or(self.activation(&name)).map(|at| at.machine.clone()) {
             self.orders_changed(&machine);
         }
@@ -231,6 +257,13 @@ impl State {
             _ => {
                 let mut edit = self.edit_service(name).ok()?;
                 edit.service.recovering |= at.ending.is_none();
+                // The report of the host's failure can overtake that of the service.
+                let has_crashed = host.failures.last().is_some_and(|last| {
+                    (last.token, Some(last.attempt)) == (at.server_token, at.claim) && !last.machine_lost
+                });
+                if has_crashed && at.ending.is_none() {
+                    edit.host_crashed();
+                }
                 edit.finish("its host is fenced");
                 Some(edit)
             }

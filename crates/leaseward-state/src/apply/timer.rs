@@ -154,13 +154,17 @@ impl State {
     }
 
     fn offer_timers(&mut self, session: SessionId, sequence: u64, timers: &BTreeSet<TimerName>) -> Result<(), Refusal> {
-        if self.session(session).is_none() || self.session_machine(session).is_some() {
+        if self.session(session).is_none()
+            || self.session_machine(session).is_some()
+            || self.is_session_revoked(session)
+        {
             return Err(Refusal::NoSession { session });
         }
         if timers.len() > TIMERS_MAX {
             return Err(too_many());
         }
         timers.iter().try_for_each(check_name)?;
+        self.check_max_ttl(self.session(session).map_or(0, |session| session.ttl_ms), 0)?;
         let is_newest = self.timers.workers.get(&session).is_none_or(|worker| {
             !worker.withdrawn && matches!(worker.kind, WorkerKind::Program { sequence: last, .. } if last < sequence)
         });
@@ -171,7 +175,7 @@ impl State {
         Ok(())
     }
 
-    fn withdraw_worker(&mut self, session: SessionId) {
+    pub(super) fn withdraw_worker(&mut self, session: SessionId) {
         if let Some(worker) = self.timers.workers.get(&session) {
             self.store_worker(session, Worker { withdrawn: true, ..Worker::clone(worker) });
         }

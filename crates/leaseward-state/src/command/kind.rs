@@ -53,8 +53,10 @@ impl Command {
             Self::StepRollout { .. } => "step_rollout",
             Self::ReportProgram { .. } => "report_program",
             Self::ChangeToken { .. } => "change_token",
-            Self::As { command, .. } => command.name(),
+            Self::As { command, .. } | Self::Authorized { command, .. } => command.name(),
             Self::Timer(command) => command.name(),
+            Self::SetMaxTtl { .. } => "set_max_ttl",
+            Self::EndRestoreWait => "end_restore_wait",
             Self::Tls(_) => "tls",
             Self::Note(_) => "note",
             Self::ReportNetwork { .. } => "report_network",
@@ -67,7 +69,7 @@ impl Command {
         match self {
             Self::Publish { sets, .. } => sets.iter_mut().collect(),
             Self::Atomic { commands, .. } => commands.iter_mut().flat_map(Self::publications_mut).collect(),
-            Self::As { command, .. } => command.publications_mut(),
+            Self::As { command, .. } | Self::Authorized { command, .. } => command.publications_mut(),
             _ => Vec::new(),
         }
     }
@@ -92,7 +94,7 @@ impl Command {
             | Self::RaiseFeatureLevel { .. } => true,
             Self::Atomic { commands, .. } => commands.iter().any(Self::is_internal),
             Self::Service(command) => command.is_internal(),
-            Self::As { command, .. } => command.is_internal(),
+            Self::As { command, .. } | Self::Authorized { command, .. } => command.is_internal(),
             Self::Timer(command) => matches!(**command, TimerCommand::Advance { .. }),
             _ => false,
         }
@@ -132,7 +134,7 @@ impl Command {
         match self {
             Self::OpenSession { .. } | Self::OpenMachine(_) | Self::AcquireOpening { .. } => true,
             Self::Atomic { commands, .. } => commands.iter().any(Self::opens_session),
-            Self::As { command, .. } => command.opens_session(),
+            Self::As { command, .. } | Self::Authorized { command, .. } => command.opens_session(),
             Self::Timer(command) => matches!(**command, TimerCommand::OpenWorker { .. }),
             _ => false,
         }

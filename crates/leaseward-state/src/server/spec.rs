@@ -70,8 +70,11 @@ pub struct ServerSpec {
 }
 
 impl ServerSpec {
-    /// Returns a spec that runs `command` on any machine, even an unfenced one: unlike a spec file, it requires only
-    /// fence level F0.
+    /// Returns a spec that runs `command` on any machine.
+    ///
+    /// Unlike a spec file, it requires only fence level **F0**. On a machine at that level nothing guarantees that the
+    /// server stops with its lease, so two instances can run; `leaseward status` then warns. Set
+    /// [`requires_fence`](Self::requires_fence) to [`FenceLevel::F1`] or higher to rule that out.
     #[must_use]
     pub fn new<T: Into<String>>(command: impl IntoIterator<Item = T>) -> Self {
         Self {

@@ -73,7 +73,7 @@ pub enum ServiceReport {
     Activated,
     /// `activate` could not be executed, so there is nothing to deactivate.
     NotStarted(String),
-    /// `activate` failed, or its result is unknown.
+    /// `activate` failed, its result is unknown, or the health check failed too often without ever passing.
     ActivateFailed(String),
     /// The health check failed too often.
     Unhealthy(String),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use leaseward_state::command::{Assign, OpenMachine};
 use leaseward_state::label::LabelChange;
 use leaseward_state::machine::MachineProfile;
-use leaseward_state::server::{Cause, FenceEarned, FenceLevel, ServerSpec};
+use leaseward_state::server::{Cause, FenceEarned, FenceLevel, OcfResource, ServerKind, ServerSpec};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{
     ClusterMillis, Command, Entry, MachineName, Reply, ServerName, SessionId, State, Term, UnixMillis,
@@ -96,4 +96,29 @@ fn label_overrides_outlast_sessions_and_snapshots_but_not_the_machine() {
     apply(&mut state, Command::RemoveMachine { machine: machine.clone() });
     open(&mut state, &profile("d"));
     assert_eq!(effective(&state), profile("d").labels);
+}
+
+#[test]
+fn a_reboot_fences_an_ocf_resource_only_if_the_agent_found_it_stopped() {
+    for swept in [false, true] {
+        let mut state = crate::driver::Driver::new().state;
+        let (machine, server) = (MachineName::new("m1").unwrap(), ServerName::new("db").unwrap());
+        let (profile, term) = (MachineProfile::default(), Term(1));
+        let session = open(&mut state, &profile);
+        let resource = OcfResource {
+            agent: "site:db".into(),
+            params: BTreeMap::new(),
+            monitor_interval_ms: 1_000,
+            monitor_timeout_ms: 1_000,
+        };
+        let spec = ServerSpec::new([""; 0]).with_options(|options| options.kind = ServerKind::Ocf(resource));
+        apply(&mut state, Command::PutServer { server: server.clone(), spec: spec.into(), if_version: None });
+        let (after, fence, cause) = (None, None, Cause::Started);
+        let assign = Assign { server: server.clone(), machine: machine.clone(), session, after, fence, cause, term };
+        apply(&mut state, Command::Assign(assign));
+        apply(&mut state, Command::CloseSessions { sessions: vec![session], term });
+        let incarnation = Incarnation { boot_id: "next".into(), instance: 1 };
+        apply(&mut state, Command::OpenMachine(OpenMachine { machine, incarnation, profile, swept, ttl_ms: 2_000 }));
+        assert_eq!(state.unfenced_since(&server).is_none(), swept);
+    }
 }

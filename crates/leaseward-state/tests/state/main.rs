@@ -1,8 +1,10 @@
 //! Tests of the state machine through its public interface.
 
+mod driver;
 mod script;
 mod walk_commands;
 
+mod callers;
 mod herd;
 mod invariants;
 mod machine_return;
@@ -11,6 +13,7 @@ mod programs;
 mod removed_set;
 mod render_inputs;
 mod restore;
+mod restore_wait;
 mod safe_defaults;
 mod scripts;
 mod stored_replies;

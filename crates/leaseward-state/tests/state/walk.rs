@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::record::{Record, RecordKey};
 use leaseward_state::{
-    Applied, ClusterMillis, Entry, Event, FencingToken, LeaseName, Reply, Request, RequestKey, ServerName, State, Term,
-    UnixMillis,
+    Applied, ClusterMillis, Command, Entry, Event, FencingToken, LeaseName, Reply, Request, RequestKey, ServerName,
+    State, Term, UnixMillis,
 };
 
 use crate::walk_commands::{Dice, command};
@@ -58,6 +59,10 @@ fn check_refusal(state_before: &State, state: &State, applied: &Applied, touched
     }
 }
 
+fn entry(state: &State, term: Term, clock: u64, request: Request) -> Entry {
+    Entry { revision: state.revision().next(), term, at: UnixMillis(clock), elapsed: ClusterMillis(clock), request }
+}
+
 fn walk(seed: u64) {
     let mut dice = Dice::new(seed);
     let mut state = State::default();
@@ -71,21 +76,27 @@ fn walk(seed: u64) {
             term.0 += 1;
         }
         clock += dice.below(3_000);
+        if seed % 4 == 3 && step == STEPS / 2 {
+            // Without `anew`, so that the observer and the store can go on.
+            for command in
+                [Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term }, Command::SetMaxTtl { ttl_ms: 20_000 }]
+            {
+                state.apply(&entry(&state, term, clock, command.into()));
+            }
+            state.begin_restore_wait();
+            (twin, copy) = (state.clone(), state.records().collect());
+        }
         let key = (dice.below(3) == 0).then(|| RequestKey { client: 1, sequence: dice.below(step / 2 + 1) });
         let request = Request { key, named: dice.below(4) == 0, command: command(&mut dice, &state, term) };
-        let entry = Entry {
-            revision: state.revision().next(),
-            term,
-            at: UnixMillis(clock),
-            elapsed: ClusterMillis(clock),
-            request,
-        };
+        let entry = entry(&state, term, clock, request);
         let before = state.clone();
 
         let applied = state.apply(&entry);
         assert_eq!(twin.apply(&entry), applied, "two members differ");
         state.check_invariants().unwrap_or_else(|why| panic!("{why} after {entry:?}"));
         applied.events.iter().for_each(|event| observer.see(event));
+        let to_client = |event: &Event| matches!(event, Event::LeaseGranted { lease, .. } if lease.server().is_none());
+        assert!(state.restore_wait().is_none() || !applied.events.iter().any(to_client), "a grant during the wait");
         let touched: Vec<_> = state.take_touched().into_iter().collect();
         check_refusal(&before, &state, &applied, &touched);
         for key in touched {

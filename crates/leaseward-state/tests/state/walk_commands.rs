@@ -94,7 +94,9 @@ pub(crate) fn command(dice: &mut Dice, state: &State, present: Term) -> Command 
             Command::Cordon { machine: dice.machine(), cordon: dice.chance(50).then(|| cordon(dice)) }
         }
         14 if dice.chance(70) => Command::RemoveMachine { machine: dice.machine() },
-        14 => change_token(dice),
+        14 if dice.chance(80) => change_token(dice),
+        14 if dice.chance(50) => Command::SetMaxTtl { ttl_ms: 4_000 + dice.below(2_000) },
+        14 => Command::EndRestoreWait,
         15 => Command::PutServer {
             server: dice.server(),
             spec: Box::new(spec(dice)),

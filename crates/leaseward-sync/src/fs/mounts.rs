@@ -83,7 +83,7 @@ pub(crate) mod testing {
             match mount(Some(source), path, Some("tmpfs"), flags, None::<&str>) {
                 Ok(()) => Some(Self(path.to_owned())),
                 Err(Errno::EPERM) => {
-                    println!("LEFT OUT: mounts need root");
+                    leaseward_test_support::left_out!("mounts need root");
                     None
                 }
                 Err(error) => panic!("mount at {}: {error}", path.display()),

@@ -29,7 +29,7 @@ impl World {
         fs::write(temp.path().join("source/a"), "same").unwrap();
         fs::write(temp.path().join("source/b"), "other").unwrap();
         if let Err(error) = setxattr(temp.path().join("source/a"), "user.probe", b"1", XattrFlags::empty()) {
-            eprintln!("left out: {} keeps no extended attributes: {error}", temp.path().display());
+            leaseward_test_support::left_out!("{} keeps no extended attributes: {error}", temp.path().display());
             return None;
         }
         rustix::fs::removexattr(temp.path().join("source/a"), "user.probe").unwrap();

@@ -309,7 +309,7 @@ mod tests {
     #[test]
     fn what_a_check_writes_reaches_no_file_that_stays() {
         if !rustix::process::geteuid().is_root() {
-            println!("left out: a mount namespace needs root");
+            leaseward_test_support::left_out!("a mount namespace needs root");
             return;
         }
         let temp = tempfile::tempdir().unwrap();
@@ -343,7 +343,7 @@ mod tests {
         if rustix::process::geteuid().is_root() {
             assert_eq!(seen, Ok(()));
         } else {
-            eprintln!("left out: a mount namespace needs root");
+            leaseward_test_support::left_out!("a mount namespace needs root");
             assert!(seen.unwrap_err().contains("{tree}"), "an ordinary user is told what to do");
         }
         assert_eq!(run(&["grep", "-q", "new", "{tree}/f"], 5_000, &live, &next), Ok(()));

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use leaseward_state::config::SyncState;
 use leaseward_state::config::spec::{DriftRule, Layout};
 use leaseward_sync::member::Report;
+use leaseward_test_support::left_out;
 
 use super::{hook, script};
 use crate::world::*;
@@ -54,7 +55,7 @@ async fn whatever_somebody_puts_there_hides_no_other_change() {
 #[tokio::test]
 async fn who_changes_a_file_by_hand_is_named() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("LEFT OUT: only root hears who changes files");
+        left_out!("only root hears who changes files");
         return;
     }
     let mut world = World::new();
@@ -277,7 +278,7 @@ async fn a_reload_that_a_death_interrupted_is_done_by_the_next_start() {
 #[tokio::test]
 async fn who_owns_the_files_is_as_true_as_what_they_say() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("LEFT OUT: only root gives files away");
+        left_out!("only root gives files away");
         return;
     }
     for layout in [Layout::Tree, Layout::Files] {
@@ -315,7 +316,7 @@ async fn who_owns_the_files_is_as_true_as_what_they_say() {
 #[tokio::test]
 async fn a_set_that_names_no_owner_leaves_that_to_others() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("LEFT OUT: only root gives files away");
+        left_out!("only root gives files away");
         return;
     }
     for layout in [Layout::Tree, Layout::Files] {

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use leaseward_state::config::SyncState;
 use leaseward_state::config::spec::{DriftRule, Layout};
+use leaseward_test_support::left_out;
 
 use leaseward_sync::member::MemberConfig;
 
@@ -93,7 +94,7 @@ async fn an_owner_that_cannot_be_had_is_said() {
 #[tokio::test]
 async fn the_owner_of_the_directory_itself_is_watched() {
     if !rustix::process::geteuid().is_root() {
-        return eprintln!("left out: only root gives a directory away");
+        return left_out!("only root gives a directory away");
     }
     let mut world = repairing(Layout::Tree).await;
     world.keep("app", |spec| spec.owner = Some("root".into()));

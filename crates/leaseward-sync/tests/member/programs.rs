@@ -8,6 +8,7 @@ use std::time::Duration;
 use leaseward_state::config::SyncState;
 use leaseward_state::config::spec::{DrainRule, Layout, SetHook};
 use leaseward_sync::limits::UNDONE_AT_ONCE;
+use leaseward_test_support::left_out;
 
 use super::world::*;
 use super::{hook, script};
@@ -285,7 +286,7 @@ async fn a_machine_whose_disk_refuses_a_version_halfway_comes_back_into_its_load
     let file = fs::File::open(world.path("app/b")).unwrap();
     let usual = ioctl_getflags(&file).unwrap_or(IFlags::empty());
     if ioctl_setflags(&file, usual | IFlags::IMMUTABLE).is_err() {
-        println!("left out: needs root, and a file system with immutable files");
+        left_out!("needs root, and a file system with immutable files");
         return;
     }
     world.want("app", world.voter.publish(2, &[("a", "2"), ("b", "2")]));

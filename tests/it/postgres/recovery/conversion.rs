@@ -144,5 +144,6 @@ async fn the_database_or_a_backup_outlives_all_nodes() {
     site.works("rm -r n1; mv restored n1");
     site.works(&on("n1", TO_POSTGRES));
     site.init("--ca-cert ca.pem").await;
+    site.until("leaseward status | grep 'lease resume'; leaseward lease resume --yes").await;
     check(&site, &mut token).await;
 }

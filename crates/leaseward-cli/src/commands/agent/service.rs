@@ -86,7 +86,9 @@ async fn ping_watchdog(limit: Duration, parts: watch::Receiver<Option<Parts>>, d
             if let Some(replica) = replica {
                 let data = data.clone();
                 // Blocks on a deadlocked replica or a hung disk. The replica handles I/O errors itself.
-                spawn_blocking(move || (replica.status(), File::open(data).and_then(|dir| dir.sync_all()))).await.ok();
+                let inner = replica.clone();
+                spawn_blocking(move || (inner.status(), File::open(data).and_then(|dir| dir.sync_all()))).await.ok();
+                replica.responsive().await;
             }
             if let Some(agent) = agent {
                 agent.responsive().await;

@@ -13,10 +13,10 @@ use leaseward::remote::far::Far;
 use leaseward_state::Code;
 use tokio::fs::File;
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::args::RemoteAgent;
-use crate::commands::agent::{agent_config, stopped};
+use crate::commands::agent::{agent_config, joined, stopped};
 use crate::output::diagnostic::Diagnostic;
 use crate::settings::Settings;
 use crate::telemetry;
@@ -53,14 +53,15 @@ pub(super) async fn run(arguments: RemoteAgent) -> Result<(), Diagnostic> {
     let (agent, adopted) = Agent::open(config, client).await?;
     let stop = CancellationToken::new();
     let running = tokio::spawn(agent.run(adopted, stop.clone()));
-    tokio::select! {
-        why = carried => warn!(
-            why = why.unwrap_or_else(|error| error.to_string()),
-            "lost the connection to `remote run`; servers keep running until their lease deadlines"
-        ),
-        () = stopped() => info!("shutting down; servers keep running until their lease deadlines"),
-    }
+    let lost = tokio::select! {
+        why = carried => Some(why.unwrap_or_else(|error| error.to_string())),
+        () = stopped() => None,
+    };
+    info!("shutting down; servers keep running until their lease deadlines");
     stop.cancel();
-    tokio::time::timeout(END_WITHIN, running).await.ok();
-    Ok(())
+    joined(END_WITHIN, running).await?;
+    lost.map_or(Ok(()), |why| {
+        let what = format!("lost the connection to `remote run`: {why}");
+        Err(Diagnostic::new(Code::Unavailable, what).hint("`remote run` reconnects by itself; see its log"))
+    })
 }

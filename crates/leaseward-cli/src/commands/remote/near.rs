@@ -73,8 +73,8 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
     info!("shutting down without stopping servers");
     stop.cancel();
     upkeep.abort_all();
-    tokio::time::timeout(END_WITHIN, async { while tasks.join_next().await.is_some() {} }).await.ok();
-    Ok(())
+    let ended = tokio::time::timeout(END_WITHIN, async { while tasks.join_next().await.is_some() {} }).await;
+    ended.map_err(|_| crate::commands::agent::not_stopped())
 }
 
 /// Uses the machine's join token whenever it has no valid certificate. One machine's failure does not stop the others.

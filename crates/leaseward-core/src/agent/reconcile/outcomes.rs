@@ -63,6 +63,16 @@ impl Serving<'_> {
                         | leaseward_node::Error::StaleToken { .. }
                         | leaseward_node::Error::Io { .. }),
                     ) => {
+                        // The report frees the lease, so an earlier attempt under this token must be over.
+                        let lives = |run: &leaseward_node::supervisor::ServerReport| {
+                            run.server == order.server
+                                && run.token == order.token
+                                && run.phase != leaseward_node::supervisor::Phase::Over
+                        };
+                        if !self.supervisor.status().await.is_ok_and(|all| !all.iter().any(lives)) {
+                            here.put_off(&order, Some(TRY_LATER_PAUSE));
+                            return;
+                        }
                         warn!(
                             server = %order.server, token = %order.token, %error,
                             "cannot start server on this machine"

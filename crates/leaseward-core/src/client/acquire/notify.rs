@@ -2,18 +2,20 @@
 //!
 //! Invariant: a notification only triggers a renewal. The grant itself always comes from that renewal's response.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
+use leaseward_state::Code;
 use tokio::time::sleep;
 
 use crate::client::Client;
 use crate::client::keepalive::Keeper;
-use crate::client::negotiate::Negotiator;
+use crate::client::negotiate::{Negotiator, accepted};
+use crate::error::{Error, Result};
 use crate::limits::VIEW_WITHIN;
 
-pub(super) async fn renew_when_granted(client: &Client, keeper: &Keeper) -> Infallible {
+/// Returns only if the cluster no longer accepts the client's access token.
+pub(super) async fn renew_when_granted(client: &Client, keeper: &Keeper) -> Error {
     let poll_each = (keeper.ttl() / 16).clamp(Duration::from_millis(20), Duration::from_millis(250));
     let (mut negotiator, mut pause) = (Negotiator::default(), Duration::from_millis(2));
     loop {
@@ -25,10 +27,11 @@ pub(super) async fn renew_when_granted(client: &Client, keeper: &Keeper) -> Infa
         // Also after a timeout, because the node may lag.
         keeper.renew_now();
         match is_decided {
-            None => sleep(poll_each).await,
-            Some(false) => {}
+            Err(error) if error.code() == Code::Unauthenticated => return error,
+            Ok(None) | Err(_) => sleep(poll_each).await,
+            Ok(Some(false)) => {}
             // A follower can apply the grant just before the leader does.
-            Some(true) => {
+            Ok(Some(true)) => {
                 sleep(pause).await;
                 pause = (pause * 2).min(poll_each);
             }
@@ -37,13 +40,13 @@ pub(super) async fn renew_when_granted(client: &Client, keeper: &Keeper) -> Infa
 }
 
 /// Returns whether the wait is over, or `None` if the node cannot tell. Only the renewals switch nodes.
-async fn long_poll(client: &Client, keeper: &Keeper, negotiator: &mut Negotiator) -> Option<bool> {
-    let _slot = client.shared.grant_polls.try_acquire().ok()?;
-    let connection = negotiator.connection(client).await.ok()?;
-    match connection.call(&RpcRequest::AwaitGrant(keeper.session()), VIEW_WITHIN).await {
-        Ok(RpcResponse::Yes(is_decided)) => Some(is_decided),
+async fn long_poll(client: &Client, keeper: &Keeper, negotiator: &mut Negotiator) -> Result<Option<bool>> {
+    let connection = negotiator.connection(client).await?;
+    let Ok(_slot) = client.shared.grant_polls.try_acquire() else { return Ok(None) };
+    Ok(match accepted(connection.call(&RpcRequest::AwaitGrant(keeper.session()), VIEW_WITHIN).await?)? {
+        RpcResponse::Yes(is_decided) => Some(is_decided),
         _ => None,
-    }
+    })
 }
 
 async fn switched_nodes(client: &Client, check_each: Duration) {

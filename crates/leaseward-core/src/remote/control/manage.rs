@@ -197,8 +197,15 @@ impl Manager {
                 Ok(Reply::Session(session)) => {
                     let instance = format!("{:032x}", incarnation.instance);
                     let (boot_id, run_dir) = (incarnation.boot_id, self.config.data.clone());
-                    let memory =
-                        SavedSession { session: session.0, boot_id, instance, ttl_ms, run_dir, run_mark: None };
+                    let memory = SavedSession {
+                        session: session.0,
+                        boot_id,
+                        instance,
+                        ttl_ms,
+                        run_dir,
+                        run_mark: None,
+                        lost_records: false,
+                    };
                     if let Err(error) = memory.save(&path) {
                         warn!(%error, "failed to persist the session; restarting this process will end it");
                     }

@@ -38,7 +38,7 @@ impl StartedServers {
     /// What the disk says, that it cannot be understood, or that another process has it.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
-        let lock = File::create(dir.join("lock"))?;
+        let lock = leaseward_raft::runtime::private::open_lock(&dir.join("lock"))?;
         lock.try_lock().map_err(|_| io::Error::other(format!("another process has locked {}", dir.display())))?;
         let path = dir.join("may-live.json");
         let known = Arc::new(Mutex::new(load(&path)?));

@@ -4,6 +4,7 @@
 //! - The directory becomes startable only after the whole backup is verified and its content is durable.
 //! - It also waits out the deadline of every server instance that the old generation may have started after the backup,
 //!   as the new one has no record of them. This assumes that the old generation stopped before the restore began.
+//! - The new generation starts with a wait of its own for the clients' leases, whose TTLs can be much longer.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -56,6 +57,10 @@ pub struct Restored {
 ///
 /// A server that no grace period fences is paused, because it may have moved after the backup.
 ///
+/// The restored cluster grants clients no lease for the backup's `max_ttl`, which is a day by default, because the old
+/// one may have granted some after the backup. Once their holders have stopped, `leaseward lease resume` or
+/// [`Command::EndRestoreWait`](leaseward_state::Command::EndRestoreWait) ends that wait.
+///
 /// `generation` must be higher than the cluster's latest one. `None` picks the next one after the backup's and after
 /// every restore marker in the backup's directory.
 ///
@@ -78,6 +83,7 @@ pub async fn restore(
     };
     let Unpacked { contents, mut state, generation, marks } = spawn(reading).await?;
     state.pause_servers_without_grace();
+    state.begin_restore_wait();
     let anew = next_life(&state, generation)?;
     let (life, revision) =
         (ClusterId::of(contents.head.cluster).restored(generation, random::unique()), anew.revision());

@@ -78,7 +78,7 @@ fn restrictions(says: &mut Explanation, state: &State, name: &MachineName, machi
         for link in state.service_faults(name, report).values() {
             says.because(format!("a service network has a fault: {link}"));
         }
-        report.alerts.iter().for_each(|alert| says.fact("network", alert));
+        report.alerts.iter().for_each(|alert| says.fact("alert", alert));
     }
 }
 

@@ -15,6 +15,9 @@ pub(crate) fn service(state: &State, name: &ServiceName) -> Option<Explanation> 
             let since = Time::from(at.at);
             format!("is active in {} on {}, granted at {since}, token {}", at.server, at.machine, at.token)
         }
+        (ServicePhase::Inactive, _) if state.service_halt(name).is_some() => {
+            "is HALTED until an operator acts".to_owned()
+        }
         (ServicePhase::Inactive, _) => "is INACTIVE: no server can take it".to_owned(),
         (ServicePhase::Fencing, _) => "is WAITING for fencing: its last host is not proven dead yet".to_owned(),
         (ServicePhase::Deactivating, _) => "is being deactivated".to_owned(),

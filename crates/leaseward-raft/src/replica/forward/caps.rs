@@ -30,7 +30,7 @@ pub(super) fn check(command: &Command, database: &Database) -> Result<(), String
             _ => Ok(()),
         },
         Command::Atomic { commands, .. } => commands.iter().try_for_each(|command| check(command, database)),
-        Command::As { command, .. } => check(command, database),
+        Command::As { command, .. } | Command::Authorized { command, .. } => check(command, database),
         _ => Ok(()),
     }
 }

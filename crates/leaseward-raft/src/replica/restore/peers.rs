@@ -37,9 +37,9 @@ impl StoppedNode {
         let others = nodes.filter(|(id, node)| Some((**id, &node.name)) != me);
         let others: BTreeMap<_, _> = others.map(|(_, node)| (node.peer_address.clone(), node.name.clone())).collect();
         let asked = others.into_iter().map(|(address, name)| async move {
-            let peer = match timeout(ANSWER_WITHIN, self.ask(cluster, &address)).await {
-                Ok(Ok(peer)) => peer,
-                Ok(Err(refusal @ CallError::Refused { .. })) => Peer::Refuses(refusal.to_string()),
+            let peer = match self.ask(cluster, &address).await {
+                Ok(peer) => peer,
+                Err(refusal @ CallError::Refused { .. }) => Peer::Refuses(refusal.to_string()),
                 _ => Peer::Silent,
             };
             (name, peer)
@@ -50,16 +50,18 @@ impl StoppedNode {
     async fn ask(&self, cluster: u128, address: &str) -> Result<Peer, CallError> {
         let instance = random::unique();
         let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance, purpose: Purpose::Client };
-        let connection = Connection::open_with(&self.connector, address, &hello).await?;
+        let opened = timeout(ANSWER_WITHIN, Connection::open_with(&self.connector, address, &hello)).await;
+        let Some(connection) = opened.ok().transpose()? else { return Ok(Peer::Silent) };
         let found = ClusterId::of(connection.cluster());
         if found.lineage() != ClusterId::of(cluster).lineage() {
             return Ok(Peer::Silent);
         }
-        Ok(match connection.call(&RpcRequest::Status, ANSWER_WITHIN).await? {
-            RpcResponse::Status(status) if status.quarantined.is_some() => {
+        Ok(match connection.call(&RpcRequest::Status, ANSWER_WITHIN).await {
+            Ok(RpcResponse::Status(status)) if status.quarantined.is_some() => {
                 Peer::Halted { generation: found.generation().0, revision: status.revision }
             }
-            RpcResponse::Failed { code, why } => Peer::Refuses(format!("{code}: {why}")),
+            Ok(RpcResponse::Failed { code, why }) => Peer::Refuses(format!("{code}: {why}")),
+            // It completed the handshake, so it runs, however slow it is.
             _ => Peer::Active,
         })
     }

@@ -1,18 +1,20 @@
 //! Authenticates the callers of the peer port, and handles their requests under their identity.
 //!
 //! Invariants:
-//! - Credentials are checked at every request, so a revocation also ends open connections.
-//! - A member's or program's command is authorized again when it is applied, because this node's state may lag.
+//! - Credentials are checked at every request, so a revocation also ends open connections and long polls.
+//! - A command is authorized again when it is applied, because this node's state may lag.
 //! - Only a node can propose on behalf of another principal.
 
 use std::sync::{Arc, Weak};
 
-use leaseward_state::access::Permission;
+use leaseward_state::access::{self, Permission};
 use leaseward_state::audit::Principal;
+use leaseward_state::feature::SAFEGUARDS;
 use leaseward_state::tls::Subject;
 use leaseward_state::{Code, Command, Request, SessionId, SetName, State, UnixMillis};
 
 use crate::codec;
+use crate::consensus::wakeups::Topic;
 use crate::limits::HELLO_TIMEOUT;
 use crate::net::caller::{Caller, Credential};
 use crate::net::origin::Origin;
@@ -113,10 +115,10 @@ impl Shared {
         }
         match (&who, &mut request) {
             (Some(node @ Principal::Node(_)), _) if from.node.is_none() => {
-                request = self.attribute(request, || node.clone()).await;
+                request = self.attribute(request, None, || node.clone()).await?;
             }
             (Some(Principal::Node(_)) | None, _) => {}
-            (Some(who), RpcRequest::Propose(proposal)) => restrict(&state, who, proposal)?,
+            (Some(who), RpcRequest::Propose(proposal)) => restrict(&state, who, &caller.credential, proposal)?,
             // This node cannot tell who owns a session that it has not applied yet.
             (_, RpcRequest::Renew(all)) if all.iter().any(|renewal| renewal.session.0 > state.revision().0) => {
                 return Ok(RpcResponse::Renewed(None));
@@ -136,11 +138,17 @@ impl Shared {
             (
                 request @ (RpcRequest::Set { .. }
                 | RpcRequest::Lease { .. }
+                | RpcRequest::AwaitGrant(_)
+                | RpcRequest::Timers(_)
                 | RpcRequest::View { .. }
                 | RpcRequest::Questions { .. }),
                 _,
             ) => {
-                let response = Arc::clone(&self).answer(from, request.clone()).await;
+                let response = tokio::select! {
+                    biased;
+                    response = Arc::clone(&self).answer(from, request.clone()) => response,
+                    error = self.token_revoked(caller) => return Err(error),
+                };
                 // The caller may have been revoked during the long poll.
                 let who = self.identify(caller)?;
                 if let (Some(who), RpcRequest::Set { set, .. }, RpcResponse::Set(view)) = (who, &request, &response) {
@@ -150,6 +158,18 @@ impl Shared {
             }
             (request, _) => Ok(self.answer(from, request).await),
         }
+    }
+
+    /// Completes when a program's token is revoked.
+    async fn token_revoked(&self, caller: &Caller) -> TlsError {
+        if let Credential::Program(bearer) = &caller.credential {
+            let verify = |state: &State| bearer.verify(state.access(), UnixMillis(wall_millis())).err();
+            let revoked = self.subscribe([Topic::Tokens]).until(|state| verify(state).is_some()).await;
+            if let Some(error) = revoked.and_then(|state| verify(&state)) {
+                return error;
+            }
+        }
+        std::future::pending().await
     }
 
     async fn answer_plaintext(
@@ -168,18 +188,26 @@ impl Shared {
         if let Some(refusal) = self.refuse_without_token(&request) {
             return Ok(refusal);
         }
-        let mut opens_session = false;
+        let check_owner = |command: &Command| self.state().check_owner(&Principal::Anonymous(String::new()), command);
+        // Agents and programs have no token on a plaintext connection, so their commands need none.
+        let (mut opens_session, mut credential) = (false, Some(access::Credential::Absent));
         match &request {
             RpcRequest::Propose(Request {
-                command: Command::As { .. } | Command::Tls(_) | Command::Note(_), ..
-            }) => {
-                return Err(denied("only a node may propose this command"));
+                command: Command::As { .. } | Command::Authorized { .. } | Command::Tls(_) | Command::Note(_),
+                ..
+            }) => return Err(denied("only a node may propose this command")),
+            RpcRequest::Propose(Request { command, .. }) => {
+                check_owner(command)?;
+                opens_session = command.opens_session();
+                credential.take_if(|_| command.is_of_programs());
             }
-            RpcRequest::Propose(proposal) => opens_session = proposal.command.opens_session(),
-            RpcRequest::Renew(all) => all.iter().for_each(|renewal| self.note_plaintext(origin, Some(renewal.session))),
+            RpcRequest::Renew(all) => {
+                all.iter().try_for_each(|renewal| check_owner(&Command::EndSession { session: renewal.session }))?;
+                all.iter().for_each(|renewal| self.note_plaintext(origin, Some(renewal.session)));
+            }
             _ => {}
         }
-        request = self.attribute(request, || origin.principal(&self.settings.name)).await;
+        request = self.attribute(request, credential, || origin.principal(&self.settings.name)).await?;
         let response = Arc::clone(&self).answer(from, request).await;
         if let (true, RpcResponse::Proposed(Outcome::Committed { revision, .. })) = (opens_session, &response) {
             self.note_plaintext(origin, Some(SessionId(revision.0)));
@@ -188,17 +216,22 @@ impl Shared {
     }
 
     /// Records the principal of an administrative request.
-    async fn attribute(&self, request: RpcRequest, who: impl FnOnce() -> Principal) -> RpcRequest {
-        match request {
+    async fn attribute(
+        &self,
+        request: RpcRequest,
+        credential: Option<access::Credential>,
+        who: impl FnOnce() -> Principal,
+    ) -> Result<RpcRequest, TlsError> {
+        Ok(match request {
             RpcRequest::Propose(proposal) => {
-                RpcRequest::Propose(Request { command: self.attributed(proposal.command, who), ..proposal })
+                RpcRequest::Propose(Request { command: self.authorized(proposal.command, credential, who), ..proposal })
             }
             RpcRequest::Members(change) => {
-                Box::pin(self.audit_member_change(&change, who())).await;
+                Box::pin(self.audit_member_change(&change, who(), credential)).await?;
                 RpcRequest::Members(change)
             }
             other => other,
-        }
+        })
     }
 
     /// Refuses to reveal the manifest of a version with private files, whose digests would give access to them.
@@ -221,13 +254,19 @@ impl Shared {
 }
 
 /// Makes a proposal one of a member or a program.
-fn restrict(state: &State, who: &Principal, proposal: &mut Request) -> Result<(), TlsError> {
+fn restrict(state: &State, who: &Principal, credential: &Credential, proposal: &mut Request) -> Result<(), TlsError> {
     state.authorize(who, &proposal.command)?;
     // Otherwise a caller could read, or plant, the stored reply of another.
     if let Some(key) = &mut proposal.key {
         let scoped = blake3::hash(&codec::encode(&(who, key.client)));
         key.client = u128::from_le_bytes(*scoped.as_bytes().first_chunk().expect("a hash has 32 bytes"));
     }
-    proposal.command = proposal.command.clone().by(who.clone());
+    let (command, who) = (proposal.command.clone(), who.clone());
+    proposal.command = match credential {
+        _ if state.feature_level() < SAFEGUARDS => command.by(who),
+        Credential::Program(bearer) => command.authorized(who, bearer.credential()),
+        Credential::Machine(certificate) => command.authorized(who, access::Credential::Key(certificate.subject.key)),
+        _ => command.by(who),
+    };
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! What the other users of this machine may request.
 //!
 //! Invariant: unless local users are trusted, only root and the node's own user act as a node, an agent or an operator
-//! on the peer port. Any of these roles can make an agent run a command. Other users read and hold leases.
+//! on the peer port. Any of these roles can make an agent run a command. Other users read, and hold leases that
+//! no agent needs.
 
 use leaseward_state::feature::SAFE_DEFAULTS;
 use leaseward_state::{Command, Revision, SessionId, State};
@@ -58,8 +59,13 @@ impl Shared {
 
 fn is_unprivileged(state: &State, ask: &RpcRequest) -> bool {
     match ask {
-        RpcRequest::Propose(request) => is_of_lease_holders(state, &request.command),
-        RpcRequest::Renew(renewals) => renewals.iter().all(|renewal| !is_machine(state, renewal.session)),
+        RpcRequest::Propose(request) => {
+            is_of_lease_holders(state, &request.command) && !state.disturbs_agents(&request.command)
+        }
+        RpcRequest::Renew(renewals) => renewals
+            .iter()
+            .map(|renewal| renewal.session)
+            .all(|session| !is_machine(state, session) && !state.disturbs_agents(&Command::EndSession { session })),
         RpcRequest::Ping
         | RpcRequest::Status
         | RpcRequest::Full

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 use leaseward_state::Code;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::{error, warn};
 
@@ -30,6 +31,7 @@ pub(super) type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 enum Job {
     Write { records: Vec<Record>, then: WriteCallback },
     Purged,
+    Ping(oneshot::Sender<()>),
     Stop,
 }
 
@@ -136,6 +138,14 @@ impl Writer {
         *self.lazy.lock().expect("lock is not poisoned") = Some(record);
     }
 
+    /// Returns a receiver that completes once the thread has reached this point of its queue, or has ended. Writes
+    /// nothing. Blocks while the queue is full.
+    pub(crate) fn ping(&self) -> oneshot::Receiver<()> {
+        let (reached, receiver) = oneshot::channel();
+        self.jobs.send(Job::Ping(reached)).ok();
+        receiver
+    }
+
     /// Removes segments that are not needed any more.
     pub fn purged(&self) {
         self.jobs.send(Job::Purged).ok();
@@ -201,13 +211,16 @@ impl Thread {
                     waiting.push((records, then));
                 }
                 Job::Purged => purge = true,
+                Job::Ping(reached) => _ = reached.send(()),
                 Job::Stop => stop = true,
             }
             // Half a segment at once: one commit must never outgrow a segment.
             let full = bytes as u64 > self.segment_bytes / 4;
             next = if stop || full { None } else { more() };
         }
-        self.write(waiting);
+        if !waiting.is_empty() || purge || stop {
+            self.write(waiting);
+        }
         if purge && self.failed.is_none() {
             if let Err(error) = self.wal.remove_purged() {
                 self.fail(&error);

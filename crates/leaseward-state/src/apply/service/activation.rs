@@ -6,27 +6,37 @@ use std::sync::Arc;
 
 use crate::apply::server::cut;
 use crate::event::Event;
-use crate::limits::{SERVICE_BLOCKED_AFTER, SERVICE_STABLE_MS};
+use crate::limits::{SERVICE_BLOCKED_AFTER, SERVICE_STABLE_MS, STABLE_AFTER_MS};
 use crate::name::ServiceName;
 use crate::refusal::Refusal;
-use crate::service::{Service, ServiceChange, ServiceEvent, ServiceReport, ServiceSpec};
+use crate::service::{Service, ServiceChange, ServiceEvent, ServiceGuard, ServiceReport, ServiceSpec};
 use crate::token::ClusterMillis;
 
 /// A changed copy of a service, with the events that describe the change.
 pub(super) struct Edit {
     pub(super) name: ServiceName,
     pub(super) service: Service,
+    /// Stored only from feature level 22.
+    pub(super) guard: ServiceGuard,
     pub(super) events: Vec<Event>,
+    /// For how long the current spec had been active before this change, in milliseconds.
+    active_ms: Option<u64>,
+    was_untried: bool,
     now: ClusterMillis,
 }
 
 impl Edit {
-    pub(super) fn new(name: &ServiceName, mut service: Service, now: ClusterMillis) -> Self {
-        let healthy_since = service.activation.as_ref().filter(|at| at.ending.is_none()).and_then(|at| at.active_since);
-        if healthy_since.is_some_and(|since| now.0.saturating_sub(since.0) >= SERVICE_STABLE_MS) {
+    pub(super) fn new(name: &ServiceName, mut service: Service, mut guard: ServiceGuard, now: ClusterMillis) -> Self {
+        let healthy = service.activation.as_ref().filter(|at| at.ending.is_none());
+        let active_ms = healthy.and_then(|at| at.active_since).map(|since| now.0.saturating_sub(since.0));
+        if active_ms >= Some(SERVICE_STABLE_MS) {
             service.failures.retain(|_, failure| failure.blocked);
+            guard.lost.clear();
         }
-        Self { name: name.clone(), service, events: Vec::new(), now }
+        let was_untried = guard.is_untried;
+        // Unless this change shows otherwise.
+        guard.is_untried &= active_ms.is_none();
+        Self { name: name.clone(), service, guard, events: Vec::new(), active_ms, was_untried, now }
     }
 
     pub(super) fn emit(&mut self, change: ServiceChange) {
@@ -45,6 +55,7 @@ impl Edit {
         self.service.spec = Arc::new(spec.clone());
         self.service.version += 1;
         self.service.failures.clear();
+        self.guard = ServiceGuard::of_new_spec();
         if !spec.candidates.contains(&self.service.home) {
             self.service.home = spec.candidates[0].clone();
         }
@@ -77,17 +88,31 @@ impl Edit {
                 self.count_failure(why);
                 self.finish(why);
             }
-            ServiceReport::ActivateFailed(why) | ServiceReport::Unhealthy(why) if !is_ending => self.fail(why),
+            ServiceReport::ActivateFailed(why) if !is_ending => {
+                // An agent that has restarted cannot know that the check passed earlier.
+                self.guard.is_untried = self.was_untried && self.active_ms < Some(SERVICE_STABLE_MS);
+                self.fail(why);
+            }
+            ServiceReport::Unhealthy(why) if !is_ending => self.fail(why),
             ServiceReport::Deactivated if is_ending => self.finish("deactivate succeeded"),
             ServiceReport::DeactivateFailed(why) if is_ending => self.fence(why),
             ServiceReport::HostExited if is_ending => self.finish("its host exited"),
             ServiceReport::HostExited => {
                 (at.claim, at.active_since) = (None, None);
                 self.emit(ServiceChange::HostExited);
+                self.host_crashed();
             }
             _ => return Err(outdated),
         }
         Ok(())
+    }
+
+    /// Blames the spec for a crash of the host, unless the service had been active for a while.
+    pub(super) fn host_crashed(&mut self) {
+        if let Some(at) = self.service.activation.as_ref().filter(|_| self.active_ms < Some(STABLE_AFTER_MS)) {
+            self.guard.is_untried = self.was_untried;
+            self.guard.host_crashed(&at.server);
+        }
     }
 
     pub(super) fn time_out(&mut self, is_host_ready: bool) -> Result<(), Refusal> {
@@ -130,6 +155,10 @@ impl Edit {
     fn fence(&mut self, why: &str) {
         if let Some(at) = &mut self.service.activation {
             at.fencing = true;
+            // A move that kills its host is the operator's doing, and does not repeat itself.
+            if self.service.recovering && at.spec == self.service.spec {
+                self.guard.host_killed(&at.server);
+            }
         }
         self.count_failure(why);
         self.emit(ServiceChange::Fencing(cut(why)));

@@ -3,7 +3,8 @@
 //! Invariant: the lock is released when the process exits, and immediately when the applier is dropped. The latter
 //! needs an explicit unlock, because a forked child holds copies of the descriptors until it calls `exec`.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
@@ -16,7 +17,15 @@ pub(crate) struct Lock(File);
 impl Lock {
     /// Takes the lock at `path` or says that somebody else has it.
     pub(crate) fn take(path: &Path) -> Result<Self> {
-        let file = File::options().create(true).truncate(false).write(true).open(path).map_err(at("open", path))?;
+        let file = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .mode(0o600)
+            .open(path)
+            .map_err(at("open", path))?;
+        // Earlier releases let other users open it, and so lock it.
+        let _ = file.set_permissions(Permissions::from_mode(0o600));
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Self(file)),
             Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Busy { path: path.to_owned() }),

@@ -366,7 +366,7 @@ fn a_version_that_would_leave_a_programs_files_behind_is_refused() {
     let is_root = rustix::process::geteuid().is_root();
     for (mode, of_another_user, left) in [(0o000, false, "cache/deep in"), (0o755, true, "cache/deep/y in")] {
         if of_another_user && !is_root {
-            eprintln!("left out: a directory of another user, which only root can make");
+            leaseward_test_support::left_out!("a directory of another user, which only root can make");
             continue;
         }
         let (machine, two) = machine();

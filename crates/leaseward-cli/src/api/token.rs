@@ -1,0 +1,57 @@
+//! Decides whether a request may carry the access token.
+//!
+//! Invariant: the token goes only to a server that the CA vouches for, that the user named with `http://`, or that has
+//! shown, in response to a request without the token, that it is a Leaseward node and accepts plaintext. That guards
+//! against a wrong address or a forgotten CA file. Only a CA guards against a server that lies.
+
+use leaseward_raft::tls::TlsError;
+use leaseward_state::Code;
+use reqwest::{Method, RequestBuilder, Response};
+
+use super::link::Failure;
+use super::{Api, problem};
+
+/// Every release sets this header on every response.
+const NODE_HEADER: &str = "leaseward-request-id";
+
+impl Api {
+    /// Sends a request to one of the target's addresses, with the token if there is one.
+    pub(super) async fn send_to(&self, address: &str, request: RequestBuilder) -> Result<Response, Failure> {
+        let link = self.way_to(address).0;
+        let Some(token) = &self.target.token else { return link.execute(request.build()).await };
+        let is_known = self.plaintext_nodes.lock().expect("lock is not poisoned").contains(address);
+        if !is_known && !link.is_encrypted() && !self.target.written_as_http.iter().any(|known| known == address) {
+            self.check_plaintext_node(address).await?;
+        }
+        let response = link.execute(request.bearer_auth(token).build()).await;
+        // After a failure, another server may have taken the address.
+        let is_same = response.as_ref().is_ok_and(|it| it.headers().contains_key(NODE_HEADER) && it.status() != 403);
+        let mut known = self.plaintext_nodes.lock().expect("lock is not poisoned");
+        if is_same {
+            known.insert(address.to_owned());
+        } else {
+            known.remove(address);
+        }
+        response
+    }
+
+    async fn check_plaintext_node(&self, address: &str) -> Result<(), Failure> {
+        let (link, host) = self.way_to(address);
+        // A reverse proxy may pass on only the API's own paths.
+        for path in ["/livez", "/v1/"] {
+            let request = link.request(Method::GET, host, path).build().map_err(|_| Failure::Unreachable)?;
+            let url = request.url().clone();
+            let response = link.execute(Ok(request)).await.map_err(|_| Failure::Unreachable)?;
+            if *response.url() != url || !response.headers().contains_key(NODE_HEADER) {
+                continue;
+            }
+            let (status, body) = (response.status(), response.bytes().await.map_err(|_| Failure::Unreachable)?);
+            if problem(status, &body).code != Code::TlsRequired {
+                return Ok(());
+            }
+            let why = format!("the cluster at {address} accepts only HTTPS, so the token was not sent: pass --ca-file");
+            return Err(Failure::Unverified(TlsError::new(Code::TlsRequired, why)));
+        }
+        Err(Failure::Foreign)
+    }
+}

@@ -1,0 +1,38 @@
+//! Creates the agent's directories, and corrects the modes that earlier releases gave them.
+//!
+//! Invariant: other users can open no lock or socket of the agent, and can write none of its directories. The config
+//! directory and its parents stay readable, because servers that run as other users read their sets there.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use leaseward_raft::runtime::private::{reclaim_lock, restrict_dir};
+use leaseward_state::Code;
+
+use super::{AgentConfig, failed};
+use crate::error::Result;
+
+pub(super) fn prepare(config: &AgentConfig) -> Result<()> {
+    let cannot =
+        |verb: &str, path: &Path, error| failed(Code::Io, format!("cannot {verb} {}: {error}", path.display()));
+    let (data, sync) = (&config.data, config.data.join("sync"));
+    // Elsewhere, these may be shared with other programs.
+    let if_own = |dir: &Path, mode| if dir.starts_with(data) { mode } else { 0o777 };
+    for (dir, mode) in [
+        (data, 0o755),
+        (&config.config_dir, if_own(&config.config_dir, 0o755)),
+        (&config.log_dir, if_own(&config.log_dir, 0o750)),
+        (&config.run_dir, 0o700),
+        (&sync, 0o700),
+    ] {
+        restrict_dir(dir, mode).map_err(|error| cannot("create", dir, error))?;
+    }
+    let of_servers = entries(&config.run_dir).filter(|path| path.extension().is_some_and(|suffix| suffix == "lock"));
+    let of_sets = entries(&sync.join("sets")).map(|set| set.join("lock"));
+    let mut locks = of_servers.chain(of_sets).chain([config.run_dir.join("agent-lock")]);
+    locks.try_for_each(|lock| reclaim_lock(&lock).map_err(|error| cannot("protect", &lock, error)))
+}
+
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+}

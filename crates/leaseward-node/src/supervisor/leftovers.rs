@@ -1,0 +1,78 @@
+//! Stops the OCF resources that may have survived a reboot. Their servers may already run elsewhere.
+//!
+//! Invariant: a resource stays on record until its agent reports it as stopped, or an operator deletes the record.
+//! Meanwhile its server does not start on this machine.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::{error, info};
+
+use super::owner::Owner;
+use crate::address::Addresses;
+use crate::files::{self, Files};
+use crate::limits::{STUCK_PAUSE, STUCK_PAUSE_MAX};
+use crate::resources::ServerResources;
+use crate::shim::launch::Program;
+use crate::shim::ocf::Cleanup;
+use crate::shim::protocol::Order;
+
+/// A warning for each resource that may still be active, by the path of its record.
+pub(super) type Leftovers = watch::Sender<BTreeMap<PathBuf, String>>;
+
+struct Leftover {
+    files: Files,
+    boot_id: String,
+    addresses: Addresses,
+    shim: Program,
+}
+
+impl Leftover {
+    async fn stop(&self, when: Cleanup) -> Result<(), String> {
+        let record = self.files.ocf();
+        let order = match files::read::<Order>(&record) {
+            Ok(order) if order.boot_id == self.boot_id => return Ok(()),
+            Ok(order) => order,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(format!("stop it by hand and delete {}: {error}", record.display())),
+        };
+        if when == Cleanup::AfterReboot {
+            // Its process IDs are those of the earlier boot.
+            let _ = fs::remove_file(self.files.hook());
+        }
+        let resources = ServerResources::of(order, Arc::default(), self.addresses.clone(), self.shim.clone());
+        let resources = resources.ok_or_else(|| format!("{} names no server", record.display()))?;
+        resources.stop_ocf_resource(when).await.map_err(|failure| failure.why)
+    }
+}
+
+impl Owner {
+    /// Stops a server's resource from an earlier boot. After a failure, it warns and retries in the background.
+    pub(super) async fn stop_leftover(&mut self, files: &Files, server: &str) {
+        let (addresses, shim) = (self.addresses.clone(), self.spares.program.clone());
+        let leftover = Leftover { files: files.clone(), boot_id: self.boot_id.clone(), addresses, shim };
+        let Err(why) = leftover.stop(Cleanup::AfterReboot).await else { return };
+        error!(server, why, "an OCF resource may have survived the reboot; retrying its stop");
+        let (all, record, server) = (self.leftovers.clone(), files.ocf(), server.to_owned());
+        let warning = format!("the OCF resource of {server} may still be active after the reboot: {why}");
+        all.send_modify(|all| drop(all.insert(record.clone(), warning)));
+        self.tasks.spawn(async move {
+            let mut pause = STUCK_PAUSE;
+            loop {
+                sleep(pause).await;
+                // Without the probe, which may be what hangs.
+                if leftover.stop(Cleanup::AfterKill).await.is_ok() {
+                    break;
+                }
+                pause = (pause * 2).min(STUCK_PAUSE_MAX);
+            }
+            info!(server, "the OCF resource of the earlier boot is stopped");
+            all.send_modify(|all| drop(all.remove(&record)));
+        });
+    }
+}

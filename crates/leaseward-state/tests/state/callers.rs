@@ -1,0 +1,84 @@
+//! Tests that a command is authorized when it is applied, and that a session belongs to its token.
+
+#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
+
+use leaseward_state::access::{AccessToken, Credential, Role};
+use leaseward_state::audit::Principal;
+use leaseward_state::config::Digest;
+use leaseward_state::{Command, Refusal, Reply, UnixMillis};
+
+use crate::driver::{Driver, acquire, open};
+
+fn change(name: &str, token: Option<AccessToken>) -> Command {
+    Command::ChangeToken { name: name.parse().unwrap(), token: token.map(Box::new), by: "test".into() }
+}
+
+fn token(secret: u8, role: Role) -> AccessToken {
+    AccessToken { hash: Digest([secret; 32]), roles: vec![role], until: None, by: "test".into(), made: UnixMillis(0) }
+}
+
+fn by(name: &str, secret: u8, command: Command) -> Command {
+    command.authorized(Principal::Token(name.parse().unwrap()), Credential::Token(Digest([secret; 32])))
+}
+
+fn is_denied(reply: &Reply) -> bool {
+    matches!(reply, Reply::Refused(Refusal::Denied(_)))
+}
+
+/// The admin `root`, and the holders `ann` and `bob`, with the secrets 0, 1 and 2.
+fn cluster() -> Driver {
+    let mut cluster = Driver::new();
+    let holder = || Role::Holder("job".into());
+    for (name, secret, role) in [("root", 0, Role::Admin), ("ann", 1, holder()), ("bob", 2, holder())] {
+        assert_eq!(cluster.apply(change(name, Some(token(secret, role)))), Reply::Done);
+    }
+    cluster
+}
+
+#[test]
+fn write_in_flight_is_refused_once_its_token_is_revoked_replaced_or_expired() {
+    let mut cluster = cluster();
+    let escalate = |name, secret| by(name, secret, change("backdoor", Some(token(9, Role::Admin))));
+    cluster.apply(change("old", Some(token(3, Role::Admin))));
+    cluster.apply(change("old", None));
+    assert!(is_denied(&cluster.apply(escalate("old", 3))));
+    cluster.apply(change("old", Some(AccessToken { until: Some(UnixMillis(100)), ..token(4, Role::Admin) })));
+    assert!(is_denied(&cluster.apply(escalate("old", 3))), "a new token of the same name");
+    assert!(is_denied(&cluster.apply(escalate("ann", 1))));
+    assert!(is_denied(&cluster.apply(open(1_000).authorized(Principal::Anonymous("a".into()), Credential::Absent))));
+    cluster.opened(by("old", 4, open(1_000)));
+    cluster.now_ms = 101;
+    assert!(is_denied(&cluster.apply(escalate("old", 4))));
+    assert_eq!(cluster.apply(escalate("root", 0)), Reply::Done);
+}
+
+#[test]
+fn another_holder_cannot_act_on_a_session() {
+    let mut cluster = cluster();
+    let session = cluster.opened(by("ann", 1, open(1_000)));
+    let Reply::Granted { lease, grant } = cluster.apply(by("ann", 1, acquire("job", session, false))) else { panic!() };
+    let (token, end) = (grant.token, Command::EndSession { session });
+    for command in [acquire("job2", session, false), Command::Release { lease, token }, end.clone()] {
+        let atomic = Command::Atomic { conditions: Vec::new(), commands: vec![command.clone()] };
+        assert!(is_denied(&cluster.apply(by("bob", 2, command))) && is_denied(&cluster.apply(by("bob", 2, atomic))));
+    }
+    assert_eq!(cluster.holder("job"), Some(session));
+    assert_eq!(cluster.apply(by("root", 0, end)), Reply::Done);
+}
+
+#[test]
+fn revocation_withdraws_waiters_and_lets_leases_expire() {
+    let mut cluster = cluster();
+    let [ann, bob] = [("ann", 1), ("bob", 2)].map(|(name, secret)| cluster.opened(by(name, secret, open(1_000))));
+    cluster.apply(by("ann", 1, acquire("job", ann, false)));
+    cluster.apply(by("bob", 2, acquire("job-of-bob", bob, false)));
+    assert!(matches!(cluster.apply(by("bob", 2, acquire("job", bob, true))), Reply::Queued { .. }));
+    cluster.apply(change("bob", None));
+    cluster.apply(by("ann", 1, Command::EndSession { session: ann }));
+    assert_eq!(cluster.holder("job"), None);
+    assert_eq!(cluster.holder("job-of-bob"), Some(bob), "its holder may not know of the revocation");
+    assert!(cluster.state.is_session_revoked(bob));
+
+    cluster.apply(change("bob", Some(token(5, Role::Holder("job".into())))));
+    assert!(is_denied(&cluster.apply(by("bob", 5, acquire("job", bob, false)))));
+}

@@ -1,0 +1,56 @@
+//! What the tests of every crate share: reporting a skip, and finding system programs.
+
+use std::ffi::OsStr;
+use std::io::Write;
+use std::process::Command;
+
+/// If set, only skips whose message contains one of its lines are allowed. Lines that start with `#` are comments.
+const ALLOWED: &str = "LEASEWARD_ALLOWED_SKIPS";
+
+/// Reports that the running test leaves something out, with the reason as for `format!`.
+#[macro_export]
+macro_rules! left_out {
+    ($($reason:tt)+) => { $crate::report_skip(&format!($($reason)+)) };
+}
+
+/// Implements [`left_out!`].
+///
+/// # Panics
+/// If `LEASEWARD_ALLOWED_SKIPS` is set, and does not list this skip.
+#[track_caller]
+pub fn report_skip(reason: &str) {
+    let message = match std::thread::current().name().filter(|name| *name != "main") {
+        Some(test) => format!("{test}: {reason}"),
+        None => reason.to_owned(),
+    };
+    // The test harness captures only the printing macros, and hides their output when a test passes.
+    std::io::stderr().write_all(format!("left out: {message}\n").as_bytes()).ok();
+    if let Ok(allowed) = std::env::var(ALLOWED) {
+        assert!(is_listed(&allowed, &message), "this skip is not listed in {ALLOWED} (.ci/skips): {message}");
+    }
+}
+
+fn is_listed(list: &str, message: &str) -> bool {
+    list.lines().filter(|line| !line.trim().is_empty() && !line.starts_with('#')).any(|line| message.contains(line))
+}
+
+/// Returns a command whose `PATH` includes the `sbin` directories, which an ordinary Debian user lacks.
+pub fn system_command(program: impl AsRef<OsStr>) -> Command {
+    let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    path.push(":/usr/sbin:/sbin");
+    let mut command = Command::new(program);
+    command.env("PATH", path);
+    command
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_listed_skips_are_allowed() {
+        let list = "# needs nft\n\nneeds root\n";
+        assert!(is_listed(list, "mounts::bind: needs root"));
+        assert!(!is_listed(list, "fence::drops: # needs nft") && !is_listed("", "needs root"));
+    }
+}
