@@ -101,7 +101,7 @@ impl SshTunnel {
             }
             last = why;
             tokio::select! {
-                () = sleep(pause) => {}
+                () = sleep(rest_of(pause, began.elapsed())) => {}
                 () = stop.cancelled() => return,
             }
             pause = (pause * 2).min(SSH_AGAIN.1);
@@ -152,6 +152,12 @@ impl SshTunnel {
             over => over.to_string(),
         }
     }
+}
+
+/// Returns the delay before the next attempt. The backoff counts from the start of the last one: a standby's remote agent
+/// spends that time waiting for the machine's lock, and servers expire if it is away when the lock becomes free.
+fn rest_of(backoff: Duration, attempt: Duration) -> Duration {
+    backoff.saturating_sub(attempt).max(SSH_AGAIN.0)
 }
 
 /// Reads until the sentinel. Returns what followed it.
@@ -250,5 +256,17 @@ impl<R: AsyncRead + Unpin> Lines<R> {
                 _ => self.ended = true,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standby_returns_at_once_and_a_quick_failure_backs_off() {
+        let (shortest, longest) = SSH_AGAIN;
+        assert_eq!(rest_of(longest, leaseward_node::limits::DYING_AGENT_WAIT), shortest);
+        assert_eq!(rest_of(longest, Duration::ZERO), longest);
     }
 }
