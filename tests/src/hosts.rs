@@ -533,7 +533,11 @@ impl Hosts {
 
     /// Waits until so many machines are connected.
     pub async fn until_connected(&self, wanted: u64) {
-        let connected = |hosts: &Self| hosts.cluster()?["machines"]["connected"].as_u64();
+        // A machine that lost several sessions is quarantined, and then counts as cordoned.
+        let connected = |hosts: &Self| {
+            let machines = &hosts.cluster()?["machines"];
+            Some(["connected", "cordoned"].iter().filter_map(|state| machines[state].as_u64()).sum())
+        };
         self.until(&format!("{wanted} are connected"), async |hosts| connected(hosts) == Some(wanted)).await;
     }
 
