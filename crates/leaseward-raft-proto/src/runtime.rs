@@ -6,6 +6,7 @@
 pub mod background;
 pub mod clock;
 pub mod disk;
+pub(crate) mod duplex;
 #[doc(hidden)]
 pub mod private;
 pub mod random;

@@ -8,6 +8,7 @@
 //! - The node reports its role as openraft's metrics, so the code above reads one type for both backends.
 
 mod applier;
+mod catch_up;
 mod follower;
 mod health;
 mod leader;
@@ -21,15 +22,14 @@ pub(crate) mod verify;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leaseward_postgres::Database;
+use leaseward_postgres::{Database, Head};
 use leaseward_state::Term;
 use leaseward_state::propose::NotCommitted;
+use openraft::ChangeMembers;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::applier::Applier;
 pub(crate) use self::health::Health;
-use self::leader::Job;
-pub(crate) use self::leader::Write;
 use crate::consensus::confirm::Waiter;
 use crate::consensus::election::LeaderContact;
 use crate::consensus::freshness::Freshness;
@@ -41,7 +41,7 @@ use crate::settings::{Settings, Timing};
 use crate::storage::identity::Identity;
 use crate::storage::snapshot::Snapshots;
 use crate::timings::SyncTimes;
-use crate::types::{BatchReplies, Metrics};
+use crate::types::{Batch, BatchReplies, Metrics, NodeId, NodeInfo};
 
 /// The longest interval between two beats, whatever the timing profile: renewals wait for the next one.
 const BEAT_MAX: Duration = Duration::from_millis(250);
@@ -76,6 +76,21 @@ pub(crate) struct Node {
     pub(crate) sync_times: Arc<SyncTimes>,
     pub(crate) published: watch::Receiver<Published>,
     pub(crate) reign: watch::Sender<Option<Term>>,
+}
+
+/// The content of an entry.
+pub(crate) enum Write {
+    Batch(Batch),
+    Members(ChangeMembers<NodeId, NodeInfo>),
+}
+
+/// Work for the leader.
+enum Job {
+    Confirm(Waiter),
+    /// Points `head` at a stored snapshot, with its index and pieces. On another connection, that would conflict with the
+    /// beat under a stricter isolation level.
+    Snapshot(Head, u64, u64),
+    Write(Write, oneshot::Sender<Result<(u64, BatchReplies), NotCommitted>>),
 }
 
 /// One node's handle to the log.

@@ -8,7 +8,6 @@ use std::io;
 use std::net::SocketAddr;
 
 use rustix::net::sockopt;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::timeout;
 
@@ -16,10 +15,7 @@ use crate::limits::{ACCEPT_BACKLOG, CONNECT_TIMEOUT, KEEPALIVE_EACH, KEEPALIVE_L
 #[cfg(feature = "simulation")]
 use crate::runtime::simulation;
 
-/// A stream in both directions.
-pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+pub use crate::runtime::duplex::Duplex;
 
 /// How streams are made.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

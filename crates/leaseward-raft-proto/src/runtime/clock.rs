@@ -3,6 +3,8 @@
 //! Invariant: a deadline has passed only when it has passed on both the raw and the disciplined clock. A stopped
 //! clock only delays an expiry. Lease holders need the opposite bias, and use `leaseward::client::clock`.
 
+mod kind;
+
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -11,6 +13,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 #[doc(hidden)]
 pub use ClockKind as Which;
+pub use kind::ClockKind;
 
 /// A moment on both clocks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -77,19 +80,6 @@ impl GrantClock for KernelClock {
     fn now(&self) -> Reading {
         Reading { raw: read(ClockKind::Raw), monotonic: read(ClockKind::Monotonic) }
     }
-}
-
-/// The system clocks that Leaseward reads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClockKind {
-    /// Not steered by anybody; stops while the machine sleeps.
-    Raw,
-    /// Steered by time synchronisation; stops while the machine sleeps.
-    Monotonic,
-    /// As [`ClockKind::Monotonic`], and goes on while the machine sleeps.
-    Boot,
-    /// Since 1970, and stepped at will.
-    Wall,
 }
 
 /// Reads a clock of this machine. Takes some tens of nanoseconds.

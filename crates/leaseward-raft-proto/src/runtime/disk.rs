@@ -3,10 +3,13 @@
 //!
 //! Invariant: data is durable only after [`DiskFile::sync`] returns, and file names only after [`Disk::sync_dir`].
 
-use std::fs::{self, File, OpenOptions};
+mod real;
+
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+
+pub use real::RealDisk;
+#[doc(hidden)]
+pub use real::sync_names;
 
 /// A directory with files.
 pub trait Disk: Send + Sync + 'static {
@@ -78,103 +81,4 @@ pub trait DiskFile: Send + Sync {
     /// # Errors
     /// What the operating system says.
     fn sync(&self) -> io::Result<()>;
-}
-
-/// Makes the names in a directory durable.
-#[doc(hidden)]
-pub fn sync_names(dir: &Path) -> io::Result<()> {
-    #[cfg(feature = "simulation")]
-    if let Some(host) = crate::runtime::simulation::host() {
-        return host.sync_names(dir);
-    }
-    File::open(dir)?.sync_all()
-}
-
-/// A directory of the real file system.
-#[derive(Debug, Clone)]
-pub struct RealDisk {
-    dir: PathBuf,
-}
-
-impl RealDisk {
-    /// Returns the directory, made if need be.
-    ///
-    /// # Errors
-    /// What the operating system says.
-    pub fn open(dir: &Path) -> io::Result<Self> {
-        fs::create_dir_all(dir)?;
-        if let Some(parent) = dir.parent() {
-            File::open(parent)?.sync_all()?;
-        }
-        Ok(Self { dir: dir.to_owned() })
-    }
-}
-
-impl Disk for RealDisk {
-    fn list(&self) -> io::Result<Vec<String>> {
-        let mut names = fs::read_dir(&self.dir)?
-            .map(|entry| entry.map(|entry| entry.file_name().to_string_lossy().into_owned()))
-            .collect::<io::Result<Vec<_>>>()?;
-        names.sort();
-        Ok(names)
-    }
-
-    fn create_zeroed(&self, name: &str, size: u64) -> io::Result<Box<dyn DiskFile>> {
-        let path = self.dir.join(name);
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
-        let zeros = vec![0; 1 << 20];
-        let mut written = 0;
-        while written < size {
-            let piece = zeros.len().min((size - written) as usize);
-            if let Err(error) = file.write_all_at(&zeros[..piece], written) {
-                fs::remove_file(&path).ok();
-                return Err(error);
-            }
-            written += piece as u64;
-        }
-        file.sync_all()?;
-        Ok(Box::new(RealFile(file)))
-    }
-
-    fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(RealFile(OpenOptions::new().read(true).write(true).open(self.dir.join(name))?)))
-    }
-
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.dir.join(from), self.dir.join(to))
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.dir.join(name))
-    }
-
-    fn sync_dir(&self) -> io::Result<()> {
-        File::open(&self.dir)?.sync_all()
-    }
-
-    fn free_bytes(&self) -> io::Result<u64> {
-        let stat = rustix::fs::statvfs(&self.dir)?;
-        Ok(stat.f_bavail * stat.f_frsize)
-    }
-}
-
-#[derive(Debug)]
-struct RealFile(File);
-
-impl DiskFile for RealFile {
-    fn size(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
-    }
-
-    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.0.read_exact_at(buffer, offset)
-    }
-
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.0.write_all_at(bytes, offset)
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        self.0.sync_data()
-    }
 }

@@ -16,10 +16,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::net::transport::Duplex;
 use crate::runtime::BoxedFuture;
 use crate::runtime::clock::ClockKind;
 use crate::runtime::disk::Disk;
+use crate::runtime::duplex::Duplex;
 use crate::store::StateStore;
 
 pub use disk::SimDisk;

@@ -29,6 +29,7 @@ use crate::storage::store_writer::StoreWriter;
 use crate::stored::{LogPosition, StoredMembership};
 use crate::types::{Batch, BatchReplies, NodeId, NodeInfo, SnapshotFile, TypeConfig};
 
+pub use crate::consensus::published::Published;
 #[doc(hidden)]
 pub use StateMachine as Machine;
 
@@ -51,17 +52,6 @@ impl Current {
             *current = Some((applied, file));
         }
     }
-}
-
-/// The state as of an entry.
-#[derive(Debug, Clone, Default)]
-pub struct Published {
-    /// The state. Shared: cloning it costs nothing.
-    pub state: Arc<State>,
-    /// How far the log is applied in it.
-    pub applied: AppliedTo,
-    /// The newest term whose first entry this process has applied, and the revision before that entry.
-    pub began: Option<(Term, Revision)>,
 }
 
 /// Implements openraft's state machine on [`State`].

@@ -12,7 +12,7 @@ use leaseward_state::{LeaseName, MachineName, SessionId, State};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-use crate::consensus::state_machine::Published;
+use crate::consensus::published::Published;
 use crate::limits::LEASE_CHANGES_EACH;
 
 /// A part of the state.

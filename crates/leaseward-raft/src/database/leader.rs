@@ -9,38 +9,24 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leaseward_postgres::{DatabaseError, Head, Reign, Tables};
+use leaseward_postgres::{DatabaseError, Reign, Tables};
 use leaseward_state::Term;
 use leaseward_state::propose::NotCommitted;
-use openraft::{ChangeMembers, ServerState};
-use tokio::sync::{mpsc, oneshot};
+use openraft::ServerState;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tracing::info;
 
 use super::applier::encode;
-use super::follower::{Fault, catch_up};
-use super::{DatabaseLog, beat, members, push, snapshots};
+use super::catch_up::{Fault, catch_up};
+use super::{DatabaseLog, Job, Write, beat, members, push, snapshots};
 use crate::consensus::confirm::Waiter;
 use crate::stored::{Entry, LogPosition, Payload};
-use crate::types::{Batch, BatchReplies, NodeId, NodeInfo};
+use crate::types::{Batch, BatchReplies};
 
 /// A session whose TTL is shorter than this many beats cannot wait for the next one.
 const PATIENT_BEATS: u128 = 20;
-
-/// The content of an entry.
-pub(crate) enum Write {
-    Batch(Batch),
-    Members(ChangeMembers<NodeId, NodeInfo>),
-}
-
-pub(super) enum Job {
-    Confirm(Waiter),
-    /// Points `head` at a stored snapshot, with its index and pieces. On another connection, that would conflict with the
-    /// beat under a stricter isolation level.
-    Snapshot(Head, u64, u64),
-    Write(Write, oneshot::Sender<Result<(u64, BatchReplies), NotCommitted>>),
-}
 
 /// A term in which this node leads. Dropping it ends the term.
 struct Leader<'a> {

@@ -11,8 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use super::DatabaseLog;
-use super::leader::Job;
+use super::{DatabaseLog, Job};
 use crate::consensus::state_machine::Published;
 use crate::limits::SNAPSHOT_VERIFY_EACH;
 use crate::runtime::background;
