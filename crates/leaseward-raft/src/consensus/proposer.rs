@@ -38,54 +38,54 @@ struct Proposal {
     respond: Respond,
 }
 
-/// A log that takes batches.
+/// A log that accepts batches.
 pub(crate) trait Append: Clone + Send + Sync + 'static {
     /// Commits and applies a batch. Returns the index of its entry, and its replies.
     fn append(&self, batch: Batch) -> impl Future<Output = Result<(u64, BatchReplies), NotCommitted>> + Send;
 }
 
-/// Gathers proposals into entries.
+/// Batches proposals into log entries.
 #[derive(Clone)]
 pub struct Batcher {
-    first: mpsc::Sender<Proposal>,
-    others: mpsc::Sender<Proposal>,
-    turns: Arc<Semaphore>,
+    priority: mpsc::Sender<Proposal>,
+    normal: mpsc::Sender<Proposal>,
+    slots: Arc<Semaphore>,
     pub(crate) times: CommitTimes,
 }
 
 impl Batcher {
     pub(crate) fn start(log: impl Append, time: ClusterTime) -> Self {
         let (batcher, queue) = Self::queue();
-        tokio::spawn(run(log, time, queue, Arc::clone(&batcher.turns)));
+        tokio::spawn(run(log, time, queue, Arc::clone(&batcher.slots)));
         batcher
     }
 
     fn queue() -> (Self, Queue) {
-        let ((first, first_queue), (others, others_queue)) =
+        let ((priority, priority_queue), (normal, normal_queue)) =
             (mpsc::channel(PROPOSALS_WAITING_MAX), mpsc::channel(PROPOSALS_WAITING_MAX));
-        let turns = Arc::new(Semaphore::new(BATCHES_IN_FLIGHT_MAX));
+        let slots = Arc::new(Semaphore::new(BATCHES_IN_FLIGHT_MAX));
         (
-            Self { first, others, turns, times: CommitTimes::default() },
-            Queue { first: first_queue, others: others_queue, held_back: None },
+            Self { priority, normal, slots, times: CommitTimes::default() },
+            Queue { priority: priority_queue, normal: normal_queue, held_back: None },
         )
     }
 
-    /// Waits for what is under way, and holds back what comes until the guard is dropped. Cancel safe.
+    /// Waits for the batches in flight, and holds back new ones until the guard is dropped. Cancel safe.
     pub(crate) async fn pause(&self) -> OwnedSemaphorePermit {
-        let turns = Arc::clone(&self.turns).acquire_many_owned(BATCHES_IN_FLIGHT_MAX as u32);
-        turns.await.expect("the semaphore is never closed")
+        let slots = Arc::clone(&self.slots).acquire_many_owned(BATCHES_IN_FLIGHT_MAX as u32);
+        slots.await.expect("the semaphore is never closed")
     }
 
-    /// Returns the answer of this node as the leader. Dropping the future leaves the outcome unknown; so does a core
-    /// that never answers, so callers set a deadline.
+    /// Proposes on this node, as the leader. Dropping the future leaves the outcome unknown. The core may never
+    /// respond, so callers set a deadline.
     pub(crate) async fn submit(&self, request: Request) -> Result<Committed, NotCommitted> {
         let size = codec::encoded_len(&request);
-        let (respond, answer) = oneshot::channel();
-        let queue = if comes_first(&request.command) { &self.first } else { &self.others };
+        let (respond, response) = oneshot::channel();
+        let queue = if has_priority(&request.command) { &self.priority } else { &self.normal };
         let (since, is_acquire) = (Instant::now(), acquires(&request.command));
-        queue.try_send(Proposal { request, size, since, respond }).map_err(|_| too_many())?;
+        queue.try_send(Proposal { request, size, since, respond }).map_err(|_| overloaded())?;
         let _timer = self.times.start(since, is_acquire);
-        answer.await.unwrap_or(Err(NotCommitted::Unknown))
+        response.await.unwrap_or(Err(NotCommitted::Unknown))
     }
 }
 
@@ -97,58 +97,58 @@ fn acquires(command: &Command) -> bool {
     }
 }
 
-/// However much others ask for, these come first, and none is refused for having waited: the leader's own (ends of sessions,
-/// placements), and what became of servers, which frees their places.
-fn comes_first(command: &Command) -> bool {
+/// Returns whether a command precedes the others and is never refused for having waited. These are the leader's own
+/// commands, such as session expiries and placements, and the reports that free a server's place.
+fn has_priority(command: &Command) -> bool {
     match command {
-        Command::As { command, .. } | Command::Authorized { command, .. } => comes_first(command),
+        Command::As { command, .. } | Command::Authorized { command, .. } => has_priority(command),
         Command::Service(service) if service.is_report() => true,
         _ => command.is_internal() || matches!(command, Command::ReportServer { .. }),
     }
 }
 
-fn too_many() -> NotCommitted {
+fn overloaded() -> NotCommitted {
     NotCommitted::Overloaded("too many proposals are queued".into())
 }
 
-/// What waits for its turn.
+/// The proposals that wait for a batch.
 struct Queue {
-    /// See [`comes_first`].
-    first: mpsc::Receiver<Proposal>,
-    others: mpsc::Receiver<Proposal>,
-    /// What did not fit the last entry.
+    /// See [`has_priority`].
+    priority: mpsc::Receiver<Proposal>,
+    normal: mpsc::Receiver<Proposal>,
+    /// The next proposal, if it was already received or did not fit the last entry.
     held_back: Option<Proposal>,
 }
 
 impl Queue {
-    /// Waits until there is something. Returns false if nothing will come any more. Cancel safe.
+    /// Waits for a proposal. Returns false once the queue is closed. Cancel safe.
     async fn wait(&mut self) -> bool {
         if self.held_back.is_none() {
             self.held_back = tokio::select! {
                 biased;
-                first = self.first.recv() => first,
-                other = self.others.recv() => other,
+                priority = self.priority.recv() => priority,
+                normal = self.normal.recv() => normal,
             };
         }
         self.held_back.is_some()
     }
 
-    /// Returns what comes next, if it is there. Where more comes than can be done, what was done last would be late for everybody:
-    /// so what nobody waits for any more is left out, and who waited for long is told at once that nothing was done.
+    /// Returns the next queued proposal. Under overload, serving the whole queue would make every proposal late. So
+    /// abandoned proposals are skipped, and those that have waited too long are refused.
     fn next(&mut self) -> Option<Proposal> {
         loop {
-            let next = self.held_back.take().or_else(|| self.first.try_recv().ok());
-            let next = next.or_else(|| self.others.try_recv().ok())?;
-            if comes_first(&next.request.command) {
+            let next = self.held_back.take().or_else(|| self.priority.try_recv().ok());
+            let next = next.or_else(|| self.normal.try_recv().ok())?;
+            if has_priority(&next.request.command) {
                 return Some(next);
             }
             if next.respond.is_closed() {
                 continue;
             }
-            if self.others.len() < PROPOSALS_PATIENT_MAX || next.since.elapsed() < PROPOSAL_WAITS_MAX {
+            if self.normal.len() < PROPOSALS_PATIENT_MAX || next.since.elapsed() < PROPOSAL_WAITS_MAX {
                 return Some(next);
             }
-            next.respond.send(Err(too_many())).ok();
+            next.respond.send(Err(overloaded())).ok();
         }
     }
 
@@ -170,15 +170,15 @@ impl Queue {
     }
 }
 
-async fn run(log: impl Append, time: ClusterTime, mut queue: Queue, turns: Arc<Semaphore>) {
+async fn run(log: impl Append, time: ClusterTime, mut queue: Queue, slots: Arc<Semaphore>) {
     loop {
         if !queue.wait().await {
             return;
         }
         // Each entry has a fixed cost on every node, so the next one waits briefly for the one in flight.
-        drop(timeout(BATCH_LINGER, turns.acquire_many(BATCHES_IN_FLIGHT_MAX as u32)).await);
-        // First the turn, then the batch: whoever comes while we wait is in it.
-        let turn = Arc::clone(&turns).acquire_owned().await.expect("the semaphore is never closed");
+        drop(timeout(BATCH_LINGER, slots.acquire_many(BATCHES_IN_FLIGHT_MAX as u32)).await);
+        // The slot comes first, so that the batch includes the proposals that arrive during the wait.
+        let slot = Arc::clone(&slots).acquire_owned().await.expect("the semaphore is never closed");
         let batch = queue.gather();
         if batch.is_empty() {
             continue;
@@ -186,7 +186,7 @@ async fn run(log: impl Append, time: ClusterTime, mut queue: Queue, turns: Arc<S
         let (log, time) = (log.clone(), time.clone());
         tokio::spawn(async move {
             commit(&log, &time, batch).await;
-            drop(turn);
+            drop(slot);
         });
     }
 }
@@ -196,14 +196,14 @@ async fn commit(log: &impl Append, time: &ClusterTime, batch: Vec<Proposal>) {
         batch.into_iter().map(|proposal| (proposal.request, proposal.respond)).unzip();
     let data = Batch { at: UnixMillis(clock::wall_millis()), elapsed: time.now(), requests };
     match log.append(data).await {
-        Ok((_, replies)) => answer(responds, replies),
+        Ok((_, replies)) => send_replies(responds, replies),
         Err(outcome) => responds.into_iter().for_each(|respond| drop(respond.send(Err(outcome.clone())))),
     }
 }
 
 /// Appends a batch to the Raft log.
 pub(crate) async fn append_to(raft: &Raft, data: Batch) -> Result<(u64, BatchReplies), NotCommitted> {
-    let before = standing(raft);
+    let before = role_and_term(raft);
     let written = tokio::select! {
         biased;
         written = raft.client_write(data) => written,
@@ -216,10 +216,10 @@ pub(crate) async fn append_to(raft: &Raft, data: Batch) -> Result<(u64, BatchRep
         Ok(response) => Ok((response.log_id.index, response.data)),
         Err(error) => {
             let outcome = match &error {
-                // A leader's entry may have been cut off here, and stand in the log of one who leads later. Who did not lead
-                // before, and is in the same term still, did not lead meanwhile either.
+                // A leader's entry may be truncated here and survive in a later leader's log. But a node that did not
+                // lead before the write, and is still in the same term, cannot have appended it.
                 RaftError::<_, ClientWriteError<_, _>>::APIError(ClientWriteError::ForwardToLeader(_))
-                    if !before.0 && standing(raft) == before =>
+                    if !before.0 && role_and_term(raft) == before =>
                 {
                     NotCommitted::NoLeader
                 }
@@ -231,29 +231,29 @@ pub(crate) async fn append_to(raft: &Raft, data: Batch) -> Result<(u64, BatchRep
     }
 }
 
-/// Returns whether this node leads, and the term, as the core said last.
-fn standing(raft: &Raft) -> (bool, u64) {
+/// Returns whether this node leads, and its term, from the core's latest metrics.
+fn role_and_term(raft: &Raft) -> (bool, u64) {
     let metrics = raft.metrics();
     let metrics = metrics.borrow();
     (metrics.state == ServerState::Leader, metrics.current_term)
 }
 
-/// Returns some time after this node ceased to lead in the term in which it leads now. The core answers for an entry when
-/// that is applied or cut off; a leader that comes back by a snapshot does neither with what only it had. While it leads,
-/// its entries wait for a quorum as long as that takes, so that a lonely leader appends no more than its turns. Cancel safe.
+/// Completes shortly after this node loses its current leadership. The core responds when an entry is applied or
+/// truncated, and a deposed leader that catches up by snapshot does neither. While the node leads, entries wait for a
+/// quorum without a timeout, so an isolated leader appends at most one per slot. Cancel safe.
 async fn deposed(raft: &Raft) {
     let mut metrics = raft.metrics();
-    let reign = |metrics: &Metrics| (metrics.state == ServerState::Leader).then_some(metrics.current_term);
-    let began = reign(&metrics.borrow_and_update());
+    let leader_term = |metrics: &Metrics| (metrics.state == ServerState::Leader).then_some(metrics.current_term);
+    let began = leader_term(&metrics.borrow_and_update());
     if began.is_some() {
-        metrics.wait_for(|now| reign(now) != began).await.ok();
+        metrics.wait_for(|now| leader_term(now) != began).await.ok();
     }
     sleep(DEPOSED_ANSWERS_WITHIN).await;
 }
 
-fn answer(responds: Vec<Respond>, answers: BatchReplies) {
-    debug_assert_eq!(responds.len(), answers.replies.len(), "each command has one reply");
-    for (respond, (revision, reply)) in responds.into_iter().zip(answers.replies) {
+fn send_replies(responds: Vec<Respond>, results: BatchReplies) {
+    debug_assert_eq!(responds.len(), results.replies.len(), "each command has one reply");
+    for (respond, (revision, reply)) in responds.into_iter().zip(results.replies) {
         respond.send(Ok(Committed { revision, reply })).ok();
     }
 }
@@ -267,53 +267,53 @@ mod tests {
 
     use super::*;
 
-    fn others(number: u64) -> Request {
+    fn ordinary(number: u64) -> Request {
         Command::EndSession { session: SessionId(number) }.into()
     }
 
-    fn own() -> Request {
+    fn internal() -> Request {
         Command::CloseSessions { term: Term(1), sessions: Vec::new() }.into()
     }
 
-    fn ended() -> Request {
+    fn server_report() -> Request {
         let server = ServerName::new("s").expect("a name");
         Command::ReportServer { server, token: FencingToken(1), report: ServerReport::Absent }.into()
     }
 
-    /// More waits than one entry takes, for longer than anybody waits.
+    /// More proposals are queued than fit one entry, for longer than the limit.
     #[tokio::test(start_paused = true)]
-    async fn beyond_what_can_be_done_who_waited_for_long_is_refused_and_what_frees_others_comes_first() {
+    async fn overload_refuses_old_proposals_and_serves_priority_commands_first() {
         let (batcher, mut queue) = Batcher::queue();
-        let ask = |request| {
+        let submit = |request| {
             let batcher = batcher.clone();
             tokio::spawn(async move { batcher.submit(request).await })
         };
-        let gone = ask(others(0));
-        let old: Vec<_> = (0..PROPOSALS_PATIENT_MAX as u64).map(|number| ask(others(1 + number))).collect();
+        let abandoned = submit(ordinary(0));
+        let old: Vec<_> = (0..PROPOSALS_PATIENT_MAX as u64).map(|number| submit(ordinary(1 + number))).collect();
         tokio::time::sleep(Duration::from_millis(1)).await;
-        gone.abort();
+        abandoned.abort();
         tokio::time::sleep(PROPOSAL_WAITS_MAX).await;
-        let new: Vec<_> = (0..PROPOSALS_PATIENT_MAX as u64).map(|number| ask(others(10_000 + number))).collect();
-        let of_a_server = ask(ended());
-        let leaders = ask(own());
+        let new: Vec<_> = (0..PROPOSALS_PATIENT_MAX as u64).map(|number| submit(ordinary(10_000 + number))).collect();
+        let report = submit(server_report());
+        let expiry = submit(internal());
         tokio::time::sleep(PROPOSAL_WAITS_MAX / 2).await;
 
-        let first = queue.gather();
-        assert_eq!((first.len(), &first[0].request), (BATCH_COMMANDS_MAX, &ended()));
-        assert_eq!((&first[1].request, &first[2].request), (&own(), &others(10_000)));
+        let batch = queue.gather();
+        assert_eq!((batch.len(), &batch[0].request), (BATCH_COMMANDS_MAX, &server_report()));
+        assert_eq!((&batch[1].request, &batch[2].request), (&internal(), &ordinary(10_000)));
         for refused in old {
             assert!(matches!(refused.await, Ok(Err(NotCommitted::Overloaded(_)))));
         }
-        drop((new, of_a_server, leaders));
+        drop((new, report, expiry));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_that_stood_still_does_what_waited_meanwhile() {
+    async fn short_queue_is_served_after_a_stall() {
         let (batcher, mut queue) = Batcher::queue();
-        let waits = tokio::spawn(async move { batcher.submit(others(1)).await });
+        let waits = tokio::spawn(async move { batcher.submit(ordinary(1)).await });
         tokio::time::sleep(PROPOSAL_WAITS_MAX * 2).await;
         assert!(queue.wait().await);
         assert_eq!(queue.gather().len(), 1);
-        assert!(matches!(waits.await, Ok(Err(NotCommitted::Unknown))), "nobody committed it");
+        assert!(matches!(waits.await, Ok(Err(NotCommitted::Unknown))), "the batch was dropped");
     }
 }
