@@ -12,6 +12,7 @@
 
 pub mod consensus;
 mod database;
+mod legacy;
 pub mod limits;
 pub mod replica;
 pub mod settings;
@@ -33,7 +34,7 @@ pub use storage::identity::Backend;
 pub use types::{NodeId, NodeInfo, VotingEligibility};
 
 #[doc(hidden)]
-pub use self::{BlobSender as Giver, BoxedFuture as Later, VotingEligibility as Standing};
+pub use legacy::*;
 
 /// Log targets under which openraft reports every failed attempt to reach a peer, dozens of times a second. Fatal
 /// errors of the core are logged under other targets.
@@ -42,48 +43,3 @@ pub const REPETITIONS: [&str; 2] = ["openraft::replication", "openraft::engine::
 /// The log target on which openraft warns that it ignored an outdated message. That happens in every election and
 /// membership change.
 pub const STALE_MESSAGES: &str = "openraft::core::raft_core";
-
-// Released paths of modules that live elsewhere.
-#[doc(hidden)]
-pub use consensus::confirm;
-#[doc(hidden)]
-pub use consensus::election;
-#[doc(hidden)]
-pub use consensus::leader_contact as last_word;
-#[doc(hidden)]
-pub use consensus::log_store;
-#[doc(hidden)]
-pub use consensus::peer_acks as recall;
-#[doc(hidden)]
-pub use consensus::proposer;
-#[doc(hidden)]
-pub use consensus::sessions;
-#[doc(hidden)]
-pub use consensus::state_machine as machine;
-#[doc(hidden)]
-pub use replica::forward;
-#[doc(hidden)]
-pub use replica::restore;
-#[doc(hidden)]
-pub use replica::survivor;
-#[doc(hidden)]
-pub use runtime::clock;
-#[doc(hidden)]
-pub use runtime::disk;
-#[doc(hidden)]
-pub use runtime::random;
-#[cfg(feature = "simulation")]
-#[doc(hidden)]
-pub use runtime::simulation;
-#[doc(hidden)]
-pub use storage::cluster_id as life;
-#[doc(hidden)]
-pub use storage::identity;
-#[doc(hidden)]
-pub use storage::sled_store;
-#[doc(hidden)]
-pub use storage::snapshot;
-#[doc(hidden)]
-pub use storage::store;
-#[doc(hidden)]
-pub use storage::wal;

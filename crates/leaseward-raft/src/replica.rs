@@ -1,34 +1,48 @@
 //! [`Replica`], the handle to a running node.
 //!
+//! `start.rs` assembles a node from these parts. Each has private fields, and holds only parts listed before it.
+//!
+//! | Part | Module | Responsibility |
+//! |---|---|---|
+//! | `LocalNode` | `local` | Identity, settings, peer connections, tasks and the data directory |
+//! | `NodeView` | `view` | The applied state, the leader and the membership, as this node knows them |
+//! | `Content` | `blobs` | The attached store of config content |
+//! | `Health` | `health` | Quarantine, divergence and disk space |
+//! | `Forwarder` | `forward` | Proposals, renewals and reads through the leader |
+//! | `Certificates` | `certificates` | The CA, enrolment and plaintext use |
+//! | `Members` | `membership` | Joins, removals, autopilot and upgrades |
+//! | `PeerServer` | `rpc` | Requests from peers and clients |
+//!
 //! Invariants:
+//! - An idle background loop holds its part weakly. After the last handle, the parts are dropped in reverse order.
 //! - The consensus core starts only after the peers have confirmed that the data directory was not rolled back.
 //! - A failure of the core is fatal to the node, because the core's metrics would keep reporting it as healthy.
 
 pub(crate) mod agent_queries;
-mod audit;
 pub(crate) mod blobs;
 mod certificates;
-pub(crate) mod divergence;
 mod error;
 pub mod forward;
+mod health;
 pub(crate) mod housekeeping;
 pub(crate) mod leasing;
+mod local;
 mod log;
 mod membership;
 pub(crate) mod open;
 pub mod restore;
 pub(crate) mod rpc;
-mod shared;
 mod start;
 mod stats;
 mod stop;
 pub mod survivor;
+mod view;
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use leaseward_state::{MachineName, Revision, Term};
+use leaseward_state::{MachineName, Term};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -38,12 +52,16 @@ use crate::consensus::wakeups::{Subscription, Topic};
 use crate::limits::PRINTED_WITHIN;
 use crate::net::connection::CallError;
 use crate::net::connector::Connector;
-use crate::net::wire::{
-    AgentQueryKind, AgentQueryResult, Hello, NodeStatus, PROTOCOL, Purpose, RpcRequest, RpcResponse,
-};
+use crate::net::wire::{AgentQueryKind, AgentQueryResult, NodeStatus, Purpose, RpcRequest, RpcResponse};
 use crate::replica::agent_queries::first;
-use crate::replica::blobs::{Blobs, PublishCheck};
-use crate::replica::shared::Shared;
+use crate::replica::blobs::Content;
+use crate::replica::certificates::Certificates;
+use crate::replica::forward::Forwarder;
+use crate::replica::health::Health;
+use crate::replica::local::LocalNode;
+use crate::replica::membership::Members;
+use crate::replica::rpc::PeerServer;
+use crate::replica::view::NodeView;
 use crate::tls::Tls;
 use crate::types::{NodeId, NodeInfo};
 
@@ -52,13 +70,13 @@ pub use self::error::StartError;
 /// How a data directory without an identity gets one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Start {
-    /// It begins a new cluster.
+    /// The node creates a new cluster.
     Bootstrap,
-    /// It joins the cluster that one of these addresses belongs to.
+    /// The node joins the cluster that one of these addresses belongs to.
     Join {
         /// Peer addresses, `host:port`.
         addresses: Vec<String>,
-        /// Whether it takes the place of the node of its name, whose disk is gone.
+        /// Whether the node replaces one of the same name, whose disk is lost.
         replace: bool,
     },
 }
@@ -82,133 +100,129 @@ pub struct StartOptions {
 /// A node of a cluster. Clones share it.
 #[derive(Clone)]
 pub struct Replica {
-    pub(crate) shared: Arc<Shared>,
+    parts: Arc<Parts>,
+}
+
+/// Only the handle and the startup code see all parts together.
+struct Parts {
+    failure: stop::Failure,
+    server: Arc<PeerServer>,
+    members: Arc<Members>,
+    certificates: Arc<Certificates>,
+    forwarder: Arc<Forwarder>,
+    health: Arc<Health>,
+    content: Arc<Content>,
+    view: Arc<NodeView>,
+    node: Arc<LocalNode>,
 }
 
 impl Replica {
-    /// Gives the node the blobs that it serves. Only the first call counts.
-    pub fn serve_blobs(&self, blobs: Arc<dyn Blobs>) {
-        self.shared.blobs.set(blobs).ok();
-    }
-
-    /// Has every publication that enters the cluster at this node checked before it is proposed. Only the first call counts.
-    pub fn check_publications(&self, check: Weak<dyn PublishCheck>) {
-        self.shared.publish_check.set(check).ok();
-    }
-
-    /// Says that the content of every config version up to this revision is in the store of this node: it may vote.
-    pub fn has_content_of(&self, revision: Revision) {
-        self.shared.content_complete.store(revision.0, Ordering::Relaxed);
-    }
-
-    /// Waits until the node takes part in its cluster. Cancel safe. Waits forever on a quarantined node.
+    /// Waits until the consensus core runs. Cancel safe. Waits forever on a quarantined node.
     pub async fn ready(&self) {
-        let mut started = self.shared.core_started.subscribe();
-        started.wait_for(|started| *started).await.ok();
+        self.parts.health.started().await;
     }
 
-    /// Waits until the node takes part in its cluster, or is kept out of it. Cancel safe.
+    /// Waits until the consensus core runs, or the node is quarantined. Cancel safe.
     ///
     /// # Errors
-    /// Why it is kept out.
+    /// The reason for the quarantine.
     pub async fn ready_or_kept_out(&self) -> Result<(), String> {
-        let mut started = self.shared.core_started.subscribe();
-        started.wait_for(|started| *started || self.shared.quarantined().is_some()).await.ok();
-        self.shared.quarantined().map_or(Ok(()), Err)
+        self.parts.health.started_or_quarantined().await;
+        self.parts.health.quarantined().map_or(Ok(()), Err)
     }
 
-    /// Returns this node.
+    /// Returns this node's ID.
     #[must_use]
     pub fn node(&self) -> NodeId {
-        self.shared.identity.node
+        self.parts.node.id()
     }
 
-    /// Returns the cluster.
+    /// Returns the cluster's ID.
     #[must_use]
     pub fn cluster(&self) -> u128 {
-        self.shared.identity.cluster
+        self.parts.node.identity().cluster
     }
 
-    /// Returns the state of this node as it goes on. It may be behind the leader's.
+    /// Watches this node's state, which may lag behind the leader's.
     #[must_use]
     pub fn published(&self) -> watch::Receiver<Published> {
-        self.shared.published.clone()
+        self.parts.view.published()
     }
 
     /// Follows everything but leases and sessions, for work that is too costly to repeat after each acquire.
     #[must_use]
     pub fn objects(&self) -> Subscription {
-        self.shared.subscribe([Topic::Objects])
+        self.parts.view.subscribe([Topic::Objects])
     }
 
-    /// Returns the term in which this node leads and has applied everything before it, as it goes on.
+    /// Watches the term in which this node leads and has applied the entries of earlier terms.
     #[must_use]
     pub fn reign(&self) -> Option<watch::Receiver<Option<Term>>> {
-        Some(self.shared.core.get()?.reign.clone())
+        Some(self.parts.view.core()?.leadership.clone())
     }
 
     /// Returns the leader that this node knows of, if any.
     #[must_use]
     pub fn leader(&self) -> Option<(NodeId, NodeInfo)> {
-        self.shared.leader()
+        self.parts.view.leader()
     }
 
-    /// Returns how long ago this node heard its leader; on the leader, how long ago a quorum last followed it. `None`
-    /// if neither ever was so in this run. What this node has heard of may still be on its way into its state: see
+    /// Returns the time since the leader's last message or, on the leader, since a quorum's last acknowledgement.
+    /// `None` if this process has received neither. Received entries may not be applied yet: see
     /// [`Replica::state_age`].
     #[must_use]
     pub fn heard_leader_ago(&self) -> Option<Duration> {
-        self.shared.heard_leader_ago()
+        self.parts.view.heard_leader_ago()
     }
 
-    /// Returns how long ago the state of this node had everything that its leader had committed; on the leader, how long ago a
-    /// quorum last followed it. `None` if neither ever was so in this run.
+    /// Returns how long ago this node had applied all that its leader had committed or, on the leader, the time since a
+    /// quorum's last acknowledgement. `None` if neither has happened in this process.
     #[must_use]
     pub fn state_age(&self) -> Option<Duration> {
-        self.shared.state_age()
+        self.parts.view.state_age()
     }
 
     /// Returns the sessions' timekeeper.
     #[must_use]
     pub fn sessions(&self) -> Option<&Sessions> {
-        Some(&self.shared.core.get()?.sessions)
+        Some(&self.parts.view.core()?.sessions)
     }
 
-    /// Returns how this node is.
+    /// Returns this node's term, leader, log positions and membership.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
-        self.shared.status()
+        self.parts.health.status()
     }
 
     /// Completes once the log writer and the apply loop have each shown that they are idle or advancing. It needs no
     /// leader, and never completes while one of them hangs. Cancel safe.
     #[doc(hidden)]
     pub async fn responsive(&self) {
-        let store = self.shared.log.clone();
+        let store = self.parts.view.log_store().clone();
         if let Ok(reached) = crate::runtime::background::blocking(move || store.writer().ping()).await {
             reached.await.ok();
         }
-        if let Some(core) = self.shared.core.get() {
+        if let Some(core) = self.parts.view.core() {
             core.log.applies(self.published()).await;
         }
     }
 
-    /// Returns whether this node's disk was too full for proposals when it looked last.
+    /// Returns whether this node's disk was too full for proposals at the last check.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
-        self.shared.disk_full.load(Ordering::Relaxed)
+        self.parts.health.is_disk_full()
     }
 
     /// Returns how long the log has waited for its disk since this process began, all its syncs together.
     #[must_use]
     pub fn log_sync_time(&self) -> Duration {
-        Duration::from_micros(self.shared.log.writer().stats().sync_us.load(Ordering::Relaxed))
+        Duration::from_micros(self.parts.view.log_store().writer().stats().sync_us.load(Ordering::Relaxed))
     }
 
-    /// Returns how long ago each follower was heard, if this node leads: its replication positions.
+    /// Returns the last replicated index of each node, if this node leads.
     #[must_use]
     pub fn replication(&self) -> Vec<(NodeId, Option<u64>)> {
-        let Some(core) = self.shared.core.get() else { return Vec::new() };
+        let Some(core) = self.parts.view.core() else { return Vec::new() };
         let metrics = core.log.metrics();
         let metrics = metrics.borrow();
         metrics
@@ -218,22 +232,15 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// Answers a question as if a client of this node had asked it.
+    /// Handles a request as if a client of this node had sent it.
     pub async fn ask_self(&self, ask: RpcRequest) -> RpcResponse {
-        let hello = Hello {
-            protocol: PROTOCOL,
-            cluster: Some(self.shared.identity.cluster),
-            node: None,
-            instance: self.shared.instance,
-            purpose: Purpose::Client,
-        };
-        Arc::clone(&self.shared).answer(&hello, ask).await
+        Arc::clone(&self.parts.server).answer(&self.parts.node.client_hello(), ask).await
     }
 
-    /// Asks another node of the cluster.
+    /// Sends a request to another node of the cluster.
     ///
     /// # Errors
-    /// [`CallError`]; the question may have been heard.
+    /// [`CallError`]; the node may have received the request.
     pub async fn ask(
         &self,
         node: NodeId,
@@ -248,18 +255,18 @@ impl Replica {
             .get(&node)
             .map(|info| info.peer_address.clone())
             .ok_or_else(|| CallError::Broken(format!("there is no node {node}")))?;
-        self.shared.links.call(node, &address, purpose, ask, within).await
+        self.parts.node.links().call(node, &address, purpose, ask, within).await
     }
 
-    /// Returns what a machine's agent says; `None` if it does not answer in time. Lines are at most the last
-    /// [`crate::limits::PRINTED_BYTES_MAX`] of them.
+    /// Queries a machine's agent. Returns `None` if it does not respond in time. Logs are limited to their last
+    /// [`crate::limits::PRINTED_BYTES_MAX`] bytes.
     pub async fn told(&self, machine: MachineName, about: AgentQueryKind) -> Option<AgentQueryResult> {
         let mut asked = JoinSet::new();
         for node in self.status().membership.nodes.into_keys().filter(|node| *node != self.node()) {
             let replica = self.clone();
             let ask = RpcRequest::Told { machine: machine.clone(), about: about.clone() };
             asked.spawn(async move {
-                // Not on the connection of the consensus: a node of an older release closes it when it is asked this.
+                // Not on the control connection, which a node of an older release would close at this request.
                 match replica.ask(node, Purpose::Bulk, &ask, PRINTED_WITHIN).await {
                     Ok(RpcResponse::Told(told)) => told,
                     Ok(_) | Err(_) => None,
@@ -267,14 +274,14 @@ impl Replica {
             });
         }
         let here = self.clone();
-        asked.spawn(async move { here.shared.questions.ask(machine, about).await });
+        asked.spawn(async move { here.parts.server.agent_queries().ask(machine, about).await });
         first(asked).await
     }
 
     /// Returns why the state of this node must not be served, not even as a stale read.
     #[must_use]
     pub fn divergence(&self) -> Option<String> {
-        self.shared.divergence()
+        self.parts.health.divergence()
     }
 }
 
@@ -293,7 +300,11 @@ mod tests {
         let node = Replica::start(settings, crate::Start::Bootstrap).await.unwrap();
         let ((release, released), (hang, hangs)) = (std::sync::mpsc::channel::<()>(), tokio::sync::oneshot::channel());
         let record = Record::new(RecordKind::Committed, crate::codec::encode(&None::<u64>));
-        node.shared.log.writer().write(vec![record], Box::new(move |_| _ = (hang.send(()), released.recv())));
+        node.parts
+            .view
+            .log_store()
+            .writer()
+            .write(vec![record], Box::new(move |_| _ = (hang.send(()), released.recv())));
         hangs.await.unwrap();
         timeout(Duration::from_millis(200), node.responsive()).await.unwrap_err();
         drop(release);

@@ -5,11 +5,11 @@
 //! - A certificate is issued only for an enrolled key, with the name and role of its enrolment.
 //! - An invalid join token writes nothing to the log.
 
-pub(super) mod plaintext;
+mod plaintext;
 pub(super) mod upkeep;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use leaseward_state::access::Credential;
 use leaseward_state::audit::Principal;
@@ -20,7 +20,10 @@ use leaseward_state::{Code, Command, MachineName, Reply, Revision, UnixMillis};
 use crate::limits::ENROL_SKEW_MAX;
 use crate::net::wire::{EnrolRequest, Issued, RpcResponse};
 use crate::replica::Replica;
-use crate::replica::shared::Shared;
+use crate::replica::certificates::plaintext::PlaintextUse;
+use crate::replica::forward::Forwarder;
+use crate::replica::local::LocalNode;
+use crate::replica::view::NodeView;
 use crate::runtime::BoxedFuture;
 use crate::runtime::clock::wall_millis;
 use crate::tls::tokens::{Secret, hash};
@@ -31,7 +34,7 @@ impl Replica {
     /// Returns this node's credentials, if it was started with a place for them.
     #[must_use]
     pub fn tls(&self) -> Option<&Tls> {
-        self.shared.tls.as_ref()
+        self.parts.certificates.tls()
     }
 
     /// Returns the cluster's name in the certificates that it issues. A restore does not change it.
@@ -66,16 +69,16 @@ impl Replica {
         credential: Option<Credential>,
     ) -> BoxedFuture<'_, Result<(), TlsError>> {
         Box::pin(async move {
-            let (shared, tls) = (&self.shared, self.shared.tls()?);
+            let (certificates, tls) = (&self.parts.certificates, self.parts.certificates.require_tls()?);
             let state = self.read().await?.state;
             if !replace && tls.credentials().is_some() {
                 return Err(TlsError::new(Code::WrongState, "TLS is already set up: see `leaseward cert ls`"));
             }
             let public = tls.with_files(|files| Ok(files.pending_key()?.public())).await?;
-            let is_witness = shared.settings.standing == VotingEligibility::Witness;
+            let is_witness = certificates.node.settings().standing == VotingEligibility::Witness;
             let founder = Subject {
                 key: Key::id_of(&public)?,
-                name: MachineName::new(shared.settings.name.clone())
+                name: MachineName::new(certificates.node.settings().name.clone())
                     .map_err(|bad| TlsError::new(Code::Invalid, bad))?,
                 role: if is_witness { MachineRole::Witness } else { MachineRole::Voter },
             };
@@ -84,10 +87,10 @@ impl Replica {
                     Box::new(Trust { cluster: self.cluster_name(), current: Some(ca.authority().clone()), ..trust });
                 tls.with_files(move |files| files.save_signer(&ca)).await?;
                 let init = Command::Tls(Box::new(TlsChange::Init { trust, founder: founder.clone(), replace }));
-                shared.commit_tls(shared.authorized(init, credential, || who)).await?;
+                certificates.commit_tls(certificates.forwarder.authorized(init, credential, || who)).await?;
             }
             let trust = Arc::clone(&self.read().await?.state.tls().trust);
-            let certificate = shared.issue(&trust, &founder, &public, &shared.hosts()).await?;
+            let certificate = certificates.issue(&trust, &founder, &public, &certificates.hosts()).await?;
             tls.with_files(move |files| files.install(&trust, &certificate)).await
         })
     }
@@ -97,13 +100,34 @@ impl Replica {
     /// # Errors
     /// If this node lacks the current CA's key, or cannot write the new one.
     pub async fn prepare_ca(&self, next: Signer) -> Result<Authority, TlsError> {
-        let next = next.succeeding(&self.shared.signer(self.read().await?.state.authority()?).await?)?;
-        self.shared.tls()?.with_files(move |files| files.save_signer(&next).map(|()| next.authority().clone())).await
+        let next = next.succeeding(&self.parts.certificates.signer(self.read().await?.state.authority()?).await?)?;
+        self.parts
+            .certificates
+            .require_tls()?
+            .with_files(move |files| files.save_signer(&next).map(|()| next.authority().clone()))
+            .await
     }
 }
 
-impl Shared {
-    fn tls(&self) -> Result<&Tls, TlsError> {
+/// This node's TLS credentials, and its share of the CA's work.
+pub(crate) struct Certificates {
+    tls: Option<Tls>,
+    plaintext: Mutex<PlaintextUse>,
+    forwarder: Arc<Forwarder>,
+    view: Arc<NodeView>,
+    node: Arc<LocalNode>,
+}
+
+impl Certificates {
+    pub(super) fn new(node: Arc<LocalNode>, view: Arc<NodeView>, forwarder: Arc<Forwarder>, tls: Option<Tls>) -> Self {
+        Self { tls, plaintext: Mutex::default(), forwarder, view, node }
+    }
+
+    pub(crate) fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
+    }
+
+    fn require_tls(&self) -> Result<&Tls, TlsError> {
         self.tls.as_ref().ok_or_else(|| TlsError::new(Code::Unsupported, "this node was started without TLS support"))
     }
 
@@ -112,7 +136,7 @@ impl Shared {
     }
 
     async fn commit_tls(&self, command: Command) -> Result<(), TlsError> {
-        match Box::pin(self.propose(command.into(), true)).await?.reply {
+        match Box::pin(self.forwarder.propose(command.into(), true)).await?.reply {
             Reply::Refused(refusal) => Err(refusal.into()),
             _ => Ok(()),
         }
@@ -120,7 +144,7 @@ impl Shared {
 
     async fn signer(&self, authority: &Authority) -> Result<Signer, TlsError> {
         let authority = authority.clone();
-        let found = self.tls()?.with_files(move |files| files.signer(&authority)).await?;
+        let found = self.require_tls()?.with_files(move |files| files.signer(&authority)).await?;
         found.ok_or_else(|| TlsError::new(Code::Unavailable, "this node does not have the CA key yet"))
     }
 
@@ -137,9 +161,9 @@ impl Shared {
 
     /// Returns the names under which browsers and other HTTPS clients may reach this node.
     fn hosts(&self) -> BTreeSet<String> {
-        let addresses = [&self.settings.advertise, &self.settings.api_address].into_iter();
+        let addresses = [&self.node.settings().advertise, &self.node.settings().api_address].into_iter();
         let advertised = addresses.filter_map(|address| Some(address.rsplit_once(':')?.0.trim_matches(['[', ']'])));
-        let all = advertised.chain([self.settings.name.as_str(), "localhost", "127.0.0.1", "::1"]);
+        let all = advertised.chain([self.node.settings().name.as_str(), "localhost", "127.0.0.1", "::1"]);
         let canonical = |host: &str| host.parse::<std::net::IpAddr>().map_or(host.to_owned(), |ip| ip.to_string());
         all.filter(|host| host.is_ascii()).map(canonical).collect()
     }
@@ -148,11 +172,11 @@ impl Shared {
         let now = UnixMillis(wall_millis());
         let skew = now.0.abs_diff(request.now.0) / 1_000;
         if skew > ENROL_SKEW_MAX.as_secs() {
-            let (way, node) = (if request.now > now { "ahead of" } else { "behind" }, &self.settings.name);
+            let (way, node) = (if request.now > now { "ahead of" } else { "behind" }, &self.node.settings().name);
             let why = format!("this machine's clock is {skew}s {way} that of node {node}: synchronize the clocks");
             return Err(TlsError::new(Code::ClockSkew, why));
         }
-        let state = self.read(self.settings.propose_within).await?.state;
+        let state = self.forwarder.read().await?.state;
         let granted = state.tls().join_tokens.get(&request.token).map(|token| token.role);
         let role = request.role.or(granted).unwrap_or(MachineRole::Member);
         // The name becomes part of a URI, and decoding does not validate it.
@@ -174,19 +198,19 @@ impl Shared {
                 self.change_tls(TlsChange::Enrol(enrol), Some(who)).await?;
             }
             // A rotation may have advanced. From here on it waits for this machine.
-            trust = Arc::clone(&self.read(self.settings.propose_within).await?.state.tls().trust);
+            trust = Arc::clone(&self.forwarder.read().await?.state.tls().trust);
             certificate = Some(self.issue(&trust, &subject, &request.public_key, &BTreeSet::new()).await?);
         }
-        let nodes = self.status().membership.nodes.into_values().collect();
+        let nodes = self.view.membership().nodes.into_values().collect();
         Ok(RpcResponse::Issued(Box::new(Issued { role, trust: Some(trust), certificate, nodes })))
     }
 
     /// Returns whether an enrolled machine of this name takes part in the cluster.
     async fn is_running(&self, name: &MachineName) -> bool {
-        let state = self.state();
+        let state = self.view.state();
         let Some(known) = state.enrolments_of(name.as_str()).next() else { return false };
-        for (id, node) in self.status().membership.nodes {
-            if node.name == name.as_str() && self.is_well(id).await {
+        for (id, node) in self.view.membership().nodes {
+            if node.name == name.as_str() && self.view.is_healthy(id).await {
                 return true;
             }
         }
@@ -199,9 +223,9 @@ impl Shared {
         status: CertificateStatus,
         known: Revision,
     ) -> Result<RpcResponse, TlsError> {
-        let state = self.state();
+        let state = self.view.state();
         let trust = &state.tls().trust;
-        if trust.revision < known || self.state_age().is_none_or(|age| age > self.settings.propose_within) {
+        if trust.revision < known || self.view.state_age().is_none_or(|age| age > self.node.settings().propose_within) {
             return Err(TlsError::new(Code::Unavailable, "this node is behind the cluster"));
         }
         self.report(&own.subject, status).await?;
@@ -215,19 +239,21 @@ impl Shared {
     }
 
     fn must_renew(&self, trust: &Trust, subject: &Subject, status: &CertificateStatus) -> bool {
-        let asked = self.state().enrolment(&subject.key).filter(|known| known.renew).and_then(|known| known.status);
+        let asked =
+            self.view.state().enrolment(&subject.key).filter(|known| known.renew).and_then(|known| known.status);
         is_due(trust, status, wall_millis()) || asked.is_some_and(|asked| asked.fingerprint == status.fingerprint)
     }
 
     async fn report(&self, subject: &Subject, status: CertificateStatus) -> Result<(), TlsError> {
-        if self.state().enrolment(&subject.key).is_some_and(|known| known.revoked || known.status == Some(status)) {
+        if self.view.state().enrolment(&subject.key).is_some_and(|known| known.revoked || known.status == Some(status))
+        {
             return Ok(());
         }
         self.change_tls(TlsChange::Report(subject.clone(), status), None).await
     }
 
     async fn check_enrolled(&self, subject: &Subject) -> Result<(), TlsError> {
-        let state = self.read(self.settings.propose_within).await?.state;
+        let state = self.forwarder.read().await?.state;
         let known = state.enrolment(&subject.key).filter(|known| !known.revoked && known.subject == *subject);
         let refusal =
             || TlsError::new(Code::CertificateRevoked, format!("the key of {} is not enrolled", subject.name));
@@ -236,7 +262,7 @@ impl Shared {
 
     pub(super) async fn share_authority_key(&self, node: &Subject, id: Digest) -> Result<RpcResponse, TlsError> {
         self.check_enrolled(node).await?;
-        let state = self.state();
+        let state = self.view.state();
         let authority = state.tls().trust.authorities().find(|authority| authority.id == id);
         let authority = authority.ok_or_else(|| TlsError::new(Code::NotFound, "the cluster has no such CA"))?;
         Ok(RpcResponse::AuthorityKey(Secret(self.signer(authority).await?.key.to_pem())))
@@ -244,9 +270,9 @@ impl Shared {
 
     /// Revokes the key of a node that is about to be removed, unless its replacement has the same name.
     pub(super) async fn revoke_node(&self, id: NodeId) -> Result<(), TlsError> {
-        let mut others = self.status().membership.nodes;
+        let mut others = self.view.membership().nodes;
         let Some(node) = others.remove(&id) else { return Ok(()) };
-        let enrolled = self.state().enrolments_of(&node.name).next().map(|known| known.subject.clone());
+        let enrolled = self.view.state().enrolments_of(&node.name).next().map(|known| known.subject.clone());
         match enrolled.filter(|known| known.role.is_node() && others.values().all(|other| other.name != node.name)) {
             Some(subject) => self.change_tls(TlsChange::Revoke(subject.name), None).await,
             None => Ok(()),

@@ -4,164 +4,193 @@
 //! - A retried proposal keeps its idempotency key, so it is applied once however often the leader changes.
 //! - The leader's internal commands are never forwarded.
 
+mod audit;
 mod caps;
 mod remaining;
 mod renewals;
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
-use leaseward_state::{Code, Request, RequestKey, Term};
+use leaseward_state::{Code, Command, Request, RequestKey, Term};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::consensus::state_machine::Published;
 use crate::limits::{COMMAND_BYTES_MAX, REMOVED_AFTER};
 use crate::net::connection::CallError;
-use crate::net::wire::{Outcome, Purpose, Renewal, Renewed, RpcRequest, RpcResponse};
+use crate::net::wire::{Outcome, Renewal, Renewed, RpcRequest, RpcResponse};
 use crate::replica::Replica;
-use crate::replica::shared::{Core, Shared};
+use crate::replica::blobs::Content;
+use crate::replica::forward::renewals::RenewalQueue;
+use crate::replica::health::Health;
+use crate::replica::local::LocalNode;
+use crate::replica::view::{Core, NodeView};
 use crate::rules::{Rule, broken};
 use crate::types::{NodeId, NodeInfo};
 
-pub(crate) use renewals::RenewalQueue;
-
-/// One attempt with one leader; then the question is asked again, of whoever leads then.
+/// The timeout of one attempt. The request is then retried with the current leader.
 const ATTEMPT: Duration = Duration::from_millis(1_000);
 
-/// An election that is under way is over within this, nearly always. A renewal waits for it, for it has no time to go from
-/// node to node instead.
+/// An election nearly always ends within this time. A renewal waits for it, having no time to try other nodes.
 const ELECTED_WITHIN: Duration = Duration::from_millis(100);
 
-/// The first pause before a leader that declined is asked again; then each is twice as long, up to the last one.
+/// The first pause before a retry with the same leader. Each pause doubles, up to [`PAUSE_LAST`].
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_LAST: Duration = Duration::from_millis(80);
 
 /// A handle for the leader's own loops. It does not keep the node alive.
 #[derive(Clone)]
-pub struct Internal(std::sync::Weak<Shared>);
+pub struct Internal(std::sync::Weak<Forwarder>);
 
 impl Replica {
     /// Returns a handle for loops that run on the leader and must not keep the node alive.
     #[must_use]
     pub fn internal(&self) -> Internal {
-        Internal(Arc::downgrade(&self.shared))
+        Internal(Arc::downgrade(&self.parts.forwarder))
     }
 
-    /// Returns the state as of now: with everything that was acknowledged to anybody before this call began.
+    /// Returns a state with every write that was acknowledged to any client before this call.
     ///
     /// # Errors
-    /// [`NotCommitted::NoLeader`] if no leader can prove in time that it leads; [`NotCommitted::Overloaded`] at once if this
-    /// node is kept out of its cluster (`LW0603`).
+    /// [`NotCommitted::NoLeader`] if no leader confirms its leadership in time; [`NotCommitted::Overloaded`] at once if
+    /// this node is quarantined or removed (`LW0603`).
     pub async fn read(&self) -> Result<Published, NotCommitted> {
-        self.shared.read(self.shared.settings.propose_within).await
+        self.parts.forwarder.read().await
     }
 
-    /// Renews sessions, here or at the leader. `None` if nobody can prove now that it leads.
+    /// Renews sessions at the leader. Returns `None` if no leader can confirm its leadership now.
     pub async fn renew(&self, renewals: Vec<Renewal>) -> Option<Vec<Renewed>> {
-        self.shared.renew(renewals, true).await
+        self.parts.forwarder.renew(renewals, true).await
     }
 }
 
 impl Propose for Replica {
     async fn propose(&self, request: Request) -> Result<Committed, NotCommitted> {
-        self.shared.propose(request, true).await
+        self.parts.forwarder.propose(request, true).await
     }
 
     async fn propose_internal(&self, request: Request) -> Result<Committed, NotCommitted> {
-        self.shared.propose_here(request).await
+        self.parts.forwarder.propose_here(request).await
     }
 
     fn leading(&self) -> Option<Term> {
-        self.shared.leading()
+        self.parts.view.leading()
     }
 }
 
 impl Propose for Internal {
     async fn propose(&self, request: Request) -> Result<Committed, NotCommitted> {
-        match self.0.upgrade() {
-            Some(shared) => shared.propose(request, true).await,
-            None => Err(NotCommitted::NoLeader),
-        }
+        self.0.upgrade().ok_or(NotCommitted::NoLeader)?.propose(request, true).await
     }
 
     async fn propose_internal(&self, request: Request) -> Result<Committed, NotCommitted> {
-        match self.0.upgrade() {
-            Some(shared) => shared.propose_here(request).await,
-            None => Err(NotCommitted::NoLeader),
-        }
+        self.0.upgrade().ok_or(NotCommitted::NoLeader)?.propose_here(request).await
     }
 
     fn leading(&self) -> Option<Term> {
-        self.0.upgrade()?.leading()
+        self.0.upgrade()?.view.leading()
     }
 }
 
-impl Shared {
-    pub(crate) fn leading(&self) -> Option<Term> {
-        *self.core.get()?.reign.borrow()
+/// Gets requests to the leader, which may be this node.
+pub(crate) struct Forwarder {
+    /// The sequence number of the next idempotency key.
+    sequence: AtomicU64,
+    /// Set before the consensus core becomes visible.
+    renewals: OnceLock<RenewalQueue>,
+    health: Arc<Health>,
+    content: Arc<Content>,
+    view: Arc<NodeView>,
+    node: Arc<LocalNode>,
+}
+
+impl Forwarder {
+    pub(super) fn new(node: Arc<LocalNode>, view: Arc<NodeView>, content: Arc<Content>, health: Arc<Health>) -> Self {
+        Self { sequence: AtomicU64::new(1), renewals: OnceLock::new(), health, content, view, node }
     }
 
-    /// Returns the leader as this node knows it, also while its core stands still with its disk and believes in another.
-    pub(crate) fn leader(&self) -> Option<(NodeId, NodeInfo)> {
-        let metrics = self.core.get()?.log.metrics();
-        let metrics = metrics.borrow();
-        let id = self.heard.successor(metrics.current_term).or(metrics.current_leader)?;
-        Some((id, metrics.membership_config.membership().get_node(&id)?.clone()))
+    /// Returns once a command of this level may be proposed here. The first command of a cluster sets its level.
+    async fn check_level(&self, core: &Core, needs: u32) -> Result<(), NotCommitted> {
+        let brand_new = self.view.current().state.revision().0 == 0;
+        if brand_new && self.node.settings().feature_level > 0 {
+            let term = self.view.leading().ok_or(NotCommitted::NoLeader)?;
+            let raise = Command::RaiseFeatureLevel { to: self.node.settings().feature_level, term };
+            core.batcher.submit(raise.into()).await?;
+        }
+        let level = self.view.feature_level();
+        if needs <= level {
+            return Ok(());
+        }
+        Err(NotCommitted::Overloaded(format!(
+            "{}: the cluster is at feature level {level}, but this command needs {needs}: some node may run an \
+             older release",
+            Code::FeatureLevelTooLow
+        )))
     }
 
-    /// Refuses at once on a node that is kept out: it will know no leader, however long somebody waits.
-    fn takes_part(&self) -> Result<(), NotCommitted> {
-        match self.quarantined() {
+    /// Returns whether a command of this level may be sent to a leader, which may run an older release.
+    async fn may_forward_level(&self, needs: u32) -> bool {
+        if needs <= self.view.feature_level() {
+            return true;
+        }
+        // This node may lag behind. A cluster without a command begins with its leader's level, which is not known here.
+        let now = self.read().await;
+        now.is_ok_and(|now| needs <= now.state.feature_level() || now.state.revision().0 == 0)
+    }
+
+    /// Fails at once on a quarantined node, where waiting for a leader is futile.
+    fn check_not_quarantined(&self) -> Result<(), NotCommitted> {
+        match self.health.quarantined() {
             Some(why) => Err(NotCommitted::Overloaded(format!("{}: {why}", Code::Quarantined))),
             None => Ok(()),
         }
     }
 
     fn new_key(&self) -> RequestKey {
-        RequestKey { client: self.instance, sequence: self.sequence.fetch_add(1, Ordering::Relaxed) }
+        RequestKey { client: self.node.instance(), sequence: self.sequence.fetch_add(1, Ordering::Relaxed) }
     }
 
-    /// Proposes as the leader, once. An answer that does not come is unknown.
+    /// Proposes as the leader, once. A timeout means an unknown outcome.
     pub(crate) async fn propose_here(&self, request: Request) -> Result<Committed, NotCommitted> {
-        let Some(core) = self.core.get() else { return Err(NotCommitted::NoLeader) };
-        if self.divergence().is_some() {
+        let Some(core) = self.view.core() else { return Err(NotCommitted::NoLeader) };
+        if self.health.divergence().is_some() {
             return Err(NotCommitted::NoLeader);
         }
-        if self.disk_full.load(Ordering::Relaxed) {
+        if self.health.is_disk_full() {
             return Err(NotCommitted::Overloaded(Code::DiskFull.message("the leader's disk is nearly full")));
         }
-        if let Some(database) = &self.database {
+        if let Some(database) = self.node.database() {
             caps::check(&request.command, database).map_err(NotCommitted::Overloaded)?;
         }
         let needs = request.command.feature_level();
         let submit = async {
-            self.admit(core, needs).await?;
+            self.check_level(core, needs).await?;
             core.batcher.submit(request).await
         };
         timeout(ATTEMPT, submit).await.unwrap_or(Err(NotCommitted::Unknown))
     }
 
-    /// As [`Shared::propose_here`], until another node is heard to lead: that one knows more.
+    /// As [`Forwarder::propose_here`], but gives up once a newer leader is known, so that the caller retries there.
     async fn propose_while_leading(&self, request: Request) -> Result<Committed, NotCommitted> {
-        let Some(core) = self.core.get() else { return Err(NotCommitted::NoLeader) };
+        let Some(core) = self.view.core() else { return Err(NotCommitted::NoLeader) };
         let term = core.log.metrics().borrow().current_term;
         tokio::select! {
             biased;
             outcome = self.propose_here(request) => outcome,
-            () = self.heard.succeeded(term) => Err(NotCommitted::Unknown),
+            () = self.view.leader_contact().succeeded(term) => Err(NotCommitted::Unknown),
         }
     }
 
-    /// Returns once no quorum has said for an election timeout that this node leads: whoever waits for its word had better
-    /// ask another one. Most answers come long before it asks the first time. Cancel safe.
+    /// Completes once no quorum has confirmed this leader for an election timeout, so that the client tries another
+    /// node. Most proposals finish long before the first check. Cancel safe.
     async fn unconfirmed(&self) {
         if broken(Rule::Unconfirmed) {
             return std::future::pending().await;
         }
-        let Some(core) = self.core.get() else { return };
-        let timing = self.settings.timing;
+        let Some(core) = self.view.core() else { return };
+        let timing = self.node.settings().timing;
         let mut since = None;
         loop {
             sleep(timing.election_min).await;
@@ -193,20 +222,20 @@ impl Shared {
         if request.key.is_none() {
             request.key = Some(self.new_key());
         }
-        let deadline = Instant::now() + self.settings.propose_within;
+        let deadline = Instant::now() + self.node.settings().propose_within;
         let mut maybe_appended = false;
         let unconfirmed = self.unconfirmed();
         tokio::pin!(unconfirmed);
         let mut pause = PAUSE_FIRST;
         loop {
-            if let Err(why) = self.takes_part() {
-                // It may have been removed meanwhile.
+            if let Err(why) = self.check_not_quarantined() {
+                // The node may have been removed since an earlier attempt.
                 return Err(if maybe_appended { NotCommitted::Unknown } else { why });
             }
-            let leader = self.leader();
+            let leader = self.view.leader();
             let asked = leader.as_ref().map(|(id, _)| *id);
             let outcome = match leader {
-                Some((id, _)) if id == self.identity.node => tokio::select! {
+                Some((id, _)) if id == self.node.id() => tokio::select! {
                     biased;
                     outcome = self.propose_while_leading(request.clone()) => outcome,
                     () = &mut unconfirmed => return Err(NotCommitted::Unknown),
@@ -214,7 +243,7 @@ impl Shared {
                 Some((id, info)) if may_forward => {
                     let needs = request.command.feature_level();
                     match self.may_forward_level(needs).await {
-                        true => self.propose_there(id, &info, request.clone()).await,
+                        true => self.propose_at(id, &info, request.clone()).await,
                         false => Err(NotCommitted::Overloaded(format!(
                             "{}: this command needs feature level {needs}, but the cluster is at a lower level",
                             Code::FeatureLevelTooLow
@@ -240,7 +269,7 @@ impl Shared {
     }
 
     async fn check_publications(&self, request: &mut Request) -> Result<(), NotCommitted> {
-        let Some(check) = self.publish_check.get() else { return Ok(()) };
+        let Some(check) = self.content.publish_check() else { return Ok(()) };
         let key = request.key;
         for publish in request.command.publications_mut() {
             let Err((code, why)) = check.upgrade().ok_or(NotCommitted::NoLeader)?.check(publish).await else {
@@ -248,7 +277,7 @@ impl Shared {
             };
             return match Code::parse(&code) {
                 // A retry gets the stored reply, and is not applied again.
-                _ if key.is_some_and(|key| self.published().borrow().state.answer(key).is_some()) => Ok(()),
+                _ if key.is_some_and(|key| self.view.current().state.answer(key).is_some()) => Ok(()),
                 Some(Code::Unavailable) => Err(NotCommitted::NoLeader),
                 _ => Err(NotCommitted::Overloaded(format!("{code}: {why}"))),
             };
@@ -256,81 +285,81 @@ impl Shared {
         Ok(())
     }
 
-    async fn propose_there(&self, id: NodeId, info: &NodeInfo, request: Request) -> Result<Committed, NotCommitted> {
-        let ask = RpcRequest::Propose(request);
-        match self.links.call(id, &info.peer_address, Purpose::Control, &ask, ATTEMPT).await {
+    async fn propose_at(&self, id: NodeId, info: &NodeInfo, request: Request) -> Result<Committed, NotCommitted> {
+        let rpc = RpcRequest::Propose(request);
+        match self.node.call(id, &info.peer_address, &rpc, ATTEMPT).await {
             Ok(RpcResponse::Proposed(outcome)) => Outcome::into(outcome),
-            // Nobody was there to hear it.
+            // The connection was refused, so the request was not sent.
             Err(CallError::Refused { .. }) => Err(NotCommitted::NoLeader),
             Ok(_) | Err(_) => Err(NotCommitted::Unknown),
         }
     }
 
-    /// Waits until this node has applied what was committed elsewhere, so that its callers read their own writes. Not for
-    /// a disk that stands still: their answer is known, and what they ask next is asked of the leader, too.
+    /// Waits until this node has applied a commit, so that its callers read their own writes. A stalled disk ends the
+    /// wait: the result is known, and the caller's next request goes through the leader too.
     async fn catch_up(&self, committed: &Committed, deadline: Instant) {
-        let mut published = self.published();
+        let mut published = self.view.published();
         let applied = published.wait_for(|published| published.state.revision() >= committed.revision);
         tokio::select! {
             biased;
             _ = timeout_at(deadline, applied) => {}
-            () = self.stands_still() => {}
-            () = self.is_left_alone() => {}
+            () = self.disk_stalled() => {}
+            () = self.leader_lost() => {}
         }
     }
 
-    /// Returns once nobody who leads was heard here for longer than an election takes: what was committed elsewhere may never come. Cancel
-    /// safe.
-    async fn is_left_alone(&self) {
-        let leads = || self.leader().is_some_and(|(id, _)| id == self.identity.node);
-        while leads() || self.heard.ago().is_none_or(|ago| ago < REMOVED_AFTER) {
-            sleep(self.settings.timing.heartbeat).await;
+    /// Completes once no leader has contacted this node for longer than an election takes. A committed entry may then
+    /// never arrive. Cancel safe.
+    async fn leader_lost(&self) {
+        let leads = || self.view.leader().is_some_and(|(id, _)| id == self.node.id());
+        while leads() || self.view.leader_contact().ago().is_none_or(|ago| ago < REMOVED_AFTER) {
+            sleep(self.node.settings().timing.heartbeat).await;
         }
     }
 
-    /// Returns once this node has waited for its disk for an election timeout. It applies nothing meanwhile. Cancel safe.
-    async fn stands_still(&self) {
-        let timing = self.settings.timing;
-        while self.core.get().is_none() || self.log.waits_for_disk() < timing.election_max {
+    /// Completes once the disk has stalled for an election timeout. The node applies nothing meanwhile. Cancel safe.
+    async fn disk_stalled(&self) {
+        let timing = self.node.settings().timing;
+        while self.view.core().is_none() || self.view.log_store().waits_for_disk() < timing.election_max {
             sleep(timing.heartbeat).await;
         }
     }
 
     pub(crate) async fn renew(&self, renewals: Vec<Renewal>, may_forward: bool) -> Option<Vec<Renewed>> {
-        let core = self.core.get().filter(|_| self.divergence().is_none())?;
+        let core = self.view.core().filter(|_| self.health.divergence().is_none())?;
         let asked = async {
             let mut waited = false;
             loop {
-                match self.leader() {
-                    Some((id, _)) if id == self.identity.node => {
-                        // It was elected a moment ago, and applies what came before.
-                        let mut reign = core.reign.clone();
-                        let begun = async { reign.wait_for(Option::is_some).await.is_ok() };
+                match self.view.leader() {
+                    Some((id, _)) if id == self.node.id() => {
+                        // A new leader first applies the entries of earlier terms.
+                        let mut leadership = core.leadership.clone();
+                        let begun = async { leadership.wait_for(Option::is_some).await.is_ok() };
                         tokio::select! {
                             biased;
                             begun = begun => {
                                 return if begun { core.sessions.renew(&renewals).await } else { None };
                             }
-                            () = self.leads_no_more(core, Some(id)) => {}
+                            () = self.view.leader_changed(core, Some(id)) => {}
                         }
                     }
                     Some((id, info)) if may_forward => {
-                        let ask = RpcRequest::Renew(renewals.clone());
+                        let rpc = RpcRequest::Renew(renewals.clone());
                         tokio::select! {
                             biased;
-                            answer = self.links.call(id, &info.peer_address, Purpose::Control, &ask, ATTEMPT) => {
-                                return match answer {
+                            response = self.node.call(id, &info.peer_address, &rpc, ATTEMPT) => {
+                                return match response {
                                     Ok(RpcResponse::Renewed(renewed)) => renewed,
                                     Ok(_) | Err(_) => None,
                                 };
                             }
-                            // Whoever asked has little time: it is not for waiting for somebody who is dead.
-                            () = self.leads_no_more(core, Some(id)) => {}
+                            // A renewal has no time to wait for a dead leader.
+                            () = self.view.leader_changed(core, Some(id)) => {}
                         }
                     }
                     None if may_forward && !waited => {
                         waited = true;
-                        timeout(ELECTED_WITHIN, self.leads_no_more(core, None)).await.ok();
+                        timeout(ELECTED_WITHIN, self.view.leader_changed(core, None)).await.ok();
                     }
                     _ => return None,
                 }
@@ -339,15 +368,14 @@ impl Shared {
         timeout(ATTEMPT, asked).await.ok().flatten()
     }
 
-    /// Waits before a question is asked again: until this node knows of another leader than the one that was asked; if there
-    /// was one, for no longer than the pause. Thousands may wait while a node starts, and none of them looks for nothing.
-    /// Returns whether there is time for another try.
+    /// Waits before a retry, until the leader is no longer `asked`. If a leader was asked, waits at most `pause`.
+    /// Otherwise it does not poll, because thousands of requests may wait while a node starts. Returns whether there is
+    /// time for another attempt.
     async fn next_try(&self, asked: Option<NodeId>, pause: &mut Duration, deadline: Instant) -> bool {
         let another = async {
-            let mut started = self.core_started.subscribe();
-            started.wait_for(|started| *started || self.quarantined().is_some()).await.ok();
-            if let Some(core) = self.core.get() {
-                self.leads_no_more(core, asked).await;
+            self.health.started_or_quarantined().await;
+            if let Some(core) = self.view.core() {
+                self.view.leader_changed(core, asked).await;
             }
         };
         let until = match asked {
@@ -359,48 +387,29 @@ impl Shared {
         Instant::now() < deadline
     }
 
-    /// Waits until this node knows of another leader than this one, or of none. Cancel safe.
-    async fn leads_no_more(&self, core: &Core, id: Option<NodeId>) {
-        let mut metrics = core.log.metrics();
-        loop {
-            metrics.borrow_and_update();
-            let next = self.heard.next();
-            tokio::pin!(next);
-            // Before the look, so that nothing is missed between the two.
-            next.as_mut().enable();
-            if self.leader().map(|(leader, _)| leader) != id {
-                return;
-            }
-            tokio::select! {
-                changed = metrics.changed() => if changed.is_err() { std::future::pending().await },
-                () = next => {}
-            }
-        }
-    }
-
-    /// Returns the index up to which a read that begins now must look.
+    /// Returns the read index: a read that starts now must wait until that entry is applied.
     pub(crate) async fn read_point(&self, may_forward: bool) -> Option<u64> {
-        let core = self.core.get()?;
-        match self.leader()? {
-            (id, _) if id == self.identity.node => {
+        let core = self.view.core()?;
+        match self.view.leader()? {
+            (id, _) if id == self.node.id() => {
                 let asked = async {
-                    let term = if broken(Rule::Read) { self.leading()? } else { core.confirmer.confirm().await? };
-                    // Before its reign begins a leader does not know all that is committed. So this comes first: what was committed
-                    // a moment before is no answer, though the reign began since.
-                    if *core.reign.borrow() != Some(term) {
+                    let term = if broken(Rule::Read) { self.view.leading()? } else { core.confirmer.confirm().await? };
+                    // A new leader does not know the commit index until it has applied its log. This check must come
+                    // first: an index read earlier could be stale, even if the leader is ready by now.
+                    if *core.leadership.borrow() != Some(term) {
                         return None;
                     }
                     core.log.read_point().await
                 };
-                // The core answers nobody while it waits for its disk; its successor does.
+                // The core does not respond while its disk stalls, but the next leader will.
                 tokio::select! {
                     biased;
                     point = timeout(ATTEMPT, asked) => point.ok().flatten(),
-                    () = self.leads_no_more(core, Some(id)) => None,
+                    () = self.view.leader_changed(core, Some(id)) => None,
                 }
             }
             (id, info) if may_forward => {
-                match self.links.call(id, &info.peer_address, Purpose::Control, &RpcRequest::ReadPoint, ATTEMPT).await {
+                match self.node.call(id, &info.peer_address, &RpcRequest::ReadPoint, ATTEMPT).await {
                     Ok(RpcResponse::ReadPoint(point)) => point,
                     Ok(_) | Err(_) => None,
                 }
@@ -409,7 +418,12 @@ impl Shared {
         }
     }
 
-    pub(crate) async fn read(&self, within: Duration) -> Result<Published, NotCommitted> {
+    /// Returns a state with every write that was acknowledged before this call.
+    pub(crate) async fn read(&self) -> Result<Published, NotCommitted> {
+        self.read_within(self.node.settings().propose_within).await
+    }
+
+    pub(crate) async fn read_within(&self, within: Duration) -> Result<Published, NotCommitted> {
         // Boxed, so that a long poll needs this memory only while it reads.
         Box::pin(self.read_with_retries(within)).await
     }
@@ -418,10 +432,10 @@ impl Shared {
         let deadline = Instant::now() + within;
         let mut pause = PAUSE_FIRST;
         loop {
-            self.takes_part()?;
-            let asked = self.leader().map(|(id, _)| id);
+            self.check_not_quarantined()?;
+            let asked = self.view.leader().map(|(id, _)| id);
             if let Ok(Some(point)) = timeout_at(deadline, self.read_point(true)).await {
-                let mut published = self.published();
+                let mut published = self.view.published();
                 let reached = published
                     .wait_for(|published| published.applied.position.map_or(0, |position| position.index) >= point);
                 tokio::select! {
@@ -431,8 +445,8 @@ impl Shared {
                             return Ok(published.clone());
                         }
                     }
-                    // Others lead and apply: whoever asks had better ask them.
-                    () = self.stands_still(), if asked != Some(self.identity.node) => return Err(NotCommitted::NoLeader),
+                    // The other nodes still apply entries, so the client should try one of them.
+                    () = self.disk_stalled(), if asked != Some(self.node.id()) => return Err(NotCommitted::NoLeader),
                 }
             }
             if !self.next_try(asked, &mut pause, deadline).await {

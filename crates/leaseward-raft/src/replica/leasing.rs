@@ -9,7 +9,8 @@ use leaseward_state::Code;
 use crate::database::verify::{Objection, verify};
 use crate::database::{Health, mark, resumes_within};
 use crate::replica::Replica;
-use crate::replica::shared::Shared;
+use crate::replica::local::LocalNode;
+use crate::replica::view::NodeView;
 use crate::settings::Settings;
 use crate::storage::identity::{Backend, Identity};
 use crate::types::NodeId;
@@ -42,6 +43,10 @@ impl LeasingStatus {
             warnings: health.map(Health::warnings).unwrap_or_default(),
             resumes_within: database.map(|database| resumes_within(database, settings.timing)),
         }
+    }
+
+    pub(super) fn current(node: &LocalNode, view: &NodeView) -> Self {
+        Self::of(node.database(), view.core().and_then(|core| core.log.health()), node.settings())
     }
 
     /// Returns what a node with these settings would find in the database. It only reads, whether or not the node runs.
@@ -77,29 +82,19 @@ impl Replica {
     /// Describes the backend. Needs no leader.
     #[must_use]
     pub fn leasing(&self) -> LeasingStatus {
-        self.shared.leasing()
+        LeasingStatus::current(&self.parts.node, &self.parts.view)
     }
 
     /// Returns how many of `voters` must be up for the cluster to commit.
     #[must_use]
     pub fn voters_needed(&self, voters: usize) -> usize {
-        self.shared.voters_needed(voters)
+        self.parts.node.voters_needed(voters)
     }
 
     /// Returns whether enough voters agree on something. Those that are `silent` count against it only if commits need
     /// a majority too.
     #[must_use]
     pub fn is_agreed(&self, yes: &BTreeSet<NodeId>, silent: &BTreeSet<NodeId>) -> bool {
-        self.shared.core.get().is_some_and(|core| core.log.is_agreed(&self.status().membership, yes, silent))
-    }
-}
-
-impl Shared {
-    pub(crate) fn leasing(&self) -> LeasingStatus {
-        LeasingStatus::of(self.database.as_ref(), self.core.get().and_then(|core| core.log.health()), &self.settings)
-    }
-
-    pub(crate) fn voters_needed(&self, voters: usize) -> usize {
-        if self.database.is_some() { 1 } else { voters / 2 + 1 }
+        self.parts.view.core().is_some_and(|core| core.log.is_agreed(&self.status().membership, yes, silent))
     }
 }

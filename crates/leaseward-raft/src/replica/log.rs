@@ -3,7 +3,6 @@
 //! Forwarding, batching, session deadlines, membership and the state machine are the same for both.
 
 pub(crate) mod attach;
-mod start;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -9,3 +9,36 @@ pub(crate) mod formation;
 pub(crate) mod join;
 pub(crate) mod removal;
 pub(crate) mod upgrade;
+
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+
+use crate::replica::certificates::Certificates;
+use crate::replica::forward::Forwarder;
+use crate::replica::health::Health;
+use crate::replica::local::LocalNode;
+use crate::replica::view::NodeView;
+
+/// Changes the membership on the leader, and checks that this node belongs to it.
+pub(crate) struct Members {
+    /// Held during a membership change.
+    changing: Mutex<()>,
+    certificates: Arc<Certificates>,
+    forwarder: Arc<Forwarder>,
+    health: Arc<Health>,
+    view: Arc<NodeView>,
+    node: Arc<LocalNode>,
+}
+
+impl Members {
+    pub(super) fn new(
+        node: Arc<LocalNode>,
+        view: Arc<NodeView>,
+        health: Arc<Health>,
+        forwarder: Arc<Forwarder>,
+        certificates: Arc<Certificates>,
+    ) -> Self {
+        Self { changing: Mutex::default(), certificates, forwarder, health, view, node }
+    }
+}

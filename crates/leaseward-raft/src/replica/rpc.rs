@@ -18,7 +18,7 @@ mod permissions;
 mod snapshot;
 mod timers;
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use leaseward_state::Code;
@@ -26,33 +26,46 @@ use leaseward_state::propose::NotCommitted;
 use tokio::time::Instant;
 
 use crate::consensus::peer_acks::Arrival;
+use crate::legacy;
 use crate::net::BytesReceived;
 use crate::net::caller::{Caller, Credential};
 use crate::net::listener::Serve;
 use crate::net::origin::Origin;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
-use crate::replica::blobs::BlobSender;
-use crate::replica::shared::Shared;
+use crate::replica::agent_queries::AgentQueries;
+use crate::replica::blobs::Content;
+use crate::replica::certificates::Certificates;
+use crate::replica::forward::Forwarder;
+use crate::replica::health::Health;
+use crate::replica::local::LocalNode;
+use crate::replica::membership::Members;
+use crate::replica::view::NodeView;
+use crate::storage::snapshot::Snapshots;
 use crate::tls::{Tls, TlsError};
 
-/// A view is answered after this even if nothing changed, so that a lost client is noticed.
+/// A long poll ends after this time even if nothing changed, so that a lost client is noticed.
 const VIEW_WITHIN: Duration = Duration::from_secs(10);
 
-/// Answers for a node.
-pub(crate) struct Server(pub(crate) Weak<Shared>);
+/// Authorizes the requests on the peer port, and passes each to the part that handles it.
+pub(crate) struct PeerServer {
+    snapshots: Snapshots,
+    /// The operator's choice, if there is one.
+    trusts_local_users: OnceLock<bool>,
+    agent_queries: AgentQueries,
+    members: Arc<Members>,
+    certificates: Arc<Certificates>,
+    forwarder: Arc<Forwarder>,
+    health: Arc<Health>,
+    content: Arc<Content>,
+    view: Arc<NodeView>,
+    node: Arc<LocalNode>,
+}
+
+/// Serves the listener without keeping the node alive.
+pub(crate) struct Server(pub(crate) Weak<PeerServer>);
 
 fn failed(code: Code, why: impl Into<String>) -> RpcResponse {
     RpcResponse::Failed { code: code.into(), why: why.into() }
-}
-
-/// What a node of another cluster is told.
-fn foreign(cluster: u128) -> String {
-    format!("this node belongs to cluster {cluster:032x}")
-}
-
-/// Returns the cluster that [`foreign`] names.
-pub(crate) fn cluster_in(why: &str) -> Option<u128> {
-    u128::from_str_radix(why.rsplit(' ').next()?, 16).ok()
 }
 
 fn refused(code: Code, why: String) -> Welcome {
@@ -61,7 +74,7 @@ fn refused(code: Code, why: String) -> Welcome {
 
 impl Serve for Server {
     fn welcome(&self, hello: &Hello) -> Welcome {
-        let Some(shared) = self.0.upgrade() else {
+        let Some(server) = self.0.upgrade() else {
             return refused(Code::Unavailable, "the node is shutting down".into());
         };
         if hello.protocol != PROTOCOL {
@@ -70,9 +83,9 @@ impl Serve for Server {
                 format!("this node uses protocol version {PROTOCOL}, not {}", hello.protocol),
             );
         }
-        let identity = &shared.identity;
+        let identity = server.node.identity();
         if hello.cluster.is_some_and(|cluster| cluster != identity.cluster) {
-            return refused(Code::WrongCluster, foreign(identity.cluster));
+            return refused(Code::WrongCluster, legacy::wrong_cluster(identity.cluster));
         }
         match hello.node {
             None if hello.purpose != Purpose::Client => {
@@ -82,16 +95,16 @@ impl Serve for Server {
                 );
             }
             None => {}
-            // Our own words: a node that we replaced, and that is still a voter, had our address.
-            Some(node) if node == identity.node && hello.instance == shared.instance => {
+            // This node has the address of a node that it replaced, and that is still a voter.
+            Some(node) if node == identity.node && hello.instance == server.node.instance() => {
                 return refused(Code::Unavailable, format!("node {node} connected to itself"));
             }
             Some(node) if node == identity.node => {
                 return refused(Code::Quarantined, format!("two processes claim to be node {node}"));
             }
-            Some(node) => match shared.memory.arrive(node, hello.instance, Instant::now()) {
+            Some(node) => match server.view.peer_acks().arrive(node, hello.instance, Instant::now()) {
                 Arrival::Welcome { after: None } => {}
-                Arrival::Welcome { after: Some(old) } => shared.links.retire(node, old),
+                Arrival::Welcome { after: Some(old) } => server.node.links().retire(node, old),
                 Arrival::Unclear => {
                     return refused(
                         Code::NodeInstanceUnclear,
@@ -107,62 +120,84 @@ impl Serve for Server {
                 }
             },
         }
-        Welcome::Welcome { cluster: identity.cluster, node: identity.node, instance: shared.instance }
+        Welcome::Welcome { cluster: identity.cluster, node: identity.node, instance: server.node.instance() }
     }
 
-    async fn answer(self: Arc<Self>, from: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
+    async fn answer(self: Arc<Self>, from: Arc<Hello>, request: RpcRequest) -> RpcResponse {
         let unknown = Caller { origin: Origin::default(), credential: Credential::Plaintext };
-        self.answer_to(Arc::new(unknown), from, ask).await
+        self.answer_to(Arc::new(unknown), from, request).await
     }
 
-    async fn answer_to(self: Arc<Self>, caller: Arc<Caller>, from: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-        let Some(shared) = self.0.upgrade() else { return failed(Code::Unavailable, "the node is shutting down") };
-        if ask.is_for_peers() && from.node.is_none() {
+    async fn answer_to(self: Arc<Self>, caller: Arc<Caller>, from: Arc<Hello>, request: RpcRequest) -> RpcResponse {
+        let Some(server) = self.0.upgrade() else { return failed(Code::Unavailable, "the node is shutting down") };
+        if request.is_for_peers() && from.node.is_none() {
             let is_plaintext = matches!(caller.credential, Credential::Plaintext);
-            let is_trusted = is_plaintext && shared.forbids(&caller.origin, &from, Some(&ask)).is_none();
+            let is_trusted = is_plaintext && server.forbids(&caller.origin, &from, Some(&request)).is_none();
             let code = if is_trusted { Code::MalformedMessage } else { Code::PermissionDenied };
             return failed(code, "only cluster nodes may send this request");
         }
-        shared.answer_caller(&caller, &from, ask).await.unwrap_or_else(Into::into)
+        server.answer_caller(&caller, &from, request).await.unwrap_or_else(Into::into)
     }
 
     fn tls(&self) -> Option<Tls> {
-        self.0.upgrade()?.tls.clone()
+        self.0.upgrade()?.certificates.tls().cloned()
     }
 
     async fn admit(&self, caller: &Caller, hello: &Hello) -> Result<(), TlsError> {
-        let shared = self.0.upgrade().ok_or_else(|| TlsError::new(Code::Unavailable, "the node is shutting down"))?;
-        Box::pin(shared.admit_caller(caller, hello)).await
+        let server = self.0.upgrade().ok_or_else(|| TlsError::new(Code::Unavailable, "the node is shutting down"))?;
+        Box::pin(server.admit_caller(caller, hello)).await
     }
 
     fn still_admits(&self, caller: &Caller) -> bool {
-        self.0.upgrade().is_none_or(|shared| shared.identify(caller).is_ok())
+        self.0.upgrade().is_none_or(|server| server.identify(caller).is_ok())
     }
 
     fn hears(&self, hello: &Hello) -> bool {
         match (self.0.upgrade(), hello.node) {
-            (Some(shared), Some(node)) => shared.memory.hear(node, hello.instance, Instant::now()),
+            (Some(server), Some(node)) => server.view.peer_acks().hear(node, hello.instance, Instant::now()),
             _ => true,
         }
     }
 
     fn counter(&self, hello: &Hello) -> BytesReceived {
-        self.0.upgrade().and_then(|shared| shared.giver(hello)).map(|giver| giver.heard).unwrap_or_default()
+        self.0.upgrade().and_then(|server| server.content.sender(hello)).map(|sender| sender.heard).unwrap_or_default()
     }
 
     fn gone(&self, hello: &Hello) {
-        if let (Some(shared), Some(node)) = (self.0.upgrade(), hello.node) {
-            shared.memory.leave(node, hello.instance);
+        if let (Some(server), Some(node)) = (self.0.upgrade(), hello.node) {
+            server.view.peer_acks().leave(node, hello.instance);
         }
     }
 }
 
-impl Shared {
-    /// Returns who gives blobs on such a connection, if anybody does.
-    fn giver(&self, hello: &Hello) -> Option<BlobSender> {
-        let node = hello.node.filter(|_| hello.purpose == Purpose::Bulk)?;
-        let mut all = self.bulk_heard.lock().expect("lock is not poisoned");
-        Some(BlobSender { node, heard: all.entry(node).or_default().clone() })
+impl PeerServer {
+    #[expect(clippy::too_many_arguments, reason = "requests are routed to every other part")]
+    pub(super) fn new(
+        node: Arc<LocalNode>,
+        view: Arc<NodeView>,
+        content: Arc<Content>,
+        health: Arc<Health>,
+        forwarder: Arc<Forwarder>,
+        certificates: Arc<Certificates>,
+        members: Arc<Members>,
+        snapshots: Snapshots,
+    ) -> Self {
+        Self {
+            snapshots,
+            trusts_local_users: OnceLock::new(),
+            agent_queries: AgentQueries::default(),
+            members,
+            certificates,
+            forwarder,
+            health,
+            content,
+            view,
+            node,
+        }
+    }
+
+    pub(super) fn agent_queries(&self) -> &AgentQueries {
+        &self.agent_queries
     }
 
     /// Refuses an administrative request from a plaintext client while access tokens exist.
@@ -175,6 +210,6 @@ impl Shared {
             RpcRequest::Members(_) => failed(Code::PermissionDenied, why),
             _ => return None,
         };
-        self.state().access().is_on().then_some(refusal)
+        self.view.state().access().is_on().then_some(refusal)
     }
 }

@@ -1,11 +1,11 @@
 //! Starts a node: opens its data directory, listens, and spawns its tasks.
 
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+mod log;
+
+use std::sync::{Arc, Weak};
 
 use leaseward_state::{Code, Term};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::consensus::cluster_time::ClusterTime;
@@ -15,18 +15,22 @@ use crate::consensus::peer_acks::PeerTracker;
 use crate::consensus::proposer::Batcher;
 use crate::consensus::sessions::Sessions;
 use crate::net::connector::Connector;
-use crate::net::links::Links;
 use crate::net::listener;
 use crate::net::transport::{Listener, Transport};
-use crate::replica::agent_queries::AgentQueries;
-use crate::replica::divergence::marker::Divergence;
+use crate::replica::blobs::Content;
+use crate::replica::certificates::{Certificates, upkeep};
 use crate::replica::error::StartError;
+use crate::replica::forward::Forwarder;
+use crate::replica::health::marker::Divergence;
+use crate::replica::health::{Health, divergence};
+use crate::replica::local::LocalNode;
 use crate::replica::log::attach;
-use crate::replica::membership::{addresses, autopilot, formation, join, removal};
+use crate::replica::membership::{Members, addresses, autopilot, formation, join, removal};
 use crate::replica::open::{self, Opened};
-use crate::replica::rpc::Server;
-use crate::replica::shared::{Core, Shared};
-use crate::replica::{Replica, Start, StartOptions, certificates, divergence, housekeeping, stop};
+use crate::replica::rpc::{PeerServer, Server};
+use crate::replica::start::log::LogStarter;
+use crate::replica::view::{Core, NodeView};
+use crate::replica::{Parts, Replica, Start, StartOptions, housekeeping, stop};
 use crate::runtime::clock::{GrantClock, KernelClock};
 use crate::runtime::{BoxedFuture, random};
 use crate::settings::Settings;
@@ -37,8 +41,7 @@ use crate::tls::Tls;
 use crate::types::VotingEligibility;
 
 impl Replica {
-    /// Starts a node. Returns once it listens; it takes part when its peers have said that it may
-    /// ([`Replica::ready`]).
+    /// Starts a node, and returns once it listens. It serves after its startup check ([`Replica::ready`]).
     ///
     /// # Errors
     /// [`StartError`], with a stable code.
@@ -99,69 +102,54 @@ impl Replica {
                 .map_err(|error| StartError::Io { what: "cannot open the snapshots".into(), error })?;
             let clock: Arc<dyn GrantClock> = Arc::from(clock);
             let word = LastLeaderAck::on(Arc::clone(&clock));
-            let (opened, published, keeper) = open::stores(&settings, &data, &identity, &snapshots, word).await?;
+            let (opened, published, writer) = open::stores(&settings, &data, &identity, &snapshots, word).await?;
 
-            let memory = PeerTracker::open(data.path(), identity.cluster);
-            let links = Links::with(connector, identity.cluster, identity.node, instance);
-            let (core_started, _) = watch::channel(false);
-            let shared = Arc::new(Shared {
-                settings,
-                identity,
-                instance,
-                links,
-                tls: options.tls,
-                database: options.database,
-                plaintext: Mutex::default(),
-                memory: Arc::new(memory),
-                heard: Arc::default(),
-                fresh: Arc::default(),
-                snapshots,
-                outgoing: Outgoing::default(),
-                blobs: OnceLock::new(),
-                content_complete: std::sync::atomic::AtomicU64::new(0),
-                core: OnceLock::new(),
-                quarantined: Mutex::new(None),
-                divergence: watch::Sender::new(Divergence::recorded(data.path())),
-                digests: opened.machine.digests(),
-                wakeups: opened.machine.wakeups(),
-                log: opened.log.clone(),
-                trusts_local_users: OnceLock::new(),
-                publish_check: OnceLock::new(),
-                disk_full: AtomicBool::new(false),
-                bulk_heard: Mutex::default(),
-                sequence: std::sync::atomic::AtomicU64::new(1),
-                questions: AgentQueries::default(),
-                published,
-                core_started,
-                tasks: Mutex::new(JoinSet::new()),
-                keeper: Mutex::new(keeper),
-                failure: failure.clone(),
-                stopping: tokio::sync::Mutex::default(),
-                data: Mutex::new(Some(data)),
-            });
-            stop::stop_on_failure(Arc::downgrade(&shared), failure);
-            let server = Arc::new(Server(Arc::downgrade(&shared)));
-            shared.spawn(listener::run(listener, server));
-            let replica = Self { shared: Arc::clone(&shared) };
-            let weak = Arc::downgrade(&shared);
+            let peer_acks = Arc::new(PeerTracker::open(data.path(), identity.cluster));
+            let (digests, diverged) = (opened.machine.digests(), Divergence::recorded(data.path()));
+            let node =
+                Arc::new(LocalNode::new(settings, identity, instance, connector, options.database, writer, data));
+            let view = Arc::new(NodeView::new(node.clone(), &opened, published, peer_acks));
+            let content = Arc::new(Content::default());
+            let health = Arc::new(Health::new(node.clone(), view.clone(), content.clone(), digests, diverged));
+            let forwarder = Arc::new(Forwarder::new(node.clone(), view.clone(), content.clone(), health.clone()));
+            let certificates = Arc::new(Certificates::new(node.clone(), view.clone(), forwarder.clone(), options.tls));
+            let members =
+                Members::new(node.clone(), view.clone(), health.clone(), forwarder.clone(), certificates.clone());
+            let members = Arc::new(members);
+            let server = Arc::new(PeerServer::new(
+                node.clone(),
+                view.clone(),
+                content.clone(),
+                health.clone(),
+                forwarder.clone(),
+                certificates.clone(),
+                members.clone(),
+                snapshots.clone(),
+            ));
+
+            stop::stop_on_failure(Arc::downgrade(&node), Arc::downgrade(&view), failure.clone());
+            node.spawn(listener::run(listener, Arc::new(Server(Arc::downgrade(&server)))));
             let join = if let Start::Join { addresses, .. } = start { addresses } else { Vec::new() };
-            if let Some(tls) = &shared.tls {
-                shared.spawn(certificates::upkeep::run(weak.clone(), tls.clone()));
+            if let Some(tls) = certificates.tls() {
+                node.spawn(upkeep::run(Arc::downgrade(&certificates), tls.clone()));
             }
-            shared.spawn(addresses::run(weak.clone(), opened.membership.clone(), join.clone()));
-            shared.spawn(async move {
-                // Nobody remembers anything of a node that has never been.
+            node.spawn(addresses::run(Arc::downgrade(&members), opened.membership.clone(), join.clone()));
+            let parts = Parts { failure, server, members, certificates, forwarder, health, content, view, node };
+            let parts = Arc::new(parts);
+            let (weak, members) = (Arc::downgrade(&parts), Arc::downgrade(&parts.members));
+            parts.node.spawn(async move {
+                // A node that has never run has acknowledged no entry.
                 let has_no_past = is_new || bootstrap && opened.membership.voters.is_empty();
-                let takes_part = has_no_past || Shared::recall(&weak, &opened, &join).await;
-                let Some(shared) = weak.upgrade() else { return };
-                if takes_part {
-                    shared.start_core(opened, clock, bootstrap).await;
+                let is_admitted = has_no_past || Members::check_rollback(&members, &opened, &join).await;
+                let Some(parts) = weak.upgrade() else { return };
+                if is_admitted {
+                    start_core(parts, opened, snapshots, clock, bootstrap).await;
                 } else {
-                    // Where it came first, its peers would take it for the node, and not the one that it is a copy of.
-                    shared.links.close().await;
+                    // A peer that this copy reached first would otherwise keep refusing the original node.
+                    parts.node.links().close().await;
                 }
             });
-            Ok(replica)
+            Ok(Self { parts })
         })
     }
 }
@@ -220,48 +208,53 @@ async fn claim(
     Ok(data.begin(ClusterId::first(random::unique()).id(), 1)?)
 }
 
-impl Shared {
-    async fn start_core(self: Arc<Self>, opened: Opened, clock: Arc<dyn GrantClock>, bootstrap: bool) {
-        let (ballots, (reign_sender, reign)) = (Ballots::of(opened.log.word().clone()), watch::channel(None));
-        let (log, confirmer) = match self.start_log(opened, bootstrap, &ballots, reign_sender).await {
-            Ok(started) => started,
-            Err(why) => return (self.settings.fatal)(&why),
-        };
-        let batcher = Batcher::start(log.clone(), ClusterTime::new(self.published.clone()));
-        // Nothing here may keep the node alive once nobody wants it any more.
-        let internal = Replica { shared: Arc::clone(&self) }.internal();
-        let (published, reigns) = (self.published.clone(), reign.clone());
-        let sessions = Sessions::start(Box::new(clock), confirmer.clone(), ballots, published, reigns, internal);
-        if self.database.is_some() {
-            sessions.resume_after_own_term(crate::database::patience(self.settings.timing));
-        }
-        if bootstrap {
-            self.spawn(Self::begins(Arc::downgrade(&self), reign.clone()));
-        }
-        self.spawn_until_halted(autopilot::run(Arc::downgrade(&self)));
-        self.spawn_until_halted(removal::run(Arc::downgrade(&self)));
-        self.spawn(divergence::run(Arc::downgrade(&self)));
-        let renewals = self.start_renewal_batches();
-        let core = Core { log, confirmer, batcher, sessions, renewals, reign, changing: tokio::sync::Mutex::new(()) };
-        if self.core.set(core).is_err() {
-            return;
-        }
-        self.core_started.send_replace(true);
-        info!(node = self.identity.node, "consensus started");
-        let weak = Arc::downgrade(&self);
-        drop(self);
-        housekeeping::run(weak).await;
+/// Starts the consensus core and the loops that need it, then does the housekeeping.
+async fn start_core(
+    parts: Arc<Parts>,
+    opened: Opened,
+    snapshots: Snapshots,
+    clock: Arc<dyn GrantClock>,
+    bootstrap: bool,
+) {
+    let Parts { node, view, health, forwarder, members, .. } = &*parts;
+    let (ballots, (announce, leadership)) = (Ballots::of(opened.log.word().clone()), watch::channel(None));
+    let outgoing = Outgoing::default();
+    let starter =
+        LogStarter { node, view, health, snapshots: &snapshots, outgoing: &outgoing, ballots: &ballots, bootstrap };
+    let (log, confirmer) = match starter.start(opened, announce).await {
+        Ok(started) => started,
+        Err(why) => return (node.settings().fatal)(&why),
+    };
+    let batcher = Batcher::start(log.clone(), ClusterTime::new(view.published()));
+    // The loops get weak references, so that the node ends with its last handle.
+    let internal = Replica { parts: Arc::clone(&parts) }.internal();
+    let sessions =
+        Sessions::start(Box::new(clock), confirmer.clone(), ballots, view.published(), leadership.clone(), internal);
+    if node.database().is_some() {
+        sessions.resume_after_own_term(crate::database::patience(node.settings().timing));
     }
+    if bootstrap {
+        node.spawn(finish_bootstrap(Arc::downgrade(node), leadership.clone()));
+    }
+    health.spawn_until_halted(autopilot::run(Arc::downgrade(members)));
+    health.spawn_until_halted(removal::run(Arc::downgrade(members)));
+    node.spawn(divergence::run(Arc::downgrade(health)));
+    forwarder.start_renewal_batches();
+    if !view.set_core(Core { log, confirmer, batcher, sessions, leadership }) {
+        return;
+    }
+    health.mark_started();
+    info!(node = node.id(), "consensus started");
+    let (node, view) = (Arc::downgrade(node), Arc::downgrade(view));
+    let (health, members) = (Arc::downgrade(health), Arc::downgrade(members));
+    drop(parts);
+    housekeeping::run(node, view, health, members, snapshots, outgoing).await;
+}
 
-    /// Waits until this node leads the cluster that begins with it: its first entries are durable.
-    async fn begins(shared: Weak<Self>, mut reign: watch::Receiver<Option<Term>>) {
-        if reign.wait_for(Option::is_some).await.is_err() {
-            return;
-        }
-        let Some(shared) = shared.upgrade() else { return };
-        let said = shared.data.lock().expect("lock is not poisoned").as_ref().map_or(Ok(()), DataDir::has_begun);
-        if let Err(error) = said {
-            warn!(%error, "cannot record the completed bootstrap in the data directory");
-        }
+/// Records the bootstrap once this node leads its new cluster, because the first entries are durable by then.
+async fn finish_bootstrap(node: Weak<LocalNode>, mut leadership: watch::Receiver<Option<Term>>) {
+    let leads = leadership.wait_for(Option::is_some).await.is_ok();
+    if leads && let Some(node) = node.upgrade() {
+        node.record_bootstrap();
     }
 }

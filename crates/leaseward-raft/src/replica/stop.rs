@@ -8,7 +8,8 @@ use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 
 use crate::replica::Replica;
-use crate::replica::shared::Shared;
+use crate::replica::local::LocalNode;
+use crate::replica::view::NodeView;
 use crate::runtime::{BoxedFuture, background};
 use crate::settings::Settings;
 
@@ -27,7 +28,7 @@ pub(super) fn record_failure(settings: &mut Settings) -> Failure {
 }
 
 /// Spawns a task that stops the node after a fatal error. The task ends with the node.
-pub(super) fn stop_on_failure(node: Weak<Shared>, mut failure: Failure) {
+pub(super) fn stop_on_failure(node: Weak<LocalNode>, view: Weak<NodeView>, mut failure: Failure) {
     // A simulated host ends its process instead, as the daemon does.
     #[cfg(feature = "simulation")]
     if crate::runtime::simulation::host().is_some() {
@@ -35,8 +36,8 @@ pub(super) fn stop_on_failure(node: Weak<Shared>, mut failure: Failure) {
     }
     tokio::spawn(async move {
         let has_failed = failure.wait_for(Option::is_some).await.is_ok();
-        if has_failed && let Some(shared) = node.upgrade() {
-            Replica { shared }.stop().await;
+        if has_failed && let Some((node, view)) = node.upgrade().zip(view.upgrade()) {
+            stop(&node, &view).await;
         }
     });
 }
@@ -44,40 +45,35 @@ pub(super) fn stop_on_failure(node: Weak<Shared>, mut failure: Failure) {
 impl Replica {
     /// Waits for a fatal error, and returns its description. The node then stops itself. Cancel safe.
     pub async fn failed(&self) -> String {
-        let mut failure = self.shared.failure.clone();
+        let mut failure = self.parts.failure.clone();
         failure.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
     }
 
     /// Transfers leadership to a voter that responds, if this node leads. Returns whether it did. Cancel safe.
     pub fn step_down(&self) -> BoxedFuture<'_, bool> {
-        Box::pin(self.shared.step_down())
+        Box::pin(self.parts.members.step_down())
     }
 
     /// Stops the node. Acknowledged writes are already durable. When this returns, the port is free and the data
     /// directory may be opened again.
     pub async fn stop(&self) {
-        let _one_at_a_time = self.shared.stopping.lock().await;
-        // The second round ends the tasks of a core that started during the first.
-        for _ in 0..2 {
-            let mut tasks = std::mem::take(&mut *self.shared.tasks.lock().expect("lock is not poisoned"));
-            tasks.shutdown().await;
-        }
-        if let Some(core) = self.shared.core.get() {
-            core.log.raft().map(|log| self.shared.memory.as_leader(&log.raft));
-            core.log.shut_down().await;
-        }
-        self.shared.links.shut_down();
-        let shared = Arc::clone(&self.shared);
-        let close = move || {
-            shared.memory.close();
-            shared.log.writer().close();
-            shared.log.writer().close_files();
-            let keeper = shared.keeper.lock().expect("lock is not poisoned").take();
-            if let Some(keeper) = keeper {
-                keeper.join().ok();
-            }
-            shared.data.lock().expect("lock is not poisoned").take();
-        };
-        background::blocking(close).await.ok();
+        stop(&self.parts.node, &self.parts.view).await;
     }
+}
+
+async fn stop(node: &Arc<LocalNode>, view: &Arc<NodeView>) {
+    let _one_at_a_time = node.begin_stop().await;
+    if let Some(core) = view.core() {
+        core.log.raft().map(|log| view.peer_acks().as_leader(&log.raft));
+        core.log.shut_down().await;
+    }
+    node.links().shut_down();
+    let (node, view) = (Arc::clone(node), Arc::clone(view));
+    let close = move || {
+        view.peer_acks().close();
+        view.log_store().writer().close();
+        view.log_store().writer().close_files();
+        node.release_data();
+    };
+    background::blocking(close).await.ok();
 }

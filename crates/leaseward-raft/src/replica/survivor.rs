@@ -14,8 +14,8 @@ use crate::consensus::leader_contact::LastLeaderAck;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::state_machine::{Published, apply_batch};
 use crate::database::offline::Image;
-use crate::replica::divergence::marker::Divergence;
 use crate::replica::error::StartError;
+use crate::replica::health::marker::Divergence;
 use crate::replica::{Replica, open};
 use crate::runtime::background;
 use crate::settings::Settings;
@@ -93,7 +93,7 @@ impl Replica {
     /// [`StartError`] if the log cannot be read, or holds nothing yet.
     pub async fn state_at_end_of_log(&self) -> Result<State, StartError> {
         let applied = self.published().borrow().clone();
-        replay(applied, self.shared.log.clone()).await
+        replay(applied, self.parts.view.log_store().clone()).await
     }
 }
 

@@ -20,8 +20,8 @@ use crate::net::origin::Origin;
 use crate::net::transport::Transport;
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::replica::Replica;
-use crate::replica::membership::autopilot::SAY_WITHIN;
-use crate::replica::shared::Shared;
+use crate::replica::certificates::Certificates;
+use crate::replica::local::PROBE_TIMEOUT;
 use crate::runtime::clock::wall_millis;
 use crate::tls::Tls;
 
@@ -86,25 +86,25 @@ impl Replica {
     /// Returns whether this node refuses plaintext on both ports.
     #[must_use]
     pub fn requires_tls(&self) -> bool {
-        self.shared.requires_tls()
+        self.parts.certificates.requires_tls()
     }
 
     /// Records a plaintext request, and the session that depends on it.
     pub fn note_plaintext(&self, origin: &Origin, session: Option<SessionId>) {
-        self.shared.note_plaintext(origin, session);
+        self.parts.certificates.note_plaintext(origin, session);
     }
 
     /// Records that a session's holder has moved to TLS.
     pub fn forget_plaintext(&self, origin: &Origin, session: SessionId) {
         if let Some(ip) = origin.ip() {
-            self.shared.plaintext.lock().expect("lock is not poisoned").last.remove(&(ip, Some(session)));
+            self.parts.certificates.plaintext.lock().expect("lock is not poisoned").last.remove(&(ip, Some(session)));
         }
     }
 
     /// Records a plaintext health check or scrape.
     pub fn note_plaintext_probe(&self, origin: &Origin, route: &'static str) {
         if let Some(ip) = origin.ip() {
-            self.shared.plaintext.lock().expect("lock is not poisoned").note_probe(ip, route);
+            self.parts.certificates.plaintext.lock().expect("lock is not poisoned").note_probe(ip, route);
         }
     }
 
@@ -112,38 +112,38 @@ impl Replica {
     pub async fn plaintext_callers(&self) -> BTreeSet<String> {
         let others = self.status().membership.nodes.into_iter().filter(|(id, _)| *id != self.node());
         let asked = others.map(|(id, node)| async move {
-            match self.ask(id, Purpose::Control, &RpcRequest::PlaintextCallers, SAY_WITHIN).await {
+            match self.ask(id, Purpose::Control, &RpcRequest::PlaintextCallers, PROBE_TIMEOUT).await {
                 Ok(RpcResponse::PlaintextCallers(callers)) => callers,
                 _ => vec![format!("unknown callers of node {}, which does not respond", node.name)],
             }
         });
-        join_all(asked).await.into_iter().flatten().chain(self.shared.plaintext_callers()).collect()
+        join_all(asked).await.into_iter().flatten().chain(self.parts.certificates.plaintext_callers()).collect()
     }
 }
 
-impl Shared {
+impl Certificates {
     fn requires_tls(&self) -> bool {
         let own = self.tls.as_ref().and_then(Tls::mode);
         // A restored cluster has no certificate yet, and can be inspected on loopback.
-        let follows_state = own.is_some() || self.settings.transport == Transport::PlainAnywhere;
-        own == Some(TlsMode::Require) || follows_state && self.state().tls().trust.mode == TlsMode::Require
+        let follows_state = own.is_some() || self.node.settings().transport == Transport::PlainAnywhere;
+        own == Some(TlsMode::Require) || follows_state && self.view.state().tls().trust.mode == TlsMode::Require
     }
 
     pub(crate) fn accepts_plaintext(&self, origin: &Origin) -> bool {
-        !self.requires_tls() && (self.settings.transport == Transport::PlainAnywhere || origin.is_loopback())
+        !self.requires_tls() && (self.node.settings().transport == Transport::PlainAnywhere || origin.is_loopback())
     }
 
     pub(crate) fn note_plaintext(&self, origin: &Origin, session: Option<SessionId>) {
         let Some(ip) = origin.ip() else { return };
         let mut used = self.plaintext.lock().expect("lock is not poisoned");
         if used.last.len() > used.prune_at {
-            used.prune(&self.state());
+            used.prune(&self.view.state());
         }
         used.last.insert((ip, session), Instant::now());
     }
 
     pub(crate) fn plaintext_callers(&self) -> Vec<String> {
-        self.plaintext.lock().expect("lock is not poisoned").describe(&self.state())
+        self.plaintext.lock().expect("lock is not poisoned").describe(&self.view.state())
     }
 }
 

@@ -12,9 +12,9 @@ use tracing::{info, warn};
 
 use crate::limits::{CERTIFICATE_CHECK_EACH, HELLO_TIMEOUT};
 use crate::net::connector::Connector;
-use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
-use crate::replica::membership::join::exchange;
-use crate::replica::shared::Shared;
+use crate::net::wire::{RpcRequest, RpcResponse};
+use crate::replica::certificates::Certificates;
+use crate::replica::local::exchange;
 use crate::runtime::clock::wall_millis;
 use crate::tls::{Signer, Tls, TlsError};
 
@@ -22,10 +22,10 @@ use crate::tls::{Signer, Tls, TlsError};
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Runs until the node is gone.
-pub(crate) async fn run(weak: Weak<Shared>, tls: Tls) {
+pub(crate) async fn run(weak: Weak<Certificates>, tls: Tls) {
     let (mut worked, mut warned) = (Instant::now(), false);
-    while let Some(shared) = weak.upgrade() {
-        match shared.maintain(&tls).await {
+    while let Some(certificates) = weak.upgrade() {
+        match certificates.maintain(&tls).await {
             Ok(()) => (worked, warned) = (Instant::now(), false),
             Err(error) if !warned && worked.elapsed() > WARN_AFTER => {
                 warned = true;
@@ -33,17 +33,17 @@ pub(crate) async fn run(weak: Weak<Shared>, tls: Tls) {
             }
             Err(_) => {}
         }
-        drop(shared);
+        drop(certificates);
         sleep(CERTIFICATE_CHECK_EACH).await;
     }
 }
 
-impl Shared {
+impl Certificates {
     async fn maintain(&self, tls: &Tls) -> Result<(), TlsError> {
         if tls.reload().await?.is_none() {
             return Ok(());
         }
-        tls.adopt(Arc::clone(&self.state().tls().trust)).await?;
+        tls.adopt(Arc::clone(&self.view.state().tls().trust)).await?;
         let own = tls.enrolled()?;
         let (certificate, hosts) = (&own.certificate, self.hosts());
         if let Some(current) = &own.trust.current {
@@ -59,11 +59,11 @@ impl Shared {
         if let Some(next) = &own.trust.next {
             self.fetch_key(tls, next).await?;
         }
-        if self.leader().is_some() {
+        if self.view.leader().is_some() {
             let own = tls.enrolled()?;
             self.report(&own.certificate.subject, own.status()).await?;
         }
-        if self.leading().is_some() && self.state().can_advance_rotation() {
+        if self.view.leading().is_some() && self.view.state().can_advance_rotation() {
             self.change_tls(TlsChange::AdvanceRotation, None).await?;
         }
         Ok(())
@@ -74,10 +74,9 @@ impl Shared {
         if self.signer(authority).await.is_ok() {
             return Ok(());
         }
-        let (cluster, instance) = (Some(self.identity.cluster), self.instance);
-        let hello = Hello { protocol: PROTOCOL, cluster, node: None, instance, purpose: Purpose::Client };
+        let hello = self.node.client_hello();
         let (connector, request) = (Connector::Machine(tls.clone()), RpcRequest::AuthorityKey(authority.id));
-        for (_, node) in self.status().membership.nodes.iter().filter(|(id, _)| **id != self.identity.node) {
+        for (_, node) in self.view.membership().nodes.iter().filter(|(id, _)| **id != self.node.id()) {
             let response = timeout(HELLO_TIMEOUT, exchange(&connector, &node.peer_address, &hello, &request)).await;
             if let Ok(Ok(RpcResponse::AuthorityKey(key))) = response {
                 let signer = Signer::new(authority.clone(), key.0.as_bytes())?;

@@ -10,7 +10,7 @@ use leaseward_state::feature::REMAINING_TIME;
 use tokio::time::{Instant, timeout};
 
 use super::ATTEMPT;
-use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
+use crate::net::wire::{RpcRequest, RpcResponse};
 use crate::replica::Replica;
 
 impl Replica {
@@ -19,17 +19,17 @@ impl Replica {
     /// On a follower, the result is empty if the leader does not respond `within` this time, or if the cluster is below
     /// feature level 21. Cancel safe.
     pub async fn remaining(&self, sessions: Vec<SessionId>, within: Duration) -> BTreeMap<SessionId, Duration> {
-        let Some((leader, info)) = self.shared.leader().filter(|_| !sessions.is_empty()) else {
+        let Some((leader, info)) = self.parts.view.leader().filter(|_| !sessions.is_empty()) else {
             return BTreeMap::new();
         };
-        if leader == self.shared.identity.node {
+        if leader == self.parts.node.id() {
             return self.sessions().map(|here| here.remaining_of(&sessions)).unwrap_or_default();
         }
         if self.published().borrow().state.feature_level() < REMAINING_TIME {
             return BTreeMap::new();
         }
         let (request, sent) = (RpcRequest::Remaining(sessions), Instant::now());
-        let call = self.shared.links.call(leader, &info.peer_address, Purpose::Control, &request, ATTEMPT);
+        let call = self.parts.node.call(leader, &info.peer_address, &request, ATTEMPT);
         let Ok(Ok(RpcResponse::Remaining(all))) = timeout(within, call).await else { return BTreeMap::new() };
         let round_trip = sent.elapsed();
         all.into_iter().map(|(id, left)| (id, left.saturating_sub(round_trip))).collect()

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::limits::{RENEWALS_WAITING_MAX, RENEWED_NAMED_MAX};
 use crate::net::wire::{Renewal, Renewed};
-use crate::replica::shared::{Core, Shared};
+use crate::replica::forward::Forwarder;
 
 /// A scheduled renewal waits for the TTL divided by this, and at most for [`WAIT_MAX`].
 const WAIT_DIVISOR: u32 = 100;
@@ -36,7 +36,7 @@ const BATCH_MAX: usize = RENEWED_NAMED_MAX / 4;
 const PRUNE_EACH: Duration = Duration::from_secs(5);
 
 /// The renewals that wait for a batch.
-pub(crate) struct RenewalQueue(mpsc::Sender<Queued>);
+pub(super) struct RenewalQueue(mpsc::Sender<Queued>);
 
 struct Queued {
     renewal: Renewal,
@@ -53,31 +53,31 @@ impl RenewalQueue {
     }
 }
 
-impl Shared {
-    pub(crate) fn start_renewal_batches(self: &Arc<Self>) -> RenewalQueue {
+impl Forwarder {
+    pub(crate) fn start_renewal_batches(self: &Arc<Self>) {
         let ((sender, queue), node) = (mpsc::channel(RENEWALS_WAITING_MAX), Arc::downgrade(self));
-        self.spawn(run(queue, move |renewals| {
+        self.node.spawn(run(queue, move |renewals| {
             let node = node.upgrade();
             async move { node?.renew(renewals, true).await }
         }));
-        RenewalQueue(sender)
+        self.renewals.set(RenewalQueue(sender)).ok();
     }
 
     /// Handles a client's request, which the caller has authorized.
-    pub(crate) async fn renew_for_client(&self, core: &Core, renewals: Vec<Renewal>) -> Option<Vec<Renewed>> {
+    pub(crate) async fn renew_for_client(&self, renewals: Vec<Renewal>) -> Option<Vec<Renewed>> {
         if let [renewal] = &renewals[..] {
             let unchanged = self
-                .published
-                .borrow()
+                .view
+                .current()
                 .state
                 .session(renewal.session)
                 .filter(|session| session.leases_revision == renewal.known)
                 .map(|session| (matches!(session.owner, Owner::Machine(_)), Duration::from_millis(session.ttl_ms)));
             // On the leader, renewals that arrive together already share a round.
             if let Some((is_machine, ttl)) = unchanged
-                && (is_machine || self.leading().is_none())
+                && (is_machine || self.view.leading().is_none())
             {
-                return Some(vec![core.renewals.renew(renewal.clone(), is_machine.then_some(ttl)).await?]);
+                return Some(vec![self.renewals.get()?.renew(renewal.clone(), is_machine.then_some(ttl)).await?]);
             }
         }
         self.renew(renewals, true).await

@@ -14,8 +14,8 @@ use tracing::{info, warn};
 
 use crate::database::offline::{self, Image};
 use crate::database::{mark, patience};
-use crate::replica::divergence::marker::MARKER;
 use crate::replica::error::StartError;
+use crate::replica::health::marker::MARKER;
 use crate::replica::membership::join::WARN_AFTER;
 use crate::runtime::disk::sync_names;
 use crate::settings::Settings;

@@ -17,8 +17,8 @@ use tracing::info;
 
 use crate::limits::{ANNOUNCE_EACH, HELLO_TIMEOUT};
 use crate::net::connection::Connection;
-use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
-use crate::replica::shared::Shared;
+use crate::net::wire::{Hello, Purpose, RpcRequest, RpcResponse};
+use crate::replica::membership::Members;
 use crate::stored::Membership;
 use crate::types::{NodeId, NodeInfo};
 
@@ -29,35 +29,35 @@ fn moved(recorded: &NodeInfo, actual: &NodeInfo) -> Option<NodeInfo> {
 }
 
 /// Runs until the node is gone. `on_disk` is the membership until the consensus core starts.
-pub(crate) async fn run(weak: Weak<Shared>, on_disk: Membership, join: Vec<String>) {
+pub(crate) async fn run(weak: Weak<Members>, on_disk: Membership, join: Vec<String>) {
     let mut is_first = true;
-    while let Some(shared) = weak.upgrade() {
-        let (me, own, admitted) = (shared.identity.node, shared.info(), shared.core.get().is_some());
-        let mut nodes = if admitted { shared.status().membership.nodes } else { on_disk.nodes.clone() };
+    while let Some(members) = weak.upgrade() {
+        let (me, own, admitted) =
+            (members.node.id(), members.node.settings().node_info(), members.view.core().is_some());
+        let mut nodes = if admitted { members.view.membership().nodes } else { on_disk.nodes.clone() };
         let differs = |nodes: &BTreeMap<_, _>| nodes.get(&me).is_some_and(|recorded| moved(recorded, &own).is_some());
         // Until the change is applied, a peer may not have it.
-        let has_moved = differs(&nodes) || differs(&shared.published.borrow().applied.membership.membership.nodes);
+        let has_moved = differs(&nodes) || differs(&members.view.current().applied.membership.membership.nodes);
         nodes.remove(&me);
         let known: BTreeSet<_> = nodes.values().map(|node| &node.peer_address).collect();
         let listed: BTreeSet<_> = join.iter().filter(|address| **address != own.peer_address).collect();
-        let is_alone = !std::mem::take(&mut is_first) && !known.is_empty() && shared.leader().is_none();
-        if (has_moved || is_alone) && shared.quarantined().is_none() {
+        let is_alone = !std::mem::take(&mut is_first) && !known.is_empty() && members.view.leader().is_none();
+        if (has_moved || is_alone) && members.health.quarantined().is_none() {
             // A node that has not moved only looks for peers that have.
             let targets = if has_moved { &known | &listed } else { &listed - &known };
             let request = RpcRequest::Announce { info: own.clone(), admitted };
-            join_all(targets.into_iter().map(|to| timeout(HELLO_TIMEOUT, shared.announce(to, &request)))).await;
-            shared.record_address(me, &own).await;
+            join_all(targets.into_iter().map(|to| timeout(HELLO_TIMEOUT, members.announce(to, &request)))).await;
+            members.record_address(me, &own).await;
         }
-        drop(shared);
+        drop(members);
         sleep(ANNOUNCE_EACH).await;
     }
 }
 
-impl Shared {
+impl Members {
     async fn announce(&self, address: &str, request: &RpcRequest) -> Option<()> {
-        let (cluster, node) = (Some(self.identity.cluster), Some(self.identity.node));
-        let hello = Hello { protocol: PROTOCOL, cluster, node, instance: self.instance, purpose: Purpose::Control };
-        let peer = Connection::open_with(self.links.connector(), address, &hello).await.ok()?;
+        let hello = Hello { node: Some(self.node.id()), purpose: Purpose::Control, ..self.node.client_hello() };
+        let peer = Connection::open_with(self.node.links().connector(), address, &hello).await.ok()?;
         let RpcResponse::Status(status) = peer.call(&RpcRequest::Status, HELLO_TIMEOUT).await.ok()? else {
             return None;
         };
@@ -65,26 +65,28 @@ impl Shared {
             && status.quarantined.is_none()
             && let RpcResponse::Address(address) = peer.call(request, HELLO_TIMEOUT).await.ok()?
         {
-            self.links.redirect(peer.node(), address);
+            self.node.links().redirect(peer.node(), address);
         }
         Some(())
     }
 
     pub(crate) async fn handle_announcement(&self, from: &Hello, info: NodeInfo, admitted: bool) -> RpcResponse {
         if let Some(id) = from.node {
-            self.links.redirect(id, info.peer_address.clone());
+            self.node.links().redirect(id, info.peer_address.clone());
             if admitted {
                 self.record_address(id, &info).await;
             }
         }
-        RpcResponse::Address(self.settings.advertise.clone())
+        RpcResponse::Address(self.node.settings().advertise.clone())
     }
 
     /// Records a node's addresses, if this node leads. After a failure the node announces them again.
     async fn record_address(&self, id: NodeId, actual: &NodeInfo) {
-        let Some(core) = self.core.get().filter(|_| self.leading().is_some()) else { return };
-        let Ok(_one_at_a_time) = core.changing.try_lock() else { return };
-        let Some(new) = self.status().membership.nodes.get(&id).and_then(|old| moved(old, actual)) else { return };
+        if self.view.leading().is_none() {
+            return;
+        }
+        let Ok(_one_at_a_time) = self.changing.try_lock() else { return };
+        let Some(new) = self.view.membership().nodes.get(&id).and_then(|old| moved(old, actual)) else { return };
         let change = self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, new)])));
         if let Ok(Ok(())) = timeout(ANNOUNCE_EACH, change).await {
             info!(node = id, address = actual.peer_address, "recorded a node's new address");

@@ -14,26 +14,26 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{error, warn};
+use tracing::warn;
 
 use crate::consensus::confirm::is_quorum;
+use crate::legacy;
 use crate::limits::{RECALL_MISSED_AFTER, SILENT_MAX};
-use crate::net::connection::CallError;
-use crate::net::wire::{Hello, NodeStatus, PROTOCOL, Purpose, RpcRequest, RpcResponse};
-use crate::replica::membership::join::exchange;
+use crate::net::connection::{CallError, Connection};
+use crate::net::wire::{Hello, NodeStatus, RpcRequest, RpcResponse};
+use crate::replica::local::exchange;
+use crate::replica::membership::Members;
 use crate::replica::open::Opened;
-use crate::replica::rpc::cluster_in;
-use crate::replica::shared::Shared;
 use crate::rules::{Rule, broken};
 use crate::storage::cluster_id::{ClusterId, ClusterRelation};
 use crate::stored::Membership;
 use crate::types::NodeId;
 
-/// A peer that says nothing of us for so long is asked again in the next round.
-const RECALLED_WITHIN: Duration = Duration::from_millis(300);
+/// A peer that does not respond within this time is asked again in the next round.
+const ROUND_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The longest that this becomes: a dead one must not hold up the others' words.
-const RECALLED_WITHIN_MAX: Duration = Duration::from_secs(1);
+/// The longest timeout: a dead peer must not delay the responses of the others.
+const ROUND_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
 const NOBODY_TO_JOIN: &str =
     ". The node knows no other voter; if there is none to join, see `leaseward explain LW0603`";
@@ -41,9 +41,9 @@ const NOBODY_TO_JOIN: &str =
 /// The progress of the startup check for a disk rollback.
 struct RollbackCheck {
     me: NodeId,
-    /// The members as its own disk has them, and as each other node has said that is further on: voters come and go while one is away.
+    /// The membership on this node's disk, and that of each peer with a newer log. Voters change while a node is down.
     views: BTreeMap<NodeId, Membership>,
-    /// Those who remember nothing against it, and itself.
+    /// This node, and the peers that know of no entry that it has lost.
     answered: BTreeSet<NodeId>,
 }
 
@@ -61,7 +61,7 @@ impl RollbackCheck {
         nodes.filter(|(id, _)| **id != self.me).map(|(id, node)| (*id, node.peer_address.as_str())).collect()
     }
 
-    /// Returns those who are yet to answer: voters, and with `all` those who stand by.
+    /// Returns the voters that have not responded, and with `all` also the standbys.
     fn missed(&self, all: bool) -> BTreeMap<NodeId, &str> {
         let votes = |id| self.views.values().flat_map(|view| &view.voters).any(|voters| voters.contains(&id));
         let mut missed = self.others();
@@ -69,30 +69,31 @@ impl RollbackCheck {
         missed
     }
 
-    /// Takes a node's word of the members, if it has entries beyond `known`, as of which our own hold, and is not kept out itself.
-    fn learn(&mut self, said: NodeStatus, known: u64) {
-        if said.node != self.me && said.quarantined.is_none() && said.last_index.max(said.applied_index) > known {
-            self.views.insert(said.node, said.membership);
+    /// Records a peer's membership, if the peer is not quarantined and has entries after `known`, the index of ours.
+    fn learn(&mut self, status: NodeStatus, known: u64) {
+        if status.node != self.me && status.quarantined.is_none() && status.last_index.max(status.applied_index) > known
+        {
+            self.views.insert(status.node, status.membership);
         }
     }
 }
 
-impl Shared {
-    /// Asks the peers what they remember. Returns false if this node must take no part. Meanwhile it may be given up by whoever wanted it.
-    /// `join`: where it asks who its peers are, if its disk does not say.
-    pub(crate) async fn recall(node: &Weak<Self>, opened: &Opened, join: &[String]) -> bool {
-        if let Some(this) = node.upgrade()
-            && let Some(why) = this.divergence()
+impl Members {
+    /// Runs the startup check. Returns false if this node was quarantined or dropped. A node whose disk names no peers
+    /// asks the addresses in `join` for them.
+    pub(crate) async fn check_rollback(weak: &Weak<Self>, opened: &Opened, join: &[String]) -> bool {
+        if let Some(this) = weak.upgrade()
+            && let Some(why) = this.health.divergence()
         {
-            this.quarantine(why);
+            this.health.quarantine(why);
             return false;
         }
         if broken(Rule::Recall) {
             return true;
         }
         // With a database, no commit depends on this node's disk. One round then shows whether it is a running node's copy.
-        let holds_log = node.upgrade().is_none_or(|this| this.database.is_none());
-        let Some((me, timing)) = node.upgrade().map(|shared| (shared.identity.node, shared.settings.timing)) else {
+        let holds_log = weak.upgrade().is_none_or(|this| this.node.database().is_none());
+        let Some((me, timing)) = weak.upgrade().map(|this| (this.node.id(), this.node.settings().timing)) else {
             return false;
         };
         let own = &opened.membership;
@@ -105,50 +106,54 @@ impl Shared {
                 "node {me} has lost its log, and `cluster.join` lists no peer that could report which entries \
                      it acknowledged"
             );
-            node.upgrade().inspect(|this| this.quarantine(why));
+            weak.upgrade().inspect(|this| this.health.quarantine(why));
             return false;
         }
         let last_index = opened.log.last().map_or(0, |last| last.index);
-        let mut hearing =
+        let mut check =
             RollbackCheck { me, views: BTreeMap::from([(me, own.clone())]), answered: BTreeSet::from([me]) };
-        // Somebody does not know yet whether another process is this node: its word is waited for.
+        // The peers that cannot tell yet whether another process runs as this node. The check waits for them.
         let mut unclear: BTreeMap<NodeId, Instant> = BTreeMap::new();
-        let (begun, mut said, mut is_again) = (Instant::now(), false, false);
-        // Nodes that are busy with everybody who comes back at once answer late: each time they have twice as long.
-        // The only voter has one try.
-        let mut within = if is_only_voter { RECALLED_WITHIN_MAX.max(timing.election_max) } else { RECALLED_WITHIN };
+        let (begun, mut warned, mut is_retry) = (Instant::now(), false, false);
+        // Peers respond slowly when many nodes restart together, so the timeout doubles in each round. A sole voter
+        // makes only one attempt.
+        let mut within = if is_only_voter { ROUND_TIMEOUT_MAX.max(timing.election_max) } else { ROUND_TIMEOUT };
         loop {
-            let Some(this) = node.upgrade() else { return false };
-            let (links, ask) = (&this.links, &RpcRequest::Recall { node: me, last_index });
-            let calls = hearing
-                .missed(is_only_voter)
-                .into_iter()
-                .map(|(id, address)| async move { (id, links.call(id, address, Purpose::Control, ask, within).await) });
-            // Most starts have no need of that.
-            let others = if std::mem::replace(&mut is_again, true) { hearing.others() } else { BTreeMap::new() };
-            let (answers, statuses) = tokio::join!(join_all(calls), this.statuses(&others, join, within));
-            let asked: BTreeSet<NodeId> = answers.iter().map(|(id, _)| *id).collect();
+            let Some(this) = weak.upgrade() else { return false };
+            let (members, request) = (&*this, &RpcRequest::Recall { node: me, last_index });
+            let calls = check.missed(is_only_voter).into_iter().map(|(id, address)| async move {
+                let response = members.node.call(id, address, request, within).await;
+                let is_superseded = match &response {
+                    Err(CallError::Refused { code, why }) if holds_log && *code == Code::WrongCluster => {
+                        members.is_superseded(address, why, within).await
+                    }
+                    _ => false,
+                };
+                (id, response, is_superseded)
+            });
+            // Most starts need only the first round, so it requests no status from the known peers.
+            let others = if std::mem::replace(&mut is_retry, true) { check.others() } else { BTreeMap::new() };
+            let (responses, statuses) = tokio::join!(join_all(calls), this.statuses(&others, join, within));
+            let asked: BTreeSet<NodeId> = responses.iter().map(|(id, ..)| *id).collect();
             for status in statuses {
-                hearing.learn(status, opened.membership_as_of);
+                check.learn(status, opened.membership_as_of);
             }
-            for (id, answer) in answers {
-                match answer {
+            for (id, response, is_superseded) in responses {
+                match response {
                     Ok(RpcResponse::Recalled { acknowledged }) => {
                         if let Some(acknowledged) = acknowledged.filter(|index| *index > last_index) {
                             let advice = if is_only_voter { NOBODY_TO_JOIN } else { "" };
-                            this.quarantine(format!(
+                            this.health.quarantine(format!(
                                 "node {me} acknowledged entry {acknowledged}, but its log ends at {last_index}: \
                                  this data directory was restored from a backup, copied, or lost writes{advice}"
                             ));
                             return false;
                         }
-                        hearing.answered.insert(id);
+                        check.answered.insert(id);
                         unclear.remove(&id);
                     }
-                    Err(CallError::Refused { code, why })
-                        if code == Code::Quarantined || holds_log && this.is_over(&code, &why) =>
-                    {
-                        this.quarantine(why);
+                    Err(CallError::Refused { code, why }) if code == Code::Quarantined || is_superseded => {
+                        this.health.quarantine(why);
                         return false;
                     }
                     Err(CallError::Refused { code, .. }) if code == Code::NodeInstanceUnclear => {
@@ -157,15 +162,15 @@ impl Shared {
                     Ok(_) | Err(_) => {}
                 }
             }
-            unclear.retain(|_, said| said.elapsed() < SILENT_MAX);
-            // Whom it has only just heard of may be the one who remembers.
-            let are_all_asked = hearing.missed(false).keys().all(|id| asked.contains(id));
-            if (!holds_log || hearing.is_enough()) && are_all_asked && unclear.is_empty() {
+            unclear.retain(|_, at| at.elapsed() < SILENT_MAX);
+            // A voter that was just discovered may be the one that knows of a lost entry.
+            let are_all_asked = check.missed(false).keys().all(|id| asked.contains(id));
+            if (!holds_log || check.is_enough()) && are_all_asked && unclear.is_empty() {
                 return true;
             }
-            if begun.elapsed() >= RECALL_MISSED_AFTER && !std::mem::replace(&mut said, true) {
+            if begun.elapsed() >= RECALL_MISSED_AFTER && !std::mem::replace(&mut warned, true) {
                 warn!(
-                    missed = ?hearing.missed(false).keys(),
+                    missed = ?check.missed(false).keys(),
                     ?join,
                     "waiting for a majority of the known voters to confirm that this node has lost no log entries. \
                      If they were permanently replaced, restart it with an empty data directory and \
@@ -173,56 +178,35 @@ impl Shared {
                 );
             }
             drop(this);
-            within = (within * 2).min(RECALLED_WITHIN_MAX);
+            within = (within * 2).min(ROUND_TIMEOUT_MAX);
             sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Returns how these nodes are, and whoever of this cluster is at the addresses `join`, as far as they say so in time.
+    /// Returns the statuses that arrive in time from `nodes`, and from this cluster's nodes at the `join` addresses.
     async fn statuses(&self, nodes: &BTreeMap<NodeId, &str>, join: &[String], within: Duration) -> Vec<NodeStatus> {
-        let (cluster, instance) = (Some(self.identity.cluster), self.instance);
-        let hello = Hello { protocol: PROTOCOL, cluster, node: None, instance, purpose: Purpose::Client };
-        let known = nodes
-            .iter()
-            .map(|(id, address)| self.links.call(*id, address, Purpose::Control, &RpcRequest::Status, within));
-        let named = join
-            .iter()
-            .map(|address| timeout(within, exchange(self.links.connector(), address, &hello, &RpcRequest::Status)));
+        let hello = self.node.client_hello();
+        let known = nodes.iter().map(|(id, address)| self.node.call(*id, address, &RpcRequest::Status, within));
+        let named = join.iter().map(|address| {
+            timeout(within, exchange(self.node.links().connector(), address, &hello, &RpcRequest::Status))
+        });
         let (known, named) = tokio::join!(join_all(known), join_all(named));
-        let answers = known.into_iter().chain(named.into_iter().flatten());
-        answers
-            .filter_map(|answer| if let Ok(RpcResponse::Status(status)) = answer { Some(*status) } else { None })
+        let responses = known.into_iter().chain(named.into_iter().flatten());
+        responses
+            .filter_map(|response| if let Ok(RpcResponse::Status(status)) = response { Some(*status) } else { None })
             .collect()
     }
 
-    /// Returns whether a node said that this cluster was restored meanwhile, and lives on as another one. Who only has the address of a
-    /// node of ours says nothing of the others: its disk may be gone, and it began a cluster of its own.
-    fn is_over(&self, code: &str, why: &str) -> bool {
-        let other = cluster_in(why).filter(|_| code == Code::WrongCluster).map(ClusterId::of);
-        other.is_some_and(|other| ClusterId::of(self.identity.cluster).meets(other) == ClusterRelation::Later)
-    }
-
-    fn quarantine(&self, why: String) {
-        error!(
-            why,
-            "{}: this node is quarantined. Move its data directory away and restart it with `cluster.replace = \
-             true`: it joins under a new ID and copies all data from its peers",
-            Code::Quarantined
-        );
-        self.keep_out(Some(why));
-        // Whoever waits for the core learns that there will be none.
-        self.core_started.send_modify(|_| ());
-    }
-
-    /// Says why this node takes no part, or that it does.
-    pub(crate) fn keep_out(&self, why: Option<String>) {
-        *self.quarantined.lock().expect("lock is not poisoned") = why;
-    }
-
-    /// Returns why this node is kept out of its cluster, if it is.
-    pub(crate) fn quarantined(&self) -> Option<String> {
-        let stopped = || self.core.get()?.log.health()?.stopped().map(|(code, why)| format!("{why} ({code})"));
-        self.divergence().or_else(stopped).or_else(|| self.quarantined.lock().expect("lock is not poisoned").clone())
+    /// Returns whether the peer that sent this refusal belongs to a later generation of this cluster, created by a
+    /// restore. An unrelated cluster proves nothing: the peer may have lost its disk and bootstrapped again.
+    async fn is_superseded(&self, address: &str, refusal: &str, within: Duration) -> bool {
+        // A refusal has no field for the cluster ID, but a client that expects no particular cluster receives it.
+        let (own, hello) = (self.node.identity().cluster, Hello { cluster: None, ..self.node.client_hello() });
+        let other = match timeout(within, Connection::open_with(self.node.links().connector(), address, &hello)).await {
+            Ok(Ok(peer)) if peer.cluster() != own => Some(peer.cluster()),
+            _ => legacy::cluster_in(refusal),
+        };
+        other.is_some_and(|other| ClusterId::of(own).meets(ClusterId::of(other)) == ClusterRelation::Later)
     }
 }
 
@@ -256,27 +240,27 @@ mod tests {
         }
     }
 
-    /// Node 1 knows 6 as the only voter, who is gone; 2 has answered.
-    fn hearing() -> RollbackCheck {
+    /// Node 1 knows only voter 6, which is lost. Node 2 has responded.
+    fn check() -> RollbackCheck {
         RollbackCheck { me: 1, views: BTreeMap::from([(1, members(&[6]))]), answered: BTreeSet::from([1, 2]) }
     }
 
     #[test]
-    fn who_learns_that_it_has_a_vote_needs_a_quorum() {
-        let mut hearing = hearing();
-        hearing.learn(status(2, &[1, 2, 3, 4, 5], 20), 10);
-        assert!(!hearing.is_enough());
-        hearing.answered.insert(3);
-        assert!(hearing.is_enough());
+    fn node_that_learns_it_is_a_voter_needs_a_quorum() {
+        let mut check = check();
+        check.learn(status(2, &[1, 2, 3, 4, 5], 20), 10);
+        assert!(!check.is_enough());
+        check.answered.insert(3);
+        assert!(check.is_enough());
     }
 
     #[test]
-    fn who_is_behind_or_kept_out_names_no_voters() {
-        let mut hearing = hearing();
-        hearing.learn(status(2, &[2], 10), 10);
-        hearing.learn(NodeStatus { quarantined: Some("why".into()), ..status(2, &[2], 20) }, 10);
-        assert!(!hearing.is_enough());
-        hearing.learn(status(2, &[2], 20), 10);
-        assert!(hearing.is_enough());
+    fn membership_of_a_lagging_or_quarantined_peer_is_ignored() {
+        let mut check = check();
+        check.learn(status(2, &[2], 10), 10);
+        check.learn(NodeStatus { quarantined: Some("why".into()), ..status(2, &[2], 20) }, 10);
+        assert!(!check.is_enough());
+        check.learn(status(2, &[2], 20), 10);
+        assert!(check.is_enough());
     }
 }

@@ -6,7 +6,6 @@
 //! - Voting eligibility is part of the membership record, so a new leader continues where the previous one stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -18,44 +17,44 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
 use crate::consensus::proposer::Append;
-use crate::net::wire::{MemberChange, Purpose, RpcRequest, RpcResponse};
-use crate::replica::membership::autopilot::SAY_WITHIN;
-use crate::replica::shared::{Core, Shared};
+use crate::net::wire::{MemberChange, RpcRequest, RpcResponse};
+use crate::replica::membership::Members;
+use crate::replica::view::Core;
 use crate::stored::Membership;
 use crate::types::{Batch, NodeId, NodeInfo, VotingEligibility};
 
-/// A change that is not committed after this is given up; it may still come true.
+/// The timeout of a change, which may still commit later.
 const CHANGE_WITHIN: Duration = Duration::from_secs(10);
 
-/// A leader hears within this how far the nodes are that answer.
+/// A new leader learns the log positions of the reachable nodes within this time.
 const KNOWN_WITHIN: Duration = Duration::from_secs(3);
 
 fn failed(code: Code, why: impl Into<String>) -> RpcResponse {
     RpcResponse::Failed { code: code.into(), why: why.into() }
 }
 
-fn not_now() -> RpcResponse {
+pub(super) fn no_leader() -> RpcResponse {
     failed(Code::Unavailable, "the cluster has no reachable leader")
 }
 
-/// Returns who votes once this one does not. Where a change was cut short, those whom it was to take the vote from lose it, too.
+/// Returns the voters that remain without `removed`, and without those that an interrupted change was removing.
 fn voters_without(membership: &Membership, removed: NodeId) -> BTreeSet<NodeId> {
     membership.voters.last().into_iter().flatten().copied().filter(|id| *id != removed).collect()
 }
 
-impl Shared {
-    /// Lets a node in as a learner. Returns its id.
-    pub(crate) async fn let_in(self: &Arc<Self>, mut info: NodeInfo, replace: bool, feature_level: u32) -> RpcResponse {
-        let Some(core) = self.core.get() else { return not_now() };
-        let _one_at_a_time = core.changing.lock().await;
-        // Whoever does not reign yet may not know the level.
-        if self.leading().is_none() {
-            return not_now();
+impl Members {
+    /// Adds a node as a learner. The response has its ID.
+    pub(crate) async fn add_learner(&self, mut info: NodeInfo, replace: bool, feature_level: u32) -> RpcResponse {
+        let Some(core) = self.view.core() else { return no_leader() };
+        let _one_at_a_time = self.changing.lock().await;
+        // A leader that has not applied its log may not know the feature level.
+        if self.view.leading().is_none() {
+            return no_leader();
         }
         if let Some(refused) = self.too_old(feature_level) {
             return refused;
         }
-        let membership = self.status().membership;
+        let membership = self.view.membership();
         let namesakes: Vec<NodeId> =
             membership.nodes.iter().filter(|(_, node)| node.name == info.name).map(|(id, _)| *id).collect();
         let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().collect();
@@ -70,7 +69,7 @@ impl Shared {
                 );
                 return failed(Code::NodeNameTaken, why);
             }
-            if self.is_well(namesake).await {
+            if self.view.is_healthy(namesake).await {
                 let why = format!(
                     "node {namesake} named {} is still running and cannot be replaced: stop it first, or choose \
                      another name",
@@ -84,31 +83,21 @@ impl Shared {
                 return answer;
             }
         }
-        // Nothing is asked of the state, so the entry says no time.
+        // The entry has no command, so it needs no time.
         let nothing = Batch { at: UnixMillis(0), elapsed: ClusterMillis(0), requests: Vec::new() };
-        let Ok(Ok((node, _))) = timeout(CHANGE_WITHIN, core.log.append(nothing)).await else { return not_now() };
+        let Ok(Ok((node, _))) = timeout(CHANGE_WITHIN, core.log.append(nothing)).await else { return no_leader() };
         info!(node, name = info.name, standing = ?info.standing, "adding a node to the cluster");
         match self.change(ChangeMembers::AddNodes(BTreeMap::from([(node, info)]))).await {
-            Ok(()) => RpcResponse::Joined { cluster: self.identity.cluster, node },
+            Ok(()) => RpcResponse::Joined { cluster: self.node.identity().cluster, node },
             Err(answer) => answer,
         }
     }
 
-    /// Returns whether a node answers, and is not kept out.
-    pub(crate) async fn is_well(&self, id: NodeId) -> bool {
-        if id == self.identity.node {
-            return true;
-        }
-        let Some(node) = self.status().membership.nodes.get(&id).cloned() else { return false };
-        let said = self.links.call(id, &node.peer_address, Purpose::Control, &RpcRequest::Status, SAY_WITHIN).await;
-        matches!(said, Ok(RpcResponse::Status(status)) if status.quarantined.is_none())
-    }
-
     pub(crate) async fn change(&self, change: ChangeMembers<NodeId, NodeInfo>) -> Result<(), RpcResponse> {
-        let Some(core) = self.core.get() else { return Err(not_now()) };
+        let Some(core) = self.view.core() else { return Err(no_leader()) };
         match timeout(CHANGE_WITHIN, core.log.change_members(change)).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(NotCommitted::NoLeader)) => Err(not_now()),
+            Ok(Err(NotCommitted::NoLeader)) => Err(no_leader()),
             Ok(Err(NotCommitted::Unknown)) => Err(failed(
                 Code::OutcomeUnknown,
                 "the leader changed during the membership change; the outcome is unknown",
@@ -125,15 +114,15 @@ impl Shared {
 
     /// Removes a node that does not vote. Its key is revoked first, so that an interrupted removal can be repeated.
     pub(crate) async fn remove_node(&self, id: NodeId) -> Result<(), RpcResponse> {
-        self.revoke_node(id).await?;
+        self.certificates.revoke_node(id).await?;
         self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await
     }
 
     /// Carries out a change that an operator asked for.
-    pub(crate) async fn change_members(self: &Arc<Self>, change: MemberChange) -> RpcResponse {
-        let Some(core) = self.core.get() else { return not_now() };
-        let _one_at_a_time = core.changing.lock().await;
-        let membership = self.status().membership;
+    pub(crate) async fn change_members(&self, change: MemberChange) -> RpcResponse {
+        let Some(core) = self.view.core() else { return no_leader() };
+        let _one_at_a_time = self.changing.lock().await;
+        let membership = self.view.membership();
         let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().collect();
         let known = |id: &NodeId| membership.nodes.contains_key(id);
         let outcome = match change {
@@ -160,13 +149,13 @@ impl Shared {
                 info.replaces = Some(old);
                 self.change(ChangeMembers::SetNodes(BTreeMap::from([(by, info)]))).await
             }
-            MemberChange::Promote(id) => self.stand(&membership, id, VotingEligibility::Voter).await,
+            MemberChange::Promote(id) => self.set_eligibility(&membership, id, VotingEligibility::Voter).await,
             MemberChange::Demote(id) | MemberChange::Remove(id) => {
                 if voters.contains(&id) {
                     if let Err(answer) = self.keeps_quorum(core, &membership, id).await {
                         return answer;
                     }
-                    if !voters_without(&membership, id).contains(&self.identity.node) {
+                    if !voters_without(&membership, id).contains(&self.node.id()) {
                         return failed(
                             Code::MembershipBusy,
                             "this change would remove the leader's vote: retry once another node is the leader",
@@ -178,7 +167,7 @@ impl Shared {
                 }
                 match change {
                     MemberChange::Remove(_) => self.remove_node(id).await,
-                    _ => self.stand(&membership, id, VotingEligibility::Learner).await,
+                    _ => self.set_eligibility(&membership, id, VotingEligibility::Learner).await,
                 }
             }
             MemberChange::FinishUpgrade => return self.finish_upgrade().await,
@@ -187,36 +176,33 @@ impl Shared {
         outcome.map_or_else(|answer| answer, |()| RpcResponse::Done)
     }
 
-    /// Gives up the lead, if this node has it and is to lose its vote or its place: it would go on leading without one. Returns whether
-    /// another node leads now.
+    /// Transfers leadership if the change demotes or removes this leader, which would otherwise keep leading without a
+    /// vote. Returns whether another node leads now.
     ///
     /// # Errors
-    /// Why the change cannot be made, or the lead not be given up: then nothing has changed.
-    pub(crate) async fn gives_up_lead_for(self: &Arc<Self>, change: &MemberChange) -> Result<bool, RpcResponse> {
+    /// If the change is refused or the transfer fails. Nothing has changed then.
+    pub(crate) async fn step_down_for(&self, change: &MemberChange) -> Result<bool, RpcResponse> {
         let (MemberChange::Demote(id) | MemberChange::Remove(id)) = change else { return Ok(false) };
-        let Some(core) = self.core.get().filter(|_| *id == self.identity.node) else { return Ok(false) };
-        self.begins_to_reign().await;
-        if self.leading().is_none() {
+        let Some(core) = self.view.core().filter(|_| *id == self.node.id()) else { return Ok(false) };
+        self.view.await_leadership().await;
+        if self.view.leading().is_none() {
             return Ok(false);
         }
-        self.keeps_quorum(core, &self.status().membership, *id).await?;
+        self.keeps_quorum(core, &self.view.membership(), *id).await?;
         self.hand_over(|| true).await.map(|_| true)
     }
 
-    /// Hands the lead to one of the other voters that keep up, whichever takes it, as long as it `goes_on`. Returns who leads now.
+    /// Offers leadership to each caught-up voter in turn, while `is_wanted` holds. Returns the new leader.
     ///
     /// # Errors
-    /// Why the last one of them does not take it.
-    pub(crate) async fn hand_over(
-        self: &Arc<Self>,
-        goes_on: impl Fn() -> bool + Send + Sync,
-    ) -> Result<NodeId, RpcResponse> {
-        let Some(core) = self.core.get() else { return Err(not_now()) };
-        let (membership, caught_up) = (self.status().membership, self.caught_up(core));
-        let others = membership.voters.iter().flatten().copied().filter(|id| *id != self.identity.node);
+    /// The reason why the last transfer failed.
+    pub(crate) async fn hand_over(&self, is_wanted: impl Fn() -> bool + Send + Sync) -> Result<NodeId, RpcResponse> {
+        let Some(core) = self.view.core() else { return Err(no_leader()) };
+        let (membership, caught_up) = (self.view.membership(), self.view.caught_up(core));
+        let others = membership.voters.iter().flatten().copied().filter(|id| *id != self.node.id());
         let mut refused = failed(Code::TransferFailed, "cannot transfer leadership: no other voter has caught up");
         for id in others.filter(|id| caught_up.contains(id)).collect::<BTreeSet<_>>() {
-            if !goes_on() {
+            if !is_wanted() {
                 break;
             }
             match self.change_members(MemberChange::Transfer(Some(id))).await {
@@ -231,30 +217,35 @@ impl Shared {
     }
 
     /// Transfers leadership to the first voter that responds and accepts it. Returns whether one did.
-    pub(crate) async fn step_down(self: &Arc<Self>) -> bool {
-        self.begins_to_reign().await;
-        let mut others: BTreeSet<_> = self.status().membership.voters.into_iter().flatten().collect();
-        others.remove(&self.identity.node);
+    pub(crate) async fn step_down(&self) -> bool {
+        self.view.await_leadership().await;
+        let mut others: BTreeSet<_> = self.view.membership().voters.into_iter().flatten().collect();
+        others.remove(&self.node.id());
         let mut probes: FuturesUnordered<_> =
-            others.into_iter().map(|id| async move { (id, self.is_well(id).await) }).collect();
-        while self.leading().is_some()
-            && let Some((id, is_well)) = probes.next().await
+            others.into_iter().map(|id| async move { (id, self.view.is_healthy(id).await) }).collect();
+        while self.view.leading().is_some()
+            && let Some((id, is_healthy)) = probes.next().await
         {
-            if is_well && self.change_members(MemberChange::Transfer(Some(id))).await == RpcResponse::Done {
+            if is_healthy && self.change_members(MemberChange::Transfer(Some(id))).await == RpcResponse::Done {
                 return true;
             }
         }
         false
     }
 
-    /// Says whether a node may vote; autopilot does the rest.
-    async fn stand(&self, membership: &Membership, id: NodeId, standing: VotingEligibility) -> Result<(), RpcResponse> {
+    /// Sets whether a node may vote. Autopilot then changes the voters.
+    async fn set_eligibility(
+        &self,
+        membership: &Membership,
+        id: NodeId,
+        standing: VotingEligibility,
+    ) -> Result<(), RpcResponse> {
         let info = NodeInfo { standing, ..membership.nodes.get(&id).cloned().unwrap_or_default() };
         self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, info)]))).await
     }
 
-    /// Refuses to remove a voter if those who are left and answer would be no majority. They are asked: how far one got says
-    /// nothing of whether it still lives.
+    /// Refuses to remove a voter if the healthy voters that remain would be no quorum. It probes them, because a log
+    /// position does not show that a node is alive.
     async fn keeps_quorum(&self, core: &Core, membership: &Membership, removed: NodeId) -> Result<(), RpcResponse> {
         let left = voters_without(membership, removed);
         if left.is_empty() {
@@ -262,22 +253,21 @@ impl Shared {
         }
         let answers = async |id: NodeId| {
             let Some(node) = membership.nodes.get(&id) else { return false };
-            let said = self.links.call(id, &node.peer_address, Purpose::Control, &RpcRequest::Status, SAY_WITHIN).await;
-            matches!(said, Ok(RpcResponse::Status(status)) if status.quarantined.is_none())
+            self.node.probe(id, &node.peer_address).await
         };
-        let others = left.iter().copied().filter(|id| *id != self.identity.node);
+        let others = left.iter().copied().filter(|id| *id != self.node.id());
         let answered = join_all(others.map(async |id| (id, answers(id).await))).await;
-        let own = usize::from(left.contains(&self.identity.node));
+        let own = usize::from(left.contains(&self.node.id()));
         let answering = own + answered.iter().filter(|(_, answers)| *answers).count();
         let known_by = Instant::now() + KNOWN_WITHIN;
         let healthy = loop {
-            let caught_up = self.caught_up(core);
+            let caught_up = self.view.caught_up(core);
             let well = answered.iter().filter(|(id, answers)| *answers && caught_up.contains(id)).count();
-            if own + well >= self.voters_needed(left.len()) {
+            if own + well >= self.node.voters_needed(left.len()) {
                 return Ok(());
             }
-            // Who leads since a moment ago does not know yet how far the others are.
-            if answering < self.voters_needed(left.len()) || Instant::now() >= known_by {
+            // A new leader does not know the followers' positions yet.
+            if answering < self.node.voters_needed(left.len()) || Instant::now() >= known_by {
                 break own + well;
             }
             sleep(Duration::from_millis(5)).await;
@@ -292,17 +282,17 @@ impl Shared {
         ))
     }
 
-    /// Hands leadership over: waits until the other one has everything, falls silent, and lets it campaign.
+    /// Transfers leadership: waits until the target has the whole log, stops heartbeats, and asks it to campaign.
     async fn transfer(&self, voters: &BTreeSet<NodeId>, membership: &Membership, to: Option<NodeId>) -> RpcResponse {
-        let Some(core) = self.core.get() else { return not_now() };
-        let positions = |id: &NodeId| self.positions(core).get(id).copied();
+        let Some(core) = self.view.core() else { return no_leader() };
+        let positions = |id: &NodeId| self.view.positions(core).get(id).copied();
         let target = to.or_else(|| {
-            voters.iter().copied().filter(|id| *id != self.identity.node).max_by_key(|id| positions(id).unwrap_or(0))
+            voters.iter().copied().filter(|id| *id != self.node.id()).max_by_key(|id| positions(id).unwrap_or(0))
         });
         let Some(target) = target else {
             return failed(Code::TransferFailed, "cannot transfer leadership: there is no other voter");
         };
-        if target == self.identity.node {
+        if target == self.node.id() {
             return RpcResponse::Done;
         }
         let Some(address) = membership.nodes.get(&target).map(|node| node.peer_address.clone()) else {
@@ -311,14 +301,14 @@ impl Shared {
         if !voters.contains(&target) {
             return failed(Code::TransferFailed, format!("cannot transfer leadership: node {target} is not a voter"));
         }
-        let until = async |is_so: &(dyn Fn() -> bool + Sync)| {
-            while !is_so() {
+        let until = async |condition: &(dyn Fn() -> bool + Sync)| {
+            while !condition() {
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        // Where much is written it never has everything: what comes then waits for the next leader.
+        // Under load the target never has the whole log, so new proposals wait for the next leader.
         let caught_up = timeout(Duration::from_secs(3), async {
-            until(&|| self.caught_up(core).contains(&target)).await;
+            until(&|| self.view.caught_up(core).contains(&target)).await;
             let paused = core.batcher.pause().await;
             until(&|| positions(&target) >= core.log.metrics().borrow().last_log_index).await;
             paused
@@ -330,13 +320,10 @@ impl Shared {
             );
         };
         let term = core.log.metrics().borrow().current_term;
-        // Whoever asked may hang up.
+        // A guard, because a caller that disconnects cancels this future.
         let silence = HeartbeatPause::begin(core);
-        let asked = self
-            .links
-            .call(target, &address, Purpose::Control, &RpcRequest::TakeOver { term }, Duration::from_secs(2))
-            .await;
-        // Whoever does not answer need not be waited for with all that is to be written.
+        let asked = self.node.call(target, &address, &RpcRequest::TakeOver { term }, Duration::from_secs(2)).await;
+        // Writes need not wait for a target that does not respond.
         let _paused = asked.is_ok().then_some(paused);
         if let Ok(RpcResponse::Failed { code, why }) = asked {
             return RpcResponse::Failed { code, why: format!("cannot transfer leadership to node {target}: {why}") };
@@ -383,7 +370,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_losing_his_vote_already_does_not_count_for_the_quorum_that_is_left() {
+    fn outgoing_voter_does_not_count_towards_the_remaining_quorum() {
         let joint = Membership { voters: vec![[1, 4, 6, 8].into(), [1, 4, 8].into()], ..Membership::default() };
         assert_eq!(voters_without(&joint, 8), [1, 4].into());
     }

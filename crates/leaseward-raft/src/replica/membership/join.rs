@@ -6,14 +6,15 @@ use leaseward_state::Code;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use crate::net::connection::{CallError, Connection};
+use crate::net::connection::CallError;
 use crate::net::connector::Connector;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::replica::error::StartError;
+use crate::replica::local::exchange;
 use crate::settings::Settings;
 use crate::types::NodeId;
 
-/// Where it was let in, and as whom.
+/// The cluster that accepted this node, and the ID that it assigned.
 pub(crate) struct Joined {
     pub(crate) cluster: u128,
     pub(crate) node: NodeId,
@@ -34,13 +35,13 @@ pub(crate) async fn ask(
 ) -> Result<Joined, StartError> {
     let info = settings.node_info();
     let hello = Hello { protocol: PROTOCOL, cluster, node: None, instance, purpose: Purpose::Client };
-    let question = RpcRequest::Join { info, replace, feature_level: settings.feature_level };
+    let request = RpcRequest::Join { info, replace, feature_level: settings.feature_level };
     let (began, mut warned) = (Instant::now(), false);
     info!(?addresses, "joining the cluster");
     loop {
-        let (mut kept_out, mut last) = (Vec::new(), String::new());
+        let (mut quarantined, mut last) = (Vec::new(), String::new());
         for address in addresses {
-            match exchange(connector, address, &hello, &question).await {
+            match exchange(connector, address, &hello, &request).await {
                 Ok(RpcResponse::Joined { cluster, node }) => {
                     info!(node, cluster = format!("{cluster:032x}"), "joined");
                     return Ok(Joined { cluster, node });
@@ -49,13 +50,13 @@ pub(crate) async fn ask(
                     debug!(address, code, why, "join request refused");
                     last = format!("{address}: {code}: {why}");
                     match Code::parse(&code) {
-                        // That node takes no part itself; the next one may.
-                        Some(Code::Quarantined) => kept_out.push(why),
+                        // That node is quarantined, but the next one may not be.
+                        Some(Code::Quarantined) => quarantined.push(why),
                         Some(Code::WrongCluster) => {
                             let why = format!("the cluster at {address} does not use this node's database and schema");
                             return Err(StartError::Refused { code: Code::BackendMismatch.into(), why });
                         }
-                        _ if passes(&code) => {}
+                        _ if is_transient(&code) => {}
                         _ => return Err(StartError::Refused { code, why }),
                     }
                 }
@@ -63,8 +64,8 @@ pub(crate) async fn ask(
                 Err(error) => last = format!("{address}: {error}"),
             }
         }
-        if kept_out.len() == addresses.len()
-            && let Some(why) = kept_out.pop()
+        if quarantined.len() == addresses.len()
+            && let Some(why) = quarantined.pop()
         {
             return Err(StartError::Refused { code: Code::Quarantined.into(), why });
         }
@@ -80,21 +81,10 @@ pub(crate) async fn ask(
     }
 }
 
-/// Whether it is worth asking again: nobody led, a leader was lost over it, or another change of members was under way. Whoever
-/// was let in without hearing of it is a learner nobody ever heard of, and makes room for its namesake.
-fn passes(code: &str) -> bool {
+/// Returns whether a join should be retried: there was no leader, the leader changed, or another membership change was
+/// running. If a lost response hid a success, the retry replaces that unused learner of the same name.
+fn is_transient(code: &str) -> bool {
     matches!(Code::parse(code), Some(Code::Unavailable | Code::OutcomeUnknown | Code::MembershipBusy))
-}
-
-/// Asks one question on a connection of its own.
-pub(crate) async fn exchange(
-    connector: &Connector,
-    address: &str,
-    hello: &Hello,
-    ask: &RpcRequest,
-) -> Result<RpcResponse, CallError> {
-    let connection = Connection::open_with(connector, address, hello).await?;
-    connection.call(ask, Duration::from_secs(10)).await
 }
 
 #[cfg(test)]
@@ -108,7 +98,7 @@ mod tests {
     use crate::net::listener::{self, Serve};
     use crate::net::wire::Welcome;
 
-    /// A cluster that answers whoever asks to be let in with these codes, one after the other, and then lets it in.
+    /// A cluster that refuses joins with each of these codes in turn, and then accepts.
     struct Busy {
         codes: Vec<&'static str>,
         asked: AtomicUsize,
@@ -149,13 +139,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_asks_while_the_leader_changes_asks_again() {
+    async fn join_is_retried_during_a_leader_change() {
         let joined = joins(&["LW0501", "LW0609", "LW0502"]).await.expect("let in");
         assert_eq!((joined.cluster, joined.node), (7, 4));
     }
 
     #[tokio::test]
-    async fn whoever_is_not_wanted_is_told() {
+    async fn permanent_refusal_ends_the_join() {
         let refused = joins(&["LW0609", "LW0608"]).await;
         assert!(matches!(refused, Err(StartError::Refused { code, .. }) if code == "LW0608"));
     }

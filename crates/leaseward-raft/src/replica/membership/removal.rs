@@ -13,23 +13,23 @@ use tracing::{info, warn};
 
 use crate::limits::REMOVED_AFTER;
 use crate::net::connection::CallError;
-use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
-use crate::replica::membership::autopilot::SAY_WITHIN;
-use crate::replica::shared::Shared;
+use crate::net::wire::{RpcRequest, RpcResponse};
+use crate::replica::local::PROBE_TIMEOUT;
+use crate::replica::membership::Members;
 
 /// Runs until the node is gone.
-pub(crate) async fn run(weak: Weak<Shared>) {
+pub(crate) async fn run(weak: Weak<Members>) {
     let (began, mut is_removed) = (Instant::now(), false);
     loop {
         sleep(REMOVED_AFTER / 2).await;
-        let Some(shared) = weak.upgrade() else { return };
-        let silence = shared.heard.ago().unwrap_or_else(|| began.elapsed());
-        let is_led = shared.leading().is_some() || silence < REMOVED_AFTER;
-        if is_led != is_removed || !is_led && !shared.is_removed().await {
+        let Some(members) = weak.upgrade() else { return };
+        let silence = members.view.leader_contact().ago().unwrap_or_else(|| began.elapsed());
+        let is_led = members.view.leading().is_some() || silence < REMOVED_AFTER;
+        if is_led != is_removed || !is_led && !members.is_removed().await {
             continue;
         }
         is_removed = !is_led;
-        let node = shared.identity.node;
+        let node = members.node.id();
         let why = is_removed.then(|| format!("node {node} was removed from the cluster"));
         match &why {
             Some(why) => warn!(
@@ -39,29 +39,29 @@ pub(crate) async fn run(weak: Weak<Shared>) {
             ),
             None => info!(node, "this node is a cluster member again"),
         }
-        shared.keep_out(why);
+        members.health.set_quarantined(why);
     }
 }
 
-impl Shared {
-    /// Asks the others until one of them leads: whether this node belongs to them.
+impl Members {
+    /// Probes the peers until it finds the leader. Returns whether the leader's membership lacks this node.
     async fn is_removed(&self) -> bool {
-        let own = self.status();
+        let own = self.health.status();
         let (mut nodes, mut asked) = (own.membership.nodes, BTreeSet::from([own.node]));
         while let Some((id, info)) =
             nodes.iter().find(|(id, _)| !asked.contains(*id)).map(|(id, info)| (*id, info.clone()))
         {
             asked.insert(id);
-            let said = self.links.call(id, &info.peer_address, Purpose::Control, &RpcRequest::Status, SAY_WITHIN).await;
-            if matches!(&said, Err(CallError::Refused { code, .. }) if *code == Code::CertificateRevoked) {
+            let response = self.node.call(id, &info.peer_address, &RpcRequest::Status, PROBE_TIMEOUT).await;
+            if matches!(&response, Err(CallError::Refused { code, .. }) if *code == Code::CertificateRevoked) {
                 return true;
             }
-            let Ok(RpcResponse::Status(said)) = said else { continue };
-            if said.leader == Some(said.node) && said.quarantined.is_none() && said.term >= own.term {
-                return !said.membership.nodes.contains_key(&own.node);
+            let Ok(RpcResponse::Status(response)) = response else { continue };
+            if response.leader == Some(response.node) && response.quarantined.is_none() && response.term >= own.term {
+                return !response.membership.nodes.contains_key(&own.node);
             }
-            // Somebody may lead who came later.
-            for (id, info) in said.membership.nodes {
+            // The leader may have joined after this node was removed.
+            for (id, info) in response.membership.nodes {
                 nodes.entry(id).or_insert(info);
             }
         }

@@ -8,58 +8,25 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_state::propose::NotCommitted;
 use leaseward_state::{Code, Command, Reply};
 use tracing::info;
 
-use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
-use crate::replica::shared::{Core, Shared};
+use crate::net::wire::{RpcRequest, RpcResponse};
+use crate::replica::membership::Members;
+use crate::replica::membership::changes::no_leader;
 use crate::rules::{Rule, broken};
 
-/// A node that does not say what it can read within this is not there.
-const SAY_WITHIN: Duration = Duration::from_secs(2);
+/// A node must report its feature level within this time.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn failed(why: String) -> RpcResponse {
     RpcResponse::Failed { code: Code::FeatureLevelTooLow.into(), why }
 }
 
-impl Shared {
-    fn feature_level(&self) -> u32 {
-        self.published().borrow().state.feature_level()
-    }
-
-    /// Returns once a command of this level may be proposed here. The first command of a cluster sets its level.
-    pub(crate) async fn admit(&self, core: &Core, needs: u32) -> Result<(), NotCommitted> {
-        let brand_new = self.published().borrow().state.revision().0 == 0;
-        if brand_new && self.settings.feature_level > 0 {
-            let term = self.leading().ok_or(NotCommitted::NoLeader)?;
-            let raise = Command::RaiseFeatureLevel { to: self.settings.feature_level, term };
-            core.batcher.submit(raise.into()).await?;
-        }
-        let level = self.feature_level();
-        if needs <= level {
-            return Ok(());
-        }
-        Err(NotCommitted::Overloaded(format!(
-            "{}: the cluster is at feature level {level}, but this command needs {needs}: some node may run an \
-             older release",
-            Code::FeatureLevelTooLow
-        )))
-    }
-
-    /// Returns whether a command of this level may be sent to a leader, which may run an older release.
-    pub(crate) async fn may_forward_level(&self, needs: u32) -> bool {
-        if needs <= self.feature_level() {
-            return true;
-        }
-        // This node may lag behind. A cluster without a command begins with its leader's level, which is not known here.
-        let now = self.read(self.settings.propose_within).await;
-        now.is_ok_and(|now| needs <= now.state.feature_level() || now.state.revision().0 == 0)
-    }
-
-    /// Returns why a node that can read this much may not come in.
+impl Members {
+    /// Returns the refusal for a joining node that supports only the level `readable`, if that is too low.
     pub(crate) fn too_old(&self, readable: u32) -> Option<RpcResponse> {
-        let level = self.feature_level();
+        let level = self.view.feature_level();
         (readable < level).then(|| {
             failed(format!(
                 "the cluster is at feature level {level}, but the joining node supports only level {readable}"
@@ -67,18 +34,13 @@ impl Shared {
         })
     }
 
-    /// Raises the feature level to what every node can read. The caller holds back other changes of members.
+    /// Raises the feature level to the one that every node supports. The caller holds the membership lock.
     pub(crate) async fn finish_upgrade(&self) -> RpcResponse {
-        let Some(term) = self.leading() else {
-            return RpcResponse::Failed {
-                code: Code::Unavailable.into(),
-                why: "the cluster has no reachable leader".into(),
-            };
-        };
-        let nodes = self.status().membership.nodes;
-        let mut readable = BTreeMap::from([(self.settings.name.clone(), self.settings.feature_level)]);
-        for (id, node) in nodes.iter().filter(|(id, _)| **id != self.identity.node) {
-            match self.links.call(*id, &node.peer_address, Purpose::Control, &RpcRequest::Status, SAY_WITHIN).await {
+        let Some(term) = self.view.leading() else { return no_leader() };
+        let nodes = self.view.membership().nodes;
+        let mut readable = BTreeMap::from([(self.node.settings().name.clone(), self.node.settings().feature_level)]);
+        for (id, node) in nodes.iter().filter(|(id, _)| **id != self.node.id()) {
+            match self.node.call(*id, &node.peer_address, &RpcRequest::Status, REPORT_TIMEOUT).await {
                 Ok(RpcResponse::Status(status)) => readable.insert(node.name.clone(), status.feature_level),
                 Ok(_) | Err(_) => {
                     return failed(format!(
@@ -94,7 +56,12 @@ impl Shared {
             let names: Vec<_> = behind.iter().map(|(name, level)| format!("{name} supports level {level}")).collect();
             return failed(format!("not every node supports feature level {most}: {}", names.join(", ")));
         }
-        match self.propose_here(Command::RaiseFeatureLevel { to: most, term }.into()).await.map(|done| done.reply) {
+        match self
+            .forwarder
+            .propose_here(Command::RaiseFeatureLevel { to: most, term }.into())
+            .await
+            .map(|done| done.reply)
+        {
             Ok(Reply::Done) => {
                 info!(level = most, "upgrade finished: every node supports this feature level");
                 RpcResponse::Done

@@ -18,8 +18,8 @@ use super::stopped::{StoppedNode, Transition, changed_meanwhile, generation_of, 
 use crate::database::mark::read_wait;
 use crate::database::offline::{self, Verdict};
 use crate::database::resumes_within;
-use crate::replica::divergence::marker::Divergence;
 use crate::replica::error::StartError;
+use crate::replica::health::marker::Divergence;
 use crate::replica::log::attach::{check_backend, refused};
 use crate::runtime::clock::wall_millis;
 use crate::runtime::random;

@@ -9,8 +9,7 @@ use tokio::time::timeout;
 
 use crate::consensus::wakeups::Topic;
 use crate::net::wire::{MachineView, RpcResponse, SetOrder, VersionOrder};
-use crate::replica::rpc::{VIEW_WITHIN, failed};
-use crate::replica::shared::Shared;
+use crate::replica::rpc::{PeerServer, VIEW_WITHIN, failed};
 use crate::rules::{Rule, broken};
 
 /// Returns what a machine should do and have, under the revision that changed it last.
@@ -32,25 +31,24 @@ fn view_revision(state: &State, machine: &MachineName) -> Revision {
     state.sets().map(|(_, set)| set.modified).fold(orders, Revision::max)
 }
 
-impl Shared {
-    pub(super) async fn view(&self, machine: &MachineName, known: Revision) -> RpcResponse {
-        // Whoever knows nothing may have known more before it was started again: it is told what is so now, and not what
-        // a voter that is behind believes.
+impl PeerServer {
+    pub(super) async fn poll_machine(&self, machine: &MachineName, known: Revision) -> RpcResponse {
+        // A restarted agent may have seen a newer state than a lagging voter has, so its first view is linearizable.
         if known == Revision(0)
             && !broken(Rule::View)
-            && let Err(error) = self.read(self.settings.propose_within).await
+            && let Err(error) = self.forwarder.read().await
         {
             return failed(Code::Unavailable, error.to_string());
         }
-        let changes = self.subscribe([Topic::Machine(machine.clone()), Topic::Sets]);
+        let changes = self.view.subscribe([Topic::Machine(machine.clone()), Topic::Sets]);
         match timeout(VIEW_WITHIN, changes.until(|state| view_revision(state, machine) > known)).await {
             Ok(None) => failed(Code::Unavailable, "the node is shutting down"),
-            _ => RpcResponse::View(Box::new(machine_view(&self.state(), machine))),
+            _ => RpcResponse::View(Box::new(machine_view(&self.view.state(), machine))),
         }
     }
 
     pub(super) async fn service_order(&self, machine: &MachineName, service: &ServiceName) -> RpcResponse {
-        match self.read(self.settings.propose_within).await {
+        match self.forwarder.read().await {
             Ok(now) => RpcResponse::ServiceOrder(now.state.service_order(machine, service).map(Box::new)),
             Err(error) => failed(Code::Unavailable, error.to_string()),
         }
@@ -61,11 +59,11 @@ impl Shared {
             let cordon = state.machine(machine).and_then(|machine| machine.cordoned.as_ref());
             cordon.is_some_and(|cordon| cordon.drains)
         };
-        let changes = self.subscribe([Topic::Machine(machine.clone())]);
+        let changes = self.view.subscribe([Topic::Machine(machine.clone())]);
         timeout(VIEW_WITHIN, changes.until(|now| is_drained(now) != known)).await.ok();
-        // Only what is so now is said: a voter that is behind would send a drained machine its clients again, and one that is cut
-        // off would keep from everybody that it is drained.
-        match self.read(self.settings.propose_within).await {
+        // The response must be linearizable. A lagging voter would send clients back to a drained machine, and a
+        // partitioned one would never report the drain.
+        match self.forwarder.read().await {
             Ok(now) => RpcResponse::Yes(is_drained(&now.state)),
             Err(error) => failed(Code::Unavailable, error.to_string()),
         }

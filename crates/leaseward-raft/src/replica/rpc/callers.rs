@@ -19,8 +19,8 @@ use crate::limits::HELLO_TIMEOUT;
 use crate::net::caller::{Caller, Credential};
 use crate::net::origin::Origin;
 use crate::net::wire::{Hello, Outcome, RpcRequest, RpcResponse, SetView};
+use crate::replica::rpc::PeerServer;
 use crate::replica::rpc::permissions::permits;
-use crate::replica::shared::Shared;
 use crate::runtime::clock::wall_millis;
 use crate::tls::TlsError;
 
@@ -28,20 +28,20 @@ fn denied(why: impl std::fmt::Display) -> TlsError {
     TlsError::new(Code::PermissionDenied, why)
 }
 
-impl Shared {
+impl PeerServer {
     /// Returns who a caller is. `None` if it presented no credentials.
     pub(super) fn identify(&self, caller: &Caller) -> Result<Option<Principal>, TlsError> {
         match &caller.credential {
             Credential::Invalid(error) => Err(error.clone()),
             Credential::Anonymous => Ok(None),
-            Credential::Plaintext if self.accepts_plaintext(&caller.origin) => Ok(None),
+            Credential::Plaintext if self.certificates.accepts_plaintext(&caller.origin) => Ok(None),
             Credential::Plaintext => Err(TlsError::new(
                 Code::TlsRequired,
                 "this cluster requires TLS: enrol a machine with `leaseward join`, and give a program the CA \
                  certificate and an access token",
             )),
             Credential::Program(bearer) => {
-                bearer.verify(self.state().access(), UnixMillis(wall_millis()))?;
+                bearer.verify(self.view.state().access(), UnixMillis(wall_millis()))?;
                 Ok(Some(Principal::Program(bearer.name.clone())))
             }
             Credential::Machine(certificate) => {
@@ -57,33 +57,37 @@ impl Shared {
     }
 
     fn accepts_key(&self, subject: &Subject) -> bool {
-        let state = self.state();
+        let state = self.view.state();
         match state.enrolment(&subject.key) {
             Some(known) => !known.revoked && known.subject == *subject,
             None if state.tls().trust.current.is_none() => true,
             // A node that is behind must accept a leader that enrolled while it was away.
-            None => self.state_age().is_none_or(|age| age > self.settings.timing.election_max * 2),
+            None => self.view.state_age().is_none_or(|age| age > self.node.settings().timing.election_max * 2),
         }
     }
 
     pub(super) async fn admit_caller(&self, caller: &Caller, hello: &Hello) -> Result<(), TlsError> {
         let is_unknown = match &caller.credential {
             Credential::Program(_) => true,
-            Credential::Machine(certificate) => self.state().enrolment(&certificate.subject.key).is_none(),
+            Credential::Machine(certificate) => self.view.state().enrolment(&certificate.subject.key).is_none(),
             _ => false,
         };
         if is_unknown && self.identify(caller).is_err() {
             // The token or the enrolment may be newer than this node's state.
-            self.read(HELLO_TIMEOUT / 2).await.map_err(|error| TlsError::new(Code::Unavailable, error))?;
+            self.forwarder
+                .read_within(HELLO_TIMEOUT / 2)
+                .await
+                .map_err(|error| TlsError::new(Code::Unavailable, error))?;
         }
         match (self.identify(caller)?, hello.node) {
             _ if matches!(caller.credential, Credential::Plaintext) => {
                 self.forbids(&caller.origin, hello, None).map_or(Ok(()), |why| Err(denied(why)))
             }
             (_, None) => Ok(()),
-            (Some(Principal::Node(name)), Some(id)) => match self.status().membership.nodes.get(&id) {
+            (Some(Principal::Node(name)), Some(id)) => match self.view.membership().nodes.get(&id) {
                 Some(node)
-                    if node.name != name.as_str() && hello.cluster.is_none_or(|id| id == self.identity.cluster) =>
+                    if node.name != name.as_str()
+                        && hello.cluster.is_none_or(|id| id == self.node.identity().cluster) =>
                 {
                     Err(denied(format!("node {id} is {}, but the certificate is that of {name}", node.name)))
                 }
@@ -104,7 +108,7 @@ impl Shared {
         if matches!(caller.credential, Credential::Plaintext) {
             return self.answer_plaintext(&caller.origin, from, request).await;
         }
-        let state = self.state();
+        let state = self.view.state();
         // Only a node is admitted with a node ID. It forwards joins whose name it has checked.
         let is_forwarded_join = from.node.is_some() && matches!(request, RpcRequest::Join { .. });
         if !is_forwarded_join && !permits(&state, who.as_ref(), &request) {
@@ -128,12 +132,12 @@ impl Shared {
         // A long poll must not keep an old state in memory.
         drop(state);
         match (request, &caller.credential) {
-            (RpcRequest::Enrol(request), _) => Box::pin(self.enrol(*request)).await,
+            (RpcRequest::Enrol(request), _) => Box::pin(self.certificates.enrol(*request)).await,
             (RpcRequest::CheckIn { status, known }, Credential::Machine(certificate)) => {
-                Box::pin(self.check_in(certificate, status, known)).await
+                Box::pin(self.certificates.check_in(certificate, status, known)).await
             }
             (RpcRequest::AuthorityKey(id), Credential::Machine(certificate)) => {
-                Box::pin(self.share_authority_key(&certificate.subject, id)).await
+                Box::pin(self.certificates.share_authority_key(&certificate.subject, id)).await
             }
             (
                 request @ (RpcRequest::Set { .. }
@@ -164,7 +168,7 @@ impl Shared {
     async fn token_revoked(&self, caller: &Caller) -> TlsError {
         if let Credential::Program(bearer) = &caller.credential {
             let verify = |state: &State| bearer.verify(state.access(), UnixMillis(wall_millis())).err();
-            let revoked = self.subscribe([Topic::Tokens]).until(|state| verify(state).is_some()).await;
+            let revoked = self.view.subscribe([Topic::Tokens]).until(|state| verify(state).is_some()).await;
             if let Some(error) = revoked.and_then(|state| verify(&state)) {
                 return error;
             }
@@ -181,14 +185,15 @@ impl Shared {
         if let Some(why) = self.forbids(origin, from, Some(&request)) {
             return Err(denied(why));
         }
-        self.note_plaintext(origin, None);
+        self.certificates.note_plaintext(origin, None);
         if from.node.is_some() {
             return Ok(self.answer(from, request).await);
         }
         if let Some(refusal) = self.refuse_without_token(&request) {
             return Ok(refusal);
         }
-        let check_owner = |command: &Command| self.state().check_owner(&Principal::Anonymous(String::new()), command);
+        let check_owner =
+            |command: &Command| self.view.state().check_owner(&Principal::Anonymous(String::new()), command);
         // Agents and programs have no token on a plaintext connection, so their commands need none.
         let (mut opens_session, mut credential) = (false, Some(access::Credential::Absent));
         match &request {
@@ -203,14 +208,14 @@ impl Shared {
             }
             RpcRequest::Renew(all) => {
                 all.iter().try_for_each(|renewal| check_owner(&Command::EndSession { session: renewal.session }))?;
-                all.iter().for_each(|renewal| self.note_plaintext(origin, Some(renewal.session)));
+                all.iter().for_each(|renewal| self.certificates.note_plaintext(origin, Some(renewal.session)));
             }
             _ => {}
         }
-        request = self.attribute(request, credential, || origin.principal(&self.settings.name)).await?;
+        request = self.attribute(request, credential, || origin.principal(&self.node.settings().name)).await?;
         let response = Arc::clone(&self).answer(from, request).await;
         if let (true, RpcResponse::Proposed(Outcome::Committed { revision, .. })) = (opens_session, &response) {
-            self.note_plaintext(origin, Some(SessionId(revision.0)));
+            self.certificates.note_plaintext(origin, Some(SessionId(revision.0)));
         }
         Ok(response)
     }
@@ -223,11 +228,12 @@ impl Shared {
         who: impl FnOnce() -> Principal,
     ) -> Result<RpcRequest, TlsError> {
         Ok(match request {
-            RpcRequest::Propose(proposal) => {
-                RpcRequest::Propose(Request { command: self.authorized(proposal.command, credential, who), ..proposal })
-            }
+            RpcRequest::Propose(proposal) => RpcRequest::Propose(Request {
+                command: self.forwarder.authorized(proposal.command, credential, who),
+                ..proposal
+            }),
             RpcRequest::Members(change) => {
-                Box::pin(self.audit_member_change(&change, who(), credential)).await?;
+                Box::pin(self.forwarder.audit_member_change(&change, who(), credential)).await?;
                 RpcRequest::Members(change)
             }
             other => other,
@@ -236,14 +242,14 @@ impl Shared {
 
     /// Refuses to reveal the manifest of a version with private files, whose digests would give access to them.
     async fn check_watch(&self, who: &Principal, set: &SetName, view: &SetView) -> Result<(), TlsError> {
-        let state = self.state();
+        let state = self.view.state();
         let is_restricted = state.tls().trust.restricts_reads
             && matches!(who, Principal::Program(_))
             && !state.grants(who, &Permission::Publish(set.clone()));
         let Some(version) = view.version.filter(|_| is_restricted) else { return Ok(()) };
         let unknown =
             || TlsError::new(Code::Unavailable, format!("this node cannot read the manifest of config/{set}"));
-        let content = self.publish_check.get().and_then(Weak::upgrade).ok_or_else(unknown)?;
+        let content = self.content.publish_check().and_then(Weak::upgrade).ok_or_else(unknown)?;
         if content.has_private_files(version.manifest).await.ok_or_else(unknown)? {
             let why =
                 format!("config/{set} has private files, so watching it needs publisher:{set}, operator or admin");

@@ -6,8 +6,7 @@ use tokio::time::timeout;
 
 use crate::consensus::wakeups::Topic;
 use crate::net::wire::{LeaseView, RpcResponse};
-use crate::replica::rpc::{VIEW_WITHIN, failed};
-use crate::replica::shared::Shared;
+use crate::replica::rpc::{PeerServer, VIEW_WITHIN, failed};
 
 fn grant<'a>(state: &'a State, lease: &LeaseName) -> Option<&'a Grant> {
     state.lease(lease).and_then(Lease::grant)
@@ -17,7 +16,7 @@ fn view(state: &State, lease: &LeaseName) -> RpcResponse {
     RpcResponse::Lease(LeaseView { revision: state.revision(), grant: grant(state, lease).cloned() })
 }
 
-impl Shared {
+impl PeerServer {
     pub(super) async fn lease_view(
         &self,
         lease: &LeaseName,
@@ -27,12 +26,12 @@ impl Shared {
             // A lagging node must not report an earlier holder.
             let has_changed =
                 |state: &State| state.revision() > revision && grant(state, lease).map(|grant| grant.token) != token;
-            let changes = self.subscribe([Topic::Lease(lease.clone())]);
+            let changes = self.view.subscribe([Topic::Lease(lease.clone())]);
             if let Ok(Some(state)) = timeout(VIEW_WITHIN, changes.until(has_changed)).await {
                 return view(&state, lease);
             }
         }
-        match self.read(self.settings.propose_within).await {
+        match self.forwarder.read().await {
             Ok(now) => view(&now.state, lease),
             Err(error) => failed(Code::Unavailable, error.to_string()),
         }
@@ -43,7 +42,7 @@ impl Shared {
         let is_decided = |state: &State| {
             state.revision().0 >= id.0 && state.session(id).is_none_or(|session| !session.leases.is_empty())
         };
-        match timeout(VIEW_WITHIN, self.subscribe([Topic::Session(id)]).until(is_decided)).await {
+        match timeout(VIEW_WITHIN, self.view.subscribe([Topic::Session(id)]).until(is_decided)).await {
             Ok(None) => failed(Code::Unavailable, "the node is shutting down"),
             waited => RpcResponse::Yes(waited.is_ok()),
         }

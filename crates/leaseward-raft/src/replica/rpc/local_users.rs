@@ -11,38 +11,38 @@ use crate::net::origin::Origin;
 use crate::net::transport::Transport;
 use crate::net::wire::{Hello, RpcRequest};
 use crate::replica::Replica;
-use crate::replica::shared::Shared;
+use crate::replica::rpc::PeerServer;
 
 impl Replica {
     /// Sets whether every local user may request everything. Only the first call counts.
     pub fn trust_local_users(&self, trust: bool) {
-        self.shared.trusts_local_users.set(trust).ok();
+        self.parts.server.trusts_local_users.set(trust).ok();
     }
 
     /// Returns whether every local user may request everything that no access token protects. That is always so with
     /// [`Transport::PlainAnywhere`], and by default in clusters that were created before feature level 16.
     #[must_use]
     pub fn trusts_local_users(&self) -> bool {
-        self.shared.trusts_local_users()
+        self.parts.server.trusts_local_users()
     }
 
     /// Returns whether connections may leave this machine.
     #[must_use]
     pub fn transport(&self) -> Transport {
-        self.shared.settings.transport
+        self.parts.node.settings().transport
     }
 }
 
-impl Shared {
+impl PeerServer {
     fn trusts_local_users(&self) -> bool {
         let by_default = || {
-            let published = self.published();
+            let published = self.view.published();
             let state = &published.borrow().state;
             // Before its first entry a node cannot know the age of its cluster.
-            let may_be_new = state.revision() == Revision(0) && self.settings.feature_level >= SAFE_DEFAULTS;
+            let may_be_new = state.revision() == Revision(0) && self.node.settings().feature_level >= SAFE_DEFAULTS;
             !may_be_new && !state.has_safe_defaults()
         };
-        self.settings.transport == Transport::PlainAnywhere
+        self.node.settings().transport == Transport::PlainAnywhere
             || self.trusts_local_users.get().copied().unwrap_or_else(by_default)
     }
 
@@ -51,8 +51,7 @@ impl Shared {
         if self.trusts_local_users() || origin.is_privileged() {
             return None;
         }
-        let is_allowed =
-            hello.node.is_none() && ask.is_none_or(|ask| is_unprivileged(&self.published().borrow().state, ask));
+        let is_allowed = hello.node.is_none() && ask.is_none_or(|ask| is_unprivileged(&self.view.current().state, ask));
         (!is_allowed).then(|| origin.refusal())
     }
 }

@@ -9,8 +9,7 @@ use tracing::warn;
 use crate::limits::SNAPSHOT_PIECE_BYTES;
 use crate::net::wire::RpcResponse;
 use crate::replica::log::RaftLog;
-use crate::replica::rpc::failed;
-use crate::replica::shared::Shared;
+use crate::replica::rpc::{PeerServer, failed};
 use crate::runtime::background;
 use crate::storage::snapshot::SnapshotHead;
 use crate::stored::{LogPosition, StoredMembership, Vote};
@@ -21,7 +20,7 @@ fn is_plain(name: &str) -> bool {
     name.len() < 100 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
-impl Shared {
+impl PeerServer {
     pub(super) fn snapshot_begin(&self, transfer: &str, size: u64) -> RpcResponse {
         if !is_plain(transfer) {
             return failed(Code::MalformedMessage, "invalid snapshot transfer ID");
@@ -61,13 +60,13 @@ impl Shared {
         if !is_plain(transfer) {
             return failed(Code::MalformedMessage, "invalid snapshot transfer ID");
         }
-        if let Err(halted) = self.check_leaders_log(core, &vote, last.into_iter()).await {
+        if let Err(halted) = self.health.check_leaders_log(core, &vote, last.into_iter()).await {
             return halted;
         }
         let path = self.snapshots.incoming(transfer);
         let (snapshots, whole) = (self.snapshots.clone(), path.clone());
         let read = background::blocking(move || {
-            // A piece whose answer was lost may be on its way to the disk still.
+            // A chunk whose response was lost may not be synced yet.
             std::fs::File::open(&whole)?.sync_all()?;
             snapshots.read(&whole).map(|(head, _)| head)
         });
@@ -81,8 +80,8 @@ impl Shared {
                 return failed(Code::CorruptData, error.to_string());
             }
         };
-        // The core purges the log while the state machine still installs: the snapshot has its final name before, or
-        // a crash between the two would leave neither. An old one is not needed, and the core says so.
+        // The core purges the log during the installation, so the snapshot gets its final name first. Otherwise a crash
+        // could leave neither. An outdated snapshot is not adopted, and the core ignores it.
         let newer = |(_, newest): (_, SnapshotHead)| head.applied.position > newest.applied.position;
         let adopted = self.snapshots.newest_head().and_then(|newest| match newest.is_none_or(newer) {
             true => self.snapshots.adopt(&path, &head.applied),

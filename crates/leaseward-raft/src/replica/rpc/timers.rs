@@ -7,8 +7,7 @@ use tokio::time::timeout;
 
 use crate::consensus::wakeups::Topic;
 use crate::net::wire::timer::{TimerQuery, TimerResponse};
-use crate::replica::rpc::VIEW_WITHIN;
-use crate::replica::shared::Shared;
+use crate::replica::rpc::{PeerServer, VIEW_WITHIN};
 use crate::runtime::clock::wall_millis;
 
 /// Returns whether a member or a program may send the request.
@@ -33,23 +32,26 @@ fn orders(state: &State, session: SessionId, known: Revision) -> TimerResponse {
     TimerResponse::Orders(session.leases_revision.max(known), new.collect())
 }
 
-impl Shared {
+impl PeerServer {
     pub(super) async fn answer_timers(&self, query: TimerQuery) -> Result<TimerResponse, (Code, String)> {
-        let read = async || match self.read(self.settings.propose_within).await {
+        let read = async || match self.forwarder.read().await {
             Ok(now) => Ok(now.state),
             Err(error) => Err((Code::Unavailable, error.to_string())),
         };
         Ok(match query {
             TimerQuery::Needed(machine) => {
-                timeout(VIEW_WITHIN, self.subscribe([Topic::Timers]).until(|state| state.has_timers_for(&machine)))
-                    .await
-                    .ok();
-                TimerResponse::Needed(self.state().has_timers_for(&machine))
+                timeout(
+                    VIEW_WITHIN,
+                    self.view.subscribe([Topic::Timers]).until(|state| state.has_timers_for(&machine)),
+                )
+                .await
+                .ok();
+                TimerResponse::Needed(self.view.state().has_timers_for(&machine))
             }
             TimerQuery::Orders(session, known) => {
                 let has_news = |state: &State| state.session(session).is_some_and(|it| it.leases_revision > known);
-                timeout(VIEW_WITHIN, self.subscribe([Topic::Session(session)]).until(has_news)).await.ok();
-                orders(&self.state(), session, known)
+                timeout(VIEW_WITHIN, self.view.subscribe([Topic::Session(session)]).until(has_news)).await.ok();
+                orders(&self.view.state(), session, known)
             }
             TimerQuery::Names => TimerResponse::Names(read().await?.timers().map(|(name, _)| name.clone()).collect()),
             TimerQuery::Get(name) => {

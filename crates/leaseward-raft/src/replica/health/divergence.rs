@@ -3,8 +3,6 @@
 //! Invariants: a node that a quorum contradicts stops for good. It neither votes nor serves, also after a restart. When
 //! voters differ and no quorum says which is right, they refuse clients but keep replicating, until a quorum agrees.
 
-pub(super) mod marker;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 
@@ -16,11 +14,11 @@ use tracing::{error, info};
 
 use crate::consensus::confirm::is_quorum;
 use crate::limits::{COMPARE_DIGESTS_EACH, DISPUTES_MAX};
-use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
-use crate::replica::divergence::marker::{Divergence, MARKER};
+use crate::net::wire::{RpcRequest, RpcResponse};
+use crate::replica::health::Health;
+use crate::replica::health::marker::{Divergence, MARKER};
+use crate::replica::local::PROBE_TIMEOUT;
 use crate::replica::log::RaftLog;
-use crate::replica::membership::autopilot::SAY_WITHIN;
-use crate::replica::shared::Shared;
 use crate::rules::{Rule, broken};
 use crate::runtime::background;
 use crate::storage::identity::write_durably;
@@ -52,21 +50,21 @@ fn judge(membership: &Membership, own: u64, digests: &BTreeMap<NodeId, u64>) -> 
 }
 
 /// Compares digests until the node is gone or has stopped.
-pub(crate) async fn run(weak: Weak<Shared>) {
+pub(crate) async fn run(weak: Weak<Health>) {
     let mut disputes = 0;
-    while let Some(index) = weak.upgrade().filter(|shared| !shared.is_halted()).map(|shared| shared.applied()) {
+    while let Some(index) = weak.upgrade().filter(|health| !health.is_halted()).map(|health| health.view.applied()) {
         // Meanwhile the others apply that entry too.
         sleep(COMPARE_DIGESTS_EACH).await;
-        let Some(shared) = weak.upgrade() else { return };
-        match shared.compare_digests(index).await {
+        let Some(health) = weak.upgrade() else { return };
+        match health.compare_digests(index).await {
             Verdict::Confirmed => {
                 disputes = 0;
-                if shared.divergence.send_if_modified(|now| now.take_if(|now| !now.is_final).is_some()) {
+                if health.divergence.send_if_modified(|now| now.take_if(|now| !now.is_final).is_some()) {
                     info!("a quorum of voters confirms the state of this node; serving again");
                 }
             }
             Verdict::Outvoted => {
-                shared
+                health
                     .halt(&format!("this node's state differs from that of a quorum of voters at log index {index}"))
                     .await;
             }
@@ -78,7 +76,7 @@ pub(crate) async fn run(weak: Weak<Shared>) {
                              (LW0617)"
                     );
                     error!(why, "this node refuses clients; start the missing voters");
-                    shared.divergence.send_modify(|now| _ = now.get_or_insert(Divergence { why, is_final: false }));
+                    health.divergence.send_modify(|now| _ = now.get_or_insert(Divergence { why, is_final: false }));
                 }
             }
             Verdict::Unknown => {}
@@ -86,9 +84,13 @@ pub(crate) async fn run(weak: Weak<Shared>) {
     }
 }
 
-impl Shared {
+impl Health {
     pub(crate) fn divergence(&self) -> Option<String> {
         self.divergence.borrow().as_ref().map(|divergence| divergence.why.clone())
+    }
+
+    pub(crate) fn digest_at(&self, index: u64) -> Option<u64> {
+        self.digests.at(index)
     }
 
     pub(crate) fn is_halted(&self) -> bool {
@@ -98,7 +100,7 @@ impl Shared {
     /// Spawns a task that needs the consensus core, and ends with it when the node halts.
     pub(crate) fn spawn_until_halted(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut divergence = self.divergence.subscribe();
-        self.spawn(async move {
+        self.node.spawn(async move {
             tokio::select! {
                 biased;
                 _ = divergence.wait_for(is_final) => {}
@@ -108,13 +110,13 @@ impl Shared {
     }
 
     async fn compare_digests(&self, index: u64) -> Verdict {
-        let is_supported = self.published().borrow().state.feature_level() >= STATE_DIGESTS && !broken(Rule::Digest);
+        let is_supported = self.view.feature_level() >= STATE_DIGESTS && !broken(Rule::Digest);
         let Some(own) = self.digests.at(index).filter(|_| is_supported) else { return Verdict::Unknown };
-        let (membership, me, ask) = (self.status().membership, self.identity.node, &RpcRequest::Digest(index));
+        let (membership, me, ask) = (self.view.membership(), self.node.id(), &RpcRequest::Digest(index));
         let voters: BTreeSet<_> = membership.voters.iter().flatten().collect();
         let others = membership.nodes.iter().filter(|(id, _)| **id != me && voters.contains(id));
         let calls = others.map(|(id, node)| async move {
-            match self.links.call(*id, &node.peer_address, Purpose::Control, ask, SAY_WITHIN).await {
+            match self.node.call(*id, &node.peer_address, ask, PROBE_TIMEOUT).await {
                 Ok(RpcResponse::Digest(Some(digest))) => Some((*id, digest)),
                 _ => None,
             }
@@ -130,7 +132,7 @@ impl Shared {
         vote: &Vote,
         positions: impl Iterator<Item = LogPosition>,
     ) -> Result<(), RpcResponse> {
-        let applied = self.published().borrow().applied.position;
+        let applied = self.view.current().applied.position;
         // A deposed leader may name entries of its successor, or entries that were never committed.
         let positions = positions.filter(|at| (at.term, at.node) <= (vote.term, vote.node));
         let found = core.log.contradiction(applied, positions);
@@ -151,11 +153,11 @@ impl Shared {
             return;
         }
         error!(why, "this node has stopped serving; see `leaseward explain LW0617`");
-        if let Some(log) = self.core.get().map(|core| core.log.clone()) {
+        if let Some(log) = self.view.core().map(|core| core.log.clone()) {
             // In a task of its own, because the caller ends with its connection.
-            self.spawn(async move { log.shut_down().await });
+            self.node.spawn(async move { log.shut_down().await });
         }
-        let data = self.settings.data.clone();
+        let data = self.node.settings().data.clone();
         if let Ok(Err(error)) = background::blocking(move || write_durably(&data, MARKER, why.as_bytes())).await {
             error!(%error, "cannot record the divergence; do not restart this node with its data directory");
         }

@@ -12,7 +12,7 @@ use tracing::warn;
 
 use crate::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use crate::replica::Replica;
-use crate::replica::shared::Shared;
+use crate::replica::forward::Forwarder;
 use crate::tls::TlsError;
 
 /// A membership change may be what repairs a cluster that cannot commit, so it waits only this long for its record.
@@ -22,7 +22,7 @@ impl Replica {
     /// Returns the command with its principal, if it is administrative and the cluster can record that.
     #[must_use]
     pub fn attributed(&self, command: Command, who: impl FnOnce() -> Principal) -> Command {
-        self.shared.attributed(command, who)
+        self.parts.forwarder.attributed(command, who)
     }
 
     /// Returns the command so that it takes effect only while `credential` permits it. Without a credential, or below
@@ -35,7 +35,7 @@ impl Replica {
         credential: Option<Credential>,
         who: impl FnOnce() -> Principal,
     ) -> Command {
-        self.shared.authorized(command, credential, who)
+        self.parts.forwarder.authorized(command, credential, who)
     }
 
     /// Records the request for a membership change, and makes the change.
@@ -51,25 +51,25 @@ impl Replica {
         who: Principal,
         credential: Option<Credential>,
     ) -> RpcResponse {
-        let was_recorded = self.shared.level() >= PRINCIPALS;
-        if let Err(refusal) = self.shared.audit_member_change(&change, who.clone(), credential).await {
+        let was_recorded = self.parts.forwarder.level() >= PRINCIPALS;
+        if let Err(refusal) = self.parts.forwarder.audit_member_change(&change, who.clone(), credential).await {
             return refusal.into();
         }
         let response = self.ask_self(RpcRequest::Members(change.clone())).await;
         // This change may be the one that turns recording on.
         if !was_recorded && change == MemberChange::FinishUpgrade && self.read().await.is_ok() {
-            self.shared.audit_member_change(&change, who, None).await.ok();
+            self.parts.forwarder.audit_member_change(&change, who, None).await.ok();
         }
         response
     }
 }
 
-impl Shared {
+impl Forwarder {
     fn level(&self) -> u32 {
-        let state = self.state();
+        let state = self.view.state();
         // The first command of a cluster gives it the leader's level.
-        let is_new = state.revision() == Revision(0) && self.leading().is_some();
-        if is_new { self.settings.feature_level } else { state.feature_level() }
+        let is_new = state.revision() == Revision(0) && self.view.leading().is_some();
+        if is_new { self.node.settings().feature_level } else { state.feature_level() }
     }
 
     pub(crate) fn attributed(&self, command: Command, who: impl FnOnce() -> Principal) -> Command {
@@ -110,7 +110,7 @@ impl Shared {
             MemberChange::Transfer(to) => ("transfer_leader", to),
             MemberChange::FinishUpgrade => ("finish_upgrade", None),
         };
-        let name = |id| self.status().membership.nodes.remove(&id).map_or_else(|| format!("{id}"), |node| node.name);
+        let name = |id| self.view.membership().nodes.remove(&id).map_or_else(|| format!("{id}"), |node| node.name);
         let object = node.map_or_else(|| "cluster".to_owned(), |id| format!("node/{}", name(id)));
         let note = Command::Note(Action { action: action.to_owned(), object: object.clone() });
         let note = self.authorized(note, credential, || who.clone());

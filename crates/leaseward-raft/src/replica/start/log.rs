@@ -11,64 +11,71 @@ use openraft::{Config, SnapshotPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{Log, RaftLog};
 use crate::consensus::confirm::{Confirmer, Rounds};
 use crate::consensus::election::{self, Elections};
 use crate::consensus::leader_contact::Ballots;
 use crate::consensus::leader_ready;
 use crate::consensus::network::{CoreMetrics, Network};
+use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::database::{DatabaseLog, Node};
 use crate::limits::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, DISK_WAIT_MIN, FRAME_BYTES_MAX};
+use crate::replica::health::Health;
 use crate::replica::housekeeping;
+use crate::replica::local::LocalNode;
+use crate::replica::log::{Log, RaftLog};
 use crate::replica::open::Opened;
-use crate::replica::shared::Shared;
+use crate::replica::view::NodeView;
+use crate::storage::snapshot::Snapshots;
 use crate::types::Raft;
 
-impl Shared {
-    /// Starts the log, which announces in `reign` when this node leads. With a database, `ballots` stays empty, so a new
-    /// leader gives every session a full TTL (rule R4).
-    pub(crate) async fn start_log(
+pub(super) struct LogStarter<'a> {
+    pub(super) node: &'a LocalNode,
+    pub(super) view: &'a NodeView,
+    pub(super) health: &'a Health,
+    pub(super) snapshots: &'a Snapshots,
+    pub(super) outgoing: &'a Outgoing,
+    pub(super) ballots: &'a Ballots,
+    pub(super) bootstrap: bool,
+}
+
+impl LogStarter<'_> {
+    /// Starts the log, which announces in `reign` when this node leads. With a database, the ballots stay empty, so a
+    /// new leader gives every session a full TTL (rule R4).
+    pub(super) async fn start(
         &self,
         opened: Opened,
-        bootstrap: bool,
-        ballots: &Ballots,
+
         reign: watch::Sender<Option<Term>>,
     ) -> Result<(Log, Confirmer), String> {
-        let Some(database) = self.database.clone() else {
-            return self.start_raft(opened, bootstrap, ballots, reign).await;
+        let Some(database) = self.node.database().cloned() else {
+            return self.start_raft(opened, reign).await;
         };
         let node = Node {
             database,
-            settings: self.settings.clone(),
-            identity: self.identity.clone(),
-            links: self.links.clone(),
-            heard: Arc::clone(&self.heard),
-            fresh: Arc::clone(&self.fresh),
+            settings: self.node.settings().clone(),
+            identity: self.node.identity().clone(),
+            links: self.node.links().clone(),
+            heard: Arc::clone(self.view.leader_contact()),
+            fresh: Arc::clone(self.view.freshness()),
             snapshots: self.snapshots.clone(),
-            sync_times: Arc::clone(&self.log.writer().sync_times),
-            published: self.published(),
+            sync_times: Arc::clone(&self.view.log_store().writer().sync_times),
+            published: self.view.published(),
             reign,
         };
         let (log, (confirmer, waiters)) = (Arc::new(DatabaseLog::new(node, opened.machine)), Confirmer::queue());
-        let (run, fatal) = (AssertUnwindSafe(Arc::clone(&log).run(waiters)), Arc::clone(&self.settings.fatal));
-        self.spawn_until_halted(async move {
+        let (run, fatal) = (AssertUnwindSafe(Arc::clone(&log).run(waiters)), Arc::clone(&self.node.settings().fatal));
+        self.health.spawn_until_halted(async move {
             run.catch_unwind().await.unwrap_or_else(|_| fatal("the database log panicked"));
         });
         Ok((Log::Database(log), confirmer))
     }
 
-    async fn start_raft(
-        &self,
-        opened: Opened,
-        bootstrap: bool,
-        ballots: &Ballots,
-        reign: watch::Sender<Option<Term>>,
-    ) -> Result<(Log, Confirmer), String> {
+    async fn start_raft(&self, opened: Opened, reign: watch::Sender<Option<Term>>) -> Result<(Log, Confirmer), String> {
         let Opened { log, machine, membership, .. } = opened;
-        if election::has_rivals(self.identity.node, &membership) && log.resign(self.identity.node) {
-            self.heard.lost_leader();
+        if election::has_rivals(self.node.id(), &membership) && log.resign(self.node.id()) {
+            self.view.leader_contact().lost_leader();
         }
-        let heartbeat = self.settings.timing.heartbeat.as_millis() as u64;
+        let heartbeat = self.node.settings().timing.heartbeat.as_millis() as u64;
         let config = Config {
             cluster_name: "leaseward".into(),
             heartbeat_interval: heartbeat,
@@ -91,46 +98,46 @@ impl Shared {
         };
         let metrics = CoreMetrics::default();
         let network = Network {
-            links: self.links.clone(),
-            ballots: ballots.clone(),
+            links: self.node.links().clone(),
+            ballots: self.ballots.clone(),
             outgoing: self.outgoing.clone(),
             promise: log.promise(),
             metrics: Arc::clone(&metrics),
         };
-        let raft = match Raft::new(self.identity.node, config, network, log.clone(), machine).await {
+        let raft = match Raft::new(self.node.id(), config, network, log.clone(), machine).await {
             Ok(raft) => raft,
             Err(error) => return Err(format!("cannot start the consensus core: {error}")),
         };
         metrics.get_or_init(|| raft.metrics());
-        if bootstrap {
-            let members = BTreeMap::from([(self.identity.node, self.info())]);
+        if self.bootstrap {
+            let members = BTreeMap::from([(self.node.id(), self.node.settings().node_info())]);
             match raft.initialize(members).await {
                 Ok(()) => {}
-                // It has begun, and its process ended before that was said.
+                // An earlier run bootstrapped the cluster, and ended before it recorded that.
                 Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
                 Err(error) => return Err(format!("cannot bootstrap the cluster: {error}")),
             }
         }
         let confirmer = Confirmer::start(Rounds {
-            node: self.identity.node,
+            node: self.node.id(),
             raft: raft.clone(),
             log: log.clone(),
-            patience: self.settings.timing.election_max.max(DISK_WAIT_MIN),
-            links: self.links.clone(),
-            memory: Arc::clone(&self.memory),
+            patience: self.node.settings().timing.election_max.max(DISK_WAIT_MIN),
+            links: self.node.links().clone(),
+            memory: Arc::clone(self.view.peer_acks()),
         });
         let elections = Elections {
-            node: self.identity.node,
+            node: self.node.id(),
             raft: raft.clone(),
             log: log.clone(),
-            links: self.links.clone(),
-            heard: Arc::clone(&self.heard),
-            timing: self.settings.timing,
+            links: self.node.links().clone(),
+            heard: Arc::clone(self.view.leader_contact()),
+            timing: self.node.settings().timing,
             started: Instant::now(),
         };
-        self.spawn(leader_ready::follow(raft.clone(), reign));
-        self.spawn_until_halted(elections.clone().run());
-        self.spawn(housekeeping::watchdog(raft.clone(), self.settings.fatal.clone()));
+        self.node.spawn(leader_ready::follow(raft.clone(), reign));
+        self.health.spawn_until_halted(elections.clone().run());
+        self.node.spawn(housekeeping::watchdog(raft.clone(), self.node.settings().fatal.clone()));
         Ok((Log::Raft(Arc::new(RaftLog { raft, log, elections })), confirmer))
     }
 }
